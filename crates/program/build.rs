@@ -24,9 +24,9 @@ fn checked_out() -> Option<String> {
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-env-changed=STACK_COMMIT");
-    let told = std::env::var("STACK_COMMIT").ok().filter(|commit| !commit.is_empty());
+    let reported = std::env::var("STACK_COMMIT").ok().filter(|commit| !commit.is_empty());
     // Development builds omit the commit, so that committing does not trigger a rebuild.
     let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
-    let commit = told.or_else(|| is_release.then(checked_out).flatten()).unwrap_or_else(|| "dev".to_owned());
+    let commit = reported.or_else(|| is_release.then(checked_out).flatten()).unwrap_or_else(|| "dev".to_owned());
     println!("cargo::rustc-env=STACK_COMMIT={commit}");
 }

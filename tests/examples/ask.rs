@@ -19,24 +19,24 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 /// The request timeout.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 /// Sends a request and returns the response status and body.
 fn ask(method: &str, path: &str, body: &str) -> Outcome<(u16, Vec<u8>)> {
     let mut stream = UnixStream::connect(std::env::var("ASK_SOCKET")?)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let kind = if body.is_empty() { "" } else { "Content-Type: application/json\r\n" };
     let length = body.len();
     // With HTTP/1.0, the body ends when the connection closes.
     write!(stream, "{method} {path} HTTP/1.0\r\nHost: guest\r\n{kind}Content-Length: {length}\r\n\r\n{body}")?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer)?;
-    let end = answer.windows(4).position(|bytes| bytes == b"\r\n\r\n").ok_or("the answer has no end of its head")?;
-    let head = String::from_utf8_lossy(&answer[..end]).into_owned();
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").ok_or("the answer has no end of its head")?;
+    let head = String::from_utf8_lossy(&response[..end]).into_owned();
     let status = head.split(' ').nth(1).ok_or("the answer has no status")?.parse()?;
-    Ok((status, answer.split_off(end + 4)))
+    Ok((status, response.split_off(end + 4)))
 }
 
 fn run(container: &str, command: &[String]) -> Outcome<Vec<u8>> {
@@ -44,9 +44,9 @@ fn run(container: &str, command: &[String]) -> Outcome<Vec<u8>> {
     let (_, made) = ask("POST", &format!("/containers/{container}/exec"), &config.to_string())?;
     let made: Value = serde_json::from_slice(&made)?;
     let id = made["Id"].as_str().ok_or_else(|| made.to_string())?;
-    let (_, mut said) = ask("POST", &format!("/exec/{id}/start"), r#"{"Tty": true}"#)?;
-    said.retain(|byte| !b"\r\0".contains(byte));
-    Ok(said)
+    let (_, mut output) = ask("POST", &format!("/exec/{id}/start"), r#"{"Tty": true}"#)?;
+    output.retain(|byte| !b"\r\0".contains(byte));
+    Ok(output)
 }
 
 fn value<'a>(document: &'a Value, path: &str) -> &'a Value {
@@ -69,9 +69,9 @@ fn main() -> Outcome<ExitCode> {
     match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["run", container, ..] => std::io::stdout().write_all(&run(container, &words[2..])?)?,
         ["value", path] => print(value(&input()?, path)),
-        ["last", field, wanted, shown] => {
+        ["last", field, expected, shown] => {
             let all = input()?;
-            let mut found = all.as_array().into_iter().flatten().filter(|one| one[*field] == *wanted);
+            let mut found = all.as_array().into_iter().flatten().filter(|one| one[*field] == *expected);
             print(found.next_back().map_or(&Value::Null, |one| &one[*shown]));
         }
         [method, path, rest @ ..] => {

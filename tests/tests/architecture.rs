@@ -149,7 +149,7 @@ fn crates_depend_only_on_what_the_architecture_allows() {
 }
 
 /// Maximum number of source lines per crate, so that it can still be understood as a whole.
-const MOST_LINES: usize = 25_000;
+const MAX_LINES: usize = 25_000;
 
 /// The source files of each crate, with their paths under `src`.
 fn sources() -> BTreeMap<String, Vec<(PathBuf, String)>> {
@@ -178,7 +178,7 @@ fn no_crate_is_too_large() {
     let lines = |files: &[(PathBuf, String)]| files.iter().map(|(_, text)| text.lines().count()).sum::<usize>();
     let sizes: BTreeMap<String, usize> = sources().iter().map(|(name, files)| (name.clone(), lines(files))).collect();
     assert!(sizes["engine"] > 1000, "{sizes:?}");
-    let large: Vec<_> = sizes.iter().filter(|(_, lines)| **lines > MOST_LINES).collect();
+    let large: Vec<_> = sizes.iter().filter(|(_, lines)| **lines > MAX_LINES).collect();
     assert!(large.is_empty(), "{large:?}");
 }
 

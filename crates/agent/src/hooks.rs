@@ -8,7 +8,7 @@ use stack_engine::container::{ContainerId, ExecConfig};
 use stack_model::lifecycle::Hook;
 
 /// The total timeout for a container's `post_start` commands.
-pub const LONGEST: Duration = Duration::from_secs(300);
+pub const POST_START_TIMEOUT: Duration = Duration::from_secs(300);
 /// The default grace period for stopping a container.
 pub const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 
@@ -41,10 +41,10 @@ async fn run_one(engine: &Engine, container: &ContainerId, hook: &Hook) -> Resul
         privileged: hook.privileged,
         ..ExecConfig::default()
     };
-    let refused = |error: &(dyn std::error::Error + 'static)| format!("cannot be run: {}", full_text(error));
-    let exec = engine.execs().create(container, config).await.map_err(|error| refused(&error))?;
-    engine.execs().start(&exec, None, None).await.map_err(|error| refused(&error))?;
-    match engine.execs().wait(&exec).await.map_err(|error| refused(&error))? {
+    let rejected = |error: &(dyn std::error::Error + 'static)| format!("cannot be run: {}", full_text(error));
+    let exec = engine.execs().create(container, config).await.map_err(|error| rejected(&error))?;
+    engine.execs().start(&exec, None, None).await.map_err(|error| rejected(&error))?;
+    match engine.execs().wait(&exec).await.map_err(|error| rejected(&error))? {
         Some(0) => Ok(()),
         Some(code) => Err(format!("ended with exit code {code}")),
         None => Err("ended with an unknown status".to_owned()),

@@ -6,7 +6,7 @@ use std::io::Cursor;
 use std::path::{Path, PathBuf};
 
 use stack_agent::Networks;
-use stack_agent::engine_host::EngineHost;
+use stack_agent::runtime::engine_host::EngineHost;
 use stack_engine::{ContainersConfig, Engine, EngineConfig, RemoveOptions};
 use stack_images::{ImportChanges, LayerForm, Reference, RegistryConfig};
 use stack_model::{Digest, NodeId, TaskSpec};
@@ -66,7 +66,7 @@ async fn conforms(root: PathBuf, cgroup: &str) {
             shim: programs().join("stack-shim"),
             cgroup_parent: Path::new("/").join(cgroup),
             cdi_directories: Vec::new(),
-            shim_patience: ContainersConfig::SHIM_PATIENCE,
+            shim_timeout: ContainersConfig::SHIM_TIMEOUT,
             runtimes: stack_engine::container::Runtimes::new(),
             users: stack_engine::container::UserNamespaces::default(),
         },
@@ -81,7 +81,7 @@ async fn conforms(root: PathBuf, cgroup: &str) {
     let digest = imported.expect("imported").digest.as_str().parse().expect("a digest");
     let address = "127.0.0.1".parse().expect("an address");
     let networks = Networks::new(stack_agent::HostNetworks::default());
-    let files = stack_agent::files::Files::new(&root.join("run"));
+    let files = stack_agent::secrets::Files::new(&root.join("run"));
     let tunnels =
         Tunnels::open(TunnelsConfig::default(), "stack", files.root().join("tunnels")).expect("tunnels").into();
     let host = EngineHost::new(

@@ -2,7 +2,7 @@
 
 use stack_model::spec::{RestartCondition, RestartPolicy};
 use stack_model::{Health, Milliseconds, Phase};
-use stack_testkit::fake_host::Trouble;
+use stack_testkit::fake_host::Faults;
 use stack_testkit::lone_agent::{LoneAgent, task};
 use stack_testkit::specs::{Service, service};
 
@@ -155,8 +155,8 @@ fn unhealthy_container_is_stopped_and_restarted() {
     agent.verdict(1, Health::Unhealthy);
     assert_eq!(agent.settle(), ["stop 1", "start 1"]);
     assert_eq!(agent.says(1).restarts, 1);
-    let told = "stopped: its health check failed: the ledger is locked";
-    assert_eq!(agent.says(1).last_end.as_deref(), Some(told));
+    let reported = "stopped: its health check failed: the ledger is locked";
+    assert_eq!(agent.says(1).last_end.as_deref(), Some(reported));
     agent.end(1, 3);
     agent.settle();
     agent.pass_time(agent.sleeps().unwrap_or(0));
@@ -271,7 +271,7 @@ fn permanent_failure_is_rejected_and_not_retried() {
 #[test]
 fn transient_failure_is_retried_with_backoff_and_reported() {
     let mut agent = LoneAgent::default();
-    agent.host.trouble = Trouble { registry_is_down: true, ..Trouble::default() };
+    agent.host.problem = Faults { registry_is_down: true, ..Faults::default() };
     agent.assign(1, web());
     let mut pauses = Vec::new();
     for _ in 0..10 {
@@ -283,7 +283,7 @@ fn transient_failure_is_retried_with_backoff_and_reported() {
     let message = agent.says(1).message.unwrap_or_default();
     assert_eq!(message, "cannot pull `web`: the registry does not answer; trying again after 15s");
     agent.restart();
-    agent.host.trouble = Trouble::default();
+    agent.host.problem = Faults::default();
     assert_eq!(agent.settle(), ["pull 1", "create 1", "start 1"]);
     assert_eq!(agent.says(1).message, None);
 }

@@ -3,37 +3,37 @@
 use proptest::prelude::*;
 use stack_model::Health;
 use stack_model::spec::{RestartCondition, RestartPolicy};
-use stack_testkit::fake_host::Trouble;
+use stack_testkit::fake_host::Faults;
 use stack_testkit::lone_agent::LoneAgent;
 use stack_testkit::specs::{Service, service};
 
 #[derive(Debug, Clone)]
-enum Happening {
+enum Operation {
     Assign(u64, u8),
     Stop(u64),
     Drop(u64),
     End(u64, i32),
     Verdict(u64, bool),
     Time(u64),
-    Trouble(u8),
+    Faults(u8),
     PowerCut,
     Restart,
     Turn,
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn happening() -> impl Strategy<Value = Operation> {
     let task = 1..5_u64;
     prop_oneof![
-        3 => (task.clone(), 0..6_u8).prop_map(|(task, kind)| Happening::Assign(task, kind)),
-        1 => task.clone().prop_map(Happening::Stop),
-        1 => task.clone().prop_map(Happening::Drop),
-        2 => (task.clone(), 0..3).prop_map(|(task, code)| Happening::End(task, code)),
-        1 => (task, any::<bool>()).prop_map(|(task, well)| Happening::Verdict(task, well)),
-        2 => (0..30_000_u64).prop_map(Happening::Time),
-        1 => (0..4_u8).prop_map(Happening::Trouble),
-        1 => Just(Happening::PowerCut),
-        1 => Just(Happening::Restart),
-        6 => Just(Happening::Turn),
+        3 => (task.clone(), 0..6_u8).prop_map(|(task, kind)| Operation::Assign(task, kind)),
+        1 => task.clone().prop_map(Operation::Stop),
+        1 => task.clone().prop_map(Operation::Drop),
+        2 => (task.clone(), 0..3).prop_map(|(task, code)| Operation::End(task, code)),
+        1 => (task, any::<bool>()).prop_map(|(task, well)| Operation::Verdict(task, well)),
+        2 => (0..30_000_u64).prop_map(Operation::Time),
+        1 => (0..4_u8).prop_map(Operation::Faults),
+        1 => Just(Operation::PowerCut),
+        1 => Just(Operation::Restart),
+        6 => Just(Operation::Turn),
     ]
 }
 
@@ -58,33 +58,33 @@ proptest! {
         let mut agent = LoneAgent::default();
         // Task ids are never reused, and a stopped task never runs again.
         let mut given = std::collections::BTreeMap::new();
-        for happening in happenings {
-            match happening {
-                Happening::Assign(number, of) => {
+        for data in happenings {
+            match data {
+                Operation::Assign(number, of) => {
                     let turn = given.entry(number).or_insert(0_u64);
                     *turn += 1;
                     agent.drop_task(number + 10 * (*turn - 1));
                     agent.assign(number + 10 * *turn, kind(of));
                 }
-                Happening::Stop(number) => agent.stop(number + 10 * given.get(&number).copied().unwrap_or(0)),
-                Happening::Drop(number) => agent.drop_task(number + 10 * given.get(&number).copied().unwrap_or(0)),
-                Happening::End(number, code) => agent.end(number + 10 * given.get(&number).copied().unwrap_or(0), code),
-                Happening::Verdict(number, well) => {
+                Operation::Stop(number) => agent.stop(number + 10 * given.get(&number).copied().unwrap_or(0)),
+                Operation::Drop(number) => agent.drop_task(number + 10 * given.get(&number).copied().unwrap_or(0)),
+                Operation::End(number, code) => agent.end(number + 10 * given.get(&number).copied().unwrap_or(0), code),
+                Operation::Verdict(number, well) => {
                     let verdict = if well { Health::Healthy } else { Health::Unhealthy };
                     agent.verdict(number + 10 * given.get(&number).copied().unwrap_or(0), verdict);
                 }
-                Happening::Time(milliseconds) => agent.pass_time(milliseconds),
-                Happening::Trouble(which) => agent.host.trouble = Trouble {
+                Operation::Time(milliseconds) => agent.pass_time(milliseconds),
+                Operation::Faults(which) => agent.host.problem = Faults {
                     registry_is_down: which == 1,
                     disk_is_full: which == 2,
                     rejects_everything: which == 3,
                 },
-                Happening::PowerCut => agent.host.lose_power(agent.now),
-                Happening::Restart => agent.restart(),
-                Happening::Turn => drop(agent.turn()),
+                Operation::PowerCut => agent.host.lose_power(agent.now),
+                Operation::Restart => agent.restart(),
+                Operation::Turn => drop(agent.turn()),
             }
         }
-        agent.host.trouble = Trouble::default();
+        agent.host.problem = Faults::default();
         let mut rests = false;
         for _ in 0..100 {
             agent.settle();

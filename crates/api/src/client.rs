@@ -17,11 +17,11 @@ use stack_model::TaskId;
 
 use crate::bodies::{LogQuery, PullRequest};
 use crate::error::{ErrorBody, ErrorCode};
-use crate::old_state::{self, OLD_STATE_HEADER, OldState};
 use crate::routes::{self, Route};
+use crate::stale_read::{self, OLD_STATE_HEADER, StaleRead};
 use crate::task_log::{LOG_RECORDS, TaskLog};
 use crate::tasks::FRAMES;
-use crate::tasks::frames::{Frame, FrameReader, LONGEST};
+use crate::tasks::frames::{Frame, FrameReader, MAX_PAYLOAD};
 use crate::views::{ImageView, PullLine};
 use crate::{CONTROLLERS_HEADER, JSON_LINES, REQUEST_ID_HEADER, TIMEOUT_HEADER};
 
@@ -102,7 +102,7 @@ impl ClientError {
 }
 
 /// A callback for stale reads.
-type OnOld = Arc<dyn Fn(&OldState) + Send + Sync>;
+type OnStale = Arc<dyn Fn(&StaleRead) + Send + Sync>;
 
 struct Target {
     /// For messages.
@@ -125,7 +125,7 @@ pub struct Client {
     /// The controller addresses from the latest response; shared by all clones.
     present: Arc<Mutex<Option<Vec<SocketAddr>>>>,
     /// If set, stale reads are allowed and reported to this callback.
-    on_old: Option<OnOld>,
+    on_stale: Option<OnStale>,
 }
 
 /// The HTTP/2 flow-control window of one stream, in bytes.
@@ -136,31 +136,31 @@ pub const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// No target has responded yet.
 const UNKNOWN: usize = usize::MAX;
 /// A controller that does not accept a connection within this time is skipped while others remain.
-const HURRY: Duration = Duration::from_millis(400);
+const CONNECT_PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// A TLS configuration that presents `identity` and trusts only its CA.
 ///
 /// # Errors
 /// Fails if a certificate or key is invalid, or the key does not match.
 pub fn tls_config(identity: &Identity) -> Result<rustls::ClientConfig, ClientError> {
-    let refuse = |reason: String| ClientError::Identity { reason };
+    let reject = |reason: String| ClientError::Identity { reason };
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(identity.ca_certificate.as_bytes()) {
-        let certificate = certificate.map_err(|error| refuse(format!("the CA certificate: {error}")))?;
-        roots.add(certificate).map_err(|error| refuse(format!("the CA certificate: {error}")))?;
+        let certificate = certificate.map_err(|error| reject(format!("the CA certificate: {error}")))?;
+        roots.add(certificate).map_err(|error| reject(format!("the CA certificate: {error}")))?;
     }
     let chain = CertificateDer::pem_slice_iter(identity.certificate.as_bytes())
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| refuse(format!("the certificate: {error}")))?;
+        .map_err(|error| reject(format!("the certificate: {error}")))?;
     let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes())
-        .map_err(|error| refuse(format!("the private key: {error}")))?;
+        .map_err(|error| reject(format!("the private key: {error}")))?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| refuse(error.to_string()))?
+        .map_err(|error| reject(error.to_string()))?
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key)
-        .map_err(|error| refuse(error.to_string()))?;
+        .map_err(|error| reject(error.to_string()))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
@@ -234,7 +234,7 @@ impl Client {
             preferred: Arc::new(AtomicUsize::new(UNKNOWN)),
             request_id: None,
             present: Arc::default(),
-            on_old: None,
+            on_stale: None,
         })
     }
 
@@ -244,16 +244,28 @@ impl Client {
         Self { request_id: Some(Arc::from(id)), ..self.clone() }
     }
 
-    /// A clone that accepts stale reads when there is no quorum. `on_old` is called for each stale response.
+    /// A clone that accepts stale reads when there is no quorum. `on_stale` is called for each stale response.
     #[must_use]
-    pub fn with_old_reads(&self, on_old: impl Fn(&OldState) + Send + Sync + 'static) -> Self {
-        Self { on_old: Some(Arc::new(on_old)), ..self.clone() }
+    pub fn with_stale_reads(&self, on_stale: impl Fn(&StaleRead) + Send + Sync + 'static) -> Self {
+        Self { on_stale: Some(Arc::new(on_stale)), ..self.clone() }
+    }
+
+    #[deprecated = "renamed to `with_stale_reads`"]
+    #[must_use]
+    pub fn with_old_reads(&self, on_stale: impl Fn(&StaleRead) + Send + Sync + 'static) -> Self {
+        self.with_stale_reads(on_stale)
+    }
+
+    #[deprecated = "renamed to `current_controllers`"]
+    #[must_use]
+    pub fn present_controllers(&self) -> Option<Vec<SocketAddr>> {
+        self.current_controllers()
     }
 
     /// The current controller addresses, if reported by a controller that was reached at its own listen address.
     /// Otherwise NAT may make them unusable.
     #[must_use]
-    pub fn present_controllers(&self) -> Option<Vec<SocketAddr>> {
+    pub fn current_controllers(&self) -> Option<Vec<SocketAddr>> {
         let index = self.preferred.load(Ordering::Relaxed);
         let reached = self.targets.get(index)?.address?;
         let present = self.present.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
@@ -351,9 +363,9 @@ impl Client {
             return Err(self.unexpected("no endpoint is configured".to_owned()));
         };
         let request = target.http.request(method, format!("{}{path}", target.base)).headers(headers).body(body);
-        let answer = request.send().await.map_err(|source| target.unreachable(source))?;
+        let response = request.send().await.map_err(|source| target.unreachable(source))?;
         self.preferred.store(index, Ordering::Relaxed);
-        Ok(answer)
+        Ok(response)
     }
 
     /// Opens a bidirectional frame stream. `begin` is the payload of the first frame.
@@ -365,15 +377,16 @@ impl Client {
     ) -> Result<Conversation, ClientError> {
         let begin = serde_json::to_vec(begin)
             .map_err(|error| self.unexpected(format!("cannot serialize the request: {error}")))?;
-        if begin.len() > LONGEST {
-            let message = format!("the command and its environment are {} bytes; the limit is {LONGEST}", begin.len());
+        if begin.len() > MAX_PAYLOAD {
+            let message =
+                format!("the command and its environment are {} bytes; the limit is {MAX_PAYLOAD}", begin.len());
             return Err(ErrorBody::new(ErrorCode::TooLarge, message).into());
         }
         let begin = Frame::Begin(begin.into()).encode();
         let mut last = None;
         for index in self.order().await {
             let Some(target) = self.targets.get(index) else { continue };
-            let (sender, frames) = tokio::sync::mpsc::channel(FRAMES_AHEAD);
+            let (sender, frames) = tokio::sync::mpsc::channel(QUEUED_FRAMES);
             let following = futures::stream::unfold(frames, |mut frames: Frames| async move {
                 frames.recv().await.map(|frame| (Ok(frame.encode()), frames))
             });
@@ -524,8 +537,8 @@ impl Client {
         if let Some(id) = &self.request_id {
             request = request.header(REQUEST_ID_HEADER, id.as_ref());
         }
-        if self.on_old.is_some() && old_state::is_read(&route) {
-            request = request.header(OLD_STATE_HEADER, old_state::ALLOWED);
+        if self.on_stale.is_some() && stale_read::is_read(&route) {
+            request = request.header(OLD_STATE_HEADER, stale_read::ALLOWED);
         }
         request
     }
@@ -544,8 +557,8 @@ impl Client {
             .filter_map(|index| Some((index, self.targets.get(index)?.address?)))
             .map(|(index, address)| async move { accepts(address).await.then_some(index) })
             .collect();
-        while let Some(answer) = attempts.next().await {
-            if let Some(index) = answer {
+        while let Some(response) = attempts.next().await {
+            if let Some(index) = response {
                 order.retain(|other| *other != index);
                 order.insert(0, index);
                 return order;
@@ -578,9 +591,9 @@ impl Client {
         timeout: Option<Duration>,
         build: &(dyn Fn(&Target) -> reqwest::RequestBuilder + Sync),
     ) -> Result<reqwest::Response, ClientError> {
-        let is_read = old_state::is_read(&route);
+        let is_read = stale_read::is_read(&route);
         let mut last = None;
-        let mut newest: Option<(OldState, reqwest::Response)> = None;
+        let mut newest: Option<(StaleRead, reqwest::Response)> = None;
         for index in self.order().await {
             let Some(target) = self.targets.get(index) else { continue };
             if let (Some(_), Some(address)) = (&newest, target.address)
@@ -617,8 +630,8 @@ impl Client {
             }
         }
         if let Some((old, response)) = newest {
-            if let Some(on_old) = &self.on_old {
-                on_old(&old);
+            if let Some(on_stale) = &self.on_stale {
+                on_stale(&old);
             }
             return Ok(response);
         }
@@ -626,9 +639,9 @@ impl Client {
     }
 
     fn learn(&self, response: &reqwest::Response) {
-        let said = response.headers().get(CONTROLLERS_HEADER).and_then(|said| said.to_str().ok());
-        let Some(said) = said else { return };
-        let present: Vec<SocketAddr> = said.split(',').filter_map(|address| address.trim().parse().ok()).collect();
+        let message = response.headers().get(CONTROLLERS_HEADER).and_then(|message| message.to_str().ok());
+        let Some(message) = message else { return };
+        let present: Vec<SocketAddr> = message.split(',').filter_map(|address| address.trim().parse().ok()).collect();
         if !present.is_empty() {
             *self.present.lock().unwrap_or_else(PoisonError::into_inner) = Some(present);
         }
@@ -646,14 +659,14 @@ pub struct Conversation {
 /// Frames queued for the connection.
 type Frames = tokio::sync::mpsc::Receiver<Frame>;
 /// The maximum number of queued frames.
-const FRAMES_AHEAD: usize = 4;
+const QUEUED_FRAMES: usize = 4;
 
 /// Whether a host accepts a connection quickly.
 async fn accepts(address: SocketAddr) -> bool {
-    matches!(tokio::time::timeout(HURRY, tokio::net::TcpStream::connect(address)).await, Ok(Ok(_)))
+    matches!(tokio::time::timeout(CONNECT_PROBE_TIMEOUT, tokio::net::TcpStream::connect(address)).await, Ok(Ok(_)))
 }
 
-fn old_state_of(response: &reqwest::Response) -> Option<OldState> {
+fn old_state_of(response: &reqwest::Response) -> Option<StaleRead> {
     response.headers().get(OLD_STATE_HEADER)?.to_str().ok()?.parse().ok()
 }
 

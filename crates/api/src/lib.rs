@@ -9,7 +9,11 @@ pub mod client;
 pub mod clock;
 pub mod error;
 pub mod examination;
-pub mod old_state;
+pub mod stale_read;
+#[deprecated = "renamed to `stale_read`"]
+pub mod old_state {
+    pub use crate::stale_read::*;
+}
 pub mod openapi;
 pub mod operation;
 pub mod recovery;
@@ -24,7 +28,7 @@ pub mod volumes;
 
 pub use client::{Client, ClientError, Endpoint, Identity};
 pub use error::{ErrorBody, ErrorCode};
-pub use old_state::OldState;
+pub use stale_read::StaleRead;
 pub use task_log::{LOG_RECORDS, LogBlock, TaskLog};
 
 /// The header that carries a request's id from the CLI to every hop: 8 to 64 characters of `0-9a-zA-Z-`.

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use stack_model::{
-    Assignment, Digest, GuestAnswer, GuestWishes, ManifestSummary, NetworkDocument, NodeDescription, NodeId, NodeRole,
+    Assignment, AttachmentRequests, AttachmentResponse, Digest, ManifestSummary, NetworkDocument, NodeDescription,
+    NodeId, NodeRole,
 };
 use utoipa::{IntoParams, ToSchema};
 
@@ -176,7 +177,7 @@ pub struct GuestsRequest {
     /// Increases with each declaration of that incarnation. Older ones that arrive late are ignored.
     pub sequence: u64,
     /// By network and container.
-    pub guests: GuestWishes,
+    pub guests: AttachmentRequests,
 }
 
 /// The response to a declaration of standalone containers.
@@ -184,7 +185,7 @@ pub struct GuestsRequest {
 #[serde(deny_unknown_fields)]
 pub struct GuestsResponse {
     /// The result for each declared container, by network and container.
-    pub guests: BTreeMap<String, BTreeMap<String, GuestAnswer>>,
+    pub guests: BTreeMap<String, BTreeMap<String, AttachmentResponse>>,
 }
 
 /// `POST /v1/node/image-sources`: finds a source for an image blob, or checks a host's access to it.

@@ -15,7 +15,7 @@ use rusty_s3::{Credentials, S3Action, UrlStyle};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 /// Lifetime of a presigned URL. Each attempt is signed again.
-const SIGNED: Duration = Duration::from_secs(3600);
+const URL_LIFETIME: Duration = Duration::from_secs(3600);
 /// S3 requires at least 5 MiB.
 const MIN_PART_BYTES: u64 = 8 << 20;
 const MAX_PARTS: u64 = 10_000;
@@ -240,7 +240,7 @@ impl Bucket {
         let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
         action.with_prefix(self.prefix.clone());
         action.with_max_keys(1);
-        let sign = || action.sign(SIGNED);
+        let sign = || action.sign(URL_LIFETIME);
         let request = Request::new("list backups", Method::GET, &sign);
         // Retry once: a transient error must not fail a deploy, but a wrong address must still be reported quickly.
         let twice = async {
@@ -267,7 +267,7 @@ impl Bucket {
             if let Some(next) = &next {
                 action.with_continuation_token(next.clone());
             }
-            let response = self.send(Request::new("list backups", Method::GET, &|| action.sign(SIGNED))).await?;
+            let response = self.send(Request::new("list backups", Method::GET, &|| action.sign(URL_LIFETIME))).await?;
             let page = ListObjectsV2::parse_response(&response.text).map_err(|_| BucketError::Answer)?;
             let own = |key: &str| key.strip_prefix(&self.prefix).map(str::to_owned);
             names.extend(page.contents.iter().filter_map(|found| Some((own(&found.key)?, found.size.unwrap_or(0)))));
@@ -281,7 +281,7 @@ impl Bucket {
     pub(crate) async fn remove(&self, name: &str) -> Result<(), BucketError> {
         let object = self.object(name);
         let action = self.bucket.delete_object(Some(&self.credentials), &object);
-        self.send(Request::new("remove a backup", Method::DELETE, &|| action.sign(SIGNED))).await.map(drop)
+        self.send(Request::new("remove a backup", Method::DELETE, &|| action.sign(URL_LIFETIME))).await.map(drop)
     }
 
     /// `size` is only used to choose the part size.
@@ -298,13 +298,13 @@ impl Bucket {
             return self.put(self.bucket.put_object(Some(&self.credentials), &object), first).await.map(drop);
         }
         let action = self.bucket.create_multipart_upload(Some(&self.credentials), &object);
-        let response = self.send(Request::new("start a backup", Method::POST, &|| action.sign(SIGNED))).await?;
+        let response = self.send(Request::new("start a backup", Method::POST, &|| action.sign(URL_LIFETIME))).await?;
         let upload = CreateMultipartUpload::parse_response(&response.text).map_err(|_| BucketError::Answer)?;
         let written = self.write_parts(&object, upload.upload_id(), first, content).await;
         if written.is_err() {
             // Uploaded parts are billed until the upload is aborted.
             let action = self.bucket.abort_multipart_upload(Some(&self.credentials), &object, upload.upload_id());
-            let _ = self.send(Request::new("abort a backup", Method::DELETE, &|| action.sign(SIGNED))).await;
+            let _ = self.send(Request::new("abort a backup", Method::DELETE, &|| action.sign(URL_LIFETIME))).await;
         }
         written
     }
@@ -313,7 +313,7 @@ impl Bucket {
     async fn put<'a>(&self, mut action: impl S3Action<'a> + Sync, body: Bytes) -> Result<Response, BucketError> {
         let checksum = BASE64_STANDARD.encode(Md5::digest(&body));
         action.headers_mut().insert(CONTENT_MD5, checksum.clone());
-        let sign = || action.sign(SIGNED);
+        let sign = || action.sign(URL_LIFETIME);
         self.send(Request { body, checksum: Some(&checksum), ..Request::new("write a backup", Method::PUT, &sign) })
             .await
     }
@@ -337,7 +337,7 @@ impl Bucket {
             let etags = etags.iter().map(String::as_str);
             self.bucket.complete_multipart_upload(Some(&self.credentials), object, upload, etags)
         };
-        let (body, sign) = (action().body().into(), || action().sign(SIGNED));
+        let (body, sign) = (action().body().into(), || action().sign(URL_LIFETIME));
         let request = Request { body, is_completion: true, ..Request::new("complete a backup", Method::POST, &sign) };
         self.send(request).await.map(drop)
     }

@@ -19,7 +19,7 @@ pub use place::{Place, PlaceError};
 pub use stream::{ByteStream, open_stream, seal_stream};
 
 /// Maximum scrypt work factor. 2^20 rounds take seconds, while a corrupt file could demand hours.
-const MOST_WORK: u8 = 20;
+const MAX_WORK: u8 = 20;
 
 /// What a file is encrypted with.
 pub enum Lock {
@@ -180,7 +180,7 @@ fn decrypt<R: Read>(sealed: R, key: &Key) -> Result<impl Read + use<R>, SealErro
     let reader = match key {
         Key::Passphrase(passphrase) => {
             let mut identity = scrypt::Identity::new(passphrase.clone());
-            identity.set_max_work_factor(MOST_WORK);
+            identity.set_max_work_factor(MAX_WORK);
             decryptor.decrypt(std::iter::once(&identity as &dyn age::Identity))
         }
         Key::Identities(identities) => {

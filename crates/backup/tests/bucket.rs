@@ -72,8 +72,8 @@ fn a_bucket_keeps_the_newest_backups() {
         backups.check().await.unwrap();
         assert!(place("s3://backups/shop", "key:wrong").check().await.is_err());
 
-        let refused = place("s3://backups/shop", "key:wrong").write("x", &mut &b""[..], None).await.unwrap_err();
-        let text = format!("{refused:?} {refused}");
+        let rejected = place("s3://backups/shop", "key:wrong").write("x", &mut &b""[..], None).await.unwrap_err();
+        let text = format!("{rejected:?} {rejected}");
         assert!(text.contains("403") && !text.contains("Signature="), "{text}");
     });
 }

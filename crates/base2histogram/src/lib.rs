@@ -50,11 +50,11 @@ impl<T> Histogram<T> {
 
     /// The upper bound of the bucket that holds the quantile `thousandths`/1000; 0 if empty.
     fn at(&self, thousandths: u64) -> u64 {
-        let wanted = (u128::from(self.total) * u128::from(thousandths)).div_ceil(1000).max(1);
+        let requested = (u128::from(self.total) * u128::from(thousandths)).div_ceil(1000).max(1);
         let mut seen = 0_u128;
         for (bits, count) in (0_u32..).zip(&self.counts) {
             seen += u128::from(*count);
-            if seen >= wanted {
+            if seen >= requested {
                 return u64::MAX.checked_shr(u64::BITS - bits).unwrap_or(0);
             }
         }

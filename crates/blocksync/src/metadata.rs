@@ -60,7 +60,7 @@ pub(crate) fn write(file: BorrowedFd<'_>, metadata: &Metadata, filter: Attribute
     chownat(file, "", Some(Uid::from_raw(metadata.user)), Some(Gid::from_raw(metadata.group)), AtFlags::EMPTY_PATH)?;
     // This also removes any ACL that a new file inherited.
     for name in attribute_names(&path, filter)? {
-        if metadata.attributes.iter().all(|wanted| wanted.name != name) {
+        if metadata.attributes.iter().all(|requested| requested.name != name) {
             removexattr(&path, name.as_slice())?;
         }
     }

@@ -197,7 +197,7 @@ impl Pass<'_> {
                 self.directory(&opened, &status, stamp, known).map(Some)
             }
             (_, Some((target, is_new))) => {
-                if is_new || !matches!(&known, Some(Node::Link(former)) if *former == target) {
+                if is_new || !matches!(&known, Some(Node::Link(previous)) if *previous == target) {
                     self.put(Change::Link(Link { name, target: target.clone() }))?;
                 }
                 Ok(Some(Node::Link(target)))
@@ -239,12 +239,12 @@ impl Pass<'_> {
         if depth > MAX_DEPTH {
             return Err(self.failed("enter", io::Error::other("the directories are nested too deeply")));
         }
-        let (former, old) = match known {
-            Some(Node::Directory(former, entries)) => (former, entries),
+        let (previous, old) = match known {
+            Some(Node::Directory(previous, entries)) => (previous, entries),
             Some(Node::File(..) | Node::Special(_) | Node::Link(_)) | None => (None, Entries::new()),
         };
         let entries = self.entries(directory, old)?;
-        if self.entered == depth || former != Some(Stamp::of(status)) {
+        if self.entered == depth || previous != Some(Stamp::of(status)) {
             self.enter(depth)?;
             self.sink.put(Change::Leave(self.metadata(directory, status)?))?;
             self.entered = depth - 1;

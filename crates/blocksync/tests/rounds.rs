@@ -194,11 +194,11 @@ proptest! {
             if is_index_lost {
                 pair.forget_index();
             }
-            let (destination, former) = (pair.destination(), describe(&pair.destination().data()));
+            let (destination, previous) = (pair.destination(), describe(&pair.destination().data()));
             let stream = pair.round(|source| edit(source, &during));
             let cut = &stream[..(stream.len() - 1) * percent / 100];
             prop_assert!(destination.receive(&mut &*cut, b"cut off").is_err());
-            prop_assert_eq!(describe(&destination.data()), former);
+            prop_assert_eq!(describe(&destination.data()), previous);
             destination.commit(&mut stream.as_slice(), b"whole").unwrap();
             crash_while_applying(&destination, percent);
             prop_assert_eq!(destination.record().unwrap(), Some(b"whole".to_vec()));

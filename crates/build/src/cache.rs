@@ -16,9 +16,9 @@ use crate::error::BuildError;
 
 const PREFIX: &str = "build/";
 /// Granularity of a step's last-used time, in seconds.
-const TOUCH: u64 = 60;
+const TOUCH_INTERVAL: u64 = 60;
 /// Delay before new results are written to disk, so that writes are batched.
-const SETTLE: Duration = Duration::from_millis(200);
+const FLUSH_DELAY: Duration = Duration::from_millis(200);
 
 /// A host's build cache. Clones share the same state.
 #[derive(Clone)]
@@ -166,10 +166,10 @@ impl Cache {
     /// The newest result for a key.
     pub async fn find(&self, key: &Digest) -> Result<Option<Stored>, BuildError> {
         let (cache, key) = (self.clone(), key.clone());
-        tokio::task::spawn_blocking(move || cache.look(&key)).await.map_err(|_| BuildError::Interrupted)?
+        tokio::task::spawn_blocking(move || cache.lookup(&key)).await.map_err(|_| BuildError::Interrupted)?
     }
 
-    fn look(&self, key: &Digest) -> Result<Option<Stored>, BuildError> {
+    fn lookup(&self, key: &Digest) -> Result<Option<Stored>, BuildError> {
         let mut used = locked(&self.shared.used);
         let Some((name, Pin { step: Some(step), at, .. })) =
             self.images.last_step(&format!("{PREFIX}{}/", key.hex()))?
@@ -177,7 +177,7 @@ impl Cache {
             return Ok(None);
         };
         let Some(id) = name.rsplit('/').next().and_then(|id| Digest::from_hex(id).ok()) else { return Ok(None) };
-        if at + TOUCH < since_epoch().as_secs() {
+        if at + TOUCH_INTERVAL < since_epoch().as_secs() {
             self.images.touch_step(&name)?;
         }
         Ok(Some(Stored { hold: self.hold(&mut used, name), image: step.image.manifest, id }))
@@ -205,7 +205,7 @@ impl Cache {
         }
         let cache = self.clone();
         tokio::spawn(async move {
-            tokio::time::sleep(SETTLE).await;
+            tokio::time::sleep(FLUSH_DELAY).await;
             cache.shared.settles.store(false, Ordering::Release);
             let write = tokio::task::spawn_blocking(move || cache.images.write_steps());
             if let Ok(Err(error)) = write.await {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use stack_oci::Digest;
 
 use crate::cache::Hold;
-use crate::kept;
+use crate::context_cache;
 
 /// Prefix of their cache entry names.
 pub const PREFIX: &str = "mount/";
@@ -19,7 +19,7 @@ const NOTE: &str = "json";
 
 /// Usage metadata of a cache mount.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Note {
+pub struct MountMetadata {
     /// The id used in Dockerfiles.
     pub id: String,
     /// Disk usage.
@@ -72,7 +72,7 @@ fn seconds(time: io::Result<SystemTime>) -> u64 {
 }
 
 fn note(path: &Path, id: String) -> io::Result<()> {
-    let note = Note { id, bytes: size(path), used_at: seconds(Ok(SystemTime::now())) };
+    let note = MountMetadata { id, bytes: size(path), used_at: seconds(Ok(SystemTime::now())) };
     stack_durable::write_unsynced(&path.with_extension(NOTE), stack_durable::PUBLIC, &serde_json::to_vec(&note)?)
 }
 
@@ -90,7 +90,7 @@ fn size(directory: &Path) -> u64 {
 }
 
 /// Lists all cache mounts with their keys.
-pub fn list(parent: &Path) -> Vec<(String, Note)> {
+pub fn list(parent: &Path) -> Vec<(String, MountMetadata)> {
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
     let row = |entry: fs::DirEntry| {
         let path = entry.path();
@@ -98,7 +98,7 @@ pub fn list(parent: &Path) -> Vec<(String, Note)> {
         let note = fs::read(path.with_extension(NOTE)).ok().and_then(|text| serde_json::from_slice(&text).ok());
         // The metadata is missing if the daemon was killed.
         let used_at = || seconds(entry.metadata().and_then(|status| status.modified()));
-        Some((key, note.unwrap_or_else(|| Note { used_at: used_at(), ..Note::default() })))
+        Some((key, note.unwrap_or_else(|| MountMetadata { used_at: used_at(), ..MountMetadata::default() })))
     };
     entries.filter_map(row).collect()
 }
@@ -106,7 +106,7 @@ pub fn list(parent: &Path) -> Vec<(String, Note)> {
 /// Removes a cache mount and its metadata.
 pub fn remove(parent: &Path, key: &str) -> io::Result<()> {
     let path = parent.join(key);
-    kept::remove(&path)?;
+    context_cache::remove(&path)?;
     // Leftover metadata is harmless without its directory.
     let _ = fs::remove_file(path.with_extension(NOTE));
     Ok(())

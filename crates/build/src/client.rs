@@ -48,7 +48,7 @@ pub trait Client: Send + Sync {
     fn texts(&self) -> BoxFuture<'_, Result<Texts, BuildError>>;
 
     /// The files of a context: `context` for the main one, or the name of a named context.
-    fn files<'a>(&'a self, name: &'a str, wanted: Wanted) -> BoxFuture<'a, Result<Arc<Context>, BuildError>>;
+    fn files<'a>(&'a self, name: &'a str, requested: Wanted) -> BoxFuture<'a, Result<Arc<Context>, BuildError>>;
 
     /// Fetches a secret. `None` if the client has no secret with this id.
     fn secret<'a>(&'a self, _id: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, BuildError>> {
@@ -123,7 +123,7 @@ impl Client for Sent {
         })
     }
 
-    fn files<'a>(&'a self, name: &'a str, wanted: Wanted) -> BoxFuture<'a, Result<Arc<Context>, BuildError>> {
+    fn files<'a>(&'a self, name: &'a str, requested: Wanted) -> BoxFuture<'a, Result<Arc<Context>, BuildError>> {
         Box::pin(async move {
             if name != "context" {
                 return Err(BuildError::Client {
@@ -132,7 +132,7 @@ impl Client for Sent {
             }
             let context = Arc::clone(&self.context);
             let exclude = move || {
-                if let Some((_, ignore)) = &wanted.ignore {
+                if let Some((_, ignore)) = &requested.ignore {
                     context.exclude(ignore)?;
                 }
                 Ok(context)

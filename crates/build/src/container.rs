@@ -76,7 +76,7 @@ async fn remove(engine: &Engine, id: &ContainerId) {
 }
 
 /// Removes containers left by builds that a previous daemon did not finish.
-pub async fn remove_left(engine: &Engine) {
+pub async fn remove_leftovers(engine: &Engine) {
     for container in engine.list() {
         if container.labels.contains_key(LABEL) {
             remove(engine, &container.id).await;

@@ -14,9 +14,9 @@ use stack_images::unpack::Extraction;
 use tempfile::TempDir;
 use tokio::io::AsyncRead;
 
+use crate::context_cache;
 use crate::digests::Digests;
 use crate::error::BuildError;
-use crate::kept;
 use crate::limits::{self, Limits};
 
 /// Maximum size of a Dockerfile or `.dockerignore` file.
@@ -33,7 +33,7 @@ pub struct Context {
 impl Drop for Context {
     fn drop(&mut self) {
         if let Some(kept) = &self.kept {
-            kept::put(self.directory.path(), kept, self.digests.get());
+            context_cache::put(self.directory.path(), kept, self.digests.get());
         }
     }
 }
@@ -56,7 +56,7 @@ impl Context {
     /// files are kept afterwards.
     pub(crate) fn earlier(parent: &Path, kept: PathBuf) -> Result<Self, BuildError> {
         let mut context = Self::empty(parent)?;
-        kept::take(&kept, context.path());
+        context_cache::take(&kept, context.path());
         context.kept = Some(kept);
         Ok(context)
     }
@@ -108,7 +108,7 @@ impl Context {
 
     /// The digests of its files. Blocking.
     pub(crate) fn digests(&self) -> Digests {
-        let read = || self.kept.as_deref().map(kept::digests).unwrap_or_default();
+        let read = || self.kept.as_deref().map(context_cache::digests).unwrap_or_default();
         self.digests.get_or_init(read).clone()
     }
 

@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use crate::Builder;
 use crate::destination::{self, Target};
 use crate::error::BuildError;
-use crate::execute::{Job, Place};
+use crate::execute::{Job, StepFiles};
 use crate::fresh::{self, Fresh, Made};
 use crate::limits::unpack_problem;
 use crate::sources::{self, Form, Match};
@@ -58,15 +58,15 @@ pub async fn read<T: Send + 'static>(
 /// Runs a closure on the files of a context, stage or image.
 pub async fn on_files<T: Send + 'static>(
     job: &Job,
-    place: &Place,
+    place: &StepFiles,
     work: impl FnOnce(Files<'_>) -> T + Send + 'static,
 ) -> Result<T, BuildError> {
     match place {
-        Place::Context(context) => {
+        StepFiles::Context(context) => {
             let context = Arc::clone(context);
             blocking(move || Ok(work(Files::new(context.root()?.as_fd())))).await
         }
-        Place::Image(image) => read(&job.builder, image, work).await,
+        StepFiles::Image(image) => read(&job.builder, image, work).await,
     }
 }
 
@@ -127,7 +127,7 @@ async fn keep(job: &Job, changed: Arc<ImageFiles>, pin: String, description: Str
 /// Adds a source's matches to an image's files.
 async fn add(
     job: &Job,
-    (step, source, place, matches): (&CopyStep, &CopySource, &Place, &[Match]),
+    (step, source, place, matches): (&CopyStep, &CopySource, &StepFiles, &[Match]),
     changed: &Arc<ImageFiles>,
     target: &Arc<Target>,
 ) -> Result<Result<(), String>, BuildError> {
@@ -181,7 +181,7 @@ struct New {
 /// Writes a copy to a new path directly into a layer. `None` if it contains names that are special in layers.
 async fn straight(
     job: &Job,
-    (step, one, place): (&CopyStep, &Match, &Place),
+    (step, one, place): (&CopyStep, &Match, &StepFiles),
     (fresh, name, owner): (Fresh, Option<String>, Option<(u32, u32)>),
     New { root, pin, description }: New,
 ) -> Result<Result<Option<Digest>, String>, BuildError> {
@@ -209,7 +209,7 @@ async fn straight(
 
 /// Copies a file or directory with its owner and mode, for a command that may modify it. Also returns the path of the
 /// copy.
-pub async fn duplicate(job: &Job, place: &Place, path: &str, line: u32) -> Result<(TempDir, PathBuf), BuildError> {
+pub async fn duplicate(job: &Job, place: &StepFiles, path: &str, line: u32) -> Result<(TempDir, PathBuf), BuildError> {
     const NAME: &str = "source";
     let wrong = |problem| BuildError::Copy { line, problem };
     let make = || TempDir::with_prefix_in("copy-", job.builder.contexts());
@@ -251,7 +251,7 @@ pub async fn directory(
         let known = destination::resolve(files, &known);
         let fresh = match files.is_directory(&known) {
             true => Some(Fresh::default()),
-            false => fresh::look(files, &known, None, Made { owner, mode: 0o755 }),
+            false => fresh::check_destination(files, &known, None, Made { owner, mode: 0o755 }),
         };
         (known, owner, fresh)
     };

@@ -43,7 +43,7 @@ pub fn find(files: Files<'_>, step: &CopyStep, matches: &[Match]) -> Result<Targ
     // Docker creates directories with umask 022 and without special bits.
     let mode =
         step.mode.as_deref().and_then(|mode| u32::from_str_radix(mode, 8).ok()).map_or(0o755, |mode| mode & 0o755);
-    let look = |name: Option<&str>| fresh::look(files, &directory, name, Made { owner, mode });
+    let look = |name: Option<&str>| fresh::check_destination(files, &directory, name, Made { owner, mode });
     let fresh = match (step.sources.as_slice(), matches) {
         ([CopySource::Files { .. }], [Match { form: Form::Directory, .. }]) => look(None),
         ([CopySource::Files { .. }], [one @ Match { form: Form::File, .. }]) => {

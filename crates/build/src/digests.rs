@@ -13,7 +13,7 @@ use stack_images::pack::FileDigests;
 use stack_oci::Digest;
 
 /// The first and last lines of the cache file.
-const FORM: &str = "digests 1";
+const HEADER: &str = "digests 1";
 const END: &str = "end";
 /// A digest is evicted after this many builds without being used.
 const UNUSED: u8 = 20;
@@ -37,7 +37,7 @@ impl Version {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Known {
+struct CachedDigest {
     version: Version,
     /// Number of builds since the last use.
     unused: u8,
@@ -46,7 +46,7 @@ struct Known {
 
 /// The digests of one context. Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub struct Digests(Arc<Mutex<HashMap<u64, Known>>>);
+pub struct Digests(Arc<Mutex<HashMap<u64, CachedDigest>>>);
 
 impl FileDigests for Digests {
     fn find(&mut self, status: &FileStat) -> Option<Digest> {
@@ -60,13 +60,13 @@ impl FileDigests for Digests {
         let version = Version::of(status);
         // Cache only if the ctime is in the past. Otherwise a later change could leave the timestamps the same.
         if version.changed < began {
-            self.files().insert(status.st_ino, Known { version, unused: 0, digest: digest.clone() });
+            self.files().insert(status.st_ino, CachedDigest { version, unused: 0, digest: digest.clone() });
         }
     }
 }
 
 impl Digests {
-    fn files(&self) -> MutexGuard<'_, HashMap<u64, Known>> {
+    fn files(&self) -> MutexGuard<'_, HashMap<u64, CachedDigest>> {
         // Ignore poisoning: a panic cannot leave the value inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -79,8 +79,9 @@ impl Digests {
 
     /// Replaces the cache file.
     pub fn write(&self, path: &Path) -> io::Result<()> {
-        let mut text = format!("{FORM}\n");
-        for (inode, Known { version, unused, digest }) in self.files().iter().filter(|(_, known)| known.unused < UNUSED)
+        let mut text = format!("{HEADER}\n");
+        for (inode, CachedDigest { version, unused, digest }) in
+            self.files().iter().filter(|(_, known)| known.unused < UNUSED)
         {
             let Version { size, modified, changed } = version;
             let (unused, digest) = (unused + 1, digest.hex());
@@ -96,18 +97,18 @@ impl Digests {
     }
 }
 
-fn parsed(text: &str) -> Option<HashMap<u64, Known>> {
-    let lines = text.strip_prefix(FORM)?.strip_suffix(END)?.trim_start().lines();
+fn parsed(text: &str) -> Option<HashMap<u64, CachedDigest>> {
+    let lines = text.strip_prefix(HEADER)?.strip_suffix(END)?.trim_start().lines();
     lines.map(line).collect()
 }
 
-fn line(text: &str) -> Option<(u64, Known)> {
+fn line(text: &str) -> Option<(u64, CachedDigest)> {
     let mut parts = text.split(' ');
     let inode = parts.next()?.parse().ok()?;
     let mut number = || parts.next()?.parse::<i64>().ok();
     let version = Version { size: number()?, modified: (number()?, number()?), changed: (number()?, number()?) };
     let unused = number()?.try_into().ok()?;
-    Some((inode, Known { version, unused, digest: Digest::from_hex(parts.next()?).ok()? }))
+    Some((inode, CachedDigest { version, unused, digest: Digest::from_hex(parts.next()?).ok()? }))
 }
 
 #[cfg(test)]
@@ -152,16 +153,16 @@ mod tests {
         let record = directory.path().join("record");
         let line = format!("5 1 2 3 4 5 {} {}", UNUSED - 1, Digest::of(b"").hex());
         for (text, count) in [
-            (format!("{FORM}\n{line}\n{END}"), 1),
-            (format!("{FORM}\n{END}"), 0),
-            (format!("{FORM}\n{line}\n"), 0),
-            (format!("{FORM}\n5 1\n{END}"), 0),
+            (format!("{HEADER}\n{line}\n{END}"), 1),
+            (format!("{HEADER}\n{END}"), 0),
+            (format!("{HEADER}\n{line}\n"), 0),
+            (format!("{HEADER}\n5 1\n{END}"), 0),
             (String::new(), 0),
         ] {
             fs::write(&record, &text).unwrap();
             assert_eq!(Digests::read(&record).files().len(), count, "{text}");
         }
-        fs::write(&record, format!("{FORM}\n{line}\n{END}")).unwrap();
+        fs::write(&record, format!("{HEADER}\n{line}\n{END}")).unwrap();
         for count in [1, 0] {
             Digests::read(&record).write(&record).unwrap();
             assert_eq!(Digests::read(&record).files().len(), count);

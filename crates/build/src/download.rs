@@ -43,7 +43,7 @@ pub async fn repository(job: &Job, source: &GitSource, index: usize, line: u32) 
     let fetched = git::fetch(&access, source, context.path()).await;
     let notes = access.notes();
     if !notes.is_empty() {
-        job.tell(index, StepEvent::Output { bytes: notes.into_bytes(), is_stderr: false }).await;
+        job.emit(index, StepEvent::Output { bytes: notes.into_bytes(), is_stderr: false }).await;
     }
     fetched.map_err(|error| BuildError::Copy { line, problem: stack_faults::full_text(&error) })?;
     Ok(context)

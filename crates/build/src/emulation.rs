@@ -9,10 +9,10 @@ use stack_oci::Platform;
 /// The directory of registered emulators.
 const EMULATORS: &str = "/proc/sys/fs/binfmt_misc";
 /// Position of the ELF machine field, in hex digits.
-const PROCESSOR: std::ops::Range<usize> = 36..40;
+const ELF_MACHINE: std::ops::Range<usize> = 36..40;
 
 /// Architectures by ELF machine value, in file byte order.
-const PROCESSORS: [(&str, &str); 10] = [
+const ELF_MACHINES: [(&str, &str); 10] = [
     ("3e00", "amd64"),
     ("0300", "386"),
     ("b700", "arm64"),
@@ -34,7 +34,7 @@ pub fn platforms(host: &Platform) -> Vec<Platform> {
         variant: (architecture == "arm").then(|| "v7".to_owned()),
     };
     let mut all = vec![Platform { variant: host.architecture_variant().map(str::to_owned), ..host.clone() }];
-    let beside = PROCESSORS.iter().map(|(_, architecture)| linux(architecture));
+    let beside = ELF_MACHINES.iter().map(|(_, architecture)| linux(architecture));
     all.extend(beside.filter(|other| other.architecture != host.architecture && host.suits(other).is_some()));
     for architecture in emulated(Path::new(EMULATORS)) {
         if all.iter().all(|known| known.architecture != architecture) {
@@ -45,9 +45,9 @@ pub fn platforms(host: &Platform) -> Vec<Platform> {
 }
 
 /// Whether this host can run binaries for a platform.
-pub fn runs(host: &Platform, wanted: &Platform) -> bool {
-    wanted.architecture == host.architecture
-        || platforms(host).iter().any(|known| known.os == wanted.os && known.architecture == wanted.architecture)
+pub fn runs(host: &Platform, requested: &Platform) -> bool {
+    requested.architecture == host.architecture
+        || platforms(host).iter().any(|known| known.os == requested.os && known.architecture == requested.architecture)
 }
 
 /// The architectures of emulators that also work in containers.
@@ -68,8 +68,8 @@ fn architecture(description: &str) -> Option<&'static str> {
     if description.lines().next() != Some("enabled") || !value("flags:")?.contains('F') || value("offset")? != "0" {
         return None;
     }
-    let processor = value("magic").filter(|magic| magic.starts_with("7f454c46"))?.get(PROCESSOR)?;
-    PROCESSORS.iter().find(|(known, _)| *known == processor).map(|(_, architecture)| *architecture)
+    let processor = value("magic").filter(|magic| magic.starts_with("7f454c46"))?.get(ELF_MACHINE)?;
+    ELF_MACHINES.iter().find(|(known, _)| *known == processor).map(|(_, architecture)| *architecture)
 }
 
 #[cfg(test)]

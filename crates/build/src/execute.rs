@@ -16,13 +16,13 @@ use crate::client::{Client, Wanted};
 use crate::context::Context;
 use crate::digests::Digests;
 use crate::error::BuildError;
-use crate::exchange::{CachePlace, Imported, Known, Steps};
+use crate::exchange::{CacheLocation, Imported, KnownStep, Steps};
 use crate::limits::within;
 use crate::plan::{Planned, planned};
 use crate::{Builder, Built, Event, Listener, Request, StepEvent, StepNetwork, copy, download, finish, step};
 
 /// Concurrent steps per CPU. Many steps wait on disk or network I/O.
-const PLACES: usize = 4;
+const STEPS_PER_CPU: usize = 4;
 
 /// State shared by the steps of a build.
 pub struct Job {
@@ -52,14 +52,14 @@ pub struct Job {
 
 /// The location of a step's files.
 #[derive(Clone)]
-pub enum Place {
+pub enum StepFiles {
     /// An image, by manifest digest.
     Image(Digest),
     /// The build context.
     Context(Arc<Context>),
 }
 
-impl Place {
+impl StepFiles {
     /// The cached digests of its files. Blocking.
     pub fn digests(&self) -> Digests {
         match self {
@@ -80,17 +80,17 @@ impl Place {
 /// The result of a step.
 pub struct Made {
     /// Its files, which are available locally after [`Self::ready`].
-    pub place: Place,
+    pub place: StepFiles,
     /// Represents this result in the keys of later steps. A context has no id, because it is keyed by content.
     pub id: Option<Digest>,
     /// Protects the result from pruning.
     _hold: Option<Hold>,
     /// Set if the result is in a remote cache.
-    away: Option<Away>,
+    away: Option<RemoteResult>,
 }
 
 /// A result in a remote cache. It is fetched when a step needs its files.
-pub struct Away {
+pub struct RemoteResult {
     index: usize,
     key: Digest,
     id: Digest,
@@ -100,29 +100,29 @@ pub struct Away {
 
 impl Made {
     pub fn here(Stored { hold, image, id }: Stored) -> Self {
-        Self { place: Place::Image(image), id: Some(id), _hold: Some(hold), away: None }
+        Self { place: StepFiles::Image(image), id: Some(id), _hold: Some(hold), away: None }
     }
 
-    pub fn away(index: usize, known: &Known, key: Digest, inputs: &[Arc<Self>]) -> Self {
-        let away = Away { index, key, id: known.id.clone(), inputs: inputs.to_vec(), here: OnceCell::new() };
-        Self { place: Place::Image(known.image.clone()), id: Some(known.id.clone()), _hold: None, away: Some(away) }
+    pub fn away(index: usize, known: &KnownStep, key: Digest, inputs: &[Arc<Self>]) -> Self {
+        let away = RemoteResult { index, key, id: known.id.clone(), inputs: inputs.to_vec(), here: OnceCell::new() };
+        Self { place: StepFiles::Image(known.image.clone()), id: Some(known.id.clone()), _hold: None, away: Some(away) }
     }
 
     fn files(context: Arc<Context>) -> Self {
-        Self { place: Place::Context(context), id: None, _hold: None, away: None }
+        Self { place: StepFiles::Context(context), id: None, _hold: None, away: None }
     }
 
     /// Makes the files available locally.
-    pub fn ready<'a>(&'a self, job: &'a Arc<Job>) -> BoxFuture<'a, Result<Place, BuildError>> {
+    pub fn ready<'a>(&'a self, job: &'a Arc<Job>) -> BoxFuture<'a, Result<StepFiles, BuildError>> {
         Box::pin(async move {
             let Some(away) = &self.away else { return Ok(self.place.clone()) };
             let (_, image) = away.here.get_or_try_init(|| away.bring(job)).await?;
-            Ok(Place::Image(image.clone()))
+            Ok(StepFiles::Image(image.clone()))
         })
     }
 }
 
-impl Away {
+impl RemoteResult {
     /// Fetches the result from the remote cache, or else runs the step.
     async fn bring(&self, job: &Arc<Job>) -> Result<(Hold, Digest), BuildError> {
         let hold = job.builder.cache.name(&self.key, &self.id);
@@ -132,7 +132,7 @@ impl Away {
         let again = async {
             job.start(self.index).await;
             let image = step::again(job, self.index, &hold.pin, &self.inputs).await?;
-            job.tell(self.index, StepEvent::Done { image: image.hex().to_owned() }).await;
+            job.emit(self.index, StepEvent::Done { image: image.hex().to_owned() }).await;
             Ok((hold, image))
         };
         attempt(job, self.index, again).await
@@ -141,7 +141,7 @@ impl Away {
 
 impl Job {
     /// Emits a step event. Contexts are not shown to users as steps.
-    pub async fn tell(&self, index: usize, what: StepEvent) {
+    pub async fn emit(&self, index: usize, what: StepEvent) {
         let is_step = |node: &&Node| !matches!(node.step, Step::Context { .. });
         let Some(node) = self.graph.nodes.get(index) else { return };
         let number = self.graph.nodes.iter().take(index + 1).filter(is_step).count();
@@ -163,7 +163,7 @@ impl Job {
 
     /// Adds a warning to the output of a step.
     pub async fn warn(&self, index: usize, text: &str) {
-        self.tell(index, StepEvent::Output { bytes: format!("warning: {text}\n").into_bytes(), is_stderr: true }).await;
+        self.emit(index, StepEvent::Output { bytes: format!("warning: {text}\n").into_bytes(), is_stderr: true }).await;
     }
 
     /// Whether the build may reuse a result from the local cache.
@@ -177,7 +177,7 @@ impl Job {
         let nodes = &self.graph.nodes;
         let Some(node) = nodes.get(index) else { return };
         let inputs = node.inputs.iter().filter_map(|NodeId(input)| Some(nodes.get(*input)?.digest.clone())).collect();
-        self.tell(index, StepEvent::Started { description: node.description.clone(), inputs }).await;
+        self.emit(index, StepEvent::Started { description: node.description.clone(), inputs }).await;
     }
 
     fn steps(&self) -> MutexGuard<'_, Steps> {
@@ -187,7 +187,8 @@ impl Job {
 
     /// Records a result for cache export.
     pub fn note(&self, key: &Digest, (image, id): (&Digest, &Digest), description: &str) {
-        let known = Known { image: image.clone(), id: id.clone(), description: description.to_owned(), layers: None };
+        let known =
+            KnownStep { image: image.clone(), id: id.clone(), description: description.to_owned(), layers: None };
         self.steps().insert(key.clone(), known);
     }
 
@@ -211,7 +212,8 @@ pub async fn build(builder: &Builder, mut request: Request, listener: Listener) 
         tokio::join!(planned(builder, &mut request, &listener), imported(builder, &*client, &caches.from, &listener));
     let Planned { graph, leases, held, ignore } = planned?;
     reset_cache_mounts(builder, &graph).await?;
-    let layers = |place: &CachePlace| diff_ids(builder, &builder.engine.images().get(&place.to_string()).ok()?.digest);
+    let layers =
+        |place: &CacheLocation| diff_ids(builder, &builder.engine.images().get(&place.to_string()).ok()?.digest);
     let reusable = caches.is_exclusive.then(|| caches.from.iter().filter_map(layers).collect());
     let job = Arc::new(Job {
         builder: builder.clone(),
@@ -226,7 +228,7 @@ pub async fn build(builder: &Builder, mut request: Request, listener: Listener) 
         held: Mutex::new(held),
         network: request.network,
         reusable,
-        places: Semaphore::new(std::thread::available_parallelism().map_or(1, NonZero::get) * PLACES),
+        places: Semaphore::new(std::thread::available_parallelism().map_or(1, NonZero::get) * STEPS_PER_CPU),
         steps: Mutex::default(),
     });
     let results = all(&job).await?;
@@ -256,7 +258,7 @@ async fn reset_cache_mounts(builder: &Builder, graph: &Graph) -> Result<(), Buil
 }
 
 /// Imports remote caches. A failure does not fail the build.
-async fn imported(builder: &Builder, client: &dyn Client, places: &[CachePlace], listener: &Listener) -> Imported {
+async fn imported(builder: &Builder, client: &dyn Client, places: &[CacheLocation], listener: &Listener) -> Imported {
     let mut imported = Imported::default();
     for place in places {
         let title = format!("importing cache manifest from {place}");
@@ -304,7 +306,7 @@ async fn attempt<T>(
         && let Some(node) = job.graph.nodes.get(index)
     {
         let lines = (node.span.line, node.span.last_line);
-        job.tell(index, StepEvent::Failed { lines, problem: error.reason() }).await;
+        job.emit(index, StepEvent::Failed { lines, problem: error.reason() }).await;
     }
     made
 }
@@ -327,8 +329,8 @@ async fn made(job: &Arc<Job>, index: usize, inputs: &[Arc<Made>]) -> Result<Made
     }
     let made = step::result(job, index, inputs).await?;
     job.builder.cache.settle();
-    if let Place::Image(image) = &made.place {
-        job.tell(index, StepEvent::Done { image: image.hex().to_owned() }).await;
+    if let StepFiles::Image(image) = &made.place {
+        job.emit(index, StepEvent::Done { image: image.hex().to_owned() }).await;
     }
     Ok(made)
 }

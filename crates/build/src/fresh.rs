@@ -11,7 +11,7 @@ use stack_images::tar_reader::{Entry, Kind, TarReader};
 use crate::sources::described;
 
 /// Maximum number of symlinks and directories above a destination.
-const DEEPEST: usize = 64;
+const MAX_DEPTH: usize = 64;
 
 /// A destination that does not exist yet.
 #[derive(Default)]
@@ -31,9 +31,9 @@ pub struct Made {
 
 /// Checks whether a destination qualifies. `directory` is the target directory and `name` the name of a single file.
 /// Returns `None` if the destination exists and is not an empty directory, or if its path contains a symlink.
-pub fn look(files: Files<'_>, directory: &str, name: Option<&str>, made: Made) -> Option<Fresh> {
+pub fn check_destination(files: Files<'_>, directory: &str, name: Option<&str>, made: Made) -> Option<Fresh> {
     let parts: Vec<&str> = directory.split('/').filter(|part| !part.is_empty()).collect();
-    if parts.len() > DEEPEST
+    if parts.len() > MAX_DEPTH
         || parts.iter().chain(&name).any(|part| matches!(*part, "." | "..") || part.starts_with(".wh."))
     {
         return None;

@@ -6,7 +6,7 @@ use stack_oci::document::{CONFIGURATION_LIMIT, Document, MANIFEST_LIMIT, choose,
 use stack_oci::{Digest, Platform};
 
 use crate::cache::Stored;
-use crate::exchange::{CachePlace, document, fetch};
+use crate::exchange::{CacheLocation, document, fetch};
 use crate::step::key;
 use crate::{Builder, Client};
 
@@ -17,25 +17,27 @@ const MAX_INDEXES: usize = 4;
 
 /// Imports the image `STORE[:TAG]@DIGEST` into the cache.
 pub async fn import(builder: &Builder, client: &dyn Client, name: &str, platform: &Platform) -> Result<Stored, String> {
-    let told = |error: &dyn std::error::Error| stack_faults::full_text(error);
+    let reported = |error: &dyn std::error::Error| stack_faults::full_text(error);
     let (store, digest) = name.split_once('@').ok_or("its name has no digest")?;
     let store = format!("oci:{}", store.split(':').next().unwrap_or(store));
-    let mut digest = digest.parse::<Digest>().map_err(|error| told(&error))?;
+    let mut digest = digest.parse::<Digest>().map_err(|error| reported(&error))?;
     let mut indexes = 0;
     let manifest = loop {
         let text = document(client, &store, &digest, MANIFEST_LIMIT).await?;
-        match parse_document(&digest, &text).map_err(|error| told(&error))? {
+        match parse_document(&digest, &text).map_err(|error| reported(&error))? {
             Document::Manifest(manifest) => break manifest,
             Document::Index(_) if indexes == MAX_INDEXES => {
                 return Err(format!("it nests more than {MAX_INDEXES} indexes"));
             }
-            Document::Index(index) => digest = choose(&index, platform).map_err(|error| told(&error))?.digest.clone(),
+            Document::Index(index) => {
+                digest = choose(&index, platform).map_err(|error| reported(&error))?.digest.clone()
+            }
         }
         indexes += 1;
     };
     let text = document(client, &store, &manifest.config.digest, CONFIGURATION_LIMIT).await?;
     let parsed = parse_configuration(&manifest.config.digest, &text, manifest.layers.len());
-    let layers = manifest.layers.into_iter().zip(parsed.map_err(|error| told(&error))?.diff_ids);
+    let layers = manifest.layers.into_iter().zip(parsed.map_err(|error| reported(&error))?.diff_ids);
     let layers: Vec<StepLayer> = layers
         .map(|(layer, diff_id)| StepLayer {
             blob: layer.digest,
@@ -44,7 +46,8 @@ pub async fn import(builder: &Builder, client: &dyn Client, name: &str, platform
             media_type: layer.media_type,
         })
         .collect();
-    let _lease = fetch(builder.engine.images(), client, &CachePlace::Client { store, digest: None }, &layers).await?;
+    let _lease =
+        fetch(builder.engine.images(), client, &CacheLocation::Client { store, digest: None }, &layers).await?;
     let key = key(&["layout", digest.as_str()]);
     let stored = builder.cache.find_or_make(&key, move |images, pin| {
         let configuration = &|_: &[Digest]| text.clone();

@@ -10,6 +10,7 @@ mod cache_mounts;
 mod client;
 mod container;
 mod context;
+mod context_cache;
 mod copy;
 mod destination;
 mod digests;
@@ -22,16 +23,15 @@ mod execute;
 mod finish;
 mod fresh;
 mod git;
-mod kept;
 mod layout;
 mod limits;
 mod mode;
 mod mounts;
 mod plan;
-mod private;
 mod received;
 mod remote;
 mod run;
+mod secrets;
 mod sources;
 mod step;
 
@@ -54,7 +54,7 @@ pub use crate::client::{Agent, Client, Sent, Stream, Texts, Wanted};
 pub use crate::context::Context;
 pub use crate::emulation::platforms;
 pub use crate::error::BuildError;
-pub use crate::exchange::{AskedTarget, CacheError, CacheOption, CacheOptions, CachePlace, CacheTarget};
+pub use crate::exchange::{CacheError, CacheLocation, CacheOption, CacheOptions, CacheTarget, RequestedTarget};
 pub use crate::layout::OCI_LAYOUT;
 pub use crate::limits::Limits;
 pub use crate::received::{Agents, Listing, ReceiveError, Received, ReceivedBuild};
@@ -101,7 +101,7 @@ pub enum StepNetwork {
 #[derive(Debug, Clone, Default)]
 pub struct Caches {
     /// Caches to import.
-    pub from: Vec<CachePlace>,
+    pub from: Vec<CacheLocation>,
     /// Whether to embed an inline cache in the image.
     pub inline: bool,
     /// Whether [`Builder::write_cache`] will be called.
@@ -286,7 +286,7 @@ impl Builder {
     /// Removes leftovers of builds interrupted by a daemon restart. It runs only once, and builds wait for it.
     pub async fn clean(&self) {
         let clean = async || {
-            container::remove_left(&self.engine).await;
+            container::remove_leftovers(&self.engine).await;
             // Build files may include setuid binaries, so only root gets access.
             let private = || {
                 std::fs::create_dir_all(&self.directory)?;
@@ -295,10 +295,10 @@ impl Builder {
             if let Err(error) = private() {
                 tracing::warn!(%error, "could not create the build directory");
             }
-            kept::remove_left(&self.kept());
-            kept::remove_left(&self.cache.mounts);
-            kept::trim(&self.kept());
-            if let Err(error) = private::remove_left(&self.secrets()) {
+            context_cache::remove_leftovers(&self.kept());
+            context_cache::remove_leftovers(&self.cache.mounts);
+            context_cache::trim(&self.kept());
+            if let Err(error) = secrets::remove_leftovers(&self.secrets()) {
                 tracing::warn!(%error, "could not remove old build secrets");
             }
             match std::fs::remove_dir_all(self.contexts()) {
@@ -429,7 +429,7 @@ impl Builder {
     /// Fails if the records cannot be written or space cannot be freed.
     pub async fn prune(&self, keep: u64, before: Option<u64>, filter: CacheFilter) -> Result<Pruned, BuildError> {
         if keep == 0 && before.is_none() && filter.matches_contexts() {
-            kept::clear(&self.kept()).map_err(BuildError::io("remove the files of earlier builds"))?;
+            context_cache::clear(&self.kept()).map_err(BuildError::io("remove the files of earlier builds"))?;
         }
         self.cache.prune(keep, before, filter).await
     }

@@ -15,8 +15,8 @@ use tokio::sync::OwnedMutexGuard;
 use crate::cache_mounts::{Used, legacy_key};
 use crate::copy;
 use crate::error::BuildError;
-use crate::execute::{Job, Place};
-use crate::private::Private;
+use crate::execute::{Job, StepFiles};
+use crate::secrets::Private;
 use crate::step::{Source, key};
 
 /// Resources that a command's mounts hold until it exits.
@@ -54,7 +54,7 @@ pub async fn mounts(
     line: u32,
     held: &mut Held,
 ) -> Result<Vec<ContainerMount>, BuildError> {
-    let refused = |what: String| BuildError::NotSupported { line, what };
+    let rejected = |what: String| BuildError::NotSupported { line, what };
     let bind = |path: PathBuf| ContainerMountSource::Bind {
         path,
         create_host_path: false,
@@ -90,11 +90,11 @@ pub async fn mounts(
                         held.directories.push(copy);
                         bind(path)
                     }
-                    Place::Context(context) => {
+                    StepFiles::Context(context) => {
                         let place = context.place(source);
                         bind(place.map_err(|error| BuildError::Copy { line, problem: format!("{source}: {error}") })?)
                     }
-                    Place::Image(image) => ContainerMountSource::Image {
+                    StepFiles::Image(image) => ContainerMountSource::Image {
                         reference: image.to_string(),
                         subpath: Some(source.trim_matches('/').to_owned()).filter(|path| !path.is_empty()),
                     },
@@ -111,7 +111,7 @@ pub async fn mounts(
                 let Some(content) = job.client.secret(id).await? else {
                     if *required {
                         let hint = "pass it with `--secret`; the classic builder does not support secrets";
-                        return Err(refused(format!("the build has no secret `{id}` ({hint})")));
+                        return Err(rejected(format!("the build has no secret `{id}` ({hint})")));
                     }
                     held.empty_variables.extend(environment.clone());
                     continue;
@@ -128,7 +128,7 @@ pub async fn mounts(
                 if !job.client.has_agent(id).await? {
                     if *required {
                         let hint = "pass it with `--ssh`; the classic builder does not support SSH agents";
-                        return Err(refused(format!("the build has no SSH agent `{id}` ({hint})")));
+                        return Err(rejected(format!("the build has no SSH agent `{id}` ({hint})")));
                     }
                     continue;
                 }
@@ -184,7 +184,7 @@ async fn cache(
     }
     let (_directory, first) = match seed {
         Some((files, path)) => copy::duplicate(job, &files.place, path, line).await?,
-        None => copy::duplicate(job, &Place::Context(job.blank.clone()), "/", line).await?,
+        None => copy::duplicate(job, &StepFiles::Context(job.blank.clone()), "/", line).await?,
     };
     if !first.is_dir() {
         return Err(BuildError::Copy {

@@ -92,42 +92,46 @@ async fn base(
     missing: &MissingImage,
     listener: &Listener,
 ) -> Result<Image, BuildError> {
-    let MissingImage { request: wanted, span, similar_stage } = missing;
+    let MissingImage { request: requested, span, similar_stage } = missing;
     let images = builder.engine.images();
-    let is_native = images.platform().architecture == wanted.platform.architecture;
-    if let Some(digest) = wanted.reference.strip_prefix(RESULT) {
+    let is_native = images.platform().architecture == requested.platform.architecture;
+    if let Some(digest) = requested.reference.strip_prefix(RESULT) {
         let image = images.get(digest).map_err(stack_images::CommitError::from)?;
-        if has_platform(&image, &wanted.platform) {
+        if has_platform(&image, &requested.platform) {
             return Ok(image);
         }
-        let what =
-            format!("the result of another build is not available for {}: build it for all platforms", wanted.platform);
+        let what = format!(
+            "the result of another build is not available for {}: build it for all platforms",
+            requested.platform
+        );
         return Err(BuildError::NotSupported { line: span.line, what });
     }
     if !request.pull
-        && let Ok(image) = images.get(&wanted.reference)
-        && (is_native || has_platform(&image, &wanted.platform))
+        && let Ok(image) = images.get(&requested.reference)
+        && (is_native || has_platform(&image, &requested.platform))
     {
         return Ok(image);
     }
-    let reference: Reference =
-        wanted.reference.parse().map_err(|error| BuildError::Dockerfile(format!("{}: {error}", wanted.reference)))?;
+    let reference: Reference = requested
+        .reference
+        .parse()
+        .map_err(|error| BuildError::Dockerfile(format!("{}: {error}", requested.reference)))?;
     // The index of a multi-platform cluster image is stored locally.
-    let listed = reference.digest().and_then(|index| images.listed_platform(index, &wanted.platform));
+    let listed = reference.digest().and_then(|index| images.listed_platform(index, &requested.platform));
     if let Some(image) = listed.and_then(|listed| images.get(listed.as_str()).ok()) {
         return Ok(image);
     }
     let credentials = request.client.credentials(reference.registry()).await;
     let credentials = credentials.as_ref();
     // Drop progress events if the client is slow.
-    let told = |progress| drop(listener.try_send(Event::Pull { reference: reference.familiar(), progress }));
+    let reported = |progress| drop(listener.try_send(Event::Pull { reference: reference.familiar(), progress }));
     let pull = async {
         if is_native {
-            return images.pull(&reference, credentials, &told).await;
+            return images.pull(&reference, credentials, &reported).await;
         }
         // Pull by digest, so that the tag keeps pointing to the image for this host's platform.
-        let digest = images.resolve_platform(&reference, credentials, &wanted.platform).await?;
-        images.pull(&reference.only(&digest), credentials, &told).await
+        let digest = images.resolve_platform(&reference, credentials, &requested.platform).await?;
+        images.pull(&reference.only(&digest), credentials, &reported).await
     };
     let pulled = pull.await;
     let problem = pulled.as_ref().err().map(|error| stack_faults::full_text(error));
@@ -141,6 +145,6 @@ async fn base(
     })
 }
 
-fn has_platform(image: &Image, wanted: &Platform) -> bool {
-    ImageConfiguration::read(&image.raw_config).is_ok_and(|found| wanted.suits(&found.platform()).is_some())
+fn has_platform(image: &Image, requested: &Platform) -> bool {
+    ImageConfiguration::read(&image.raw_config).is_ok_and(|found| requested.suits(&found.platform()).is_some())
 }

@@ -33,15 +33,15 @@ use crate::limits::unpack_problem;
 use crate::received::difference::{Change, Difference, order};
 
 /// Maximum total size in bytes.
-const KEPT: u64 = 10 << 30;
+const MAX_BYTES: u64 = 10 << 30;
 /// How long an unused file is kept.
-const UNUSED: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+const UNUSED_TTL: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 /// A file used within this period is never removed, because its build may be about to start.
-const SAFE: Duration = Duration::from_secs(60 * 60);
+const MIN_AGE: Duration = Duration::from_secs(60 * 60);
 /// Granularity of a file's last-used time.
-const TOUCH: Duration = Duration::from_secs(60);
+const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
 /// Copy chunk size in bytes.
-const PIECE: usize = 128 << 10;
+const CHUNK_SIZE: usize = 128 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
@@ -145,7 +145,7 @@ impl Received {
     pub async fn context(&self, name: &str, context: &Digest) -> Result<Context, ReceiveError> {
         self.builder.clean().await;
         let (store, contexts, context) = (self.store.clone(), self.builder.contexts(), context.clone());
-        let kept = Kept { directory: self.builder.kept(), name: Digest::of(name.as_bytes()), boot: boot() };
+        let kept = CachedContexts { directory: self.builder.kept(), name: Digest::of(name.as_bytes()), boot: boot() };
         let limits = self.builder.limits.unpacking(&self.builder.directory);
         tokio::task::spawn_blocking(move || store.make(&contexts, &kept, &context, limits))
             .await
@@ -155,7 +155,7 @@ impl Received {
     /// Removes expired files, then the least recently used ones until the store is within its limit.
     pub async fn collect(&self) {
         let directory = self.store.0.clone();
-        let work = move || collect(&directory, KEPT, SystemTime::now());
+        let work = move || collect(&directory, MAX_BYTES, SystemTime::now());
         match tokio::task::spawn_blocking(work).await {
             Ok(Ok(0)) | Err(_) => {}
             Ok(Ok(bytes)) => tracing::info!(bytes, "removed unused build files"),
@@ -212,7 +212,7 @@ impl Store {
     }
 
     fn keep_files(&self, sent: &mut dyn Read) -> Result<Vec<Digest>, ReceiveError> {
-        let mut sent = BufReader::with_capacity(PIECE, sent);
+        let mut sent = BufReader::with_capacity(CHUNK_SIZE, sent);
         let (mut changed, mut line) = (Vec::new(), Vec::new());
         while read_line(&mut sent, &mut line, 100)? {
             let header = std::str::from_utf8(&line).ok().and_then(|line| line.trim_end().split_once(' '));
@@ -236,7 +236,7 @@ impl Store {
     fn earlier(
         &self,
         contexts: &Path,
-        kept: &Kept,
+        kept: &CachedContexts,
         context: &Digest,
     ) -> Result<Option<(Context, PathBuf, Digest)>, BuildError> {
         let mut found: Vec<(bool, PathBuf, Digest)> = Vec::new();
@@ -261,7 +261,7 @@ impl Store {
     fn make(
         &self,
         contexts: &Path,
-        kept: &Kept,
+        kept: &CachedContexts,
         context: &Digest,
         limits: UnpackLimits,
     ) -> Result<Context, ReceiveError> {
@@ -291,7 +291,7 @@ impl Store {
             let archive = scope.spawn(|| self.archive(Files::new(root.as_fd()), (old, new), writer));
             // Go through an archive, because extraction confines paths to the context root.
             let into = Extraction { owner: Some((0, 0)), ..Extraction::default() };
-            let archive_reader = BufReader::with_capacity(PIECE, &mut reader);
+            let archive_reader = BufReader::with_capacity(CHUNK_SIZE, &mut reader);
             let extracted = Files::new(root.as_fd()).extract(archive_reader, "/", limits, into);
             // Drain the pipe so that the writer does not block on its last blocks.
             let _ = io::copy(&mut reader, &mut io::sink());
@@ -310,7 +310,7 @@ impl Store {
         writer: io::PipeWriter,
     ) -> Result<(), ReceiveError> {
         let action = "create the build context";
-        let mut archive = TarWriter::new(BufWriter::with_capacity(PIECE, writer));
+        let mut archive = TarWriter::new(BufWriter::with_capacity(CHUNK_SIZE, writer));
         let mut difference = Difference::default();
         let (mut before, mut after) = (old.next()?, new.next()?);
         loop {
@@ -349,14 +349,14 @@ impl Store {
 }
 
 /// Cached contexts, named `NAME.BOOT.FILES`. They are never synced, so they are valid only until the host reboots.
-struct Kept {
+struct CachedContexts {
     directory: PathBuf,
     /// The digest of the build's name.
     name: Digest,
     boot: String,
 }
 
-impl Kept {
+impl CachedContexts {
     fn place(&self, files: &Digest) -> PathBuf {
         self.directory.join(format!("{}.{}.{}", self.name.hex(), self.boot, files.hex()))
     }
@@ -451,10 +451,10 @@ impl Client for ReceivedBuild {
 }
 
 /// Reads a full line. Returns false at EOF.
-fn read_line(from: &mut impl io::BufRead, line: &mut Vec<u8>, most: usize) -> Result<bool, ReceiveError> {
+fn read_line(from: &mut impl io::BufRead, line: &mut Vec<u8>, max: usize) -> Result<bool, ReceiveError> {
     line.clear();
-    let most = u64::try_from(most).unwrap_or(u64::MAX);
-    if from.take(most).read_until(b'\n', line).map_err(ReceiveError::Broken)? == 0 {
+    let max = u64::try_from(max).unwrap_or(u64::MAX);
+    if from.take(max).read_until(b'\n', line).map_err(ReceiveError::Broken)? == 0 {
         return Ok(false);
     }
     if line.last() == Some(&b'\n') { Ok(true) } else { Err(ReceiveError::Form) }
@@ -463,10 +463,10 @@ fn read_line(from: &mut impl io::BufRead, line: &mut Vec<u8>, most: usize) -> Re
 /// Copies and hashes exactly `bytes` bytes. `None` if the input ends early.
 fn copy_hashed(from: &mut impl Read, to: &mut impl Write, bytes: u64) -> io::Result<Option<Digest>> {
     let mut hasher = Hasher::new();
-    let mut buffer = vec![0; PIECE.min(usize::try_from(bytes).unwrap_or(PIECE)).max(1)];
+    let mut buffer = vec![0; CHUNK_SIZE.min(usize::try_from(bytes).unwrap_or(CHUNK_SIZE)).max(1)];
     while hasher.bytes() < bytes {
-        let most = usize::try_from(bytes - hasher.bytes()).unwrap_or(usize::MAX).min(buffer.len());
-        let Some(space) = buffer.get_mut(..most) else { break };
+        let max = usize::try_from(bytes - hasher.bytes()).unwrap_or(usize::MAX).min(buffer.len());
+        let Some(space) = buffer.get_mut(..max) else { break };
         let count = from.read(space)?;
         let Some(piece) = space.get(..count).filter(|piece| !piece.is_empty()) else { return Ok(None) };
         hasher.update(piece);
@@ -492,7 +492,7 @@ fn touch(path: &Path, bytes: Option<u64>) -> bool {
         return false;
     }
     let now = SystemTime::now();
-    let is_recent = status.modified().is_ok_and(|at| now.duration_since(at).is_ok_and(|age| age < TOUCH));
+    let is_recent = status.modified().is_ok_and(|at| now.duration_since(at).is_ok_and(|age| age < TOUCH_INTERVAL));
     is_recent || File::open(path).and_then(|file| file.set_modified(now)).is_ok()
 }
 
@@ -543,7 +543,7 @@ fn collect(directory: &Path, limit: u64, now: SystemTime) -> io::Result<u64> {
     let mut left: u64 = all.iter().map(|(_, bytes, _)| bytes).sum();
     let mut freed = 0;
     for (age, bytes, path) in all {
-        if age > SAFE && (age > UNUSED || left > limit) {
+        if age > MIN_AGE && (age > UNUSED_TTL || left > limit) {
             fs::remove_file(path)?;
             left -= bytes;
             freed += bytes;
@@ -587,7 +587,7 @@ mod tests {
         assert_eq!(missing(&files), Listing { missing: Vec::new(), ..first.clone() });
         assert_eq!(missing(&[("a", "one"), ("b/c", "three")]).missing, digests(&["three"]));
 
-        let kept = Kept { directory: directory.path().join("kept"), name: Digest::of(b"app"), boot: boot() };
+        let kept = CachedContexts { directory: directory.path().join("kept"), name: Digest::of(b"app"), boot: boot() };
         let make = |context: &Digest| {
             let limits = crate::Limits::default().unpacking(directory.path());
             store.make(&directory.path().join("contexts"), &kept, context, limits)

@@ -35,15 +35,15 @@ pub async fn run(
     (pin, description): (String, String),
 ) -> Result<Digest, BuildError> {
     let engine = &job.builder.engine;
-    let refused = |what: &str| Err(BuildError::NotSupported { line, what: what.to_owned() });
+    let rejected = |what: &str| Err(BuildError::NotSupported { line, what: what.to_owned() });
     let privileged = step.security == Security::Insecure;
     if privileged && !job.privileged {
-        return refused(
+        return rejected(
             "`RUN --security=insecure` needs `--allow security.insecure`, and `privileged_builds` in stackd.toml",
         );
     }
     if !emulation::runs(engine.images().platform(), &step.platform) {
-        return refused(&format!(
+        return rejected(&format!(
             "this host cannot run {} binaries: install an emulator (`apt install qemu-user-static`), or \
              cross-compile in a stage with `FROM --platform=$BUILDPLATFORM`",
             step.platform
@@ -103,7 +103,7 @@ pub async fn run(
         ..ContainerConfig::default()
     };
     let container = Container::create(engine, config).await?;
-    job.tell(node, StepEvent::Running { container: container.id.to_string() }).await;
+    job.emit(node, StepEvent::Running { container: container.id.to_string() }).await;
     container.start().await?;
     let mut output = engine.logs(&container.id, LogQuery { follow: true, ..LogQuery::default() });
     while let Some(batch) = output.next_batch().await {
@@ -113,7 +113,7 @@ pub async fn run(
                 for part in parts {
                     let bytes = part.iter().flat_map(|record| record.output.iter().copied()).collect();
                     let is_stderr = part.iter().any(|record| record.source == logs::Source::Stderr);
-                    job.tell(node, StepEvent::Output { bytes, is_stderr }).await;
+                    job.emit(node, StepEvent::Output { bytes, is_stderr }).await;
                 }
             }
             Err(error) => {
@@ -151,14 +151,14 @@ fn devices(job: &Job, step: &RunStep) -> Vec<String> {
         return Vec::new();
     }
     let catalogue = cdi::read(job.builder.engine.cdi_directories());
-    let find = |wanted: &Device| {
+    let find = |requested: &Device| {
         let is_wanted = |name: &&str| {
             let (class, _) = name.split_once('=').unwrap_or((name, ""));
-            *name == wanted.name || class == wanted.name
+            *name == requested.name || class == requested.name
         };
         let found = catalogue.names().find(is_wanted).map(str::to_owned);
         // Keep a missing required device, so that starting the container reports it.
-        found.or_else(|| wanted.required.then(|| wanted.name.clone()))
+        found.or_else(|| requested.required.then(|| requested.name.clone()))
     };
     step.devices.iter().filter_map(find).collect()
 }

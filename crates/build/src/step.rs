@@ -12,7 +12,7 @@ use stack_oci::Digest;
 
 use crate::cache::Stored;
 use crate::error::BuildError;
-use crate::execute::{Job, Made, Place};
+use crate::execute::{Job, Made, StepFiles};
 use crate::sources::{self, Shape};
 use crate::{StepEvent, copy, run};
 
@@ -36,16 +36,16 @@ pub async fn result(job: &Arc<Job>, index: usize, inputs: &[Arc<Made>]) -> Resul
     // The base image is already stored locally.
     let may_import = !work.node.ignore_cache && !matches!(work.node.step, Step::Image(_));
     let made = if let Some(found) = work.find(&own).await? {
-        job.tell(index, StepEvent::Cached).await;
+        job.emit(index, StepEvent::Cached).await;
         Made::here(found)
     } else if let Some(known) = job.imported.find(&own).filter(|_| may_import) {
-        job.tell(index, StepEvent::Cached).await;
+        job.emit(index, StepEvent::Cached).await;
         Made::away(index, known, own.clone(), inputs)
     } else {
         work.read_images().await?;
         Made::here(work.by_content(&own).await?)
     };
-    if let (Place::Image(image), Some(id)) = (&made.place, &made.id) {
+    if let (StepFiles::Image(image), Some(id)) = (&made.place, &made.id) {
         job.note(&own, (image, id), &work.node.description);
     }
     Ok(made)
@@ -60,7 +60,7 @@ pub async fn again(job: &Arc<Job>, index: usize, pin: &str, inputs: &[Arc<Made>]
 
 /// An input other than the root file system: the source of a copy or a mount.
 pub struct Source {
-    pub place: Place,
+    pub place: StepFiles,
     pub shape: Shape,
 }
 
@@ -100,7 +100,7 @@ impl<'a> Work<'a> {
     async fn read(&self, number: usize, from: Option<Input>) -> Result<Option<Source>, BuildError> {
         let place = match self.input(from) {
             Some(made) => made.ready(self.job).await?,
-            None => Place::Context(Arc::clone(&self.job.blank)),
+            None => StepFiles::Context(Arc::clone(&self.job.blank)),
         };
         let known = place.clone();
         let shape = if let Step::Copy(step) = &self.node.step {
@@ -163,7 +163,7 @@ impl<'a> Work<'a> {
         // Attribute a new layer's size to the entry that an unchanged build will hit.
         let (stored, alias) = match found {
             Some(found) => {
-                job.tell(self.index, StepEvent::Cached).await;
+                job.emit(self.index, StepEvent::Cached).await;
                 (found, own)
             }
             None => (self.make_new(own, &content).await?, &content),

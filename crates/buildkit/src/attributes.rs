@@ -11,14 +11,14 @@ use crate::attest::Attestations;
 
 /// The source of a named context.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum ContextSource {
     /// A directory that the client serves under this name.
     Directory(String),
 }
 
 /// The locations of a build's files.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Places {
+pub struct SourceLocations {
     /// The name of the Dockerfile.
     pub file: String,
     /// The client's name for the main context.
@@ -30,7 +30,7 @@ pub struct Places {
     /// The URL of the context, if it is an archive.
     pub archive: Option<String>,
     /// The named contexts.
-    pub named: BTreeMap<String, Place>,
+    pub named: BTreeMap<String, ContextSource>,
 }
 
 /// The attributes of a build.
@@ -41,7 +41,7 @@ pub struct Attributes {
     pub pull: bool,
     /// Resource limits for commands.
     pub resources: Resources,
-    pub places: Places,
+    pub places: SourceLocations,
     /// Whether to embed an inline cache in the image.
     pub inline_cache: bool,
     /// Requested attestations.
@@ -59,7 +59,7 @@ fn list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|part| !part.is_empty())
 }
 
-impl Places {
+impl SourceLocations {
     /// The default names that clients use.
     #[must_use]
     pub fn usual(file: String) -> Self {
@@ -82,7 +82,7 @@ impl Attributes {
     pub fn read(attributes: BTreeMap<String, String>, host: Platform) -> Result<Self, Status> {
         let variant = host.architecture_variant().map(str::to_owned);
         let mut options = Options::new(Platform { variant, ..host });
-        let mut places = Places::usual("Dockerfile".to_owned());
+        let mut places = SourceLocations::usual("Dockerfile".to_owned());
         let (mut pull, mut inline_cache, mut attestations) = (false, false, Attestations::default());
         let all = attributes.clone();
         for (name, value) in attributes {
@@ -173,7 +173,7 @@ fn limit(text: &str) -> Option<(String, Ulimit)> {
     Some((name.to_owned(), Ulimit { soft: soft.parse().ok()?, hard: hard.parse().ok()? }))
 }
 
-fn named(name: &str, value: &str, places: &mut Places) -> Result<NamedContext, Status> {
+fn named(name: &str, value: &str, places: &mut SourceLocations) -> Result<NamedContext, Status> {
     if let Some(image) = value.strip_prefix("docker-image://") {
         return Ok(NamedContext::Image(image.to_owned()));
     }
@@ -181,7 +181,7 @@ fn named(name: &str, value: &str, places: &mut Places) -> Result<NamedContext, S
         return Ok(NamedContext::Image(format!("{}{layout}", stack_build::OCI_LAYOUT)));
     }
     if let Some(directory) = value.strip_prefix("local:") {
-        places.named.insert(name.to_owned(), Place::Directory(directory.to_owned()));
+        places.named.insert(name.to_owned(), ContextSource::Directory(directory.to_owned()));
         return Ok(NamedContext::Files);
     }
     let text = format!(

@@ -21,12 +21,12 @@ use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::attest::{self, Facts};
-use crate::attributes::{Attributes, Places};
+use crate::attributes::{Attributes, SourceLocations};
 use crate::client::Remote;
 use crate::job::Job;
 use crate::outcome::Outcome;
 use crate::progress::{DEFINITION, Progress, internal_vertex, unused};
-use crate::{Shared, asked, failure, linked};
+use crate::{Shared, failure, linked, subrequests};
 
 /// The header that carries the build id.
 const BUILD: &str = "buildkit-controlapi-buildid";
@@ -36,7 +36,7 @@ const REQUEST: &str = "requestid";
 const EVENTS: usize = 64;
 
 /// Advertised capabilities, using BuildKit's names.
-const ABILITIES: &[&str] = &[
+const CAPABILITIES: &[&str] = &[
     "solve.base",
     "solve.inlinereturn",
     "return",
@@ -64,10 +64,10 @@ const OUTPUTS: &[&str] = &[
 
 pub struct Service(pub Arc<Shared>);
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// A request for the frontend.
-pub struct Ask {
+pub struct FrontendRequest {
     /// The name of the frontend.
     pub frontend: String,
     /// Its attributes.
@@ -76,7 +76,7 @@ pub struct Ask {
     pub inputs: HashMap<String, Definition>,
 }
 
-impl Ask {
+impl FrontendRequest {
     fn read(self) -> Result<Attributes, Status> {
         let Self { frontend, attributes, inputs } = self;
         if frontend != "dockerfile.v0" && frontend != "gateway.v0" {
@@ -94,18 +94,18 @@ impl Ask {
 }
 
 /// Creates the build client for these source locations.
-pub async fn client(shared: &Shared, job: &Arc<Job>, places: Places) -> Result<Arc<Remote>, Status> {
+pub async fn client(shared: &Shared, job: &Arc<Job>, places: SourceLocations) -> Result<Arc<Remote>, Status> {
     let session = shared.sessions.get(&job.session).await;
     let session = session.ok_or_else(|| Status::failed_precondition("the client has no session for its files"))?;
     Ok(Arc::new(Remote::new(shared.builder.clone(), session, Arc::clone(job), places)))
 }
 
 /// Handles a subrequest, which inspects a Dockerfile without building it.
-async fn answer(
+async fn respond(
     shared: &Shared,
     job: &Arc<Job>,
     question: &str,
-    mut ask: Ask,
+    mut ask: FrontendRequest,
 ) -> Result<HashMap<String, Vec<u8>>, Status> {
     ask.attributes.remove(REQUEST);
     let attributes = ask.read()?;
@@ -117,14 +117,14 @@ async fn answer(
         let configuration = ImageConfiguration::read(&image.raw_config).ok()?;
         Some(BaseImage { digest: Some(image.digest), configuration })
     };
-    let found = texts.and_then(|texts| asked::answer(question, &texts, &attributes.options, find));
+    let found = texts.and_then(|texts| subrequests::respond(question, &texts, &attributes.options, find));
     let unknown =
         || Status::unimplemented(format!("`{question}` is not supported: use `--call=outline`, `targets` or `check`"));
     found.map_err(|error| failure::status(&error))?.ok_or_else(unknown)
 }
 
 /// Builds an image for a client and reports its progress.
-pub async fn build(shared: &Shared, job: &Arc<Job>, ask: Ask) -> Result<Outcome, Status> {
+pub async fn build(shared: &Shared, job: &Arc<Job>, ask: FrontendRequest) -> Result<Outcome, Status> {
     run(shared, job, ask.read()?).await
 }
 
@@ -133,7 +133,7 @@ pub async fn run(shared: &Shared, job: &Arc<Job>, attributes: Attributes) -> Res
     let started = jiff::Timestamp::now();
     let remote = client(shared, job, attributes.places).await?;
     let client = Arc::clone(&remote) as Arc<dyn stack_build::Client>;
-    let mut caches = job.wishes.caches.caches();
+    let mut caches = job.options.caches.caches();
     caches.inline |= attributes.inline_cache;
     let request = stack_build::Request {
         client: Arc::clone(&client),
@@ -142,23 +142,23 @@ pub async fn run(shared: &Shared, job: &Arc<Job>, attributes: Attributes) -> Res
         pull: attributes.pull,
         resources: attributes.resources,
         caches,
-        privileged: job.wishes.privileged,
+        privileged: job.options.privileged,
         network: None,
     };
     let (built, failed_at) = drive(shared, Some(job), request).await;
-    for text in &job.wishes.caches.unused {
-        job.tell(unused(&internal_vertex(DEFINITION), text)).await;
+    for text in &job.options.caches.unused {
+        job.emit(unused(&internal_vertex(DEFINITION), text)).await;
     }
     let built = built.map_err(|error| failure::of_build(&error, failed_at, remote.dockerfile()))?;
-    let wanted = &attributes.attestations;
+    let requested = &attributes.attestations;
     let mut predicates = Vec::new();
     for image in &built.platforms {
         let mut own = Vec::new();
-        if let Some(generator) = &wanted.generator {
+        if let Some(generator) = &requested.generator {
             let documents = attest::scan(shared, job, &client, (image, generator)).await;
             own.extend(documents.map_err(|error| failure::status(&error))?);
         }
-        if let Some(options) = &wanted.provenance {
+        if let Some(options) = &requested.provenance {
             let facts = Facts {
                 attributes: &attributes.all,
                 graph: &built.graph,
@@ -180,20 +180,20 @@ pub async fn drive(
     job: Option<&Arc<Job>>,
     request: stack_build::Request,
 ) -> (Result<Built, BuildError>, Option<(u32, u32)>) {
-    let (events, mut heard) = mpsc::channel(EVENTS);
+    let (events, mut received) = mpsc::channel(EVENTS);
     let mut progress = Progress::default();
-    let tell = async {
-        while let Some(event) = heard.recv().await {
+    let emit = async {
+        while let Some(event) = received.recv().await {
             if let (Some(message), Some(job)) = (progress.message(event, jiff::Timestamp::now()), job) {
-                job.tell(message).await;
+                job.emit(message).await;
             }
         }
     };
-    let (built, ()) = tokio::join!(shared.builder.build(request, events), tell);
+    let (built, ()) = tokio::join!(shared.builder.build(request, events), emit);
     (built, progress.failed_at())
 }
 
-fn abilities(names: &[&str]) -> Vec<ApiCap> {
+fn capabilities(names: &[&str]) -> Vec<ApiCap> {
     names.iter().map(|name| ApiCap { id: (*name).to_owned(), enabled: true, ..ApiCap::default() }).collect()
 }
 
@@ -216,24 +216,28 @@ fn no_files() -> Status {
 impl LlbBridge for Service {
     type ExecProcessStream = BoxStream<'static, Result<ExecMessage, Status>>;
 
-    async fn ping(&self, request: Request<PingRequest>) -> Answer<PongResponse> {
+    async fn ping(&self, request: Request<PingRequest>) -> RpcResult<PongResponse> {
         self.job(&request).await?;
         Ok(Response::new(PongResponse {
-            frontend_api_caps: abilities(ABILITIES),
-            llb_caps: abilities(OUTPUTS),
+            frontend_api_caps: capabilities(CAPABILITIES),
+            llb_caps: capabilities(OUTPUTS),
             workers: vec![self.0.worker()],
         }))
     }
 
-    async fn solve(&self, request: Request<SolveRequest>) -> Answer<SolveResponse> {
+    async fn solve(&self, request: Request<SolveRequest>) -> RpcResult<SolveResponse> {
         let job = self.job(&request).await?;
         let request = request.into_inner();
         if request.frontend.is_empty() {
             return Err(failure::no_definitions());
         }
-        let ask = Ask { frontend: request.frontend, attributes: request.frontend_opt, inputs: request.frontend_inputs };
+        let ask = FrontendRequest {
+            frontend: request.frontend,
+            attributes: request.frontend_opt,
+            inputs: request.frontend_inputs,
+        };
         if let Some(question) = ask.attributes.get(REQUEST).cloned() {
-            let metadata = answer(&self.0, &job, &question, ask).await?;
+            let metadata = respond(&self.0, &job, &question, ask).await?;
             let result = Some(Returned { metadata, ..Returned::default() });
             return Ok(Response::new(SolveResponse { r#ref: String::new(), result }));
         }
@@ -244,7 +248,7 @@ impl LlbBridge for Service {
         Ok(Response::new(SolveResponse { r#ref: String::new(), result: Some(result) }))
     }
 
-    async fn r#return(&self, request: Request<ReturnRequest>) -> Answer<ReturnResponse> {
+    async fn r#return(&self, request: Request<ReturnRequest>) -> RpcResult<ReturnResponse> {
         let job = self.job(&request).await?;
         let ReturnRequest { result, error } = request.into_inner();
         let returned = match (error, result.and_then(|result| result.result)) {
@@ -261,62 +265,65 @@ impl LlbBridge for Service {
         Ok(Response::new(ReturnResponse {}))
     }
 
-    async fn inputs(&self, _: Request<InputsRequest>) -> Answer<InputsResponse> {
+    async fn inputs(&self, _: Request<InputsRequest>) -> RpcResult<InputsResponse> {
         Ok(Response::new(InputsResponse { definitions: HashMap::new() }))
     }
 
     /// A no-op, because every solve is fully evaluated before it returns.
-    async fn evaluate(&self, _: Request<EvaluateRequest>) -> Answer<EvaluateResponse> {
+    async fn evaluate(&self, _: Request<EvaluateRequest>) -> RpcResult<EvaluateResponse> {
         Ok(Response::new(EvaluateResponse {}))
     }
 
-    async fn warn(&self, request: Request<WarnRequest>) -> Answer<WarnResponse> {
+    async fn warn(&self, request: Request<WarnRequest>) -> RpcResult<WarnResponse> {
         let job = self.job(&request).await?;
-        job.tell(crate::progress::warning(request.into_inner())).await;
+        job.emit(crate::progress::warning(request.into_inner())).await;
         Ok(Response::new(WarnResponse {}))
     }
 
-    async fn resolve_image_config(&self, _: Request<ResolveImageConfigRequest>) -> Answer<ResolveImageConfigResponse> {
+    async fn resolve_image_config(
+        &self,
+        _: Request<ResolveImageConfigRequest>,
+    ) -> RpcResult<ResolveImageConfigResponse> {
         Err(failure::no_definitions())
     }
 
-    async fn resolve_source_meta(&self, _: Request<ResolveSourceMetaRequest>) -> Answer<ResolveSourceMetaResponse> {
+    async fn resolve_source_meta(&self, _: Request<ResolveSourceMetaRequest>) -> RpcResult<ResolveSourceMetaResponse> {
         Err(failure::no_definitions())
     }
 
-    async fn read_file(&self, _: Request<ReadFileRequest>) -> Answer<ReadFileResponse> {
+    async fn read_file(&self, _: Request<ReadFileRequest>) -> RpcResult<ReadFileResponse> {
         Err(no_files())
     }
 
-    async fn read_dir(&self, _: Request<ReadDirRequest>) -> Answer<ReadDirResponse> {
+    async fn read_dir(&self, _: Request<ReadDirRequest>) -> RpcResult<ReadDirResponse> {
         Err(no_files())
     }
 
-    async fn stat_file(&self, _: Request<StatFileRequest>) -> Answer<StatFileResponse> {
+    async fn stat_file(&self, _: Request<StatFileRequest>) -> RpcResult<StatFileResponse> {
         Err(no_files())
     }
 
-    async fn new_container(&self, _: Request<NewContainerRequest>) -> Answer<NewContainerResponse> {
+    async fn new_container(&self, _: Request<NewContainerRequest>) -> RpcResult<NewContainerResponse> {
         Err(no_containers())
     }
 
-    async fn release_container(&self, _: Request<ReleaseContainerRequest>) -> Answer<ReleaseContainerResponse> {
+    async fn release_container(&self, _: Request<ReleaseContainerRequest>) -> RpcResult<ReleaseContainerResponse> {
         Err(no_containers())
     }
 
-    async fn exec_process(&self, _: Request<Streaming<ExecMessage>>) -> Answer<Self::ExecProcessStream> {
+    async fn exec_process(&self, _: Request<Streaming<ExecMessage>>) -> RpcResult<Self::ExecProcessStream> {
         Err(no_containers())
     }
 
-    async fn read_file_container(&self, _: Request<ReadFileRequest>) -> Answer<ReadFileResponse> {
+    async fn read_file_container(&self, _: Request<ReadFileRequest>) -> RpcResult<ReadFileResponse> {
         Err(no_containers())
     }
 
-    async fn read_dir_container(&self, _: Request<ReadDirRequest>) -> Answer<ReadDirResponse> {
+    async fn read_dir_container(&self, _: Request<ReadDirRequest>) -> RpcResult<ReadDirResponse> {
         Err(no_containers())
     }
 
-    async fn stat_file_container(&self, _: Request<StatFileRequest>) -> Answer<StatFileResponse> {
+    async fn stat_file_container(&self, _: Request<StatFileRequest>) -> RpcResult<StatFileResponse> {
         Err(no_containers())
     }
 }

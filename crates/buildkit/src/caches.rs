@@ -4,12 +4,12 @@ use std::collections::HashMap;
 
 use bollard_buildkit_proto::moby::buildkit::v1::{CacheOptions as Given, CacheOptionsEntry};
 use serde_json::json;
-use stack_build::{AskedTarget, Built, CacheOption, CacheOptions, CachePlace, Client};
+use stack_build::{Built, CacheLocation, CacheOption, CacheOptions, Client, RequestedTarget};
 use stack_oci::document::OCI_MANIFEST;
 use tonic::Status;
 
 use crate::Shared;
-use crate::export::told;
+use crate::export::with_progress;
 use crate::job::Job;
 use crate::progress::internal_vertex;
 
@@ -27,23 +27,23 @@ pub async fn write(
     built: &Built,
     client: &dyn Client,
 ) -> Result<HashMap<String, String>, Status> {
-    let mut answer = HashMap::new();
-    for (number, AskedTarget { target, is_optional }) in job.wishes.caches.to.iter().enumerate() {
+    let mut response = HashMap::new();
+    for (number, RequestedTarget { target, is_optional }) in job.options.caches.to.iter().enumerate() {
         let title = match &target.place {
-            CachePlace::Registry(_) => "exporting cache to registry",
-            CachePlace::Client { .. } => "exporting cache to client directory",
+            CacheLocation::Registry(_) => "exporting cache to registry",
+            CacheLocation::Client { .. } => "exporting cache to client directory",
         };
         let vertex = internal_vertex(&format!("cache {number}"));
         let write = async { shared.builder.write_cache(built, client, target).await };
-        match told(job, title, &vertex, write).await {
-            Ok((digest, size)) if matches!(target.place, CachePlace::Client { .. }) => {
+        match with_progress(job, title, &vertex, write).await {
+            Ok((digest, size)) if matches!(target.place, CacheLocation::Client { .. }) => {
                 let manifest = json!({ "mediaType": OCI_MANIFEST, "digest": digest, "size": size });
-                answer.insert("cache.manifest".to_owned(), manifest.to_string());
+                response.insert("cache.manifest".to_owned(), manifest.to_string());
             }
             Ok(_) => {}
             Err(_) if *is_optional => {}
             Err(error) => return Err(Status::unknown(stack_faults::full_text(&error))),
         }
     }
-    Ok(answer)
+    Ok(response)
 }

@@ -24,7 +24,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_util::io::StreamReader;
 use tonic::{Code, Request, Status};
 
-use crate::attributes::{Place, Places};
+use crate::attributes::{ContextSource, SourceLocations};
 use crate::content;
 use crate::job::Job;
 use crate::progress::{DEFINITION, internal_vertex, stamp};
@@ -40,7 +40,7 @@ pub struct Remote {
     builder: Builder,
     session: Arc<Session>,
     job: Arc<Job>,
-    places: Places,
+    places: SourceLocations,
     /// The Dockerfile, cached after the first read.
     texts: Mutex<Option<Texts>>,
     /// The main context, if it was sent as an archive.
@@ -52,7 +52,7 @@ fn failed(what: &str, status: &Status) -> BuildError {
 }
 
 impl Remote {
-    pub fn new(builder: Builder, session: Arc<Session>, job: Arc<Job>, places: Places) -> Self {
+    pub fn new(builder: Builder, session: Arc<Session>, job: Arc<Job>, places: SourceLocations) -> Self {
         Self { builder, session, job, places, texts: Mutex::default(), archive: tokio::sync::OnceCell::new() }
     }
 
@@ -72,7 +72,7 @@ impl Remote {
         let started = Some(stamp(jiff::Timestamp::now()));
         let mut step = Vertex { digest: vertex.clone(), name: name.to_owned(), started, ..Vertex::default() };
         let message = |step: &Vertex| StatusResponse { vertexes: vec![step.clone()], ..StatusResponse::default() };
-        self.job.tell(message(&step)).await;
+        self.job.emit(message(&step)).await;
         let transferred = |is_done: bool| {
             let at = Some(stamp(jiff::Timestamp::now()));
             let status = VertexStatus {
@@ -90,13 +90,13 @@ impl Remote {
         let outcome = loop {
             tokio::select! {
                 outcome = &mut work => break outcome,
-                () = tokio::time::sleep(INTERVAL) => self.job.tell(transferred(false)).await,
+                () = tokio::time::sleep(INTERVAL) => self.job.emit(transferred(false)).await,
             }
         };
-        self.job.tell(transferred(true)).await;
+        self.job.emit(transferred(true)).await;
         step.completed = Some(stamp(jiff::Timestamp::now()));
         step.error = outcome.as_ref().err().map(|error| stack_faults::full_text(error)).unwrap_or_default();
-        self.job.tell(message(&step)).await;
+        self.job.emit(message(&step)).await;
         outcome
     }
 
@@ -105,7 +105,7 @@ impl Remote {
         if !text.is_empty() {
             let timestamp = Some(stamp(jiff::Timestamp::now()));
             let log = VertexLog { vertex: internal_vertex(id), timestamp, stream: 2, msg: text.into_bytes() };
-            self.job.tell(StatusResponse { logs: vec![log], ..StatusResponse::default() }).await;
+            self.job.emit(StatusResponse { logs: vec![log], ..StatusResponse::default() }).await;
         }
     }
 
@@ -145,8 +145,8 @@ impl Remote {
                 request.metadata_mut().insert("urlpath", header(format!("/{upload}"))?);
                 request.metadata_mut().insert("urlhost", header("buildkit-session".to_owned())?);
                 let mut client = UploadClient::new(self.session.channel.clone());
-                let answer = client.pull(request).await;
-                let pieces = answer.map_err(|status| failed("cannot read the context", &status))?.into_inner();
+                let response = client.pull(request).await;
+                let pieces = response.map_err(|status| failed("cannot read the context", &status))?.into_inner();
                 let bytes = pieces.map_ok(|message| {
                     size.fetch_add(message.data.len() as u64, Ordering::Relaxed);
                     bytes::Bytes::from(message.data)
@@ -197,32 +197,32 @@ impl Remote {
         Ok(Texts { name: file, dockerfile, ignore })
     }
 
-    async fn read_files(&self, name: &str, wanted: Wanted) -> Result<Arc<Context>, BuildError> {
+    async fn read_files(&self, name: &str, requested: Wanted) -> Result<Arc<Context>, BuildError> {
         let size = Arc::new(AtomicU64::new(0));
         let directory = match (name, &self.places.archive) {
             ("context", Some(url)) => {
                 let context = self.archive(url).await?;
-                if let Some((_, ignore)) = &wanted.ignore {
+                if let Some((_, ignore)) = &requested.ignore {
                     context.exclude(ignore)?;
                 }
                 return Ok(context);
             }
             ("context", None) => self.places.context.clone(),
             _ => match self.places.named.get(name) {
-                Some(Place::Directory(directory)) => directory.clone(),
+                Some(ContextSource::Directory(directory)) => directory.clone(),
                 None => {
                     let problem = format!("the client has no files for the context `{name}`");
                     return Err(BuildError::Client { problem });
                 }
             },
         };
-        let is_whole = wanted.paths.iter().any(|path| path.trim_matches('/').is_empty());
+        let is_whole = requested.paths.iter().any(|path| path.trim_matches('/').is_empty());
         let follow = if is_whole {
             Vec::new()
         } else {
-            wanted.paths.iter().map(|path| path.trim_matches('/').to_owned()).collect()
+            requested.paths.iter().map(|path| path.trim_matches('/').to_owned()).collect()
         };
-        let ignore = match wanted.ignore {
+        let ignore = match requested.ignore {
             Some((text, _)) => Some(text),
             None if name == "context" => None,
             None => self.ignore_file(&directory).await?,
@@ -246,8 +246,8 @@ impl Client for Remote {
         })
     }
 
-    fn files<'a>(&'a self, name: &'a str, wanted: Wanted) -> BoxFuture<'a, Result<Arc<Context>, BuildError>> {
-        Box::pin(self.read_files(name, wanted))
+    fn files<'a>(&'a self, name: &'a str, requested: Wanted) -> BoxFuture<'a, Result<Arc<Context>, BuildError>> {
+        Box::pin(self.read_files(name, requested))
     }
 
     fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, BuildError>> {
@@ -257,7 +257,7 @@ impl Client for Remote {
             }
             let request = GetSecretRequest { id: id.to_owned(), annotations: std::collections::HashMap::new() };
             match SecretsClient::new(self.session.channel.clone()).get_secret(request).await {
-                Ok(answer) => Ok(Some(answer.into_inner().data)),
+                Ok(response) => Ok(Some(response.into_inner().data)),
                 Err(status) if status.code() == Code::NotFound => Ok(None),
                 Err(status) => Err(failed(&format!("cannot read the secret `{id}`"), &status)),
             }
@@ -296,14 +296,14 @@ impl Client for Remote {
             let mut client = SshClient::new(self.session.channel.clone());
             tokio::spawn(async move {
                 // The client responds only after the step's first request.
-                let mut answers = match client.forward_agent(request).await {
-                    Ok(answers) => answers.into_inner(),
+                let mut responses = match client.forward_agent(request).await {
+                    Ok(responses) => responses.into_inner(),
                     Err(status) => {
                         tracing::warn!(error = status.message(), "cannot reach the SSH agent of a build");
                         return;
                     }
                 };
-                while let Some(Ok(message)) = answers.next().await {
+                while let Some(Ok(message)) = responses.next().await {
                     if to_step.write_all(&message.data).await.is_err() {
                         return;
                     }
@@ -344,8 +344,8 @@ pub async fn credentials(session: &Session, registry: &str) -> Option<Credential
         return None;
     }
     let host = if registry == "docker.io" { DOCKER_HUB } else { registry }.to_owned();
-    let answer = AuthClient::new(session.channel.clone()).credentials(CredentialsRequest { host }).await;
-    let found = answer.ok()?.into_inner();
+    let response = AuthClient::new(session.channel.clone()).credentials(CredentialsRequest { host }).await;
+    let found = response.ok()?.into_inner();
     if found.secret.is_empty() {
         return None;
     }

@@ -22,9 +22,9 @@ const STORE: &str = "buildkit-attachable-store-id";
 const READ: &str = "/containerd.services.content.v1.Content/Read";
 const WRITE: &str = "/containerd.services.content.v1.Content/Write";
 /// Payload size per message.
-const PIECE: usize = 1 << 20;
+const CHUNK_SIZE: usize = 1 << 20;
 /// Capacity of the send queue.
-const WAITING: usize = 4;
+const QUEUE_CAPACITY: usize = 4;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct ReadRequest {
@@ -37,7 +37,7 @@ struct ReadRequest {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct ReadAnswer {
+struct ReadResponse {
     #[prost(int64, tag = "1")]
     offset: i64,
     #[prost(bytes = "vec", tag = "2")]
@@ -70,7 +70,7 @@ struct WriteRequest {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct WriteAnswer {
+struct WriteResponse {
     #[prost(enumeration = "Action", tag = "1")]
     action: i32,
     #[prost(message, optional, tag = "2")]
@@ -114,10 +114,10 @@ pub async fn read(
 ) -> Result<(), BuildError> {
     let wrong = |status: Status| wrong(store, &status);
     let asked = request(store, ReadRequest { digest: digest.to_string(), offset: 0, size: 0 }).map_err(wrong)?;
-    let codec = ProstCodec::<ReadRequest, ReadAnswer>::default();
+    let codec = ProstCodec::<ReadRequest, ReadResponse>::default();
     let mut client = client(session).await.map_err(wrong)?;
-    let answer = client.server_streaming(asked, PathAndQuery::from_static(READ), codec).await;
-    let mut pieces = answer.map_err(wrong)?.into_inner();
+    let response = client.server_streaming(asked, PathAndQuery::from_static(READ), codec).await;
+    let mut pieces = response.map_err(wrong)?.into_inner();
     while let Some(piece) = pieces.next().await {
         to.write_all(&piece.map_err(wrong)?.data)
             .map_err(|source| BuildError::Io { action: "store a blob from the client", source })?;
@@ -130,7 +130,7 @@ pub async fn write(session: &Session, store: &str, digest: &Digest, mut from: Fi
     let wrong = |status: Status| wrong(store, &status);
     let read = |source| BuildError::Io { action: "read a cache blob", source };
     let total = i64::try_from(from.metadata().map_err(read)?.len()).unwrap_or(i64::MAX);
-    let (sender, receiver) = mpsc::channel(WAITING);
+    let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let (reference, expected) = (format!("stack-{}", digest.hex()), digest.to_string());
     let first = WriteRequest { action: Action::Stat as i32, reference, total, expected, ..WriteRequest::default() };
     let send = tokio::task::spawn_blocking(move || {
@@ -141,7 +141,7 @@ pub async fn write(session: &Session, store: &str, digest: &Digest, mut from: Fi
         let mut offset = 0;
         loop {
             let mut data = Vec::new();
-            let count = std::io::Read::by_ref(&mut from).take(PIECE as u64).read_to_end(&mut data)?;
+            let count = std::io::Read::by_ref(&mut from).take(CHUNK_SIZE as u64).read_to_end(&mut data)?;
             let action = if count == 0 { Action::Commit } else { Action::Write };
             let piece = WriteRequest { action: action as i32, offset, data, ..first.clone() };
             if sender.blocking_send(piece).is_err() || count == 0 {
@@ -151,12 +151,12 @@ pub async fn write(session: &Session, store: &str, digest: &Digest, mut from: Fi
         }
     });
     let asked = request(store, ReceiverStream::new(receiver)).map_err(wrong)?;
-    let codec = ProstCodec::<WriteRequest, WriteAnswer>::default();
+    let codec = ProstCodec::<WriteRequest, WriteResponse>::default();
     let receive = async {
         let mut client = client(session).await?;
-        let mut answers = client.streaming(asked, PathAndQuery::from_static(WRITE), codec).await?.into_inner();
-        while let Some(answer) = answers.next().await {
-            if answer?.action == Action::Commit as i32 {
+        let mut responses = client.streaming(asked, PathAndQuery::from_static(WRITE), codec).await?.into_inner();
+        while let Some(response) = responses.next().await {
+            if response?.action == Action::Commit as i32 {
                 return Ok(());
             }
         }

@@ -18,9 +18,9 @@ use stack_build::{CacheFilter, Cached};
 use tokio_util::io::{ReaderStream, StreamReader};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::attributes::Places;
-use crate::bridge::{self, Ask};
-use crate::job::{Job, Wishes};
+use crate::attributes::SourceLocations;
+use crate::bridge::{self, FrontendRequest};
+use crate::job::{Job, JobOptions};
 use crate::session::Announcement;
 use crate::{Shared, caches, export, failure};
 
@@ -33,7 +33,7 @@ const NO_HISTORY: &str =
 
 pub struct Service(pub Arc<Shared>);
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 impl Shared {
     /// Describes this host as a BuildKit worker.
@@ -83,7 +83,7 @@ impl Shared {
         }
         let exporters = exporters(&request);
         let caches = caches::read(request.cache.clone().unwrap_or_default())?;
-        let running = self.jobs.open(&request.r#ref, &request.session, Wishes { caches, privileged })?;
+        let running = self.jobs.open(&request.r#ref, &request.session, JobOptions { caches, privileged })?;
         let references = if request.frontend.is_empty() && request.definition.is_some() {
             // An empty definition has no steps. Only a client that sends no definition drives the build itself and
             // calls `Return`.
@@ -95,19 +95,19 @@ impl Shared {
             running.job.returned().await?
         } else {
             let SolveRequest { frontend, frontend_attrs: attributes, frontend_inputs: inputs, .. } = request;
-            let built = bridge::build(self, &running.job, Ask { frontend, attributes, inputs }).await?;
+            let built = bridge::build(self, &running.job, FrontendRequest { frontend, attributes, inputs }).await?;
             vec![running.job.keep(built)]
         };
         // A client that only queries the host's capabilities returns no result.
         let Some(built) = references.first().and_then(|reference| running.job.result(reference)) else {
             return Ok(HashMap::new());
         };
-        let mut answer = export::export(self, &running.job, &built, &exporters).await?;
-        if !running.job.wishes.caches.to.is_empty() {
-            let client = bridge::client(self, &running.job, Places::usual(String::new())).await?;
-            answer.extend(caches::write(self, &running.job, &built.built, &*client).await?);
+        let mut response = export::export(self, &running.job, &built, &exporters).await?;
+        if !running.job.options.caches.to.is_empty() {
+            let client = bridge::client(self, &running.job, SourceLocations::usual(String::new())).await?;
+            response.extend(caches::write(self, &running.job, &built.built, &*client).await?);
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -139,7 +139,7 @@ struct Listening(Arc<Job>);
 
 impl Drop for Listening {
     fn drop(&mut self) {
-        self.0.unheard();
+        self.0.reader_closed();
     }
 }
 
@@ -150,7 +150,7 @@ impl Control for Service {
     type SessionStream = BoxStream<'static, Result<BytesMessage, Status>>;
     type ListenBuildHistoryStream = BoxStream<'static, Result<BuildHistoryEvent, Status>>;
 
-    async fn disk_usage(&self, request: Request<DiskUsageRequest>) -> Answer<DiskUsageResponse> {
+    async fn disk_usage(&self, request: Request<DiskUsageRequest>) -> RpcResult<DiskUsageResponse> {
         let filter = CacheFilter::parse(&request.into_inner().filter).map_err(Status::invalid_argument)?;
         let cached = self.0.builder.cached().map_err(|error| failure::status(&error))?;
         Ok(Response::new(DiskUsageResponse {
@@ -158,7 +158,7 @@ impl Control for Service {
         }))
     }
 
-    async fn prune(&self, request: Request<PruneRequest>) -> Answer<Self::PruneStream> {
+    async fn prune(&self, request: Request<PruneRequest>) -> RpcResult<Self::PruneStream> {
         let PruneRequest { keep_duration, reserved_space, max_used_space, min_free_space, filter, .. } =
             request.into_inner();
         let filter = CacheFilter::parse(&filter).map_err(Status::invalid_argument)?;
@@ -177,12 +177,12 @@ impl Control for Service {
         Ok(Response::new(stream::iter(removed).boxed()))
     }
 
-    async fn solve(&self, request: Request<SolveRequest>) -> Answer<SolveResponse> {
+    async fn solve(&self, request: Request<SolveRequest>) -> RpcResult<SolveResponse> {
         let exporter_response = self.0.solve(request.into_inner()).await?;
         Ok(Response::new(SolveResponse { exporter_response }))
     }
 
-    async fn status(&self, request: Request<StatusRequest>) -> Answer<Self::StatusStream> {
+    async fn status(&self, request: Request<StatusRequest>) -> RpcResult<Self::StatusStream> {
         let job = self.0.jobs.get(&request.into_inner().r#ref).await?;
         let messages = stream::unfold(Listening(job), async |listening| {
             let message = listening.0.next().await?;
@@ -192,7 +192,7 @@ impl Control for Service {
     }
 
     /// A session tunneled through this connection. Its headers are the same as for `POST /session`.
-    async fn session(&self, request: Request<Streaming<BytesMessage>>) -> Answer<Self::SessionStream> {
+    async fn session(&self, request: Request<Streaming<BytesMessage>>) -> RpcResult<Self::SessionStream> {
         let header = |name: &str| {
             let values = request.metadata().get_all(name).iter();
             values.filter_map(|value| value.to_str().ok()).map(str::to_owned).collect::<Vec<_>>()
@@ -212,21 +212,24 @@ impl Control for Service {
         Ok(Response::new(sent.boxed()))
     }
 
-    async fn list_workers(&self, _: Request<ListWorkersRequest>) -> Answer<ListWorkersResponse> {
+    async fn list_workers(&self, _: Request<ListWorkersRequest>) -> RpcResult<ListWorkersResponse> {
         let mut worker = self.0.worker();
         worker.labels.extend(self.0.builder.host_gateway().await.map(|address| (HOST_GATEWAY.to_owned(), address)));
         Ok(Response::new(ListWorkersResponse { record: vec![worker] }))
     }
 
-    async fn info(&self, _: Request<InfoRequest>) -> Answer<InfoResponse> {
+    async fn info(&self, _: Request<InfoRequest>) -> RpcResult<InfoResponse> {
         Ok(Response::new(InfoResponse { buildkit_version: Some(self.0.buildkit_version()) }))
     }
 
-    async fn listen_build_history(&self, _: Request<BuildHistoryRequest>) -> Answer<Self::ListenBuildHistoryStream> {
+    async fn listen_build_history(&self, _: Request<BuildHistoryRequest>) -> RpcResult<Self::ListenBuildHistoryStream> {
         Err(Status::unimplemented(NO_HISTORY))
     }
 
-    async fn update_build_history(&self, _: Request<UpdateBuildHistoryRequest>) -> Answer<UpdateBuildHistoryResponse> {
+    async fn update_build_history(
+        &self,
+        _: Request<UpdateBuildHistoryRequest>,
+    ) -> RpcResult<UpdateBuildHistoryResponse> {
         Err(Status::unimplemented(NO_HISTORY))
     }
 }

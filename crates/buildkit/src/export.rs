@@ -31,8 +31,8 @@ pub async fn export(
     exporters: &[Exporter],
 ) -> Result<HashMap<String, String>, Status> {
     let image = &outcome.built.image;
-    let mut answer = described_image(shared, image);
-    answer.insert("containerimage.config.digest".to_owned(), image.id.to_string());
+    let mut response = described_image(shared, image);
+    response.insert("containerimage.config.digest".to_owned(), image.id.to_string());
     for (output, exporter) in exporters.iter().enumerate() {
         let title = match exporter.r#type.as_str() {
             "moby" | "image" => "exporting to image",
@@ -43,20 +43,20 @@ pub async fn export(
             other => return Err(Status::unimplemented(format!("unknown output type `{other}`"))),
         };
         let vertex = internal_vertex(&format!("export {output}"));
-        let made = told(job, title, &vertex, one(shared, job, outcome, (output, exporter), &vertex)).await;
-        answer.extend(made.map_err(|error| failure::status(&error))?);
+        let made = with_progress(job, title, &vertex, one(shared, job, outcome, (output, exporter), &vertex)).await;
+        response.extend(made.map_err(|error| failure::status(&error))?);
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Exports the result as a local image.
 pub async fn image(shared: &Shared, job: &Job, built: &Built, names: &[Reference]) -> Result<Image, BuildError> {
     let vertex = internal_vertex("export");
-    told(job, "exporting to image", &vertex, publish(shared, job, built, names, &vertex)).await
+    with_progress(job, "exporting to image", &vertex, publish(shared, job, built, names, &vertex)).await
 }
 
 /// Runs an export and reports its start and end.
-pub async fn told<T, E: std::error::Error>(
+pub async fn with_progress<T, E: std::error::Error>(
     job: &Job,
     title: &str,
     vertex: &str,
@@ -64,11 +64,11 @@ pub async fn told<T, E: std::error::Error>(
 ) -> Result<T, E> {
     let started = Some(stamp(jiff::Timestamp::now()));
     let mut vertex = Vertex { digest: vertex.to_owned(), name: title.to_owned(), started, ..Vertex::default() };
-    job.tell(StatusResponse { vertexes: vec![vertex.clone()], ..StatusResponse::default() }).await;
+    job.emit(StatusResponse { vertexes: vec![vertex.clone()], ..StatusResponse::default() }).await;
     let made = work.await;
     vertex.completed = Some(stamp(jiff::Timestamp::now()));
     vertex.error = made.as_ref().err().map(|error| stack_faults::full_text(error)).unwrap_or_default();
-    job.tell(StatusResponse { vertexes: vec![vertex], ..StatusResponse::default() }).await;
+    job.emit(StatusResponse { vertexes: vec![vertex], ..StatusResponse::default() }).await;
     made
 }
 
@@ -112,7 +112,7 @@ async fn done(job: &Job, vertex: &str, text: String) {
         completed: now,
         ..VertexStatus::default()
     };
-    job.tell(StatusResponse { statuses: vec![status], ..StatusResponse::default() }).await;
+    job.emit(StatusResponse { statuses: vec![status], ..StatusResponse::default() }).await;
 }
 
 async fn one(
@@ -131,15 +131,15 @@ async fn one(
     let options =
         OutputOptions::read(kind, &exporter.attrs, exported).map_err(|problem| BuildError::Client { problem })?;
     for warning in &options.warnings {
-        job.tell(unused(vertex, warning)).await;
+        job.emit(unused(vertex, warning)).await;
     }
     let reformatted = outcome.reformat(&shared.builder, &options).await?;
     let outcome = reformatted.as_ref().unwrap_or(outcome);
     let built = &outcome.built;
     let written: Vec<String> = names.iter().map(Reference::to_string).collect();
-    let mut answer = HashMap::new();
+    let mut response = HashMap::new();
     if !names.is_empty() {
-        answer.insert("image.name".to_owned(), written.join(","));
+        response.insert("image.name".to_owned(), written.join(","));
     }
     let builder = &shared.builder;
     let bundle = match kind {
@@ -147,16 +147,16 @@ async fn one(
         _ => None,
     };
     if let Some(bundle) = &bundle {
-        answer.extend(described(&bundle.digest, bundle.size(), OCI_INDEX));
+        response.extend(described(&bundle.digest, bundle.size(), OCI_INDEX));
     } else if !matches!(kind, "local" | "tar") {
-        answer.extend(described_image(shared, &built.image));
+        response.extend(described_image(shared, &built.image));
     }
     if matches!(kind, "moby" | "image") {
         publish(shared, job, built, &names, vertex).await?;
         if options.push {
             push(shared, job, &names, bundle.as_ref(), vertex).await?;
         }
-        return Ok(answer);
+        return Ok(response);
     }
     let session = shared.sessions.get(&job.session).await;
     let session = session.ok_or_else(|| BuildError::Client { problem: "the client disconnected".to_owned() })?;
@@ -192,7 +192,7 @@ async fn one(
             send::file(&session, output, move |writer| saving.write(writer).map_err(save_failed)).await?;
         }
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// The configuration and the layers of an image.

@@ -12,11 +12,11 @@ use tonic::Status;
 use crate::outcome::Outcome;
 
 /// How long to wait for a referenced job to appear. A client makes the calls for a build concurrently.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a finished job is retained, for clients that request its progress late.
-const KNOWN: Duration = Duration::from_secs(10);
+const RETENTION: Duration = Duration::from_secs(10);
 /// Maximum number of messages queued for the client.
-const WAITING: usize = 256;
+const QUEUE_CAPACITY: usize = 256;
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Ignore poisoning: a panic cannot leave the value inconsistent.
@@ -25,7 +25,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The options that a client sends when it opens a job.
 #[derive(Debug, Default)]
-pub struct Wishes {
+pub struct JobOptions {
     /// Remote caches.
     pub caches: CacheOptions,
     /// Whether the client allows privileged steps.
@@ -37,7 +37,7 @@ pub struct Job {
     /// The client's session id.
     pub session: String,
     /// Options for the whole build.
-    pub wishes: Wishes,
+    pub options: JobOptions,
     messages: Mutex<Messages>,
     /// Notified when a message is queued or read, or the job ends.
     changed: Notify,
@@ -50,21 +50,21 @@ pub struct Job {
 struct Messages {
     waiting: VecDeque<StatusResponse>,
     /// Whether a client is reading the messages.
-    is_heard: bool,
+    has_reader: bool,
     is_ended: bool,
 }
 
 impl Job {
     /// Queues a status message. A client that stops reading blocks its build.
-    pub async fn tell(&self, message: StatusResponse) {
+    pub async fn emit(&self, message: StatusResponse) {
         let mut message = Some(message);
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             {
                 let mut messages = locked(&self.messages);
-                if messages.waiting.len() < WAITING || !messages.is_heard {
-                    if messages.waiting.len() >= WAITING {
+                if messages.waiting.len() < QUEUE_CAPACITY || !messages.has_reader {
+                    if messages.waiting.len() >= QUEUE_CAPACITY {
                         messages.waiting.pop_front();
                     }
                     messages.waiting.extend(message.take());
@@ -83,7 +83,7 @@ impl Job {
             changed.as_mut().enable();
             {
                 let mut messages = locked(&self.messages);
-                messages.is_heard = true;
+                messages.has_reader = true;
                 if let Some(message) = messages.waiting.pop_front() {
                     self.changed.notify_waiters();
                     return Some(message);
@@ -97,8 +97,8 @@ impl Job {
     }
 
     /// Records that the client has stopped reading messages.
-    pub fn unheard(&self) {
-        locked(&self.messages).is_heard = false;
+    pub fn reader_closed(&self) {
+        locked(&self.messages).has_reader = false;
         self.changed.notify_waiters();
     }
 
@@ -160,7 +160,7 @@ impl Drop for Running {
         self.job.end();
         let (open, reference) = (Arc::clone(&self.open), std::mem::take(&mut self.reference));
         let forget = async move {
-            tokio::time::sleep(KNOWN).await;
+            tokio::time::sleep(RETENTION).await;
             locked(&open.jobs).remove(&reference);
         };
         // Without a runtime the daemon is shutting down.
@@ -172,8 +172,8 @@ impl Drop for Running {
 
 impl Jobs {
     /// Opens a job.
-    pub fn open(&self, reference: &str, session: &str, wishes: Wishes) -> Result<Running, Status> {
-        let job = Arc::new(Job { session: session.to_owned(), wishes, ..Job::default() });
+    pub fn open(&self, reference: &str, session: &str, options: JobOptions) -> Result<Running, Status> {
+        let job = Arc::new(Job { session: session.to_owned(), options, ..Job::default() });
         let mut jobs = locked(&self.0.jobs);
         if jobs.contains_key(reference) {
             return Err(Status::already_exists(format!("build `{reference}` already exists")));
@@ -197,6 +197,6 @@ impl Jobs {
             }
         };
         let missing = |_| Status::not_found(format!("there is no build `{reference}`"));
-        tokio::time::timeout(PATIENCE, look).await.map_err(missing)
+        tokio::time::timeout(TIMEOUT, look).await.map_err(missing)
     }
 }

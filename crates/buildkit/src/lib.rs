@@ -8,7 +8,6 @@
 //!
 //! The only frontend is our own `dockerfile.v0`. Definitions from other frontends (LLB) are rejected.
 
-mod asked;
 mod attest;
 mod attributes;
 mod bridge;
@@ -28,6 +27,7 @@ mod progress;
 mod receive;
 mod send;
 mod session;
+mod subrequests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ use bollard_buildkit_proto::moby::buildkit::v1::frontend::llb_bridge_server::Llb
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
 use prost::Message as _;
-use stack_build::{Builder, CacheOptions, CachePlace};
+use stack_build::{Builder, CacheLocation, CacheOptions};
 use stack_dockerfile::Options;
 use stack_engine::container::Resources;
 use stack_images::{Image, Reference};
@@ -47,8 +47,8 @@ use tokio::sync::mpsc;
 pub use crate::session::Announcement;
 
 use crate::attest::Attestations;
-use crate::attributes::{Attributes, Places};
-use crate::job::{Jobs, Wishes};
+use crate::attributes::{Attributes, SourceLocations};
+use crate::job::{JobOptions, Jobs};
 use crate::session::Sessions;
 
 /// Maximum gRPC message size.
@@ -85,7 +85,7 @@ pub struct SessionBuild {
     /// Resource limits for commands.
     pub resources: Resources,
     /// Remote caches.
-    pub cache_from: Vec<CachePlace>,
+    pub cache_from: Vec<CacheLocation>,
 }
 
 impl Buildkit {
@@ -124,16 +124,16 @@ impl Buildkit {
     pub async fn build(&self, ask: SessionBuild, messages: mpsc::Sender<Vec<u8>>) -> Result<Image, String> {
         let SessionBuild { session, file, options, names, pull, resources, cache_from } = ask;
         let shared = &self.shared;
-        let told = |status: tonic::Status| status.message().to_owned();
+        let with_progress = |status: tonic::Status| status.message().to_owned();
         let caches = CacheOptions { from: cache_from, ..CacheOptions::default() };
-        let wishes = Wishes { caches, privileged: false };
-        let running = shared.jobs.open(&format!("{:032x}", rand::random::<u128>()), &session, wishes);
-        let running = running.map_err(told)?;
+        let requests = JobOptions { caches, privileged: false };
+        let running = shared.jobs.open(&format!("{:032x}", rand::random::<u128>()), &session, requests);
+        let running = running.map_err(with_progress)?;
         let job = Arc::clone(&running.job);
-        let tell = tokio::spawn(async move {
+        let emit = tokio::spawn(async move {
             while let Some(message) = job.next().await {
                 if messages.send(message.encode_to_vec()).await.is_err() {
-                    job.unheard();
+                    job.reader_closed();
                     return;
                 }
             }
@@ -142,19 +142,19 @@ impl Buildkit {
             options,
             pull,
             resources,
-            places: Places::usual(file),
+            places: SourceLocations::usual(file),
             inline_cache: false,
             attestations: Attestations::default(),
             all: BTreeMap::new(),
         };
         let made = async {
-            let built = bridge::run(shared, &running.job, attributes).await.map_err(told)?;
+            let built = bridge::run(shared, &running.job, attributes).await.map_err(with_progress)?;
             export::image(shared, &running.job, &built.built, &names).await.map_err(|error| error.reason())
         };
         let image = made.await;
         drop(running);
         // A panic in the task is already logged.
-        let _ = tell.await;
+        let _ = emit.await;
         image
     }
 

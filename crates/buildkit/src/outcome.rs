@@ -9,7 +9,7 @@ use stack_images::{Bundle, Bundled, Reference};
 
 use crate::Shared;
 use crate::attest::Predicate;
-use crate::attributes::Places;
+use crate::attributes::SourceLocations;
 use crate::bridge;
 use crate::inner::{self, Inner};
 use crate::job::Job;
@@ -85,7 +85,7 @@ impl Outcome {
             }
         }
         let dockerfile = format!("{stages}FROM scratch\n{copies}");
-        let client = bridge::client(shared, job, Places::usual(String::new())).await;
+        let client = bridge::client(shared, job, SourceLocations::usual(String::new())).await;
         let client = client.map_err(|status| BuildError::Client { problem: status.message().to_owned() })?;
         let client = client as Arc<dyn Client>;
         inner::build(shared, None, &client, Inner { dockerfile, images, files }).await.map(Some)

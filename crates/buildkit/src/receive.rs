@@ -29,7 +29,7 @@ use crate::MESSAGE_LIMIT;
 use crate::session::Session;
 
 /// Maximum number of files in flight.
-const ASKED: usize = 128;
+const MAX_IN_FLIGHT: usize = 128;
 /// Maximum number of packets queued for the disk.
 const PACKETS: usize = 256;
 
@@ -115,7 +115,7 @@ pub async fn receive(
     let wrong = |status: tonic::Status| BuildError::Client {
         problem: format!("the client did not send the directory `{name}`: {}", status.message()),
     };
-    let mut answers = client.diff_copy(request).await.map_err(wrong)?.into_inner();
+    let mut responses = client.diff_copy(request).await.map_err(wrong)?.into_inner();
     let root = File::open(to).map_err(|source| BuildError::Io { action: "open the build context", source })?;
     let (packets, mut waiting) = mpsc::channel(PACKETS);
     let size = Arc::clone(size);
@@ -126,11 +126,11 @@ pub async fn receive(
                 return Ok(());
             }
         }
-        Err(Refusal::Client("the client stopped sending the build context".to_owned()))
+        Err(Rejection::Client("the client stopped sending the build context".to_owned()))
     });
     let reading = async {
         loop {
-            match answers.message().await {
+            match responses.message().await {
                 Ok(Some(packet)) => {
                     if packets.send(packet).await.is_err() {
                         return Ok(());
@@ -146,22 +146,22 @@ pub async fn receive(
     let written = writing.await.map_err(|_| BuildError::Interrupted)?;
     match (read, written) {
         (_, Ok(())) => Ok(()),
-        (Err(error), Err(Refusal::Client(_))) => Err(error),
-        (_, Err(refusal)) => Err(refusal.into()),
+        (Err(error), Err(Rejection::Client(_))) => Err(error),
+        (_, Err(rejection)) => Err(rejection.into()),
     }
 }
 
-enum Refusal {
+enum Rejection {
     /// The client violated the protocol.
     Client(String),
     Disk(String, io::Error),
 }
 
-impl From<Refusal> for BuildError {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::Client(problem) => Self::Client { problem },
-            Refusal::Disk(path, source) => {
+impl From<Rejection> for BuildError {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Client(problem) => Self::Client { problem },
+            Rejection::Disk(path, source) => {
                 Self::Client { problem: format!("cannot write `{path}` in the build context: {source}") }
             }
         }
@@ -169,7 +169,7 @@ impl From<Refusal> for BuildError {
 }
 
 /// A file whose content is in flight.
-struct Coming {
+struct InFlightFile {
     file: File,
     path: String,
     mode: u32,
@@ -191,7 +191,7 @@ struct Receiver {
     directory: Option<(String, Arc<OwnedFd>)>,
     /// Files that have not been requested yet.
     wanted: VecDeque<(u32, Stat)>,
-    coming: HashMap<u32, Coming>,
+    coming: HashMap<u32, InFlightFile>,
     /// Directories with their modes and mtimes, which are applied at the end.
     directories: Vec<(String, u32, i64)>,
     is_described: bool,
@@ -230,7 +230,7 @@ impl Receiver {
     }
 
     /// Handles a packet. Returns true when the transfer is complete.
-    fn take(&mut self, packet: Packet) -> Result<bool, Refusal> {
+    fn take(&mut self, packet: Packet) -> Result<bool, Rejection> {
         match packet.r#type() {
             PacketType::PacketStat => match packet.stat {
                 Some(stat) => {
@@ -246,9 +246,9 @@ impl Receiver {
             PacketType::PacketData => self.content(packet.id, &packet.data)?,
             PacketType::PacketFin => return Ok(true),
             PacketType::PacketErr => {
-                return Err(Refusal::Client(String::from_utf8_lossy(&packet.data).into_owned()));
+                return Err(Rejection::Client(String::from_utf8_lossy(&packet.data).into_owned()));
             }
-            PacketType::PacketReq => return Err(Refusal::Client("the client asked for a file".to_owned())),
+            PacketType::PacketReq => return Err(Rejection::Client("the client asked for a file".to_owned())),
         }
         self.ask()?;
         if self.is_described && !self.is_finished && self.wanted.is_empty() && self.coming.is_empty() {
@@ -261,12 +261,12 @@ impl Receiver {
     }
 
     /// Opens a path's parent directory and returns it with the last component.
-    fn place<'a>(&mut self, path: &'a str) -> Result<(Arc<OwnedFd>, &'a str), Refusal> {
+    fn place<'a>(&mut self, path: &'a str) -> Result<(Arc<OwnedFd>, &'a str), Rejection> {
         let is_valid = !path.is_empty()
             && !path.contains('\0')
             && path.split('/').all(|part| !part.is_empty() && part != "." && part != "..");
         if !is_valid {
-            return Err(Refusal::Client(format!("the client sent the invalid path {path:?}")));
+            return Err(Rejection::Client(format!("the client sent the invalid path {path:?}")));
         }
         let (above, name) = path.rsplit_once('/').unwrap_or(("", path));
         if let Some((open, directory)) = &self.directory
@@ -276,20 +276,20 @@ impl Receiver {
         }
         // Symlinks in the path are confined to the root.
         let opened = Files::new(self.root.as_fd()).open(if above.is_empty() { "/" } else { above });
-        let opened = Arc::new(opened.map_err(|error| Refusal::Disk(path.to_owned(), error))?);
+        let opened = Arc::new(opened.map_err(|error| Rejection::Disk(path.to_owned(), error))?);
         self.directory = Some((above.to_owned(), Arc::clone(&opened)));
         Ok((opened, name))
     }
 
-    fn describe(&mut self, id: u32, stat: Stat) -> Result<(), Refusal> {
+    fn describe(&mut self, id: u32, stat: Stat) -> Result<(), Rejection> {
         let path = stat.path.clone();
-        let refused = |error: nix::errno::Errno| Refusal::Disk(path.clone(), error.into());
+        let rejected = |error: nix::errno::Errno| Rejection::Disk(path.clone(), error.into());
         if stat.mode & go::SOCKET != 0 {
             return Ok(());
         }
         if stat.mode & go::DEVICE != 0 {
             let problem = format!("the build context contains the device `{path}`: exclude it in .dockerignore");
-            return Err(Refusal::Client(problem));
+            return Err(Rejection::Client(problem));
         }
         let link_source = (stat.mode & (go::DIRECTORY | go::SYMLINK) == 0 && !stat.linkname.is_empty())
             .then(|| Files::new(self.root.as_fd()).open(&stat.linkname));
@@ -297,7 +297,7 @@ impl Receiver {
         let found = match fstatat(&directory, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
             Ok(found) => Some(found),
             Err(nix::errno::Errno::ENOENT) => None,
-            Err(error) => return Err(refused(error)),
+            Err(error) => return Err(rejected(error)),
         };
         let mode = permissions(stat.mode);
         let is_same = found.as_ref().is_some_and(|found| {
@@ -321,20 +321,20 @@ impl Receiver {
             if let Some(found) = found {
                 if kind_of(&found) == SFlag::S_IFDIR {
                     let all = Files::new(directory.as_fd()).remove(name);
-                    all.map_err(|error| Refusal::Disk(path.clone(), error))?;
+                    all.map_err(|error| Rejection::Disk(path.clone(), error))?;
                 } else {
-                    unlinkat(&directory, name, UnlinkatFlags::NoRemoveDir).map_err(refused)?;
+                    unlinkat(&directory, name, UnlinkatFlags::NoRemoveDir).map_err(rejected)?;
                 }
             }
             if stat.mode & go::DIRECTORY != 0 {
-                mkdirat(&directory, name, Mode::S_IRWXU).map_err(refused)?;
+                mkdirat(&directory, name, Mode::S_IRWXU).map_err(rejected)?;
             } else if stat.mode & go::SYMLINK != 0 {
-                symlinkat(stat.linkname.as_str(), &directory, name).map_err(refused)?;
+                symlinkat(stat.linkname.as_str(), &directory, name).map_err(rejected)?;
             } else if stat.mode & go::PIPE != 0 {
-                mknodat(&directory, name, SFlag::S_IFIFO, Mode::from_bits_truncate(mode), 0).map_err(refused)?;
+                mknodat(&directory, name, SFlag::S_IFIFO, Mode::from_bits_truncate(mode), 0).map_err(rejected)?;
             } else if let Some(source) = link_source {
-                let source = source.map_err(|error| Refusal::Disk(path.clone(), error))?;
-                linkat(&source, "", &directory, name, AtFlags::AT_EMPTY_PATH).map_err(refused)?;
+                let source = source.map_err(|error| Rejection::Disk(path.clone(), error))?;
+                linkat(&source, "", &directory, name, AtFlags::AT_EMPTY_PATH).map_err(rejected)?;
             } else {
                 self.wanted.push_back((id, stat.clone()));
             }
@@ -347,16 +347,20 @@ impl Receiver {
     }
 
     /// Requests file contents.
-    fn ask(&mut self) -> Result<(), Refusal> {
-        while self.coming.len() < ASKED
+    fn ask(&mut self) -> Result<(), Rejection> {
+        while self.coming.len() < MAX_IN_FLIGHT
             && let Some((id, stat)) = self.wanted.pop_front()
         {
             let (directory, name) = self.place(&stat.path)?;
             let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC | OFlag::O_NOFOLLOW;
             let file = openat(&*directory, name, flags, Mode::S_IRUSR | Mode::S_IWUSR)
-                .map_err(|error| Refusal::Disk(stat.path.clone(), error.into()))?;
-            let coming =
-                Coming { file: file.into(), path: stat.path, mode: permissions(stat.mode), modified: stat.mod_time };
+                .map_err(|error| Rejection::Disk(stat.path.clone(), error.into()))?;
+            let coming = InFlightFile {
+                file: file.into(),
+                path: stat.path,
+                mode: permissions(stat.mode),
+                modified: stat.mod_time,
+            };
             self.coming.insert(id, coming);
             // If the client disconnected, its packet stream ends too.
             let _ = self.requests.send(packet(PacketType::PacketReq, id));
@@ -364,24 +368,24 @@ impl Receiver {
         Ok(())
     }
 
-    fn content(&mut self, id: u32, bytes: &[u8]) -> Result<(), Refusal> {
+    fn content(&mut self, id: u32, bytes: &[u8]) -> Result<(), Rejection> {
         let Some(coming) = self.coming.get_mut(&id) else {
-            return Err(Refusal::Client("the client sent a file that was not requested".to_owned()));
+            return Err(Rejection::Client("the client sent a file that was not requested".to_owned()));
         };
         let failed = |path: &str| {
             let path = path.to_owned();
-            move |error| Refusal::Disk(path, error)
+            move |error| Rejection::Disk(path, error)
         };
         if !bytes.is_empty() {
             let count = bytes.len() as u64;
             if self.size.fetch_add(count, Ordering::Relaxed) + count > self.room {
                 let problem =
                     "the build context is larger than the free space of the host: exclude files in .dockerignore";
-                return Err(Refusal::Client(problem.to_owned()));
+                return Err(Rejection::Client(problem.to_owned()));
             }
             return coming.file.write_all(bytes).map_err(failed(&coming.path));
         }
-        let finish = |coming: &Coming| {
+        let finish = |coming: &InFlightFile| {
             coming.file.set_permissions(Permissions::from_mode(coming.mode))?;
             let offset = Duration::from_nanos(coming.modified.unsigned_abs());
             let time = match coming.modified {
@@ -396,15 +400,15 @@ impl Receiver {
     }
 
     /// Removes files from an earlier build that the client no longer has.
-    fn remove_others(&mut self) -> Result<(), Refusal> {
+    fn remove_others(&mut self) -> Result<(), Rejection> {
         let files = Files::new(self.root.as_fd());
         let mut directories = vec![String::new()];
         while let Some(directory) = directories.pop() {
             let names = files.names(if directory.is_empty() { "/" } else { &directory });
-            for name in names.map_err(|error| Refusal::Disk(directory.clone(), error))? {
+            for name in names.map_err(|error| Rejection::Disk(directory.clone(), error))? {
                 let path = if directory.is_empty() { name } else { format!("{directory}/{name}") };
                 if !self.paths.contains(&path) {
-                    files.remove(&path).map_err(|error| Refusal::Disk(path.clone(), error))?;
+                    files.remove(&path).map_err(|error| Rejection::Disk(path.clone(), error))?;
                 } else if files.is_real_directory(&path) {
                     directories.push(path);
                 }

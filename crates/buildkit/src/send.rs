@@ -23,9 +23,9 @@ use crate::session::Session;
 /// The header that carries the output index.
 const OUTPUT: &str = "buildkit-attachable-exporter-id";
 /// Capacity of the send queue.
-const WAITING: usize = 16;
+const QUEUE_CAPACITY: usize = 16;
 /// Payload size per message.
-const PIECE: usize = 128 << 10;
+const CHUNK_SIZE: usize = 128 << 10;
 
 fn refused(status: &Status) -> BuildError {
     BuildError::Client { problem: format!("the client rejected the result: {}", status.message()) }
@@ -42,7 +42,7 @@ pub struct FileWriter(mpsc::Sender<BytesMessage>);
 
 impl Write for FileWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = bytes.get(..PIECE).unwrap_or(bytes);
+        let piece = bytes.get(..CHUNK_SIZE).unwrap_or(bytes);
         let message = BytesMessage { data: piece.to_vec() };
         self.0.blocking_send(message).map_err(|_| io::ErrorKind::BrokenPipe)?;
         Ok(piece.len())
@@ -59,13 +59,14 @@ pub async fn file(
     output: usize,
     write: impl FnOnce(io::BufWriter<FileWriter>) -> Result<(), BuildError> + Send + 'static,
 ) -> Result<(), BuildError> {
-    let (sender, receiver) = mpsc::channel(WAITING);
+    let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let mut client = FileClient::new(session.channel.clone());
-    let writing = tokio::task::spawn_blocking(move || write(io::BufWriter::with_capacity(PIECE, FileWriter(sender))));
+    let writing =
+        tokio::task::spawn_blocking(move || write(io::BufWriter::with_capacity(CHUNK_SIZE, FileWriter(sender))));
     let sending = async {
-        let mut answers = client.diff_copy(request(ReceiverStream::new(receiver), output)).await?.into_inner();
+        let mut responses = client.diff_copy(request(ReceiverStream::new(receiver), output)).await?.into_inner();
         // The client closes the stream once it has written the file.
-        while answers.message().await?.is_some() {}
+        while responses.message().await?.is_some() {}
         Ok::<_, Status>(())
     };
     let (sent, written) = tokio::join!(sending, writing);
@@ -76,12 +77,12 @@ pub async fn file(
 
 /// Sends a result's files to a directory on the client.
 pub async fn directory(session: &Session, output: usize, builder: &Builder, built: &Built) -> Result<(), BuildError> {
-    let (sender, receiver) = mpsc::channel(WAITING);
+    let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let mut client = DirectoryClient::new(session.channel.clone());
-    let (asked, mut asking) = mpsc::channel::<Packet>(WAITING);
+    let (asked, mut asking) = mpsc::channel::<Packet>(QUEUE_CAPACITY);
     let sending = async {
-        let mut answers = client.diff_copy(request(ReceiverStream::new(receiver), output)).await?.into_inner();
-        while let Some(packet) = answers.message().await? {
+        let mut responses = client.diff_copy(request(ReceiverStream::new(receiver), output)).await?.into_inner();
+        while let Some(packet) = responses.message().await? {
             if asked.send(packet).await.is_err() {
                 break;
             }
@@ -154,7 +155,7 @@ impl Sender<'_> {
         let path = self.paths.remove(&id).ok_or_else(|| io::Error::other("the client asked for an unknown file"))?;
         let mut file = self.files.read(&path)?;
         let part = |data| Packet { r#type: PacketType::PacketData as i32, id, data, ..Packet::default() };
-        let mut piece = vec![0; PIECE];
+        let mut piece = vec![0; CHUNK_SIZE];
         loop {
             let count = file.read(&mut piece)?;
             // An empty chunk marks the end of the file.

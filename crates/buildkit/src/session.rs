@@ -15,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::WINDOW;
 
 /// How long to wait for a referenced session to appear. Clients open both connections concurrently.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The headers of a session request.
 #[derive(Debug, Clone, Default)]
@@ -75,7 +75,7 @@ impl Sessions {
     ) {
         let Announcement { id, key, methods } = announced;
         let (ended, end) = oneshot::channel();
-        let mut connection = Some(TokioIo::new(Ending { connection, _ended: ended }));
+        let mut connection = Some(TokioIo::new(NotifyOnClose { connection, _ended: ended }));
         let connect = tower::service_fn(move |_| {
             let connection = connection.take().ok_or_else(|| io::Error::other("the build client disconnected"));
             std::future::ready(connection)
@@ -110,23 +110,23 @@ impl Sessions {
                 opened.await;
             }
         };
-        tokio::time::timeout(PATIENCE, look).await.ok()
+        tokio::time::timeout(TIMEOUT, look).await.ok()
     }
 }
 
 /// A connection wrapper that signals when it is closed.
-struct Ending<T> {
+struct NotifyOnClose<T> {
     connection: T,
     _ended: oneshot::Sender<()>,
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Ending<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for NotifyOnClose<T> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.connection).poll_read(context, to)
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Ending<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for NotifyOnClose<T> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.connection).poll_write(context, bytes)
     }

@@ -16,9 +16,9 @@ use crate::failure::{ExitCode, Failure};
 use crate::output;
 
 /// Read chunk size in bytes.
-const PIECE: usize = 128 << 10;
+const CHUNK_SIZE: usize = 128 << 10;
 /// Maximum number of chunks queued for sending.
-const PIECES: usize = 8;
+const QUEUED_CHUNKS: usize = 8;
 
 /// The file listing of a build context. Stored in a temporary file because the number of files is unbounded.
 pub struct FileList {
@@ -55,7 +55,7 @@ impl FileList {
             count: 0,
             left_out: Vec::new(),
             linked: hard_links.then(HashMap::new),
-            buffer: vec![0; PIECE],
+            buffer: vec![0; CHUNK_SIZE],
         };
         walk.directory("")?;
         let Walk { lines: mut written, context, count, left_out, .. } = walk;
@@ -86,7 +86,7 @@ impl FileList {
     /// Streams files, each as a line with its digest and size followed by its content.
     pub fn contents(&self, missing: BTreeSet<Digest>) -> io::Result<impl Stream<Item = io::Result<Vec<u8>>> + use<>> {
         let (root, lines) = (self.root.clone(), self.lines()?);
-        let (pieces, mut receiver) = mpsc::channel(PIECES);
+        let (pieces, mut receiver) = mpsc::channel(QUEUED_CHUNKS);
         tokio::task::spawn_blocking(move || {
             if let Err(error) = send(&root, lines, missing, &pieces) {
                 // The request may have ended.
@@ -97,11 +97,11 @@ impl FileList {
     }
 }
 
-type Pieces = mpsc::Sender<io::Result<Vec<u8>>>;
+type ChunkSender = mpsc::Sender<io::Result<Vec<u8>>>;
 
-fn send(root: &Path, lines: File, mut missing: BTreeSet<Digest>, pieces: &Pieces) -> io::Result<()> {
+fn send(root: &Path, lines: File, mut missing: BTreeSet<Digest>, pieces: &ChunkSender) -> io::Result<()> {
     let give = |piece: Vec<u8>| pieces.blocking_send(Ok(piece)).map_err(|_| io::ErrorKind::BrokenPipe.into());
-    let mut buffer = Vec::with_capacity(PIECE);
+    let mut buffer = Vec::with_capacity(CHUNK_SIZE);
     for line in BufReader::new(lines).split(b'\n') {
         let listed = Listed::read(&line?).map_err(io::Error::other)?;
         let ListedKind::File { digest, bytes } = &listed.kind else { continue };
@@ -116,12 +116,12 @@ fn send(root: &Path, lines: File, mut missing: BTreeSet<Digest>, pieces: &Pieces
         };
         let mut file = file.take(*bytes);
         loop {
-            let room = u64::try_from(PIECE.saturating_sub(buffer.len())).unwrap_or(0);
+            let room = u64::try_from(CHUNK_SIZE.saturating_sub(buffer.len())).unwrap_or(0);
             if room > 0 && (&mut file).take(room).read_to_end(&mut buffer)? == 0 {
                 break;
             }
-            if buffer.len() >= PIECE {
-                give(std::mem::replace(&mut buffer, Vec::with_capacity(PIECE)))?;
+            if buffer.len() >= CHUNK_SIZE {
+                give(std::mem::replace(&mut buffer, Vec::with_capacity(CHUNK_SIZE)))?;
             }
         }
     }

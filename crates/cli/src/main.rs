@@ -1,12 +1,12 @@
 //! `stack`: the client. Data goes to standard output, other text to standard error. Exit codes are documented.
 
+mod aliases;
 mod arguments;
 mod build_files;
 mod commands;
 mod context;
 mod dev;
 mod failure;
-mod habits;
 mod origin;
 mod output;
 mod progress;
@@ -24,12 +24,12 @@ use request::Session;
 use stack_model::FileKind;
 
 fn main() -> std::process::ExitCode {
-    stack_program::look_up_names_alone();
+    stack_program::use_builtin_nss();
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
             let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-            let Some(failure) = habits::failure(&error, &words, &Arguments::command()) else { error.exit() };
+            let Some(failure) = aliases::failure(&error, &words, &Arguments::command()) else { error.exit() };
             output::failure(&failure);
             return std::process::ExitCode::from(failure.code as u8);
         }
@@ -53,12 +53,12 @@ fn main() -> std::process::ExitCode {
 
 async fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
     let session = Session::new(arguments.context, arguments.socket);
-    let outcome = carry_out(&session, arguments.command).await;
+    let outcome = execute(&session, arguments.command).await;
     session.learn();
     outcome
 }
 
-async fn carry_out(session: &Session, command: Command) -> Result<ExitCode, Failure> {
+async fn execute(session: &Session, command: Command) -> Result<ExitCode, Failure> {
     match command {
         Command::Cluster(command) => commands::cluster::run(session, command).await,
         Command::Node(command) => commands::node::run(session, command).await,

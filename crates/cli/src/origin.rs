@@ -107,8 +107,8 @@ mod tests {
         fs::create_dir_all(&other).expect("made");
         fs::create_dir_all(git.join("worktrees/other")).expect("made");
         fs::write(git.join("worktrees/other/commondir"), "../..\n").expect("written");
-        let told = format!("gitdir: {}\n", git.join("worktrees/other").display());
-        fs::write(place.path().join("other/.git"), told).expect("written");
+        let reported = format!("gitdir: {}\n", git.join("worktrees/other").display());
+        fs::write(place.path().join("other/.git"), reported).expect("written");
         assert_eq!(of(&other, true).project, of(&folder, true).project);
     }
 }

@@ -52,7 +52,7 @@ pub fn data(line: &str) {
 }
 
 /// Prints a progress line to stderr.
-pub fn story(line: &str) {
+pub fn progress(line: &str) {
     remove_status();
     let mut out = anstream::stderr().lock();
     let _ = writeln!(out, "{line}");
@@ -61,30 +61,30 @@ pub fn story(line: &str) {
 /// Prints a suggestion.
 pub fn hint(text: &str) {
     let style = anstyle::Style::new().bold();
-    story(&format!("{style}hint:{style:#} {text}"));
+    progress(&format!("{style}hint:{style:#} {text}"));
 }
 
 /// Prints information that needs no action.
 pub fn note(text: &str) {
-    story(&format!("note: {text}"));
+    progress(&format!("note: {text}"));
 }
 
 /// Warns that the result may differ from the user's intent.
 pub fn warning(text: &str) {
     let style = anstyle::AnsiColor::Yellow.on_default().bold();
-    story(&format!("{style}warning:{style:#} {text}"));
+    progress(&format!("{style}warning:{style:#} {text}"));
 }
 
 /// Warns that data is lost, detached, or in conflict.
 pub fn data_warning(text: &str) {
     let style = anstyle::AnsiColor::Red.on_default().bold();
-    story(&format!("{style}DATA WARNING:{style:#} {text}"));
+    progress(&format!("{style}DATA WARNING:{style:#} {text}"));
 }
 
 /// Prints why the command failed.
 pub fn failure(failure: &Failure) {
     let style = anstyle::AnsiColor::Red.on_default().bold();
-    story(&format!("{style}error:{style:#} {}", failure.message));
+    progress(&format!("{style}error:{style:#} {}", failure.message));
     if let Some(text) = &failure.hint {
         hint(text);
     }

@@ -6,13 +6,13 @@ use stack_api::views::{ServiceView, StackStatus, TaskView};
 use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, Timestamp};
 
 /// Number of restarts without becoming ready after which a container counts as crash-looping.
-const RESTARTS_TOO_MANY: u32 = 3;
+const CRASH_LOOP_RESTARTS: u32 = 3;
 /// How long a task that no node can run is given to find one.
-const REJECTION_PATIENCE: Milliseconds = Milliseconds::from_seconds(3);
+const REJECTION_TIMEOUT: Milliseconds = Milliseconds::from_seconds(3);
 
 /// What to do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Outcome {
     /// Check again after at most this long.
     Wait(Option<Milliseconds>),
     /// The desired state is reached and has been stable long enough.
@@ -55,7 +55,7 @@ impl Progress {
         for service in &status.services {
             let key = service.key.service.to_string();
             let text = summary(service, &status.tasks);
-            match self.said.iter_mut().find(|(said, _)| *said == key) {
+            match self.said.iter_mut().find(|(message, _)| *message == key) {
                 Some((_, before)) if *before == text => continue,
                 Some((_, before)) => before.clone_from(&text),
                 None => self.said.push((key.clone(), text.clone())),
@@ -67,11 +67,11 @@ impl Progress {
 
     /// Decides whether to keep waiting. `stable` is how long everything must have been healthy; `now` is the caller's
     /// clock.
-    pub fn judge(&mut self, status: &StackStatus, stable: Milliseconds, now: Timestamp) -> Verdict {
+    pub fn judge(&mut self, status: &StackStatus, stable: Milliseconds, now: Timestamp) -> Outcome {
         for service in &status.services {
             if let Some(reason) = broken(service) {
                 let task = failing_task(&status.tasks, service);
-                return Verdict::Failed { reason, task: task.map(|task| Box::new(task.clone())) };
+                return Outcome::Failed { reason, task: task.map(|task| Box::new(task.clone())) };
             }
         }
         let current = || status.tasks.iter().filter(|task| task.current && task.desired == DesiredState::Running);
@@ -80,9 +80,9 @@ impl Progress {
             let service = status.services.iter().find(|service| service.key == task.service);
             service.and_then(|service| service.job.as_ref()).is_some_and(|job| job.max_attempts.is_some())
         };
-        let is_hopeless = |task: &&TaskView| !task.ready && task.restarts >= RESTARTS_TOO_MANY && !has_limit(task);
+        let is_hopeless = |task: &&TaskView| !task.ready && task.restarts >= CRASH_LOOP_RESTARTS && !has_limit(task);
         if let Some(task) = current().find(is_hopeless) {
-            return Verdict::Failed {
+            return Outcome::Failed {
                 reason: format!(
                     "{} on {} was started {} times and does not stay up{}",
                     crate::commands::list::task_name(task),
@@ -107,8 +107,8 @@ impl Progress {
         match rejected {
             Some(task) => {
                 let since = *self.rejected_since.get_or_insert(now);
-                if now.since(since) >= REJECTION_PATIENCE {
-                    return Verdict::Failed {
+                if now.since(since) >= REJECTION_TIMEOUT {
+                    return Outcome::Failed {
                         reason: format!(
                             "{} cannot run on {}{}",
                             crate::commands::list::task_name(task),
@@ -126,10 +126,10 @@ impl Progress {
         if !converged || restarts != self.restarts {
             self.restarts = restarts;
             self.converged_since = converged.then_some(now);
-            return Verdict::Wait(rejected.map(|_| REJECTION_PATIENCE).or_else(|| converged.then_some(stable)));
+            return Outcome::Wait(rejected.map(|_| REJECTION_TIMEOUT).or_else(|| converged.then_some(stable)));
         }
         let well_for = now.since(*self.converged_since.get_or_insert(now));
-        if well_for >= stable { Verdict::Done } else { Verdict::Wait(Some(Milliseconds(stable.0 - well_for.0))) }
+        if well_for >= stable { Outcome::Done } else { Outcome::Wait(Some(Milliseconds(stable.0 - well_for.0))) }
     }
 }
 
@@ -218,18 +218,18 @@ mod tests {
         serde_json::from_value(status).expect("a status")
     }
 
-    fn judge(status: &StackStatus) -> Verdict {
+    fn judge(status: &StackStatus) -> Outcome {
         Progress::default().judge(status, Milliseconds(0), Timestamp(0))
     }
 
     #[test]
     fn a_job_is_waited_for_until_it_has_completed_or_failed() {
         assert_eq!(Progress::default().news(&job(2, 0, 0, None)), ["job              2/3 completed, 1 running"]);
-        assert_eq!(judge(&job(2, 0, 0, None)), Verdict::Wait(None));
-        assert_eq!(judge(&job(3, 0, 0, None)), Verdict::Done);
-        assert!(matches!(judge(&job(2, 1, 0, None)), Verdict::Failed { .. }));
+        assert_eq!(judge(&job(2, 0, 0, None)), Outcome::Wait(None));
+        assert_eq!(judge(&job(3, 0, 0, None)), Outcome::Done);
+        assert!(matches!(judge(&job(2, 1, 0, None)), Outcome::Failed { .. }));
         // An explicit retry limit applies if set; otherwise three restarts count as failure.
-        assert_eq!(judge(&job(2, 0, 5, Some(9))), Verdict::Wait(None));
-        assert!(matches!(judge(&job(2, 0, 5, None)), Verdict::Failed { .. }));
+        assert_eq!(judge(&job(2, 0, 5, Some(9))), Outcome::Wait(None));
+        assert!(matches!(judge(&job(2, 0, 5, None)), Outcome::Failed { .. }));
     }
 }

@@ -14,15 +14,15 @@ pub fn is_confirmed(question: &str, without: &str) -> Result<bool, Failure> {
         let failure = Failure::new(ExitCode::Usage, "confirmation is required, but standard input is not a terminal");
         return Err(failure.with_hint(without));
     }
-    output::story(&format!("{question} [y/N]"));
-    let mut answer = String::new();
-    std::io::stdin().lock().read_line(&mut answer)?;
-    Ok(is_yes(&answer))
+    output::progress(&format!("{question} [y/N]"));
+    let mut response = String::new();
+    std::io::stdin().lock().read_line(&mut response)?;
+    Ok(is_yes(&response))
 }
 
 /// Pure.
-fn is_yes(answer: &str) -> bool {
-    matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes")
+fn is_yes(response: &str) -> bool {
+    matches!(response.trim().to_ascii_lowercase().as_str(), "y" | "yes")
 }
 
 /// Reads a string without echoing it. `without` is the hint on how to skip the prompt.
@@ -39,11 +39,11 @@ pub fn secret(question: &str, without: &str) -> Result<String, Failure> {
     silent.local_flags.remove(LocalFlags::ECHO);
     silent.local_flags.insert(LocalFlags::ECHONL);
     termios::tcsetattr(terminal.as_fd(), SetArg::TCSAFLUSH, &silent).map_err(std::io::Error::from)?;
-    let mut answer = String::new();
-    let read = std::io::BufReader::new(&terminal).read_line(&mut answer);
+    let mut response = String::new();
+    let read = std::io::BufReader::new(&terminal).read_line(&mut response);
     termios::tcsetattr(terminal.as_fd(), SetArg::TCSANOW, &before).map_err(std::io::Error::from)?;
     read?;
-    Ok(answer)
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -52,10 +52,10 @@ mod tests {
 
     #[test]
     fn only_a_yes_confirms() {
-        for (answer, expected) in
+        for (response, expected) in
             [("y\n", true), (" YES \n", true), ("\n", false), ("", false), ("no\n", false), ("yep\n", false)]
         {
-            assert_eq!(is_yes(answer), expected, "{answer:?}");
+            assert_eq!(is_yes(response), expected, "{response:?}");
         }
     }
 }

@@ -77,14 +77,14 @@ fn quoted(word: &str) -> String {
 }
 
 /// Pure. The remote command line, valid in any login shell.
-fn command_line(processor: &str, task: &Task) -> String {
+fn command_line(architecture: &str, task: &Task) -> String {
     let (name, words): (&str, Vec<&String>) = match task {
         Task::Join { arguments, .. } => ("join", arguments.iter().collect()),
         Task::Create { operator, arguments } => ("create", std::iter::once(operator).chain(arguments).collect()),
     };
     // Non-root users run it with `sudo -n`, because the connection has no terminal for a password prompt.
     let as_root = r#"if [ "$(id -u)" = 0 ]; then exec sh -c "$@"; else exec sudo -n sh -c "$@"; fi"#;
-    let mut line = format!("exec sh -c {} sh {} sh {}", quoted(as_root), quoted(SCRIPT), quoted(processor));
+    let mut line = format!("exec sh -c {} sh {} sh {}", quoted(as_root), quoted(SCRIPT), quoted(architecture));
     for word in std::iter::once(name).chain(words.into_iter().map(String::as_str)) {
         line.push(' ');
         line.push_str(&quoted(word));
@@ -93,7 +93,7 @@ fn command_line(processor: &str, task: &Task) -> String {
 }
 
 /// The CPU architecture of a binary, in `uname -m` notation.
-fn processor_of(program: &Path) -> std::io::Result<Option<&'static str>> {
+fn architecture_of(program: &Path) -> std::io::Result<Option<&'static str>> {
     let mut header = [0; 20];
     File::open(program)?.read_exact(&mut header)?;
     Ok(match (&header[..4], u16::from_le_bytes([header[18], header[19]])) {
@@ -117,8 +117,8 @@ fn find_programs(from: Option<PathBuf>) -> Result<(PathBuf, &'static str), Failu
         ));
     }
     let daemon = directory.join("stackd");
-    match processor_of(&daemon) {
-        Ok(Some(processor)) => Ok((directory, processor)),
+    match architecture_of(&daemon) {
+        Ok(Some(architecture)) => Ok((directory, architecture)),
         Ok(None) => {
             Err(Failure::new(ExitCode::Failed, format!("{} is not a binary that a host can run", daemon.display())))
         }
@@ -148,7 +148,7 @@ fn write_archive(to: impl Write, programs: &Path) -> std::io::Result<()> {
 /// # Errors
 /// Fails if ssh cannot reach the host or a remote step fails. The details are already on stderr.
 pub fn set_up(target: &Target, from: Option<PathBuf>, task: &Task) -> Result<String, Failure> {
-    let (programs, processor) = find_programs(from)?;
+    let (programs, architecture) = find_programs(from)?;
     let mut arguments: Vec<OsString> = Vec::new();
     if let Some(port) = target.port {
         arguments.extend(["-p".into(), port.to_string().into()]);
@@ -158,7 +158,7 @@ pub fn set_up(target: &Target, from: Option<PathBuf>, task: &Task) -> Result<Str
     }
     let mut ssh = Command::new("ssh")
         .args(arguments)
-        .args(["-o", "ServerAliveInterval=15", "--", &target.host, &command_line(processor, task)])
+        .args(["-o", "ServerAliveInterval=15", "--", &target.host, &command_line(architecture, task)])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use stack_api::views::NodeView;
-use stack_api::{Client, OldState, routes};
+use stack_api::{Client, StaleRead, routes};
 
 use crate::commands::names::suggest_node;
 use crate::context::Contexts;
@@ -19,12 +19,12 @@ pub const SLOW: Duration = Duration::from_secs(15 * 60);
 
 /// The overall time budget of a command.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct Timeouts {
     pub whole: Duration,
     until: Instant,
 }
 
-impl Patience {
+impl Timeouts {
     /// Starts the budget now.
     pub fn new(whole: Duration) -> Self {
         // Clamp the duration so that the `Instant` cannot overflow.
@@ -71,10 +71,10 @@ impl Session {
 
     /// A client for read-only commands. Without quorum it accepts a stale read from one controller, and warns once.
     pub fn reader(&self) -> Result<Client, Failure> {
-        let said = AtomicBool::new(false);
-        Ok(self.client()?.with_old_reads(move |old| {
-            if !said.swap(true, Ordering::Relaxed) {
-                crate::output::story(&old_note(old));
+        let message = AtomicBool::new(false);
+        Ok(self.client()?.with_stale_reads(move |old| {
+            if !message.swap(true, Ordering::Relaxed) {
+                crate::output::progress(&stale_read_note(old));
             }
         }))
     }
@@ -82,7 +82,7 @@ impl Session {
     /// Saves the controller addresses that the cluster reported in the context, so later commands still connect after
     /// the current controllers are gone.
     pub fn learn(&self) {
-        let Some(present) = self.client.get().and_then(Client::present_controllers) else { return };
+        let Some(present) = self.client.get().and_then(Client::current_controllers) else { return };
         if let Err(failure) = self.contexts.learn(self.context.as_deref(), self.socket.as_deref(), &present) {
             tracing::debug!("{}", failure.message);
         }
@@ -97,7 +97,7 @@ impl Session {
 }
 
 /// Pure. The note printed for a stale read.
-fn old_note(old: &OldState) -> String {
+fn stale_read_note(old: &StaleRead) -> String {
     let why = match old.missing.as_slice() {
         [] => "the controllers have no leader".to_owned(),
         missing => format!("the controllers have no quorum: {} cannot be reached", missing.join(", ")),
@@ -125,7 +125,7 @@ pub async fn nodes_for(client: &Client, named: &[String]) -> Result<Vec<NodeView
         let (up, down): (Vec<NodeView>, Vec<NodeView>) =
             nodes.into_iter().partition(|node| node.readiness == stack_model::Readiness::Ready);
         for node in down {
-            crate::output::story(&format!("{} is down and was skipped", node.name));
+            crate::output::progress(&format!("{} is down and was skipped", node.name));
         }
         if up.is_empty() {
             return Err(Failure::new(ExitCode::Failed, "no node is up"));

@@ -15,7 +15,7 @@ use crate::failure::{ExitCode, Failure};
 use crate::stack_files::with_home;
 
 /// Maximum response size in bytes, as in OpenSSH.
-const LONGEST: u32 = 256 << 10;
+const MAX_RESPONSE_SIZE: u32 = 256 << 10;
 
 /// The agents of one build.
 #[derive(Default)]
@@ -32,9 +32,9 @@ fn fail(text: String) -> Failure {
 
 impl Agents {
     /// Resolves each agent name to a socket, a private key, or the user's agent.
-    pub async fn find(wanted: &BTreeMap<String, Option<String>>) -> Result<Self, Failure> {
+    pub async fn find(requested: &BTreeMap<String, Option<String>>) -> Result<Self, Failure> {
         let mut agents = Self::default();
-        for (name, path) in wanted {
+        for (name, path) in requested {
             let socket = match path.as_deref().map(with_home) {
                 None => std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from).ok_or_else(|| {
                     fail(format!("the build needs the SSH agent `{name}`, and SSH_AUTH_SOCK is not set"))
@@ -89,11 +89,11 @@ impl Agents {
         stream.write_u32(u32::try_from(message.len()).map_err(io::Error::other)?).await?;
         stream.write_all(message).await?;
         let length = stream.read_u32().await?;
-        if length > LONGEST {
+        if length > MAX_RESPONSE_SIZE {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let mut answer = vec![0; usize::try_from(length).unwrap_or_default()];
-        stream.read_exact(&mut answer).await?;
-        Ok(answer)
+        let mut response = vec![0; usize::try_from(length).unwrap_or_default()];
+        stream.read_exact(&mut response).await?;
+        Ok(response)
     }
 }

@@ -2,7 +2,7 @@
 
 mod choose;
 mod decode;
-mod look;
+mod file_type;
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -20,24 +20,24 @@ use crate::failure::{ExitCode, Failure};
 use crate::{origin, output};
 
 /// Far larger than any hand-written stack file. Larger files are rejected before they are read into memory.
-const LARGEST_FILE: u64 = 16 * 1024 * 1024;
+const MAX_FILE: u64 = 16 * 1024 * 1024;
 
 struct Disk;
 
 impl Files for Disk {
     fn read(&self, path: &str) -> Result<String, FileError> {
-        read_text(&with_home(path), decode).map_err(|error| in_words(&error))
+        read_text(&with_home(path), decode).map_err(|error| to_file_error(&error))
     }
 
     fn read_bytes(&self, path: &str) -> Result<Vec<u8>, FileError> {
-        let most = u64::try_from(Content::LARGEST).unwrap_or(u64::MAX).saturating_add(1);
+        let max = u64::try_from(Content::MAX_BYTES).unwrap_or(u64::MAX).saturating_add(1);
         let mut bytes = Vec::new();
-        let read = std::fs::File::open(with_home(path)).and_then(|file| file.take(most).read_to_end(&mut bytes));
-        read.map(|_| bytes).map_err(|error| in_words(&error))
+        let read = std::fs::File::open(with_home(path)).and_then(|file| file.take(max).read_to_end(&mut bytes));
+        read.map(|_| bytes).map_err(|error| to_file_error(&error))
     }
 
     fn look(&self, path: &str) -> Found {
-        look::look(&with_home(path))
+        file_type::look(&with_home(path))
     }
 }
 
@@ -49,7 +49,7 @@ pub fn with_home(path: &str) -> PathBuf {
     }
 }
 
-fn in_words(error: &std::io::Error) -> FileError {
+fn to_file_error(error: &std::io::Error) -> FileError {
     match error.kind() {
         std::io::ErrorKind::NotFound => FileError::NotFound,
         _ => FileError::Other(error.to_string()),
@@ -59,11 +59,11 @@ fn in_words(error: &std::io::Error) -> FileError {
 fn read_text(path: &Path, decode: fn(Vec<u8>) -> Result<String, DecodeError>) -> std::io::Result<String> {
     let file = std::fs::File::open(path)?;
     let size = file.metadata()?.len();
-    if size > LARGEST_FILE {
-        return Err(std::io::Error::other(format!("it is {size} bytes; the limit is {LARGEST_FILE}")));
+    if size > MAX_FILE {
+        return Err(std::io::Error::other(format!("it is {size} bytes; the limit is {MAX_FILE}")));
     }
     let mut bytes = Vec::new();
-    file.take(LARGEST_FILE).read_to_end(&mut bytes)?;
+    file.take(MAX_FILE).read_to_end(&mut bytes)?;
     decode(bytes).map_err(std::io::Error::other)
 }
 
@@ -72,13 +72,13 @@ fn cannot_read(path: &Path, error: &std::io::Error) -> Failure {
 }
 
 /// The contents of the stack files and their environment, not yet parsed.
-pub struct Gathered {
+pub struct Inputs {
     texts: Vec<(String, String)>,
     directory: String,
     environment: Environment,
 }
 
-impl Gathered {
+impl Inputs {
     /// Reads the files that the command line or the environment names, or the default ones.
     pub fn read(arguments: &FileArguments) -> Result<Self, Failure> {
         let current = std::env::current_dir()?;
@@ -117,7 +117,7 @@ impl Gathered {
         for path in &paths {
             let text = if path == Path::new("-") {
                 let mut bytes = Vec::new();
-                let read = std::io::stdin().lock().take(LARGEST_FILE).read_to_end(&mut bytes);
+                let read = std::io::stdin().lock().take(MAX_FILE).read_to_end(&mut bytes);
                 read.and_then(|_| decode(bytes).map_err(std::io::Error::other))
             } else {
                 read_text(path, decode)
@@ -163,14 +163,14 @@ pub struct Asked {
 
 /// Reads the files. Warnings and errors are printed.
 pub fn read(arguments: &FileArguments) -> Result<Asked, Failure> {
-    let gathered = Gathered::read(arguments)?;
+    let gathered = Inputs::read(arguments)?;
     match gathered.with(arguments, parse) {
         Ok(parsed) => {
             // Notes get one line each, so that warnings stand out. `stack check` shows them in full.
             let (notes, warnings): (Vec<_>, Vec<_>) =
                 parsed.warnings.into_iter().partition(|found| found.code.is_note());
             for note in &notes {
-                output::story(stack_stackfile::render(note).lines().next().unwrap_or_default());
+                output::progress(stack_stackfile::render(note).lines().next().unwrap_or_default());
             }
             tell(&warnings);
             let origin = origin::of(Path::new(&gathered.directory), parsed.named_by_directory);
@@ -187,7 +187,7 @@ pub fn read(arguments: &FileArguments) -> Result<Asked, Failure> {
 /// Prints diagnostics in human-readable form.
 pub fn tell(diagnostics: &[Diagnostic]) {
     if !diagnostics.is_empty() {
-        output::story(render_all(diagnostics).trim_end());
+        output::progress(render_all(diagnostics).trim_end());
     }
 }
 
@@ -204,7 +204,7 @@ fn default_files(start: &Path) -> Result<Vec<PathBuf>, Failure> {
         let chosen = choose::defaults(&|name| directory.join(name).is_file());
         let Some(file) = chosen.file else { continue };
         if !chosen.passed_over.is_empty() {
-            output::story(&format!("using {file} and ignoring {}", chosen.passed_over.join(", ")));
+            output::progress(&format!("using {file} and ignoring {}", chosen.passed_over.join(", ")));
         }
         return Ok([Some(file), chosen.over].into_iter().flatten().map(|name| directory.join(name)).collect());
     }

@@ -60,7 +60,7 @@ impl Project {
     }
 }
 
-fn told(output: &Output) -> String {
+fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -83,7 +83,7 @@ fn the_nearest_default_file_and_its_override_are_found_upwards() {
     assert_eq!(project.images(&["-f", "compose.yaml"], &[]), "base:1");
     std::fs::write(project.path("stack.yml"), file("stack:1")).unwrap();
     assert_eq!(project.images(&[], &[]), "stack:1");
-    assert!(told(&project.run(&["check"], &[])).contains("using stack.yml and ignoring compose.yaml"));
+    assert!(stderr_of(&project.run(&["check"], &[])).contains("using stack.yml and ignoring compose.yaml"));
     assert_eq!(project.json(&[], &[])["name"], "shop");
 }
 
@@ -92,10 +92,10 @@ fn a_missing_stack_file_is_reported() {
     let empty = Project::new(&[]);
     let output = empty.run(&["check"], &[]);
     assert_eq!(output.status.code(), Some(3));
-    assert!(told(&output).contains("there is no stack file in this directory"), "{}", told(&output));
+    assert!(stderr_of(&output).contains("there is no stack file in this directory"), "{}", stderr_of(&output));
     let output = empty.run(&["deploy", "absent.yml"], &[]);
     assert_eq!(output.status.code(), Some(3));
-    assert!(told(&output).contains("cannot read absent.yml"), "{}", told(&output));
+    assert!(stderr_of(&output).contains("cannot read absent.yml"), "{}", stderr_of(&output));
     assert_eq!(empty.run(&["check", "-", "-"], &[]).status.code(), Some(2));
 }
 
@@ -122,11 +122,11 @@ fn compose_file_selects_the_files_for_every_command() {
     for verb in ["deploy", "plan", "check", "config"] {
         let output = project.run(&[verb], &absent);
         assert_eq!(output.status.code(), Some(3), "{verb}");
-        assert!(told(&output).contains("COMPOSE_FILE"), "{verb}: {}", told(&output));
+        assert!(stderr_of(&output).contains("COMPOSE_FILE"), "{verb}: {}", stderr_of(&output));
     }
     for verb in ["deploy", "plan"] {
         let output = project.run(&["--socket", "/nowhere/stack.sock", verb], &[]);
-        assert_eq!(output.status.code(), Some(5), "{verb}: {}", told(&output));
+        assert_eq!(output.status.code(), Some(5), "{verb}: {}", stderr_of(&output));
     }
 }
 
@@ -150,10 +150,14 @@ fn variables_come_from_the_process_then_from_files() {
     assert!(environment.contains("TAG=two\n") && environment.contains("SEEN=process\n"), "{environment}");
     let output = project.run(&["config", "--env-file", "absent.env"], &[]);
     assert_eq!(output.status.code(), Some(3));
-    assert!(told(&output).contains("cannot read the environment file absent.env"), "{}", told(&output));
+    assert!(stderr_of(&output).contains("cannot read the environment file absent.env"), "{}", stderr_of(&output));
     std::fs::write(project.path("bad.env"), "A='hunter2\n").unwrap();
     let output = project.run(&["config", "--env-file", "bad.env"], &[]);
-    assert!(told(&output).contains("bad.env:1:") && !told(&output).contains("hunter2"), "{}", told(&output));
+    assert!(
+        stderr_of(&output).contains("bad.env:1:") && !stderr_of(&output).contains("hunter2"),
+        "{}",
+        stderr_of(&output)
+    );
 }
 
 #[test]
@@ -264,10 +268,10 @@ fn check_has_human_and_machine_readable_output() {
     let project = Project::new(&[("good.yml", &file("a:1")), ("bad.yml", "services: {web: {imag: a}}")]);
     let good = project.run(&["check", "good.yml"], &[]);
     assert_eq!(good.status.code(), Some(0));
-    assert!(told(&good).contains("1 service, no error"), "{}", told(&good));
+    assert!(stderr_of(&good).contains("1 service, no error"), "{}", stderr_of(&good));
     let bad = project.run(&["check", "bad.yml"], &[]);
     assert_eq!(bad.status.code(), Some(3));
-    assert!(told(&bad).contains("did you mean `image`?"), "{}", told(&bad));
+    assert!(stderr_of(&bad).contains("did you mean `image`?"), "{}", stderr_of(&bad));
     assert!(bad.stdout.is_empty());
     let json = project.run(&["check", "--format", "json", "bad.yml"], &[]);
     let json: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();
@@ -298,7 +302,7 @@ fn the_repository_examples_are_valid() {
             let project = Project::new(&[]);
             for verb in ["check", "config"] {
                 let output = project.run(&[verb, path.to_str().unwrap()], &[("DATABASE_PASSWORD", "secret")]);
-                assert!(output.status.success(), "{}: {}", path.display(), told(&output));
+                assert!(output.status.success(), "{}: {}", path.display(), stderr_of(&output));
             }
         }
     }

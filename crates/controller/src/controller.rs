@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::control::Control;
 use crate::http;
-use crate::identity::authority::{self, Authority, IssueError, Subject};
+use crate::identity::authority::{self, CertificateAuthority, IssueError, Subject};
 use crate::identity::join::{Candidate, JoinError, JoinTarget, join};
 use crate::identity::{Credentials, CredentialsError, JoinToken, NodeIdentity, renewal};
 use crate::mesh::Mesh;
@@ -28,7 +28,7 @@ use crate::tuning::Tuning;
 
 /// How often a controller checks whether its own certificate has expired. Its state may arrive late, and its host may
 /// have been suspended.
-const CERTIFICATE_LOOK: Duration = Duration::from_secs(10);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What a controller needs to start.
 pub struct ControllerConfig {
@@ -64,7 +64,7 @@ fn stay_certified(store: &Store, credentials: &Credentials, state_directory: &Pa
     else {
         return;
     };
-    let life = time::Duration::try_from(store.tuning().certificate_life).unwrap_or(time::Duration::days(90));
+    let life = time::Duration::try_from(store.tuning().certificate_lifetime).unwrap_or(time::Duration::days(90));
     match renewal::certify_itself(credentials, state_directory, cluster, life) {
         Ok(true) => tracing::info!("the node's certificate had expired: this controller issued itself a new one"),
         Ok(false) => {}
@@ -107,7 +107,7 @@ impl Controller {
         tokio::spawn({
             let (store, credentials, stop) = (store.clone(), config.credentials, stop.clone());
             async move {
-                while tokio::time::timeout(CERTIFICATE_LOOK, stop.cancelled()).await.is_err() {
+                while tokio::time::timeout(CERTIFICATE_CHECK_INTERVAL, stop.cancelled()).await.is_err() {
                     stay_certified(&store, &credentials, &config.state_directory);
                 }
             }
@@ -222,13 +222,13 @@ pub async fn bootstrap(
 ) -> Result<NodeIdentity, BootstrapError> {
     prepare(state_directory).await?;
     let cluster_id = NodeId::from_bits(rand::rng().random()).to_string();
-    let (authority, authority_key) = Authority::create(&cluster_id, time::OffsetDateTime::now_utc())?;
-    let identity = first_identity(&authority, cluster_id.clone(), host.address, tuning)?;
-    let token = || Secret(JoinToken::new(authority.certificate(), rand::rng().random()).reveal());
+    let (ca, authority_key) = CertificateAuthority::create(&cluster_id, time::OffsetDateTime::now_utc())?;
+    let identity = first_identity(&ca, cluster_id.clone(), host.address, tuning)?;
+    let token = || Secret(JoinToken::new(ca.certificate(), rand::rng().random()).reveal());
     let initialize = Command::Initialize {
         identity: ClusterIdentity {
             cluster_id,
-            ca_certificate: authority.certificate_pem().to_owned(),
+            ca_certificate: ca.certificate_pem().to_owned(),
             ca_key: Secret(authority_key.to_string()),
             worker_token: token(),
             controller_token: token(),
@@ -250,23 +250,23 @@ pub(crate) async fn prepare(state_directory: &Path) -> Result<(), BootstrapError
 
 /// A new identity for the first controller of a cluster.
 pub(crate) fn first_identity(
-    authority: &Authority,
+    ca: &CertificateAuthority,
     cluster_id: String,
     address: SocketAddr,
     tuning: &Tuning,
 ) -> Result<NodeIdentity, IssueError> {
     let node = NodeId::from_bits(rand::rng().random());
     let (key, request) = authority::new_key()?;
-    let life = time::Duration::try_from(tuning.certificate_life).unwrap_or(time::Duration::days(90));
+    let life = time::Duration::try_from(tuning.certificate_lifetime).unwrap_or(time::Duration::days(90));
     let subject = Subject::Node { id: node, role: NodeRole::Controller };
     Ok(NodeIdentity {
         cluster_id,
         node,
         role: NodeRole::Controller,
         raft_id: Some(rand::rng().random_range(1..u64::MAX)),
-        certificate: authority.issue(&request, &subject, time::OffsetDateTime::now_utc(), life)?,
+        certificate: ca.issue(&request, &subject, time::OffsetDateTime::now_utc(), life)?,
         key: key.to_string(),
-        ca_certificate: authority.certificate_pem().to_owned(),
+        ca_certificate: ca.certificate_pem().to_owned(),
         address: Some(address),
         controllers: vec![address],
     })
@@ -357,7 +357,7 @@ pub fn remove_leftovers(state_directory: &Path) -> io::Result<()> {
 }
 
 /// The maximum time to wait for a leadership transfer before stopping anyway.
-pub(crate) const HAND_OVER: Duration = Duration::from_millis(800);
+pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_millis(800);
 
 #[cfg(test)]
 mod tests {

@@ -5,6 +5,7 @@ pub mod control;
 pub mod controller;
 pub mod http;
 pub mod identity;
+pub mod log_throttle;
 pub mod mesh;
 pub mod metrics;
 pub mod raft;
@@ -12,7 +13,6 @@ pub mod recovery;
 pub mod service;
 pub mod signatures;
 pub mod store;
-pub mod trouble;
 pub mod tuning;
 
 pub use controller::{

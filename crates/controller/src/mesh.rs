@@ -17,10 +17,10 @@ use stack_model::NodeId;
 use crate::identity::{Credentials, CredentialsError};
 
 /// The keepalive timeout for the request connection. It is short because elections depend on it.
-const CALL_SILENCE: Duration = Duration::from_secs(2);
+const CALL_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The keepalive timeout for the stream connection. A host that is writing an image can be busy for seconds, which must
 /// not abort the transfer.
-const STREAM_SILENCE: Duration = Duration::from_secs(10);
+const STREAM_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a call to another host failed.
 #[derive(Debug, thiserror::Error)]
@@ -112,7 +112,7 @@ impl Mesh {
                 .build()
                 .map_err(|error| CredentialsError::Tls(rustls::Error::General(innermost(&error))))
         };
-        let (calls, streams) = (connections(CALL_SILENCE)?, connections(STREAM_SILENCE)?);
+        let (calls, streams) = (connections(CALL_KEEPALIVE_TIMEOUT)?, connections(STREAM_KEEPALIVE_TIMEOUT)?);
         Ok(Self { calls, streams, addresses })
     }
 

@@ -7,12 +7,12 @@ use rand::Rng as _;
 use stack_api::recovery::ClusterBackup;
 use stack_model::FORMAT;
 use stack_planner::State;
-use stack_planner::recovery::go_on_without_controllers;
+use stack_planner::recovery::recover_without_controllers;
 
 use crate::controller::{
     BootstrapError, FirstHost, JoinClusterError, add_first, first_identity, prepare, remove_leftovers,
 };
-use crate::identity::authority::Authority;
+use crate::identity::authority::CertificateAuthority;
 use crate::identity::join::{Candidate, JoinError, JoinTarget, join};
 use crate::identity::{Credentials, CredentialsError, JoinToken, NodeIdentity};
 use crate::raft::renewed::SalvageError;
@@ -36,23 +36,23 @@ pub enum RecoverError {
 }
 
 /// Makes a stopped controller the only one. The identity is written last, so the controller is unchanged until then.
-pub async fn go_on_alone(
+pub async fn recover_alone(
     state_directory: &Path,
     identity: &NodeIdentity,
     address: SocketAddr,
 ) -> Result<NodeIdentity, RecoverError> {
-    let former = identity.raft_id.ok_or(RecoverError::Worker)?;
-    let mut state = stopped::read(state_directory, former).await?;
+    let previous = identity.raft_id.ok_or(RecoverError::Worker)?;
+    let mut state = stopped::read(state_directory, previous).await?;
     if state.identity.is_none() || !state.nodes.contains_key(&identity.node) {
         return Err(RecoverError::Empty);
     }
     let raft_id: RaftId = rand::rng().random_range(1..u64::MAX);
-    go_on_without_controllers(&mut state, store::now(), Some((identity.node, raft_id)));
+    recover_without_controllers(&mut state, store::now(), Some((identity.node, raft_id)));
     let member = Member { node: identity.node, address };
     stopped::write(state_directory, raft_id, member, &state).await?;
     let renewed = NodeIdentity { raft_id: Some(raft_id), controllers: vec![address], ..identity.clone() };
     renewed.save(state_directory)?;
-    if let Err(error) = std::fs::remove_dir_all(store::directory_of(state_directory, former)) {
+    if let Err(error) = std::fs::remove_dir_all(store::directory_of(state_directory, previous)) {
         tracing::warn!(%error, "could not remove the previous raft log");
     }
     Ok(renewed)
@@ -114,9 +114,9 @@ pub async fn restore(
 ) -> Result<NodeIdentity, BootstrapError> {
     let cluster = state.identity.clone().ok_or(BootstrapError::NoCluster)?;
     prepare(state_directory).await?;
-    let authority = Authority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id)?;
-    let identity = first_identity(&authority, cluster.cluster_id, host.address, tuning)?;
-    go_on_without_controllers(&mut state, store::now(), None);
+    let ca = CertificateAuthority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id)?;
+    let identity = first_identity(&ca, cluster.cluster_id, host.address, tuning)?;
+    recover_without_controllers(&mut state, store::now(), None);
     state.restored_at = Some(state.time);
     let member = Member { node: identity.node, address: host.address };
     let raft_id = identity.raft_id.unwrap_or_default();
@@ -131,20 +131,20 @@ pub async fn restore(
 /// On failure the host is unchanged.
 pub async fn join_again(
     state_directory: &Path,
-    former: &NodeIdentity,
+    previous: &NodeIdentity,
     target: &JoinTarget,
 ) -> Result<Option<NodeIdentity>, JoinClusterError> {
     let token: JoinToken = target.token.parse().map_err(JoinError::Token)?;
-    let authority = Credentials::new(former.clone())?.authority_digest()?;
-    if authority != *token.authority() {
+    let ca = Credentials::new(previous.clone())?.ca_digest()?;
+    if ca != *token.authority() {
         return Ok(None);
     }
-    let candidate = Candidate::again(state_directory, former)?;
-    let identity = join(target, &candidate, Some(former)).await?;
+    let candidate = Candidate::again(state_directory, previous)?;
+    let identity = join(target, &candidate, Some(previous)).await?;
     Credentials::new(identity.clone())?;
     identity.save(state_directory)?;
     Candidate::forget(state_directory);
-    if let Some(raft_id) = former.raft_id.filter(|raft_id| identity.raft_id != Some(*raft_id))
+    if let Some(raft_id) = previous.raft_id.filter(|raft_id| identity.raft_id != Some(*raft_id))
         && let Err(error) = std::fs::remove_dir_all(store::directory_of(state_directory, raft_id))
     {
         tracing::warn!(%error, "could not remove the previous raft log");

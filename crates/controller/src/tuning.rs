@@ -32,11 +32,11 @@ pub struct Tuning {
     /// How long node reports are batched before they are proposed.
     pub report_delay: Duration,
     /// How long a node's certificate is valid; it is renewed between 50 and 80 % of that.
-    pub certificate_life: Duration,
+    pub certificate_lifetime: Duration,
     /// The number of hosts that store each cluster image.
     pub image_copies: usize,
     /// How long a proposal or read waits for a leader.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 impl Tuning {
@@ -67,9 +67,9 @@ impl Default for Tuning {
             node_timeout: Duration::from_millis(2500),
             leader_grace: Duration::from_secs(3),
             report_delay: Duration::from_millis(20),
-            certificate_life: Duration::from_secs(90 * 24 * 3600),
+            certificate_lifetime: Duration::from_secs(90 * 24 * 3600),
             image_copies: 2,
-            patience: Duration::from_secs(5),
+            timeout: Duration::from_secs(5),
         }
     }
 }

@@ -75,9 +75,9 @@ impl Connection {
     }
 
     fn must(&mut self, method: &str, path: &str, body: &Value) -> Value {
-        let (status, answer) = self.ask(method, path, body);
-        assert!((200..400).contains(&status), "{method} {path}: {status} {}", String::from_utf8_lossy(&answer));
-        serde_json::from_slice(&answer).unwrap_or(Value::Null)
+        let (status, response) = self.ask(method, path, body);
+        assert!((200..400).contains(&status), "{method} {path}: {status} {}", String::from_utf8_lossy(&response));
+        serde_json::from_slice(&response).unwrap_or(Value::Null)
     }
 
     fn create(&mut self, network: &str, command: &[&str]) -> String {
@@ -102,7 +102,7 @@ struct Daemon {
 }
 
 impl Daemon {
-    fn told(&self, row: &str, began: Instant) {
+    fn report(&self, row: &str, began: Instant) {
         println!("{row} {} {:.2}", self.name, began.elapsed().as_secs_f64() * 1000.0);
     }
 
@@ -115,14 +115,14 @@ impl Daemon {
             daemon.act(&id, "start");
             daemon.act(&id, "wait");
             daemon.remove(&id);
-            self.told(&format!("api_run{row}"), began);
+            self.report(&format!("api_run{row}"), began);
             let began = Instant::now();
             let id = daemon.create(network, &IDLE);
-            self.told(&format!("api_create{row}"), began);
+            self.report(&format!("api_create{row}"), began);
             let starting = Instant::now();
             daemon.act(&id, "start");
-            self.told(&format!("api_start{row}"), starting);
-            self.told(&format!("api_create_start{row}"), began);
+            self.report(&format!("api_start{row}"), starting);
+            self.report(&format!("api_create_start{row}"), began);
             if row.is_empty() {
                 let began = Instant::now();
                 let path = format!("/containers/{id}/exec");
@@ -138,13 +138,13 @@ impl Daemon {
                 );
                 streams.write_all(head.as_bytes()).expect("the daemon accepts the request");
                 streams.read_to_end(&mut Vec::new()).expect("the end of the streams");
-                self.told("api_exec", began);
+                self.report("api_exec", began);
                 let began = Instant::now();
                 daemon.act(&id, "stop?t=10");
-                self.told("api_stop", began);
+                self.report("api_stop", began);
                 let began = Instant::now();
                 daemon.remove(&id);
-                self.told("api_remove", began);
+                self.report("api_remove", began);
             } else {
                 daemon.remove(&id);
             }
@@ -152,15 +152,15 @@ impl Daemon {
     }
 
     /// Starts and removes many containers concurrently.
-    fn crowd(&self) {
+    fn bulk(&self) {
         let mut daemon = Connection::open(&self.socket);
         let ids: Vec<String> = (0..AT_ONCE).map(|_| daemon.create("bridge", &IDLE)).collect();
         let began = Instant::now();
         self.at_once(&ids, |daemon, id| daemon.act(id, "start"));
-        self.told("api_start_many", began);
+        self.report("api_start_many", began);
         let began = Instant::now();
         self.at_once(&ids, Connection::remove);
-        self.told("api_remove_many", began);
+        self.report("api_remove_many", began);
     }
 
     fn at_once(&self, ids: &[String], work: impl Fn(&mut Connection, &str) + Sync) {
@@ -192,7 +192,7 @@ fn main() {
     for _ in 0..rounds {
         daemons.iter().for_each(Daemon::round);
         if !one_at_a_time {
-            daemons.iter().for_each(Daemon::crowd);
+            daemons.iter().for_each(Daemon::bulk);
         }
     }
 }

@@ -156,7 +156,7 @@ impl Parameters {
         })?;
         let values = |values| match values {
             Values::List(list) => list,
-            Values::Map(map) => map.into_iter().filter(|(_, wanted)| *wanted).map(|(value, _)| value).collect(),
+            Values::Map(map) => map.into_iter().filter(|(_, requested)| *requested).map(|(value, _)| value).collect(),
         };
         Ok(Filters(parsed.into_iter().map(|(name, found)| (name, values(found))).collect()))
     }
@@ -183,8 +183,8 @@ impl Filters {
 
     /// Whether the labels match every `label` filter and no `label!` filter. Each is `key` or `key=value`.
     pub fn match_labels<'a>(&self, label: impl Fn(&str) -> Option<&'a str>) -> bool {
-        let has = |wanted: &String| match wanted.split_once('=') {
-            None => label(wanted).is_some(),
+        let has = |requested: &String| match requested.split_once('=') {
+            None => label(requested).is_some(),
             Some((key, value)) => label(key) == Some(value),
         };
         self.values("label").iter().all(has) && !self.values("label!").iter().any(has)

@@ -26,7 +26,7 @@ impl DetachKeys {
         if text.is_empty() {
             return Ok(Self::default());
         }
-        let refuse = || DetachKeysError { text: text.chars().take(80).collect() };
+        let reject = || DetachKeysError { text: text.chars().take(80).collect() };
         let key = |word: &str| -> Option<u8> {
             if let &[single] = word.as_bytes() {
                 return Some(single);
@@ -42,7 +42,7 @@ impl DetachKeys {
                 _ => None,
             }
         };
-        let keys = text.split(',').map(key).collect::<Option<Vec<u8>>>().ok_or_else(refuse)?;
+        let keys = text.split(',').map(key).collect::<Option<Vec<u8>>>().ok_or_else(reject)?;
         Ok(Self { keys, seen: 0 })
     }
 

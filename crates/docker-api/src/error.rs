@@ -613,9 +613,9 @@ mod tests {
         let stop = ApiError::from(RemoveError::Stop { id, source });
         assert_eq!(stop.status(), StatusCode::INTERNAL_SERVER_ERROR);
         assert!(stop.full_text().contains("could not remove container web: container web has not exited"), "{stop}");
-        for (name, said) in [("a", "a:latest"), ("r.io:5/a", "r.io:5/a:latest"), ("a@sha256:0", "a@sha256:0")] {
+        for (name, message) in [("a", "a:latest"), ("r.io:5/a", "r.io:5/a:latest"), ("a@sha256:0", "a@sha256:0")] {
             let missing = ApiError::from(GetError::Select(SelectError::Missing { text: name.to_owned() }));
-            assert_eq!(missing.full_text(), format!("No such image: {said}"));
+            assert_eq!(missing.full_text(), format!("No such image: {message}"));
         }
         let missing = ApiError::from(GetError::Select(SelectError::Missing { text: "a:1".to_owned() }));
         assert_eq!((missing.status(), missing.full_text().as_str()), (StatusCode::NOT_FOUND, "No such image: a:1"));

@@ -7,15 +7,15 @@
 mod cluster;
 pub mod decode;
 mod detach;
+mod drain;
 pub mod encode;
 mod error;
 pub mod frame;
 mod host;
-mod leftover;
 mod lineage;
 mod listener;
 pub mod names;
-mod reading;
+mod read_only;
 mod routes;
 mod select;
 mod surface;
@@ -37,7 +37,7 @@ use tower::ServiceExt as _;
 pub use crate::cluster::{Cluster, ClusterError, ClusterEvents, ClusterNetwork, NewClusterNetwork, NoCluster, Part};
 pub use crate::error::ApiError;
 pub use crate::listener::{Connection, DockerListener};
-pub use crate::reading::{ReadOnly, read_only};
+pub use crate::read_only::{ReadOnly, read_only};
 pub use crate::routes::Name;
 
 /// Information about the daemon.
@@ -82,7 +82,7 @@ pub fn router(engine: Engine, builder: Builder, daemon: DaemonInfo, cluster: Arc
             if let Some(grpc) = grpc {
                 return grpc.oneshot(request).await.into_response();
             }
-            let mut response = answer(routes, request.map(leftover::taken)).await;
+            let mut response = respond(routes, request.map(drain::taken)).await;
             let part = match cluster.part().await {
                 Part::None => "inactive",
                 Part::Worker => "active/worker",
@@ -110,11 +110,11 @@ fn is_grpc(request: &Request) -> bool {
             .headers()
             .get(header::CONTENT_TYPE)
             .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
-        && request.extensions().get::<reading::ReadOnly>().is_none()
+        && request.extensions().get::<read_only::ReadOnly>().is_none()
 }
 
 /// Strips the version from the path, then routes the request.
-async fn answer(routes: Router, mut request: Request) -> Response {
+async fn respond(routes: Router, mut request: Request) -> Response {
     let (version, path) = match version::negotiate(request.uri().path()) {
         Ok(negotiated) => negotiated,
         Err(error) => return ApiError::from(error).into_response(),

@@ -119,7 +119,7 @@ struct Heads {
 }
 
 /// Number of bytes inspected per line.
-const LOOKED_AT: usize = 40;
+const INSPECTED_BYTES: usize = 40;
 
 impl Heads {
     /// Copies bytes, percent-encoding the special characters in request lines. Returns true once no further head
@@ -133,7 +133,7 @@ impl Heads {
                 byte => to.push(byte),
             }
             if byte != b'\n' {
-                if self.line.len() < LOOKED_AT && byte != b'\r' {
+                if self.line.len() < INSPECTED_BYTES && byte != b'\r' {
                     self.line.push(byte.to_ascii_lowercase());
                 }
                 continue;

@@ -14,7 +14,7 @@ const SECOND: [&str; 48] = [
 ];
 
 /// Generates a two-word name from a random number. `more` appends a digit, for when the plain names are taken.
-pub fn drawn(random: u64, more: bool) -> String {
+pub fn generated(random: u64, more: bool) -> String {
     let pick = |words: &[&'static str; 48], shift: u32| words[usize::try_from((random >> shift) % 48).unwrap_or(0)];
     let digit = if more { format!("{}", (random >> 40) % 1000) } else { String::new() };
     format!("{}_{}{digit}", pick(&FIRST, 0), pick(&SECOND, 20))
@@ -35,7 +35,7 @@ mod tests {
     #[test]
     fn generated_names_are_valid_and_differ() {
         let names: std::collections::BTreeSet<String> =
-            (0..200).map(|step: u64| drawn(step.wrapping_mul(0x9e37_79b9_7f4a_7c15), step > 100)).collect();
+            (0..200).map(|step: u64| generated(step.wrapping_mul(0x9e37_79b9_7f4a_7c15), step > 100)).collect();
         assert!(names.len() > 150 && names.iter().all(|name| is_valid(name)), "{names:?}");
     }
 

@@ -8,7 +8,7 @@ use stack_images::Image;
 use stack_network::NetworkRecord;
 
 use crate::decode::{DecodeError, Filters, Parameters};
-use crate::encode::network::between_id;
+use crate::encode::network::overlay_id;
 use crate::encode::text::{familiar, identifier};
 use crate::error::ApiError;
 use crate::lineage::descends_from;
@@ -143,14 +143,14 @@ impl ListRequest {
     }
 
     /// `wanted` is a network name or id prefix.
-    fn is_on_network(&self, container: &Container, wanted: &str) -> bool {
+    fn is_on_network(&self, container: &Container, requested: &str) -> bool {
         let is = |name: &str, is_overlay: bool| {
             let id = || match self.network_ids.get(name) {
-                _ if is_overlay => between_id(name),
+                _ if is_overlay => overlay_id(name),
                 Some(id) => id.clone(),
                 None => identifier("network", name),
             };
-            name == wanted || id().starts_with(wanted)
+            name == requested || id().starts_with(requested)
         };
         let config = &container.config;
         match config.network_mode {
@@ -192,7 +192,7 @@ impl ListRequest {
             patterns.is_empty() || patterns.iter().any(|pattern| words.iter().any(|word| pattern.matches(word)))
         };
         (self.all || matches!(status, "running" | "paused" | "restarting"))
-            && (states.is_empty() || states.iter().any(|wanted| wanted == status))
+            && (states.is_empty() || states.iter().any(|requested| requested == status))
             && self.filters.match_labels(|key| container.labels.get(key).map(String::as_str))
             && any(&self.names, &[&container.name, &slashed])
             && any(&self.ids, &[container.id.as_str()])
@@ -257,11 +257,11 @@ fn full_name(name: &str) -> String {
 
 /// Whether `80`, `80/tcp` or `80-90/udp` matches this port.
 fn is_port(text: &str, port: u16, protocol: &str) -> bool {
-    let (range, wanted) = text.split_once('/').unwrap_or((text, "tcp"));
+    let (range, requested) = text.split_once('/').unwrap_or((text, "tcp"));
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     let fits =
         first.parse::<u16>().ok().zip(last.parse().ok()).is_some_and(|(first, last)| (first..=last).contains(&port));
-    fits && wanted == protocol
+    fits && requested == protocol
 }
 
 #[cfg(test)]
@@ -306,12 +306,12 @@ mod tests {
 
     #[test]
     fn invalid_filters_are_rejected() {
-        let refused = |text: &str| {
+        let rejected = |text: &str| {
             let parameters = Parameters::new(vec![("filters".to_owned(), text.to_owned())]);
             ListRequest::decode(&parameters).err().unwrap()
         };
-        assert_eq!(refused(r#"{"colour":["red"]}"#).to_string(), "invalid filter 'colour'");
-        assert_eq!(refused(r#"{"status":["red"]}"#).to_string(), "invalid filter 'status=red'");
+        assert_eq!(rejected(r#"{"colour":["red"]}"#).to_string(), "invalid filter 'colour'");
+        assert_eq!(rejected(r#"{"status":["red"]}"#).to_string(), "invalid filter 'status=red'");
     }
 
     #[test]

@@ -59,7 +59,7 @@ const NAMED: [(&[&str], Column, &str); 17] = [
 impl Columns {
     /// Parses `ps` arguments: none, `-ef`, `aux`, or `-o` with a list of names.
     pub fn parse(arguments: &str) -> Result<Self, ApiError> {
-        let refuse = || ApiError::NotSupported {
+        let reject = || ApiError::NotSupported {
             what: format!(
                 "`ps {}` (expected -ef, aux, or -o with names such as pid,user,args)",
                 arguments.chars().take(80).collect::<String>()
@@ -89,18 +89,18 @@ impl Columns {
                 while let Some(word) = words.next() {
                     let list = match (*word, word.strip_prefix("-o").or_else(|| word.strip_prefix("-eo"))) {
                         ("-e" | "-A" | "-a" | "-x" | "ax" | "-ax", _) => continue,
-                        (_, Some("")) | ("o" | "-axo" | "axo", _) => words.next().copied().ok_or_else(refuse)?,
+                        (_, Some("")) | ("o" | "-axo" | "axo", _) => words.next().copied().ok_or_else(reject)?,
                         (_, Some(list)) => list,
-                        (_, None) => return Err(refuse()),
+                        (_, None) => return Err(reject()),
                     };
                     for name in list.split(',').filter(|name| !name.is_empty()) {
                         let name = name.trim_end_matches('=').to_ascii_lowercase();
                         let found = NAMED.iter().find(|(names, ..)| names.contains(&name.as_str()));
-                        columns.push(found.ok_or_else(refuse)?.1);
+                        columns.push(found.ok_or_else(reject)?.1);
                     }
                 }
                 if columns.is_empty() {
-                    return Err(refuse());
+                    return Err(reject());
                 }
                 Ok(Self(columns))
             }

@@ -7,9 +7,9 @@ use std::str::Chars;
 use crate::pattern;
 
 /// Maximum size of an expanded string. Variables that repeat other variables grow exponentially.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 /// Maximum nesting depth of `${A:-${B:-…}}`.
-const MOST_NESTED: usize = 32;
+const MAX_NESTED: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExpandError {
@@ -35,9 +35,9 @@ pub enum ExpandError {
     Required { name: String, message: String },
     #[error("the pattern of a variable is too long")]
     Pattern,
-    #[error("the expanded string is longer than {} MiB", MOST_BYTES >> 20)]
+    #[error("the expanded string is longer than {} MiB", MAX_BYTES >> 20)]
     TooLong,
-    #[error("variables are nested more than {MOST_NESTED} levels deep")]
+    #[error("variables are nested more than {MAX_NESTED} levels deep")]
     TooDeep,
 }
 
@@ -118,7 +118,7 @@ impl Output {
             self.word.get_or_insert(self.text.len());
             self.text.push_str(text);
         }
-        if self.text.len() > MOST_BYTES { Err(ExpandError::TooLong) } else { Ok(()) }
+        if self.text.len() > MAX_BYTES { Err(ExpandError::TooLong) } else { Ok(()) }
     }
 
     fn end_word(&mut self) {
@@ -204,7 +204,7 @@ impl<'a> Expander<'a> {
             } else {
                 text.push(letter);
             }
-            if text.len() > MOST_BYTES {
+            if text.len() > MAX_BYTES {
                 return Err(ExpandError::TooLong);
             }
         }
@@ -252,7 +252,7 @@ impl<'a> Expander<'a> {
                 value => value.unwrap_or_default().to_owned(),
             });
         }
-        if self.depth >= MOST_NESTED {
+        if self.depth >= MAX_NESTED {
             return Err(ExpandError::TooDeep);
         }
         self.depth += 1;
@@ -326,7 +326,7 @@ impl<'a> Expander<'a> {
                     let written = format!("{slashes}{pattern}/{text}");
                     return if self.rules.keep_unset { unset(written) } else { Ok(String::new()) };
                 };
-                pattern::replace(value, &pattern, &text, self.rules.escape, all, MOST_BYTES)
+                pattern::replace(value, &pattern, &text, self.rules.escape, all, MAX_BYTES)
             }
             _ => Err(ExpandError::Modifier { name, modifier: format!("{sign}{modifier}") }),
         }

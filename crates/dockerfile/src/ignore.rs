@@ -8,9 +8,9 @@ use crate::paths::clean;
 use crate::text::decode;
 
 /// Size limit for the compiled patterns.
-const MOST_COMPILED: usize = 32 << 20;
+const MAX_COMPILED: usize = 32 << 20;
 /// Maximum number of patterns with wildcards.
-const MOST_WILDCARDS: usize = 5000;
+const MAX_WILDCARDS: usize = 5000;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IgnoreError {
@@ -21,7 +21,7 @@ pub enum IgnoreError {
         pattern: String,
         reason: &'static str,
     },
-    #[error("there are more than {MOST_WILDCARDS} patterns with wildcards, or they are too long")]
+    #[error("there are more than {MAX_WILDCARDS} patterns with wildcards, or they are too long")]
     TooLarge,
 }
 
@@ -98,7 +98,7 @@ impl Ignore {
                 continue;
             }
             expressions.push(format!("(?s)^(?:{})(?:/.*)?$", expression(path).map_err(error)?));
-            if expressions.len() > MOST_WILDCARDS {
+            if expressions.len() > MAX_WILDCARDS {
                 return Err(IgnoreError::TooLarge);
             }
             numbers.push(number);
@@ -108,7 +108,7 @@ impl Ignore {
             }
         }
         let set =
-            RegexSetBuilder::new(&expressions).size_limit(MOST_COMPILED).build().map_err(|_| IgnoreError::TooLarge)?;
+            RegexSetBuilder::new(&expressions).size_limit(MAX_COMPILED).build().map_err(|_| IgnoreError::TooLarge)?;
         Ok(Self { exceptions, paths, set, numbers, open, excludes_everything })
     }
 

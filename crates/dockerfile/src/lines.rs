@@ -184,8 +184,8 @@ fn heredoc_at(text: &str) -> Option<(Heredoc, &str)> {
 
 /// The length of an arithmetic expression like `$((1 << 2))`, in which `<<` is not a here-document.
 fn arithmetic_end(text: &str) -> Option<usize> {
-    const LONGEST: usize = 200;
-    let part = &text[..text.floor_char_boundary(LONGEST)];
+    const MAX_LENGTH: usize = 200;
+    let part = &text[..text.floor_char_boundary(MAX_LENGTH)];
     part.starts_with("$((").then(|| part.find("))").map(|end| end + 2))?
 }
 

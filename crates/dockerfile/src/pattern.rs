@@ -64,7 +64,7 @@ pub(crate) fn replace(
     text: &str,
     escape: char,
     all: bool,
-    most: usize,
+    max: usize,
 ) -> Result<String, ExpandError> {
     let regex = compile(&parts(pattern, escape), true, false)?;
     let mut replaced = String::new();
@@ -73,7 +73,7 @@ pub(crate) fn replace(
         replaced.push_str(&value[end..found.start()]);
         replaced.push_str(text);
         end = found.end();
-        if replaced.len() > most {
+        if replaced.len() > max {
             return Err(ExpandError::TooLong);
         }
     }

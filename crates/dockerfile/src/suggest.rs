@@ -3,7 +3,7 @@
 /// The closest known name, if it is close enough.
 pub(crate) fn suggest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<String> {
     let name: Vec<char> = name.to_lowercase().chars().take(64).collect();
-    let most = match name.len() {
+    let max = match name.len() {
         0 => return None,
         1..=3 => 1,
         4..=7 => 2,
@@ -12,11 +12,11 @@ pub(crate) fn suggest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) 
     let mut best: Option<(usize, &str)> = None;
     for candidate in known {
         let letters: Vec<char> = candidate.to_lowercase().chars().take(80).collect();
-        if letters.len().abs_diff(name.len()) > most {
+        if letters.len().abs_diff(name.len()) > max {
             continue;
         }
         let distance = strsim::osa_distance(&String::from_iter(&name), &String::from_iter(letters));
-        if distance <= most && distance < name.len() && best.is_none_or(|(least, _)| distance < least) {
+        if distance <= max && distance < name.len() && best.is_none_or(|(min, _)| distance < min) {
             best = Some((distance, candidate));
         }
     }

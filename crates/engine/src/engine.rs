@@ -6,42 +6,42 @@
 mod adoption;
 mod building;
 mod changes;
-mod committing;
+mod commit;
 mod copies;
 mod copying;
-mod dialing;
+mod dial;
 mod difference;
-mod ending;
+mod events;
 mod execs;
-mod holding;
-mod host_end;
+mod health_store;
 mod image_files;
 mod index;
 mod labels;
+mod log_forwarding;
 mod mounted_images;
 mod networking;
-mod opening;
+mod open;
 mod paths;
-mod shipping;
+mod reader_pause;
+mod shutdown;
 mod socket_mounts;
+mod stop;
 mod streams;
 mod subsystems;
 mod supervision;
-mod telling;
 mod users;
-mod verdict;
 mod volume_data;
 
 pub use changes::ContainerChange;
 use copies::Copies;
 pub use difference::Difference;
+use events::subject_of;
 pub use image_files::{ImageFiles, ImageFilesError};
 use index::Index;
 pub use networking::ConnectError;
 pub use paths::ContainerPaths;
 pub use subsystems::{Emitter, Execs, Files, Isolation, LogForwarding, Networking, Streams, VolumeData};
 use subsystems::{ImageMounts, Supervisor};
-use telling::subject_of;
 pub use volume_data::{Consistency, Form, PausedVolumes};
 
 use std::collections::{BTreeMap, HashMap};
@@ -88,7 +88,7 @@ pub struct ContainersConfig {
     /// Container Device Interface spec directories; the last takes precedence. Empty disables CDI.
     pub cdi_directories: Vec<PathBuf>,
     /// How long a starting engine waits for the shim of a running container to respond.
-    pub shim_patience: Duration,
+    pub shim_timeout: Duration,
     /// External runtimes by name.
     pub runtimes: Runtimes,
     /// User namespace settings.
@@ -98,8 +98,8 @@ pub struct ContainersConfig {
 }
 
 impl ContainersConfig {
-    /// The default [`shim_patience`](Self::shim_patience).
-    pub const SHIM_PATIENCE: Duration = Duration::from_secs(30);
+    /// The default [`shim_timeout`](Self::shim_timeout).
+    pub const SHIM_TIMEOUT: Duration = Duration::from_secs(30);
 }
 
 /// The complete engine configuration.
@@ -138,7 +138,7 @@ struct Inner {
     metrics: Metrics,
     warnings: Mutex<Vec<String>>,
     /// Containers that are paused for readers.
-    holds: holding::Holds,
+    holds: reader_pause::Holds,
     /// The host is shutting down, so restart policies are suspended.
     ending: AtomicBool,
 }
@@ -175,7 +175,7 @@ struct Data {
     /// The previous exit, if the restart policy triggered the last start.
     restarted_after: Option<ExitStatus>,
     /// The last restart backoff.
-    last_pause: Option<Duration>,
+    last_backoff: Option<Duration>,
 }
 
 fn now() -> u64 {
@@ -198,7 +198,7 @@ impl Slot {
             paused: false,
             pending: None,
             restarted_after: None,
-            last_pause: None,
+            last_backoff: None,
         };
         let running = matches!(state, ContainerState::Running { .. });
         Self {
@@ -223,12 +223,12 @@ impl Slot {
     }
 
     fn set(&self, state: ContainerState) {
-        self.set_and_tell(state, || {});
+        self.set_and_emit(state, || {});
     }
 
     /// Atomically sets the state and emits an event, so that the event precedes those of tasks waiting for the state.
     /// `tell` runs under the state's lock and must not read it.
-    fn set_and_tell(&self, state: ContainerState, tell: impl FnOnce()) {
+    fn set_and_emit(&self, state: ContainerState, tell: impl FnOnce()) {
         // The log stays open until the container exits.
         self.writing.send_replace(matches!(state, ContainerState::Starting | ContainerState::Running { .. }));
         self.state.send_modify(|current| {
@@ -513,7 +513,7 @@ impl Engine {
         let mut notes = Vec::new();
         // Its overlay can only be mounted once at a time.
         crash_point!("start.decided");
-        let alone = slot.copies.end(copies::PATIENCE).await;
+        let alone = slot.copies.end(copies::TIMEOUT).await;
         let launched = self.launch(&slot, &mut record, &mut notes).await;
         locked(&slot.data).notes = notes;
         match launched {
@@ -630,7 +630,7 @@ impl Engine {
         crash_point!("remove.recorded");
         failures.extend(self.inner.launcher.clear(id, &record.cgroups).await);
         crash_point!("remove.cleared");
-        let alone = slot.copies.end(copies::PATIENCE).await;
+        let alone = slot.copies.end(copies::TIMEOUT).await;
         if let Err(error) = self.inner.roots.remove(id.as_str()).await {
             failures.push(stack_faults::full_text(&error));
         }

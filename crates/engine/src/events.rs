@@ -9,23 +9,23 @@ use tokio::sync::broadcast;
 
 use crate::container::{ContainerId, EventKind, EventSubject};
 pub use stack_images::ImageEvent;
-use stack_images::{ChangedImage, ImageWitness};
-use stack_network::{ChangedNetwork, NetworkChange, NetworkWitness};
+use stack_images::{ChangedImage, ImageListener};
+use stack_network::{ChangedNetwork, NetworkChange, NetworkListener};
 
 /// The history size, and the most that a listener may lag behind.
-const REMEMBERED: usize = 1024;
+const HISTORY_LENGTH: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Event {
     /// Nanoseconds since the Unix epoch. Never decreases.
     pub time: u64,
-    pub what: Happening,
+    pub what: EventData,
 }
 
 /// An event's type and subject.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Happening {
+pub enum EventData {
     Container {
         id: ContainerId,
         kind: EventKind,
@@ -111,20 +111,20 @@ struct Bus {
 
 impl Default for Events {
     fn default() -> Self {
-        Self { bus: Arc::new(Bus { sender: broadcast::channel(REMEMBERED).0, history: Mutex::default() }) }
+        Self { bus: Arc::new(Bus { sender: broadcast::channel(HISTORY_LENGTH).0, history: Mutex::default() }) }
     }
 }
 
 impl Events {
     /// Publishes an event.
-    pub fn tell(&self, what: Happening) {
+    pub fn tell(&self, what: EventData) {
         // Hold the lock while sending, so that the history has the same order as the stream.
         let mut history = self.bus.history.lock().unwrap_or_else(PoisonError::into_inner);
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let last = history.back().map_or(0, |event| event.time);
         let time = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX).max(last);
         let event = Event { time, what };
-        if history.len() == REMEMBERED {
+        if history.len() == HISTORY_LENGTH {
             history.pop_front();
         }
         history.push_back(event.clone());
@@ -148,33 +148,33 @@ impl Events {
     }
 }
 
-impl ImageWitness for Events {
+impl ImageListener for Events {
     fn image_changed(&self, ChangedImage { id, name, labels, kind }: ChangedImage) {
-        self.tell(Happening::Image { id, name, labels, kind });
+        self.tell(EventData::Image { id, name, labels, kind });
     }
 }
 
-impl NetworkWitness for Events {
+impl NetworkListener for Events {
     fn network_changed(&self, ChangedNetwork { id, name, driver, change }: ChangedNetwork) {
         let kind = match change {
             NetworkChange::Created => NetworkEvent::Created,
             NetworkChange::Removed => NetworkEvent::Removed,
         };
-        self.tell(Happening::Network { id, name, driver, kind });
+        self.tell(EventData::Network { id, name, driver, kind });
     }
 }
 
 /// A component's handle for emitting events, once the bus is set.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Teller(Arc<OnceLock<Events>>);
+pub(crate) struct EventEmitter(Arc<OnceLock<Events>>);
 
-impl Teller {
+impl EventEmitter {
     /// Sets the bus. Only the first call has an effect.
     pub fn tell_to(&self, events: Events) {
         let _ = self.0.set(events);
     }
 
-    pub fn tell(&self, what: impl FnOnce() -> Happening) {
+    pub fn tell(&self, what: impl FnOnce() -> EventData) {
         if let Some(events) = self.0.get() {
             events.tell(what());
         }
@@ -185,20 +185,20 @@ impl Teller {
 mod tests {
     use super::*;
 
-    fn removed(name: &str) -> Happening {
-        Happening::Volume { name: name.to_owned(), kind: VolumeEvent::Removed }
+    fn removed(name: &str) -> EventData {
+        EventData::Volume { name: name.to_owned(), kind: VolumeEvent::Removed }
     }
 
     #[test]
     fn history_and_live_events_have_no_gap() {
         let events = Events::default();
-        for number in 0..REMEMBERED + 10 {
+        for number in 0..HISTORY_LENGTH + 10 {
             events.tell(removed(&number.to_string()));
         }
         let (past, mut coming) = events.since(0);
-        assert_eq!((past.len(), &past[0].what), (REMEMBERED, &removed("10")));
+        assert_eq!((past.len(), &past[0].what), (HISTORY_LENGTH, &removed("10")));
         assert!(past.windows(2).all(|pair| pair[0].time <= pair[1].time));
-        let teller = Teller::default();
+        let teller = EventEmitter::default();
         teller.tell(|| panic!("nobody hears it"));
         teller.tell_to(events.clone());
         teller.tell(|| removed("last"));

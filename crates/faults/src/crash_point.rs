@@ -30,26 +30,26 @@ mod debug {
     use std::time::{Duration, Instant};
 
     /// The directory with the test's control files. Unset in production.
-    static PLACE: LazyLock<Option<PathBuf>> =
+    static CONTROL_DIRECTORY: LazyLock<Option<PathBuf>> =
         LazyLock::new(|| std::env::var_os("STACK_CRASH_POINTS").map(PathBuf::from));
 
     /// A control file's content, and how often its crash point has been reached since.
-    type Meant = Mutex<(String, u32)>;
+    type HitCounter = Mutex<(String, u32)>;
 
-    static ARMED: Meant = Mutex::new((String::new(), 0));
-    static HELD: Meant = Mutex::new((String::new(), 0));
+    static ARMED: HitCounter = Mutex::new((String::new(), 0));
+    static HELD: HitCounter = Mutex::new((String::new(), 0));
 
     /// Maximum time that a test may hold this process.
-    const LONGEST_HOLD: Duration = Duration::from_secs(60);
+    const MAX_HOLD: Duration = Duration::from_secs(60);
 
     /// The implementation of [`crash_point!`](crate::crash_point).
     pub fn reached(name: &str) {
-        if let Some(place) = PLACE.as_deref() {
+        if let Some(place) = CONTROL_DIRECTORY.as_deref() {
             note(place, name);
-            if is_meant(place, "held", &HELD, name) {
+            if is_triggered(place, "held", &HELD, name) {
                 hold(place, name);
             }
-            if is_meant(place, "armed", &ARMED, name) {
+            if is_triggered(place, "armed", &ARMED, name) {
                 // No thread of this process runs after this.
                 let _ = nix::sys::signal::kill(nix::unistd::Pid::this(), nix::sys::signal::Signal::SIGKILL);
                 loop {
@@ -66,14 +66,14 @@ mod debug {
     }
 
     fn hold(place: &Path, name: &str) {
-        let until = Instant::now() + LONGEST_HOLD;
-        let told = fs::write(place.join("holding"), name);
-        while told.is_ok() && place.join("held").exists() && Instant::now() < until {
+        let until = Instant::now() + MAX_HOLD;
+        let reported = fs::write(place.join("holding"), name);
+        while reported.is_ok() && place.join("held").exists() && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
-    fn is_meant(place: &Path, file: &str, meant: &Meant, name: &str) -> bool {
+    fn is_triggered(place: &Path, file: &str, meant: &HitCounter, name: &str) -> bool {
         let text = fs::read_to_string(place.join(file)).unwrap_or_default();
         let mut armed = meant.lock().unwrap_or_else(PoisonError::into_inner);
         if armed.0 != text {
@@ -100,15 +100,18 @@ mod debug {
             fs::write(place.path().join("reached"), "").unwrap();
             note(place.path(), "a.b");
             assert_eq!(fs::read_to_string(place.path().join("reached")).unwrap(), "a.b\n");
-            assert!(!is_meant(place.path(), "armed", &ARMED, "a.b"));
+            assert!(!is_triggered(place.path(), "armed", &ARMED, "a.b"));
             fs::write(place.path().join("armed"), "a.b 2").unwrap();
-            assert!(!is_meant(place.path(), "armed", &ARMED, "a.c"));
+            assert!(!is_triggered(place.path(), "armed", &ARMED, "a.c"));
             assert_eq!(
-                [is_meant(place.path(), "armed", &ARMED, "a.b"), is_meant(place.path(), "armed", &ARMED, "a.b")],
+                [
+                    is_triggered(place.path(), "armed", &ARMED, "a.b"),
+                    is_triggered(place.path(), "armed", &ARMED, "a.b")
+                ],
                 [false, true]
             );
             fs::write(place.path().join("armed"), "a.b 1").unwrap();
-            assert!(is_meant(place.path(), "armed", &ARMED, "a.b"));
+            assert!(is_triggered(place.path(), "armed", &ARMED, "a.b"));
         }
     }
 }

@@ -17,9 +17,9 @@ const WORDS: [&str; 16] = [
 ];
 
 /// Seeded pseudo-random number generator.
-struct Numbers(u64);
+struct Rng(u64);
 
-impl Numbers {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -29,19 +29,19 @@ impl Numbers {
 }
 
 /// A writer that hashes the data passing through it.
-struct Hashing<W> {
+struct HashingWriter<W> {
     writer: W,
     hasher: Hasher,
     bytes: u64,
 }
 
-impl<W: Write> Hashing<W> {
+impl<W: Write> HashingWriter<W> {
     fn new(writer: W) -> Self {
         Self { writer, hasher: Hasher::new(), bytes: 0 }
     }
 }
 
-impl<W: Write> Write for Hashing<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
         let count = self.writer.write(buffer)?;
         self.hasher.update(&buffer[..count]);
@@ -54,7 +54,7 @@ impl<W: Write> Write for Hashing<W> {
     }
 }
 
-fn content(numbers: &mut Numbers, size: usize) -> Vec<u8> {
+fn content(numbers: &mut Rng, size: usize) -> Vec<u8> {
     let mut content = Vec::with_capacity(size + 256);
     while content.len() < size {
         // Mix poorly compressible data (like machine code) with compressible text.
@@ -78,7 +78,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut number = |default: u64| arguments.next().map_or(Ok(default), |text| text.parse());
     let (layers, files, megabytes) = (number(8)?, number(17_000)?, number(867)?);
     fs::create_dir_all(&directory)?;
-    let mut numbers = Numbers(42);
+    let mut numbers = Rng(42);
     // Log-uniform sizes between 100 bytes and a few megabytes.
     let mut sizes: Vec<u64> = (0..files).map(|_| 100 << (numbers.next() % 15)).collect();
     let sum: u64 = sizes.iter().sum();
@@ -89,9 +89,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut descriptors = Vec::new();
     for (layer, sizes) in (1..=layers).zip(sizes.chunks(files.div_ceil(layers) as usize)) {
         let name = format!("layer{layer}.tar.gz");
-        let compressed = Hashing::new(io::BufWriter::new(File::create(directory.join(&name))?));
+        let compressed = HashingWriter::new(io::BufWriter::new(File::create(directory.join(&name))?));
         let gzip = flate2::write::GzEncoder::new(compressed, flate2::Compression::default());
-        let mut archive = tar::Builder::new(Hashing::new(gzip));
+        let mut archive = tar::Builder::new(HashingWriter::new(gzip));
         for (file, size) in sizes.iter().enumerate() {
             let mut header = tar::Header::new_gnu();
             header.set_size(*size);

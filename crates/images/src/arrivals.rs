@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use crate::content::BlobStore;
 
 /// Read chunk size in bytes.
-const PIECE: u64 = 256 << 10;
+const CHUNK_SIZE: u64 = 256 << 10;
 
 /// Download progress of a blob.
 #[derive(Debug, Clone, Default)]
@@ -38,29 +38,29 @@ type Entries = HashMap<Digest, Entry>;
 
 /// All in-flight blob downloads. Clones share the same state.
 #[derive(Clone, Default)]
-pub(crate) struct Arrivals(Arc<Mutex<Entries>>);
+pub(crate) struct InFlightBlobs(Arc<Mutex<Entries>>);
 
 /// Keeps a blob registered as in flight until dropped.
-pub(crate) struct Arrival {
-    entries: Arrivals,
+pub(crate) struct InFlightBlob {
+    entries: InFlightBlobs,
     image: Digest,
     blob: Digest,
 }
 
-impl Arrivals {
+impl InFlightBlobs {
     fn lock(&self) -> MutexGuard<'_, Entries> {
         // Ignore poisoning: a panic cannot leave the map inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers that a pull of `image` is waiting for `blob`.
-    pub fn begin(&self, image: &Digest, blob: &Digest) -> Arrival {
+    pub fn begin(&self, image: &Digest, blob: &Digest) -> InFlightBlob {
         let mut entries = self.lock();
         let entry = entries
             .entry(blob.clone())
             .or_insert_with(|| Entry { images: Vec::new(), received: watch::Sender::new(Received::default()) });
         entry.images.push(image.clone());
-        Arrival { entries: self.clone(), image: image.clone(), blob: blob.clone() }
+        InFlightBlob { entries: self.clone(), image: image.clone(), blob: blob.clone() }
     }
 
     fn of(&self, image: &Digest, blob: &Digest) -> Option<watch::Receiver<Received>> {
@@ -85,7 +85,7 @@ impl Arrivals {
     }
 }
 
-impl Arrival {
+impl InFlightBlob {
     /// Starts a new attempt with an empty file.
     pub fn restart(&self, file: File) {
         self.change(|received| *received = Received { file: Some(Arc::new(file)), bytes: 0, whole: false });
@@ -108,7 +108,7 @@ impl Arrival {
     }
 }
 
-impl Drop for Arrival {
+impl Drop for InFlightBlob {
     fn drop(&mut self) {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(&self.blob) else { return };
@@ -158,13 +158,13 @@ impl Reader {
 
     async fn rest(&mut self) -> io::Result<Bytes> {
         let file = self.blobs.open_blob(&self.blob).map_err(io::Error::other)?;
-        self.piece(Arc::new(file), PIECE).await
+        self.piece(Arc::new(file), CHUNK_SIZE).await
     }
 
-    async fn piece(&mut self, file: Arc<File>, most: u64) -> io::Result<Bytes> {
+    async fn piece(&mut self, file: Arc<File>, max: u64) -> io::Result<Bytes> {
         let at = self.at;
         let read = move || {
-            let mut piece = vec![0; usize::try_from(most.min(PIECE)).unwrap_or(0)];
+            let mut piece = vec![0; usize::try_from(max.min(CHUNK_SIZE)).unwrap_or(0)];
             let count = file.read_at(&mut piece, at)?;
             piece.truncate(count);
             Ok::<_, io::Error>(Bytes::from(piece))
@@ -187,7 +187,7 @@ mod tests {
     async fn blob_streams_during_download_and_last_byte_waits_for_verification() {
         let root = tempfile::tempdir().unwrap();
         let store = BlobStore::open(root.path()).unwrap();
-        let arrivals = Arrivals::default();
+        let arrivals = InFlightBlobs::default();
         let (image, blob) = (Digest::of(b"image"), Digest::of(b"hello world"));
         assert!(arrivals.read(&store, (&image, &blob), 0).is_none());
         let arrival = arrivals.begin(&image, &blob);
@@ -215,7 +215,7 @@ mod tests {
     async fn failed_or_restarted_transfer_fails_the_stream() {
         let root = tempfile::tempdir().unwrap();
         let store = BlobStore::open(root.path()).unwrap();
-        let arrivals = Arrivals::default();
+        let arrivals = InFlightBlobs::default();
         let (image, blob) = (Digest::of(b"image"), Digest::of(b"never"));
         let arrival = arrivals.begin(&image, &blob);
         let mut writer = store.writer().unwrap();

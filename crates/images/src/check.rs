@@ -12,7 +12,7 @@ use super::layer::LayerCondition;
 use super::records::Records;
 use super::registry::{Credentials, PullError};
 use super::store::{ImageStore, Inner};
-use crate::content::{Everything, garbage};
+use crate::content::{StoredContent, garbage};
 
 /// The kind of a stored object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,7 +50,7 @@ pub struct Checked {
 }
 
 /// Looks up the credentials for a registry.
-pub type KnowCredentials<'a> = &'a (dyn Fn(&Reference) -> Option<Credentials> + Send + Sync);
+pub type CredentialsLookup<'a> = &'a (dyn Fn(&Reference) -> Option<Credentials> + Send + Sync);
 
 impl ImageStore {
     /// Reads all content and verifies its digests and checksums. Read-only.
@@ -67,7 +67,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// Fails if the records or directories cannot be read or written.
-    pub async fn repair(&self, credentials: KnowCredentials<'_>) -> Result<Checked, PullError> {
+    pub async fn repair(&self, credentials: CredentialsLookup<'_>) -> Result<Checked, PullError> {
         let found = self.check().await?;
         if found.findings.is_empty() && found.unneeded_bytes == 0 {
             return Ok(found);
@@ -129,7 +129,7 @@ impl ImageStore {
         &self,
         records: &Records,
         manifest: &Digest,
-        credentials: KnowCredentials<'_>,
+        credentials: CredentialsLookup<'_>,
     ) -> Result<(), PullError> {
         let names: Vec<Reference> = records.names_of(manifest).filter_map(|name| name.parse().ok()).collect();
         // An index resolves to the same manifest, and the source host may know the image only by the index digest.
@@ -156,7 +156,7 @@ impl Inner {
         let records = self.records.all()?;
         let mut needed = needs(&records);
         let mut checked = Checked { images: records.images.len(), ..Checked::default() };
-        let stored = Everything { blobs: self.blobs.list()?, layers: self.layers.list()? };
+        let stored = StoredContent { blobs: self.blobs.list()?, layers: self.layers.list()? };
         for (name, pin) in &records.pins {
             // The remaining blobs may still be downloading.
             for blob in pin.blobs.intersection(&stored.blobs) {

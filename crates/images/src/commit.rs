@@ -7,13 +7,13 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Map, Value, json};
 
+use super::events::ImageEvent;
+use super::events::familiar;
 use super::layer::LayerError;
 use super::pack::{PackError, Packer};
 use super::records::{Origin, Record, RecordError};
 use super::selection::{SelectError, select};
 use super::store::{GetError, Image, ImageStore, Inner};
-use super::telling::ImageEvent;
-use super::telling::familiar;
 use crate::content::store::ContentError;
 use crate::content::{BlobWriter, Lease};
 use stack_faults::crash_point;
@@ -65,12 +65,12 @@ pub enum CommitError {
 }
 
 /// A writer that counts and hashes the data passing through it.
-struct Hashing<W> {
+struct HashingWriter<W> {
     writer: W,
     hasher: Hasher,
 }
 
-impl<W: Write> Write for Hashing<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.writer.write(bytes)?;
         self.hasher.update(bytes.get(..count).unwrap_or_default());
@@ -83,27 +83,27 @@ impl<W: Write> Write for Hashing<W> {
 }
 
 /// Size of the chunks sent to the compression thread.
-const PIECE: usize = 256 << 10;
+const CHUNK_SIZE: usize = 256 << 10;
 /// Maximum number of queued chunks.
-const PIECES: usize = 8;
+const MAX_QUEUED_CHUNKS: usize = 8;
 
 /// A writer that sends its data to another thread in chunks.
-struct Pieces {
+struct ChunkSender {
     piece: Vec<u8>,
     pieces: SyncSender<Vec<u8>>,
 }
 
-impl Write for Pieces {
+impl Write for ChunkSender {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.piece.extend_from_slice(bytes);
-        if self.piece.len() >= PIECE {
+        if self.piece.len() >= CHUNK_SIZE {
             self.flush()?;
         }
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        let piece = std::mem::replace(&mut self.piece, Vec::with_capacity(PIECE));
+        let piece = std::mem::replace(&mut self.piece, Vec::with_capacity(CHUNK_SIZE));
         self.pieces.send(piece).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
@@ -137,7 +137,7 @@ impl ImageStore {
         };
         let image = self.inner.commit(base, name.clone(), changes, layer)?;
         if let Some(name) = name {
-            self.inner.tell_image(&image, &familiar(&name), ImageEvent::Tagged);
+            self.inner.emit_image_event(&image, &familiar(&name), ImageEvent::Tagged);
         }
         Ok(image)
     }
@@ -188,12 +188,13 @@ impl Inner {
     /// blob.
     pub(super) fn pack_layer(&self, lease: &mut Lease, write: Layer<'_>) -> Result<(Digest, Digest, u64), CommitError> {
         let mut writer = self.blobs.writer()?;
-        let (pieces, packed) = mpsc::sync_channel(PIECES);
+        let (pieces, packed) = mpsc::sync_channel(MAX_QUEUED_CHUNKS);
         // Compress on another thread, so that packing and compression overlap.
         let (diff_id, compressed) = std::thread::scope(|scope| {
             let compressing = scope.spawn(|| compress(&mut writer, packed));
             let pack = || {
-                let mut hashing = Hashing { writer: Pieces { piece: Vec::new(), pieces }, hasher: Hasher::new() };
+                let mut hashing =
+                    HashingWriter { writer: ChunkSender { piece: Vec::new(), pieces }, hasher: Hasher::new() };
                 let mut packer = Packer::of_layer(&mut hashing as &mut dyn Write);
                 write(&mut packer)?;
                 packer.finish()?;

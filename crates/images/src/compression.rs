@@ -93,16 +93,16 @@ pub fn decoder<'a>(mut compressed: impl Read + 'a) -> io::Result<Box<dyn Read + 
         Compression::Xz => Box::new(lzma_rust2::XzReader::new_mem_limit(buffered(whole), true, XZ_MEMORY_KIB)),
         Compression::Zstandard => Box::new(zstd::stream::read::Decoder::new(whole)?),
     };
-    Ok(Box::new(Telling { compression, reader: Some(reader) }))
+    Ok(Box::new(CheckedDecoder { compression, reader: Some(reader) }))
 }
 
 /// Normalizes errors across decompressors, and never reads from a decompressor again after it has failed.
-struct Telling<'a> {
+struct CheckedDecoder<'a> {
     compression: Compression,
     reader: Option<Box<dyn Read + 'a>>,
 }
 
-impl Read for Telling<'_> {
+impl Read for CheckedDecoder<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(reader) = &mut self.reader else {
             return Err(io::Error::other(format!("the {} stream has already failed", self.compression.name())));
@@ -110,14 +110,14 @@ impl Read for Telling<'_> {
         match reader.read(buffer) {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                 self.reader = None;
-                Err(told(self.compression, error))
+                Err(normalize_error(self.compression, error))
             }
             outcome => outcome,
         }
     }
 }
 
-fn told(compression: Compression, error: io::Error) -> io::Error {
+fn normalize_error(compression: Compression, error: io::Error) -> io::Error {
     use io::ErrorKind::{InvalidData, InvalidInput, Other, OutOfMemory, UnexpectedEof, Unsupported};
     let kind = error.kind();
     // OS errors come from the underlying reader, so pass them through.

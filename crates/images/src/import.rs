@@ -8,11 +8,11 @@ use std::sync::Arc;
 use serde_json::{Map, Value, json};
 
 use super::compression::decoder;
+use super::events::ImageEvent;
 use super::load::{LoadError, finish};
 use super::records::{Origin, Record};
 use super::store::{Image, ImageStore, Inner};
 use super::stream::{channel, pump};
-use super::telling::ImageEvent;
 use stack_oci::Digest;
 use stack_oci::document::{OCI_LAYER, Platform, build_manifest, parse_configuration};
 use stack_oci::reference::Reference;
@@ -69,7 +69,7 @@ impl ImageStore {
         let work =
             tokio::task::spawn_blocking(move || inner.import(&mut blocking, name, &changes).map_err(LoadError::told));
         let image = finish(pump(reader, writer).await, work.await)?;
-        self.inner.tell_image(&image, image.id.as_str(), ImageEvent::Imported);
+        self.inner.emit_image_event(&image, image.id.as_str(), ImageEvent::Imported);
         Ok(image)
     }
 }

@@ -96,12 +96,12 @@ pub enum LayerCondition {
 
 /// Metadata stored with a layer.
 #[derive(serde::Serialize, serde::Deserialize)]
-struct Note {
+struct LayerMetadata {
     #[serde(flatten)]
     unpacked: Unpacked,
     /// Set if the layer is an EROFS image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    image: Option<erofs::ImageNote>,
+    image: Option<erofs::ImageChecksum>,
 }
 
 /// An unpacked but unpublished layer. Dropping it without `publish` deletes it.
@@ -153,7 +153,7 @@ impl LayerStore {
     #[must_use]
     pub fn contains(&self, diff_id: &Digest) -> bool {
         let home = self.layers.join(diff_id.hex());
-        NOTES.iter().any(|name| home.join(name).is_file())
+        METADATA_FILES.iter().any(|name| home.join(name).is_file())
     }
 
     /// The metadata recorded when the layer was unpacked.
@@ -161,12 +161,12 @@ impl LayerStore {
     /// # Errors
     /// Fails if the layer is missing or its metadata is corrupt.
     pub fn note(&self, diff_id: &Digest) -> Result<Unpacked, LayerError> {
-        Ok(self.whole_note(diff_id)?.unpacked)
+        Ok(self.read_metadata(diff_id)?.unpacked)
     }
 
-    fn whole_note(&self, diff_id: &Digest) -> Result<Note, LayerError> {
+    fn read_metadata(&self, diff_id: &Digest) -> Result<LayerMetadata, LayerError> {
         let home = self.layers.join(diff_id.hex());
-        let [image, directory] = NOTES.map(|name| home.join(name));
+        let [image, directory] = METADATA_FILES.map(|name| home.join(name));
         let path = if image.is_file() { image } else { directory };
         let text = fs::read(&path).map_err(LayerError::io("read", &path))?;
         serde_json::from_slice(&text).map_err(|error| LayerError::io("understand", &path)(error.into()))
@@ -179,7 +179,7 @@ impl LayerStore {
             return LayerCondition::Missing;
         }
         let home = self.layers.join(diff_id.hex());
-        let read = || match self.whole_note(diff_id)?.image {
+        let read = || match self.read_metadata(diff_id)?.image {
             Some(note) => {
                 let path = home.join(IMAGE);
                 let is_whole = fs::File::open(&path).and_then(|image| erofs::is_whole(&image, note));
@@ -241,9 +241,9 @@ impl LayerStore {
             let path = directory.path().join(IMAGE);
             let file = fs::File::create_new(&path).map_err(LayerError::io("create the file", &path))?;
             erofs::unpack(&mut archive, file, uuid(diff_id), now(), self.limits)
-                .map(|(unpacked, image)| Note { unpacked, image: Some(image) })
+                .map(|(unpacked, image)| LayerMetadata { unpacked, image: Some(image) })
         } else {
-            unpack(&mut archive, &root, self.limits).map(|unpacked| Note { unpacked, image: None })
+            unpack(&mut archive, &root, self.limits).map(|unpacked| LayerMetadata { unpacked, image: None })
         };
         let note = unpacked.map_err(|source| LayerError::Unpack { diff_id: diff_id.clone(), source })?;
         // The digest also covers any data after the end-of-archive marker.
@@ -255,7 +255,7 @@ impl LayerStore {
         if actual != *diff_id {
             return Err(LayerError::WrongDiffId { expected: diff_id.clone(), actual });
         }
-        let path = directory.path().join(NOTES[usize::from(note.image.is_none())]);
+        let path = directory.path().join(METADATA_FILES[usize::from(note.image.is_none())]);
         serde_json::to_vec(&note)
             .map_err(io::Error::from)
             .and_then(|text| fs::write(&path, text))
@@ -350,7 +350,7 @@ impl LayerStore {
 
 /// Names of the metadata file for EROFS layers and for directory layers. Older releases know only the second name, so
 /// they fetch an EROFS layer again instead of mistaking its empty `root` for the layer.
-const NOTES: [&str; 2] = ["image.json", "layer.json"];
+const METADATA_FILES: [&str; 2] = ["image.json", "layer.json"];
 
 /// File name of a layer's EROFS image, next to `root`.
 pub(super) const IMAGE: &str = "layer.erofs";
@@ -380,7 +380,7 @@ fn sync(layer: &Path) -> io::Result<()> {
         Ok(image) => {
             // There are only a few files, so fsync them instead of the whole file system.
             image.sync_all()?;
-            fs::File::open(layer.join(NOTES[0]))?.sync_all()?;
+            fs::File::open(layer.join(METADATA_FILES[0]))?.sync_all()?;
             fs::File::open(layer)?.sync_all()
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(nix::unistd::syncfs(fs::File::open(layer)?)?),

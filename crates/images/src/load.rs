@@ -8,14 +8,14 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use super::compression::{Compression, MAGIC_LENGTH, decoder};
+use super::events::ImageEvent;
 use super::layer::LayerError;
 use super::records::{Origin, Record, RecordError};
 use super::store::{GetError, Image, ImageStore, Inner};
 use super::stream::{channel, pump};
 use super::tar_reader::{Kind, TarError, TarReader};
-use super::telling::ImageEvent;
 use crate::content::store::{ContentError, is_disk_full};
-use crate::content::{BlobAside, Lease};
+use crate::content::{Lease, StagedBlob};
 use stack_oci::Digest;
 use stack_oci::document::{
     CONFIGURATION_LIMIT, Document, DocumentError, Index, MANIFEST_LIMIT, Manifest, OCI_LAYER, OCI_LAYER_GZIP,
@@ -32,7 +32,7 @@ const LINK_LIMIT: usize = 8;
 /// Maximum nesting depth of indexes.
 const NESTING_LIMIT: usize = 4;
 /// Number of layers unpacked concurrently.
-pub(super) const LAYERS_AT_ONCE: usize = 4;
+pub(super) const MAX_CONCURRENT_LAYERS: usize = 4;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
@@ -114,7 +114,7 @@ impl ImageStore {
         let work = tokio::task::spawn_blocking(move || inner.load(&mut blocking).map_err(LoadError::told));
         let images = finish(pump(reader, writer).await, work.await)?;
         for image in &images {
-            self.inner.tell_image(image, image.id.as_str(), ImageEvent::Loaded);
+            self.inner.emit_image_event(image, image.id.as_str(), ImageEvent::Loaded);
         }
         Ok(images)
     }
@@ -140,13 +140,13 @@ struct Spool {
 }
 
 enum File {
-    Stored(BlobAside),
+    Stored(StagedBlob),
     /// Already committed to the store.
     Kept(Digest, u64),
 }
 
 /// An image in an archive, before its layers are unpacked.
-struct Found {
+struct ArchivedImage {
     record: Record,
     names: Vec<String>,
     indexes: Vec<Digest>,
@@ -155,7 +155,7 @@ struct Found {
 /// An entry of `manifest.json` as `docker save` writes it.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Saved {
+struct SavedManifest {
     config: String,
     #[serde(default)]
     repo_tags: Option<Vec<String>>,
@@ -167,7 +167,7 @@ impl Inner {
     fn load(&self, reader: &mut dyn Read) -> Result<Vec<Image>, LoadError> {
         let mut spool = self.spool(reader)?;
         let mut lease = self.leases.lease();
-        let saved: Option<Vec<Saved>> = match spool.document("manifest.json")? {
+        let saved: Option<Vec<SavedManifest>> = match spool.document("manifest.json")? {
             Some(text) => Some(serde_json::from_slice(&text).map_err(bad_document("manifest.json"))?),
             None => None,
         };
@@ -186,7 +186,7 @@ impl Inner {
             _ => return Err(LoadError::NoImages),
         };
         let mut images = Vec::new();
-        for Found { record, mut names, indexes } in found {
+        for ArchivedImage { record, mut names, indexes } in found {
             // An archive may list the same name twice.
             names.sort();
             names.dedup();
@@ -238,20 +238,20 @@ impl Inner {
         spool: &mut Spool,
         lease: &mut Lease,
         index: &[u8],
-        saved: Option<Vec<Saved>>,
-    ) -> Result<Vec<Found>, LoadError> {
+        saved: Option<Vec<SavedManifest>>,
+    ) -> Result<Vec<ArchivedImage>, LoadError> {
         let index: Index = serde_json::from_slice(index).map_err(bad_document("index.json"))?;
         let mut tags: HashMap<String, Vec<String>> = HashMap::new();
         for image in saved.into_iter().flatten() {
             tags.entry(resolved("", &image.config)).or_default().extend(image.repo_tags.unwrap_or_default());
         }
-        let mut found: BTreeMap<Digest, Found> = BTreeMap::new();
-        let mut refused = None;
+        let mut found: BTreeMap<Digest, ArchivedImage> = BTreeMap::new();
+        let mut rejected = None;
         for descriptor in &index.manifests {
             // The index may also list attestations and images for other platforms.
             let suits = descriptor.platform.as_ref().is_none_or(|platform| self.platform.suits(platform).is_some());
             if !suits {
-                refused.get_or_insert_with(|| choose(&index, &self.platform).err());
+                rejected.get_or_insert_with(|| choose(&index, &self.platform).err());
                 continue;
             }
             let mut image = self.found_by_descriptor(spool, lease, &descriptor.digest)?;
@@ -272,12 +272,17 @@ impl Inner {
             }
         }
         if found.is_empty() {
-            return Err(refused.flatten().map_or(LoadError::NoImages, LoadError::Document));
+            return Err(rejected.flatten().map_or(LoadError::NoImages, LoadError::Document));
         }
         Ok(found.into_values().collect())
     }
 
-    fn found_by_descriptor(&self, spool: &mut Spool, lease: &mut Lease, digest: &Digest) -> Result<Found, LoadError> {
+    fn found_by_descriptor(
+        &self,
+        spool: &mut Spool,
+        lease: &mut Lease,
+        digest: &Digest,
+    ) -> Result<ArchivedImage, LoadError> {
         let mut indexes = Vec::new();
         let mut digest = digest.clone();
         let (manifest, bytes) = loop {
@@ -306,10 +311,15 @@ impl Inner {
         }
         self.blobs.put(&text)?;
         self.blobs.put(&bytes)?;
-        Ok(Found { record, names: Vec::new(), indexes })
+        Ok(ArchivedImage { record, names: Vec::new(), indexes })
     }
 
-    fn found_saved(&self, spool: &mut Spool, lease: &mut Lease, saved: &Saved) -> Result<Found, LoadError> {
+    fn found_saved(
+        &self,
+        spool: &mut Spool,
+        lease: &mut Lease,
+        saved: &SavedManifest,
+    ) -> Result<ArchivedImage, LoadError> {
         const BY: &str = "manifest.json";
         let name = resolved("", &saved.config);
         let text = spool.read(&name, CONFIGURATION_LIMIT)?.ok_or_else(|| missing(&name, BY))?;
@@ -351,7 +361,7 @@ impl Inner {
         for tag in saved.repo_tags.iter().flatten() {
             names.extend(tag.parse::<Reference>()?.tagged_name());
         }
-        Ok(Found { record, names, indexes: Vec::new() })
+        Ok(ArchivedImage { record, names, indexes: Vec::new() })
     }
 
     /// Stores an uncompressed copy of a blob.
@@ -366,11 +376,11 @@ impl Inner {
     /// Concurrently unpacks the layers of an image whose blobs are all stored.
     pub(super) fn unpack_stored(&self, record: &Record) -> Result<(), LoadError> {
         let mut seen = HashSet::new();
-        let wanted: Vec<_> =
+        let requested: Vec<_> =
             record.layers.iter().zip(&record.diff_ids).filter(|(_, diff_id)| seen.insert(*diff_id)).collect();
         let next = std::sync::atomic::AtomicUsize::new(0);
         let work = || {
-            while let Some((blob, diff_id)) = wanted.get(next.fetch_add(1, std::sync::atomic::Ordering::Relaxed)) {
+            while let Some((blob, diff_id)) = requested.get(next.fetch_add(1, std::sync::atomic::Ordering::Relaxed)) {
                 let lock = self.locks.of(diff_id);
                 let _held = lock.blocking_lock();
                 if !self.layers.contains(diff_id) {
@@ -381,11 +391,11 @@ impl Inner {
             Ok::<_, LoadError>(())
         };
         std::thread::scope(|scope| {
-            let threads: Vec<_> = (0..LAYERS_AT_ONCE.min(wanted.len())).map(|_| scope.spawn(work)).collect();
+            let threads: Vec<_> = (0..MAX_CONCURRENT_LAYERS.min(requested.len())).map(|_| scope.spawn(work)).collect();
             let mut outcome = Ok(());
             for thread in threads {
-                let answer = thread.join().unwrap_or(Err(LoadError::Interrupted));
-                outcome = outcome.and(answer);
+                let response = thread.join().unwrap_or(Err(LoadError::Interrupted));
+                outcome = outcome.and(response);
             }
             outcome
         })
@@ -450,7 +460,7 @@ impl Spool {
             Some(File::Kept(digest, bytes)) => (digest, bytes),
             Some(File::Stored(blob)) => {
                 let bytes = blob.bytes();
-                (inner.blobs.commit_aside(blob, expected.as_ref())?, bytes)
+                (inner.blobs.commit_staged(blob, expected.as_ref())?, bytes)
             }
             None => return Err(missing(&name, by)),
         };

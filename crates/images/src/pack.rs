@@ -21,9 +21,9 @@ use super::unpack::{is_kept, is_kept_in_volume};
 use stack_oci::{Digest, Hasher};
 
 /// Maximum directory depth. Each level holds a file descriptor.
-const DEEPEST: usize = 256;
+const MAX_DEPTH: usize = 256;
 /// Read chunk size in bytes.
-const PIECE: usize = 128 << 10;
+const CHUNK_SIZE: usize = 128 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum PackError {
@@ -40,7 +40,7 @@ pub enum PackError {
         /// The path in the archive.
         path: PathBuf,
     },
-    #[error("`{}` has more than {DEEPEST} levels of nested directories", path.display())]
+    #[error("`{}` has more than {MAX_DEPTH} levels of nested directories", path.display())]
     Deep {
         /// The path in the archive.
         path: PathBuf,
@@ -121,7 +121,7 @@ impl<W: Write> Packer<W> {
             volume: None,
             archive,
             seen: HashMap::new(),
-            buffer: vec![0; PIECE],
+            buffer: vec![0; CHUNK_SIZE],
             owners: Owners::default(),
             edit: None,
             digests: None,
@@ -210,7 +210,7 @@ impl<W: Write> Packer<W> {
     }
 
     fn below(&mut self, directory: &OwnedFd, prefix: &[u8], depth: usize) -> Result<(), PackError> {
-        if depth > DEEPEST {
+        if depth > MAX_DEPTH {
             return Err(PackError::Deep { path: shown(prefix) });
         }
         for name in names(directory).map_err(PackError::io("list", prefix))? {
@@ -298,7 +298,7 @@ impl<W: Write> Packer<W> {
     fn attributes(&self, file: &OwnedFd) -> nix::Result<std::collections::BTreeMap<Vec<u8>, Vec<u8>>> {
         match self.volume {
             Some(_) => attributes(file, self.owners, is_kept_in_volume),
-            None => attributes(file, self.owners, means_something_elsewhere),
+            None => attributes(file, self.owners, is_portable_xattr),
         }
     }
 
@@ -360,8 +360,8 @@ fn copy(
 ) -> Result<(), PackError> {
     let mut left = size;
     while left > 0 {
-        let wanted = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
-        let piece = buffer.get_mut(..wanted).unwrap_or_default();
+        let requested = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
+        let piece = buffer.get_mut(..requested).unwrap_or_default();
         let count = match file.read(piece) {
             Ok(0) => return Err(PackError::Shrunk { path: shown(path) }),
             Ok(count) => count,
@@ -426,7 +426,7 @@ fn joined(prefix: &[u8], name: &[u8]) -> Vec<u8> {
 }
 
 /// Whether an xattr is portable enough to include in layers and copies.
-fn means_something_elsewhere(name: &[u8]) -> bool {
+fn is_portable_xattr(name: &[u8]) -> bool {
     is_kept(name) && !name.starts_with(b"trusted.")
 }
 
@@ -512,12 +512,12 @@ mod tests {
     fn too_deep_tree_reports_its_path() {
         let place = tempfile::tempdir().unwrap();
         let mut at = OwnedFd::from(File::open(place.path()).unwrap());
-        for _ in 0..=DEEPEST + 1 {
+        for _ in 0..=MAX_DEPTH + 1 {
             nix::sys::stat::mkdirat(&at, "d", Mode::from_bits_truncate(0o755)).unwrap();
             at = openat(&at, "d", OFlag::O_RDONLY | OFlag::O_DIRECTORY, Mode::empty()).unwrap();
         }
         let opened = OwnedFd::from(File::open(place.path()).unwrap());
-        let refused = Packer::new(Vec::new()).contents(opened.as_fd(), b"").unwrap_err();
-        assert!(matches!(refused, PackError::Deep { .. }), "{refused}");
+        let rejected = Packer::new(Vec::new()).contents(opened.as_fd(), b"").unwrap_err();
+        assert!(matches!(rejected, PackError::Deep { .. }), "{rejected}");
     }
 }

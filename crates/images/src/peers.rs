@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use stack_oci::Digest;
 
-use super::arrivals::Arrival;
+use super::arrivals::InFlightBlob;
 use super::pull::StoreFailure;
 use super::registry::{PullError, Session};
 use super::store::{ImageStore, Inner};
@@ -18,7 +18,7 @@ use super::stream::{ChannelWriter, channel};
 use crate::content::store::ContentError;
 
 /// Maximum number of peers tried per blob.
-const MOST_HOSTS: usize = 16;
+const MAX_HOSTS: usize = 16;
 
 /// A requested blob. `image` is the manifest or index that a task is pinned to.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -62,13 +62,13 @@ pub type PeerStream = BoxStream<'static, io::Result<Bytes>>;
 /// Access to the other hosts in the cluster.
 pub trait Peers: Send + Sync + 'static {
     /// Picks a source for a blob. `passed` lists the peers that already failed.
-    fn source<'a>(&'a self, wanted: &'a Wanted, passed: &'a [Peer]) -> BoxFuture<'a, Source>;
+    fn source<'a>(&'a self, requested: &'a Wanted, passed: &'a [Peer]) -> BoxFuture<'a, Source>;
 
     /// Streams a blob from a peer.
-    fn open<'a>(&'a self, peer: &'a Peer, wanted: &'a Wanted, from: u64) -> BoxFuture<'a, io::Result<PeerStream>>;
+    fn open<'a>(&'a self, peer: &'a Peer, requested: &'a Wanted, from: u64) -> BoxFuture<'a, io::Result<PeerStream>>;
 
     /// Reports the result of a transfer.
-    fn ended(&self, wanted: &Wanted, outcome: Outcome);
+    fn ended(&self, requested: &Wanted, outcome: Outcome);
 }
 
 /// The sources that sent a blob.
@@ -95,7 +95,7 @@ pub(super) struct Sources<'a> {
     /// Never contact the registry.
     is_offline: bool,
     /// Keeps finished blobs visible to peers until the image has a record.
-    received: Mutex<Vec<Arc<Arrival>>>,
+    received: Mutex<Vec<Arc<InFlightBlob>>>,
 }
 
 impl<'a> Sources<'a> {
@@ -135,42 +135,42 @@ impl<'a> Sources<'a> {
             self.keep(arrival);
             return Ok(content);
         }
-        let wanted = Wanted { image: image.clone(), blob: digest.clone() };
+        let requested = Wanted { image: image.clone(), blob: digest.clone() };
         let mut passed = Vec::new();
-        while passed.len() < MOST_HOSTS {
-            let peer = match peers.source(&wanted, &passed).await {
+        while passed.len() < MAX_HOSTS {
+            let peer = match peers.source(&requested, &passed).await {
                 Source::Peer(peer) => peer,
                 Source::Registry => break,
                 Source::Nowhere(reason) => return Err(nowhere(digest, reason)),
             };
-            match read_document(peers.as_ref(), &peer, &wanted, limit).await {
+            match read_document(peers.as_ref(), &peer, &requested, limit).await {
                 Ok(content) if Digest::of(&content) == *digest => {
                     inner.blobs.put(&content)?;
                     self.keep(arrival);
-                    peers.ended(&wanted, Outcome::Received);
+                    peers.ended(&requested, Outcome::Received);
                     return Ok(content);
                 }
-                Ok(_) => told_wrong(peers.as_ref(), &wanted, vec![peer.clone()]),
+                Ok(_) => report_corrupt(peers.as_ref(), &requested, vec![peer.clone()]),
                 Err(error) => {
                     tracing::debug!(%error, host = peer.id, %digest, "could not fetch a document from a peer")
                 }
             }
             passed.push(peer);
         }
-        let answer = match self.allows_registry(digest) {
+        let response = match self.allows_registry(digest) {
             Ok(()) => ask_registry().await,
             Err(error) => Err(error),
         };
-        if let Ok(content) = &answer {
+        if let Ok(content) = &response {
             inner.blobs.put(content)?;
             self.keep(arrival);
         }
-        peers.ended(&wanted, if answer.is_ok() { Outcome::Received } else { Outcome::Failed });
-        answer
+        peers.ended(&requested, if response.is_ok() { Outcome::Received } else { Outcome::Failed });
+        response
     }
 
     /// Keeps a stored blob available to peers.
-    pub fn keep(&self, arrival: Arc<Arrival>) {
+    pub fn keep(&self, arrival: Arc<InFlightBlob>) {
         arrival.complete();
         self.received.lock().unwrap_or_else(PoisonError::into_inner).push(arrival);
     }
@@ -187,17 +187,17 @@ impl<'a> Sources<'a> {
         let mut senders = Senders::default();
         let mut done = 0;
         if let Some((peers, image)) = &self.cluster {
-            let wanted = Wanted { image: image.clone(), blob: digest.clone() };
+            let requested = Wanted { image: image.clone(), blob: digest.clone() };
             let mut tried = passed.peers.clone();
-            while tried.len() < MOST_HOSTS {
-                let peer = match peers.source(&wanted, &tried).await {
+            while tried.len() < MAX_HOSTS {
+                let peer = match peers.source(&requested, &tried).await {
                     Source::Peer(peer) => peer,
                     Source::Registry => break,
                     Source::Nowhere(reason) => return (senders, Err(nowhere(digest, reason))),
                 };
                 let before = done;
                 let received =
-                    receive(peers.as_ref(), &peer, &wanted, (&mut done, Some(size)), &writer, progress).await;
+                    receive(peers.as_ref(), &peer, &requested, (&mut done, Some(size)), &writer, progress).await;
                 if done > before {
                     senders.peers.push(peer.clone());
                 }
@@ -239,8 +239,8 @@ impl<'a> Sources<'a> {
     /// Excludes the sources that sent corrupt content. Returns false if no other source remains.
     pub fn pass_over(&self, digest: &Digest, senders: &Senders, passed: &mut Passed) -> bool {
         if let Some((peers, image)) = self.cluster.as_ref().filter(|_| !senders.peers.is_empty()) {
-            let wanted = Wanted { image: image.clone(), blob: digest.clone() };
-            told_wrong(peers.as_ref(), &wanted, senders.peers.clone());
+            let requested = Wanted { image: image.clone(), blob: digest.clone() };
+            report_corrupt(peers.as_ref(), &requested, senders.peers.clone());
             passed.peers.extend(senders.peers.iter().cloned());
             return true;
         }
@@ -250,13 +250,13 @@ impl<'a> Sources<'a> {
     }
 
     /// Reports to the cluster whether a layer was fetched.
-    pub fn ended(&self, digest: &Digest, arrival: Option<Arc<Arrival>>, is_here: bool) {
+    pub fn ended(&self, digest: &Digest, arrival: Option<Arc<InFlightBlob>>, is_here: bool) {
         if let Some(arrival) = arrival.filter(|_| is_here) {
             self.keep(arrival);
         }
         if let Some((peers, image)) = &self.cluster {
-            let wanted = Wanted { image: image.clone(), blob: digest.clone() };
-            peers.ended(&wanted, if is_here { Outcome::Received } else { Outcome::Failed });
+            let requested = Wanted { image: image.clone(), blob: digest.clone() };
+            peers.ended(&requested, if is_here { Outcome::Received } else { Outcome::Failed });
         }
     }
 }
@@ -265,15 +265,15 @@ fn nowhere(digest: &Digest, reason: String) -> PullError {
     PullError::NoHost { what: digest.to_string(), reason }
 }
 
-fn told_wrong(peers: &dyn Peers, wanted: &Wanted, senders: Vec<Peer>) {
+fn report_corrupt(peers: &dyn Peers, requested: &Wanted, senders: Vec<Peer>) {
     for peer in &senders {
-        tracing::warn!(host = peer.id, address = %peer.address, digest = %wanted.blob, "a peer sent corrupt content; skipping it for this blob");
+        tracing::warn!(host = peer.id, address = %peer.address, digest = %requested.blob, "a peer sent corrupt content; skipping it for this blob");
     }
-    peers.ended(wanted, Outcome::WrongContent(senders));
+    peers.ended(requested, Outcome::WrongContent(senders));
 }
 
-async fn read_document(peers: &dyn Peers, peer: &Peer, wanted: &Wanted, limit: u64) -> io::Result<Vec<u8>> {
-    let mut stream = peers.open(peer, wanted, 0).await?;
+async fn read_document(peers: &dyn Peers, peer: &Peer, requested: &Wanted, limit: u64) -> io::Result<Vec<u8>> {
+    let mut stream = peers.open(peer, requested, 0).await?;
     let mut content = Vec::new();
     while let Some(piece) = stream.next().await {
         content.extend_from_slice(&piece?);
@@ -288,12 +288,12 @@ async fn read_document(peers: &dyn Peers, peer: &Peer, wanted: &Wanted, limit: u
 async fn receive(
     peers: &dyn Peers,
     peer: &Peer,
-    wanted: &Wanted,
+    requested: &Wanted,
     (done, size): (&mut u64, Option<u64>),
     writer: &ChannelWriter,
     progress: &(dyn Fn(u64) + Send + Sync),
 ) -> io::Result<bool> {
-    let mut stream = peers.open(peer, wanted, *done).await?;
+    let mut stream = peers.open(peer, requested, *done).await?;
     while let Some(piece) = stream.next().await {
         let piece = piece?;
         *done += piece.len() as u64;
@@ -333,11 +333,11 @@ impl ImageStore {
     pub async fn copy_from_peers(&self, image: &Digest, blob: &Digest, bytes: Option<u64>) -> Result<(), PullError> {
         let alone = || nowhere(blob, "this host is not in a cluster".to_owned());
         let peers = self.peers().ok_or_else(alone)?;
-        let wanted = Wanted { image: image.clone(), blob: blob.clone() };
+        let requested = Wanted { image: image.clone(), blob: blob.clone() };
         let arrival = Arc::new(self.inner.arrivals.begin(image, blob));
         let mut passed = Vec::new();
-        while passed.len() < MOST_HOSTS {
-            let peer = match peers.source(&wanted, &passed).await {
+        while passed.len() < MAX_HOSTS {
+            let peer = match peers.source(&requested, &passed).await {
                 Source::Peer(peer) => peer,
                 Source::Registry => return Err(nowhere(blob, "no host is known to have it".to_owned())),
                 Source::Nowhere(reason) => return Err(nowhere(blob, reason)),
@@ -345,21 +345,21 @@ impl ImageStore {
             let (writer, reader) = channel();
             let (inner, blob, arrival) = (Arc::clone(&self.inner), blob.clone(), Arc::clone(&arrival));
             let store = tokio::task::spawn_blocking(move || inner.store_layer(reader, &blob, None, Some(&arrival)));
-            let received = receive(peers.as_ref(), &peer, &wanted, (&mut 0, bytes), &writer, &|_| ()).await;
+            let received = receive(peers.as_ref(), &peer, &requested, (&mut 0, bytes), &writer, &|_| ()).await;
             match &received {
                 Ok(_) => writer.finish().await,
                 Err(_) => drop(writer),
             }
             match (received, store.await.map_err(|_| PullError::Interrupted)?) {
                 (Ok(_), Ok(())) => {
-                    peers.ended(&wanted, Outcome::Received);
+                    peers.ended(&requested, Outcome::Received);
                     return Ok(());
                 }
                 (Err(error), _) => {
-                    tracing::info!(%error, host = peer.id, digest = %wanted.blob, "could not copy a blob from a peer")
+                    tracing::info!(%error, host = peer.id, digest = %requested.blob, "could not copy a blob from a peer")
                 }
                 (Ok(_), Err(StoreFailure::WrongDigest { .. })) => {
-                    told_wrong(peers.as_ref(), &wanted, vec![peer.clone()]);
+                    report_corrupt(peers.as_ref(), &requested, vec![peer.clone()]);
                 }
                 (Ok(_), Err(StoreFailure::Other(error))) => return Err(error),
             }
@@ -375,14 +375,14 @@ impl ImageStore {
     /// Fails if the records or the blob cannot be read.
     pub async fn read_for_peer(
         &self,
-        wanted: &Wanted,
+        requested: &Wanted,
         from: u64,
         belongs: bool,
     ) -> Result<Option<PeerStream>, PullError> {
-        if let Some(stream) = self.inner.arrivals.read(&self.inner.blobs, (&wanted.image, &wanted.blob), from) {
+        if let Some(stream) = self.inner.arrivals.read(&self.inner.blobs, (&requested.image, &requested.blob), from) {
             return Ok(Some(stream));
         }
-        let (inner, asked) = (Arc::clone(&self.inner), wanted.clone());
+        let (inner, asked) = (Arc::clone(&self.inner), requested.clone());
         let look = move || {
             let records = inner.records.all()?;
             if !belongs && !records.has_in_image(&asked.image, &asked.blob) {
@@ -398,7 +398,7 @@ impl ImageStore {
         let Some(mut file) = file else { return Ok(None) };
         io::Seek::seek(&mut file, io::SeekFrom::Start(from)).map_err(|source| ContentError::Io {
             action: "read",
-            path: self.inner.blobs.path(&wanted.blob),
+            path: self.inner.blobs.path(&requested.blob),
             source,
         })?;
         let reader = tokio_util::io::ReaderStream::with_capacity(tokio::fs::File::from_std(file), 256 << 10);

@@ -10,16 +10,16 @@ use std::sync::Arc;
 use futures::{StreamExt as _, TryStreamExt as _};
 use rand::seq::SliceRandom as _;
 
-use super::arrivals::Arrival;
+use super::arrivals::InFlightBlob;
+use super::events::ImageEvent;
 use super::layer::LayerError;
-use super::load::LAYERS_AT_ONCE;
+use super::load::MAX_CONCURRENT_LAYERS;
 use super::peers::{Passed, Senders, Sources};
 use super::records::{Origin, Record};
 use super::registry::{Credentials, FoundImage, PullError, Session, search};
 use super::selection::select;
 use super::store::{Image, ImageStore, Inner};
 use super::stream::{ChannelReader, channel};
-use super::telling::ImageEvent;
 use crate::content::BlobWriter;
 use crate::content::store::is_disk_full;
 use stack_faults::crash_point;
@@ -200,11 +200,9 @@ impl ImageStore {
         credentials: Option<&Credentials>,
         progress: Progress<'_>,
     ) -> Result<Image, PullError> {
-        let image = self
-            .pull_untold(reference, credentials, Reach::Registry, false, progress)
-            .await
-            .map_err(PullError::told)?;
-        self.inner.tell_transfer(reference, ImageEvent::Pulled);
+        let image =
+            self.pull_inner(reference, credentials, Reach::Registry, false, progress).await.map_err(PullError::told)?;
+        self.inner.emit_transfer_event(reference, ImageEvent::Pulled);
         Ok(image)
     }
 
@@ -217,8 +215,8 @@ impl ImageStore {
         reach: Reach,
         progress: Progress<'_>,
     ) -> Result<Image, PullError> {
-        let image = self.pull_untold(reference, credentials, reach, false, progress).await.map_err(PullError::told)?;
-        self.inner.tell_transfer(reference, ImageEvent::Pulled);
+        let image = self.pull_inner(reference, credentials, reach, false, progress).await.map_err(PullError::told)?;
+        self.inner.emit_transfer_event(reference, ImageEvent::Pulled);
         Ok(image)
     }
 
@@ -228,11 +226,11 @@ impl ImageStore {
         reference: &Reference,
         credentials: Option<&Credentials>,
     ) -> Result<Image, PullError> {
-        self.pull_untold(reference, credentials, Reach::Everywhere, true, &|_| ()).await.map_err(PullError::told)
+        self.pull_inner(reference, credentials, Reach::Everywhere, true, &|_| ()).await.map_err(PullError::told)
     }
 
     /// With `anew`, every part is checked even if the image has a record.
-    async fn pull_untold(
+    async fn pull_inner(
         &self,
         reference: &Reference,
         credentials: Option<&Credentials>,
@@ -241,7 +239,7 @@ impl ImageStore {
         progress: Progress<'_>,
     ) -> Result<Image, PullError> {
         if let Some(digest) = reference.digest().filter(|_| !anew)
-            && let Some(image) = self.note_names(reference, digest).await?
+            && let Some(image) = self.record_names(reference, digest).await?
         {
             return Ok(image);
         }
@@ -259,7 +257,7 @@ impl ImageStore {
             None => {
                 // Try a cheap HEAD request first, since the tag is often unchanged.
                 if let Some(digest) = current(session, tag).await?
-                    && let Some(image) = self.note_names(reference, &digest).await?
+                    && let Some(image) = self.record_names(reference, &digest).await?
                 {
                     return Ok(image);
                 }
@@ -307,7 +305,7 @@ impl ImageStore {
         lease.add_record(&record);
 
         let mut seen = HashSet::new();
-        let mut wanted: Vec<_> = manifest
+        let mut requested: Vec<_> = manifest
             .layers
             .iter()
             .zip(&record.diff_ids)
@@ -315,14 +313,14 @@ impl ImageStore {
             .collect();
         if sources.shared_image().is_some() {
             // Shuffle so that hosts pulling at the same time fetch different layers and can share them.
-            wanted.shuffle(&mut rand::rng());
+            requested.shuffle(&mut rand::rng());
         }
         // Box the futures, because the compiler cannot otherwise prove that they are `Send`.
-        let fetches: Vec<BoxFuture<'_, Result<(), PullError>>> = wanted
+        let fetches: Vec<BoxFuture<'_, Result<(), PullError>>> = requested
             .into_iter()
             .map(|(layer, diff_id)| self.fetch_layer(&sources, layer, diff_id, progress).boxed())
             .collect();
-        futures::stream::iter(fetches).buffer_unordered(LAYERS_AT_ONCE).try_collect::<()>().await?;
+        futures::stream::iter(fetches).buffer_unordered(MAX_CONCURRENT_LAYERS).try_collect::<()>().await?;
 
         crash_point!("pull.layers");
         let inner = Arc::clone(&self.inner);
@@ -347,7 +345,7 @@ impl ImageStore {
     }
 
     /// Records the requested name if the image is already stored.
-    async fn note_names(&self, reference: &Reference, digest: &Digest) -> Result<Option<Image>, PullError> {
+    async fn record_names(&self, reference: &Reference, digest: &Digest) -> Result<Option<Image>, PullError> {
         let (inner, names, digest) = (Arc::clone(&self.inner), names(reference, digest), digest.clone());
         let note = move || {
             let mut records = inner.records.all()?;
@@ -428,7 +426,7 @@ impl ImageStore {
         sources: &Sources<'_>,
         layer: &Descriptor,
         diff_id: Option<&Digest>,
-        (passed, arrival): (&Passed, &Option<Arc<Arrival>>),
+        (passed, arrival): (&Passed, &Option<Arc<InFlightBlob>>),
         held: &mut Option<tokio::sync::OwnedMutexGuard<()>>,
         progress: Progress<'_>,
     ) -> (Senders, Result<(), PullError>) {
@@ -441,10 +439,10 @@ impl ImageStore {
             let outcome = inner.store_layer(reader, &blob, diff_id.as_ref(), arrival.as_deref());
             (outcome, guard)
         });
-        let told = |bytes| {
+        let reported = |bytes| {
             progress(PullProgress::Transferred { layer: layer.digest.clone(), bytes, total_bytes: layer.size });
         };
-        let (senders, transferred) = sources.transfer((&layer.digest, layer.size), passed, writer, &told).await;
+        let (senders, transferred) = sources.transfer((&layer.digest, layer.size), passed, writer, &reported).await;
         let stored = match store.await {
             Ok((stored, guard)) => {
                 *held = guard;
@@ -472,7 +470,7 @@ pub(super) async fn current(session: &Session<'_>, tag: &str) -> Result<Option<D
         Err(error @ PullError::Registry { .. }) if !error.is_retryable() => Ok(None),
         // The registry explains its rate limit in the response body, which requires a GET.
         Err(error) if error.is_prompt_rate_limit() => Ok(None),
-        answer => answer,
+        response => response,
     }
 }
 
@@ -495,7 +493,7 @@ impl Inner {
         reader: ChannelReader,
         blob: &Digest,
         diff_id: Option<&Digest>,
-        arrival: Option<&Arrival>,
+        arrival: Option<&InFlightBlob>,
     ) -> Result<(), StoreFailure> {
         let writer = self.blobs.writer()?;
         if let Some(arrival) = arrival {
@@ -531,7 +529,7 @@ struct Tee<'a> {
     writer: BlobWriter,
     write_error: Option<io::Error>,
     /// Notified of each chunk.
-    arrival: Option<&'a Arrival>,
+    arrival: Option<&'a InFlightBlob>,
 }
 
 impl Read for Tee<'_> {

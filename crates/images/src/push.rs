@@ -6,11 +6,11 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use super::load::LAYERS_AT_ONCE;
+use super::events::ImageEvent;
+use super::load::MAX_CONCURRENT_LAYERS;
 use super::records::{RecordError, Records};
 use super::registry::{Credentials, Placed, PullError, Session};
 use super::store::ImageStore;
-use super::telling::ImageEvent;
 use crate::content::store::ContentError;
 use stack_faults::crash_point;
 use stack_oci::Digest;
@@ -18,7 +18,7 @@ use stack_oci::document::{Document, DocumentError, MANIFEST_LIMIT, OCI_MANIFEST,
 use stack_oci::reference::Reference;
 
 /// Maximum number of other repositories to try for a cross-repository mount.
-const OTHERS: usize = 3;
+const MAX_MOUNT_SOURCES: usize = 3;
 
 /// A progress event of a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,7 +90,7 @@ pub enum PushError {
 }
 
 /// An image to push under a tag.
-struct Work {
+struct PushJob {
     tag: String,
     digest: Digest,
     manifest: Vec<u8>,
@@ -129,7 +129,7 @@ impl ImageStore {
         &self,
         reference: &Reference,
         all: bool,
-    ) -> Result<(Vec<Work>, Arc<Records>, crate::content::Lease), PushError> {
+    ) -> Result<(Vec<PushJob>, Arc<Records>, crate::content::Lease), PushError> {
         if reference.digest().is_some() {
             return Err(PushError::Pinned);
         }
@@ -158,7 +158,7 @@ impl ImageStore {
             lease.add_record(record);
             let manifest = self.inner.blobs.read(&digest, MANIFEST_LIMIT)?;
             let Document::Manifest(parsed) = parse_document(&digest, &manifest)? else { return Err(missing()) };
-            works.push(Work {
+            works.push(PushJob {
                 media_type: parsed.media_type.unwrap_or_else(|| OCI_MANIFEST.to_owned()),
                 tag,
                 digest,
@@ -174,7 +174,7 @@ impl ImageStore {
         &self,
         session: &Session<'_>,
         reference: &Reference,
-        work: Work,
+        work: PushJob,
         records: &Records,
         progress: &(dyn Fn(PushProgress) + Send + Sync),
     ) -> Result<Pushed, PushError> {
@@ -191,13 +191,13 @@ impl ImageStore {
             .into_iter()
             .map(|layer| self.push_layer(session, layer, others(records, reference, &work.layers), progress).boxed())
             .collect();
-        futures::stream::iter(transfers).buffer_unordered(LAYERS_AT_ONCE).try_collect::<()>().await?;
+        futures::stream::iter(transfers).buffer_unordered(MAX_CONCURRENT_LAYERS).try_collect::<()>().await?;
         crash_point!("push.layers");
         self.put(session, &work.config, &[], &|_| ()).await?;
         crash_point!("push.content");
         session.put_manifest(&work.tag, &work.media_type, &work.manifest).await?;
         crash_point!("push.named");
-        self.inner.tell_transfer(reference, ImageEvent::Pushed);
+        self.inner.emit_transfer_event(reference, ImageEvent::Pushed);
         tracing::info!(%reference, tag = work.tag, digest = %work.digest, "image pushed");
         Ok(Pushed { tag: work.tag, digest: work.digest, bytes: work.manifest.len() as u64 })
     }
@@ -209,11 +209,15 @@ impl ImageStore {
         others: Vec<(String, Vec<Digest>)>,
         progress: &(dyn Fn(PushProgress) + Send + Sync),
     ) -> Result<(), PushError> {
-        let others: Vec<String> =
-            others.into_iter().filter(|(_, has)| has.contains(&layer)).map(|(name, _)| name).take(OTHERS).collect();
+        let others: Vec<String> = others
+            .into_iter()
+            .filter(|(_, has)| has.contains(&layer))
+            .map(|(name, _)| name)
+            .take(MAX_MOUNT_SOURCES)
+            .collect();
         let total_bytes = self.inner.blobs.size_bytes(&layer).unwrap_or(0);
-        let told = |bytes| progress(PushProgress::Transferred { layer: layer.clone(), bytes, total_bytes });
-        let placed = self.put(session, &layer, &others, &told).await?;
+        let reported = |bytes| progress(PushProgress::Transferred { layer: layer.clone(), bytes, total_bytes });
+        let placed = self.put(session, &layer, &others, &reported).await?;
         progress(match placed {
             Placed::Present => PushProgress::Present { layer },
             Placed::Mounted { from } => PushProgress::Mounted { layer, from },

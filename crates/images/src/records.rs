@@ -36,7 +36,7 @@ pub enum RecordError {
 
 impl RecordError {
     /// Whether the database was already unusable because of an earlier I/O error.
-    fn is_of_an_earlier_one(&self) -> bool {
+    fn is_previous_io_error(&self) -> bool {
         matches!(self, Self::Database { source, .. } if matches!(**source, redb::Error::PreviousIo))
     }
 }
@@ -167,14 +167,14 @@ pub struct RecordStore {
     path: PathBuf,
     /// `None` after a failure, until the database is reopened.
     database: Arc<RwLock<Option<Database>>>,
-    memory: Arc<Mutex<Memory>>,
+    memory: Arc<Mutex<RecordCache>>,
     /// Serializes changes, so that the cache applies them in the same order as the file.
     changing: Arc<Mutex<()>>,
     deferred: Arc<Deferred>,
 }
 
 #[derive(Default)]
-struct Memory {
+struct RecordCache {
     /// Cached records, including the unwritten pins. `None` if they must be reloaded.
     known: Option<Arc<Records>>,
     /// Pins that are not in the file yet.
@@ -212,7 +212,7 @@ impl RecordStore {
     fn with<T>(&self, work: impl Fn(&Database) -> Result<T, RecordError>) -> Result<T, RecordError> {
         let mut outcome = self.try_with(&work);
         // Retry if the failure was caused by an earlier operation that ran concurrently with readers.
-        if outcome.as_ref().is_err_and(RecordError::is_of_an_earlier_one) {
+        if outcome.as_ref().is_err_and(RecordError::is_previous_io_error) {
             outcome = self.try_with(&work);
         }
         outcome

@@ -6,11 +6,11 @@ use std::io::{self, Read as _, Write};
 
 use serde_json::{Value, json};
 
+use super::events::ImageEvent;
+use super::events::familiar;
 use super::records::{Record, RecordError};
 use super::selection::{SelectError, is_tag, select};
 use super::store::ImageStore;
-use super::telling::ImageEvent;
-use super::telling::familiar;
 use crate::content::store::ContentError;
 use stack_oci::Digest;
 use stack_oci::document::{CONFIGURATION_LIMIT, OCI_MANIFEST, parse_document};
@@ -155,7 +155,7 @@ impl Saving {
         });
         for Entry { record, names } in self.entries.values() {
             let name = names.first().map_or_else(|| record.config.to_string(), |name| familiar(name));
-            self.store.inner.tell(record, &name, ImageEvent::Saved);
+            self.store.inner.emit(record, &name, ImageEvent::Saved);
         }
         document(&mut tar, "index.json", &index)?;
         document(&mut tar, "manifest.json", &Value::Array(manifests))?;

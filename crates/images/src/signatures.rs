@@ -10,7 +10,7 @@ use super::registry::{Credentials, PullError, Session};
 use super::store::ImageStore;
 
 /// Maximum number of signatures to read.
-const MOST: usize = 64;
+const MAX_SIGNATURES: usize = 64;
 
 /// Decodes base64.
 #[must_use]
@@ -19,8 +19,8 @@ pub fn decode(text: &str) -> Option<Vec<u8>> {
 }
 
 /// An unsigned image is not an error.
-fn or_none<T>(answer: Result<T, PullError>) -> Result<Option<T>, PullError> {
-    match answer {
+fn or_none<T>(response: Result<T, PullError>) -> Result<Option<T>, PullError> {
+    match response {
         Ok(found) => Ok(Some(found)),
         Err(PullError::NotFound { .. }) => Ok(None),
         Err(error) => Err(error),
@@ -41,7 +41,7 @@ impl ImageStore {
         let session = Session::new(&self.inner.registries, reference, credentials);
         let mut found = Vec::new();
         if let Some((_, manifest)) = or_none(session.manifest(&signature::signature_tag(image)).await)? {
-            for (text, signed) in signature::signed_texts(&manifest).into_iter().take(MOST) {
+            for (text, signed) in signature::signed_payloads(&manifest).into_iter().take(MAX_SIGNATURES) {
                 found.extend(signature::of_text(session.blob(&text, CONFIGURATION_LIMIT).await?, signed));
             }
         }
@@ -50,7 +50,7 @@ impl ImageStore {
             None => or_none(session.manifest(&signature::referrers_tag(image)).await)?.map(|(_, listed)| listed),
         };
         let index: Option<Index> = listed.and_then(|listed| serde_json::from_slice(&listed).ok());
-        let referrers = index.into_iter().flat_map(|index| index.manifests).take(MOST);
+        let referrers = index.into_iter().flat_map(|index| index.manifests).take(MAX_SIGNATURES);
         let bundles = futures::stream::iter(referrers).then(|referrer| {
             let session = &session;
             async move {

@@ -10,7 +10,7 @@ use stack_oci::reference::{DEFAULT_TAG, Reference};
 use stack_oci::{Digest, Platform};
 
 use super::commit::CommitError;
-use super::load::LAYERS_AT_ONCE;
+use super::load::MAX_CONCURRENT_LAYERS;
 use super::peers::Sources;
 use super::push::PushError;
 use super::registry::{Credentials, PullError, Session};
@@ -65,13 +65,15 @@ impl ImageStore {
         let lease = self.lease_layers(layers);
         let session = Session::new(&self.inner.registries, reference, credentials);
         let sources = Sources::new(session, None, None, false);
-        let wanted: BTreeSet<&StepLayer> = layers.iter().collect();
-        let wanted: Vec<(Descriptor, &Digest)> =
-            wanted.into_iter().map(|layer| (layer.descriptor(), &layer.diff_id)).collect();
+        let requested: BTreeSet<&StepLayer> = layers.iter().collect();
+        let requested: Vec<(Descriptor, &Digest)> =
+            requested.into_iter().map(|layer| (layer.descriptor(), &layer.diff_id)).collect();
         // Box the futures, because the compiler cannot otherwise prove that they are `Send`.
-        let fetches: Vec<BoxFuture<'_, Result<(), PullError>>> =
-            wanted.iter().map(|(layer, diff_id)| self.fetch_layer(&sources, layer, diff_id, &|_| ()).boxed()).collect();
-        futures::stream::iter(fetches).buffer_unordered(LAYERS_AT_ONCE).try_collect::<()>().await?;
+        let fetches: Vec<BoxFuture<'_, Result<(), PullError>>> = requested
+            .iter()
+            .map(|(layer, diff_id)| self.fetch_layer(&sources, layer, diff_id, &|_| ()).boxed())
+            .collect();
+        futures::stream::iter(fetches).buffer_unordered(MAX_CONCURRENT_LAYERS).try_collect::<()>().await?;
         Ok(lease)
     }
 
@@ -118,7 +120,7 @@ impl ImageStore {
         let session = Session::to_registry(&self.inner.registries, reference, credentials);
         let transfers: Vec<BoxFuture<'_, Result<_, PushError>>> =
             blobs.iter().map(|blob| self.put(&session, blob, &[], &|_| ()).boxed()).collect();
-        futures::stream::iter(transfers).buffer_unordered(LAYERS_AT_ONCE).try_collect::<Vec<_>>().await?;
+        futures::stream::iter(transfers).buffer_unordered(MAX_CONCURRENT_LAYERS).try_collect::<Vec<_>>().await?;
         let place = match reference.digest() {
             Some(digest) => digest.as_str(),
             None => reference.tag().unwrap_or(DEFAULT_TAG),

@@ -9,10 +9,10 @@ use stack_oci::document::{
 use stack_oci::{Digest, Reference};
 
 use super::commit::{CommitError, Layer};
+use super::events::{ImageEvent, familiar};
 use super::records::{Origin, Pin, Record, RecordError, Records, Step};
 use super::selection::{SelectError, select};
 use super::store::{GetError, Image, ImageStore, Inner};
-use super::telling::{ImageEvent, familiar};
 use crate::content::Lease;
 
 /// An image to assemble from locally stored layers.
@@ -94,9 +94,9 @@ impl ImageStore {
             self.inner.records.put(record, &tags, &[])?;
         }
         let image = self.inner.assemble(&*self.inner.records.all()?, record)?;
-        self.inner.tell_image(&image, image.id.as_str(), ImageEvent::Created);
+        self.inner.emit_image_event(&image, image.id.as_str(), ImageEvent::Created);
         for name in &tags {
-            self.inner.tell_image(&image, &familiar(name), ImageEvent::Tagged);
+            self.inner.emit_image_event(&image, &familiar(name), ImageEvent::Tagged);
         }
         Ok(image)
     }

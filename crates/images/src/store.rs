@@ -8,18 +8,18 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use oci_spec::image::ImageConfiguration;
 
-use super::arrivals::Arrivals;
+use super::arrivals::InFlightBlobs;
+use super::events::familiar;
+use super::events::{EventEmitter, ImageEvent, ImageListener};
 use super::layer::{LayerError, LayerStore};
 use super::layer_mounts::LayerForm;
 use super::peers::Peers;
 use super::records::{Origin, Record, RecordError, RecordStore, Records};
 use super::registry::{Registries, RegistryConfig, RegistryConfigError};
 use super::selection::{SelectError, is_tag, plan_removal, select};
-use super::telling::familiar;
-use super::telling::{ImageEvent, ImageWitness, Teller};
 use super::unpack::UnpackLimits;
 use crate::content::store::ContentError;
-use crate::content::{BlobStore, Deferred, Everything, Garbage, Lease, Leases, garbage};
+use crate::content::{BlobStore, Deferred, Garbage, Lease, Leases, StoredContent, garbage};
 use stack_faults::crash_point;
 use stack_oci::Digest;
 use stack_oci::document::{CONFIGURATION_LIMIT, DocumentError, Platform, parse_configuration};
@@ -157,9 +157,9 @@ pub(super) struct Inner {
     pub(super) locks: LayerLocks,
     pub(super) registries: Registries,
     pub(super) platform: Platform,
-    pub(super) teller: Teller,
+    pub(super) emitter: EventEmitter,
     /// In-flight blob downloads for task images.
-    pub(super) arrivals: Arrivals,
+    pub(super) arrivals: InFlightBlobs,
     /// Other hosts to fetch images from.
     pub(super) peers: Mutex<Option<Arc<dyn Peers>>>,
 }
@@ -199,8 +199,8 @@ impl ImageStore {
             locks: LayerLocks::default(),
             registries,
             platform,
-            teller: Teller::default(),
-            arrivals: Arrivals::default(),
+            emitter: EventEmitter::default(),
+            arrivals: InFlightBlobs::default(),
             peers: Mutex::default(),
         };
         let was_interrupted = inner.deferred.was_interrupted();
@@ -224,7 +224,7 @@ impl ImageStore {
 
     /// The staging directory and the directory of published layers.
     #[must_use]
-    pub fn layer_places(&self) -> [PathBuf; 2] {
+    pub fn layer_directories(&self) -> [PathBuf; 2] {
         self.inner.layers.places().map(Path::to_owned)
     }
 
@@ -263,9 +263,9 @@ impl ImageStore {
     }
 
     /// Registers a listener for image events.
-    pub fn tell_to(&self, witness: Arc<dyn ImageWitness>) {
+    pub fn tell_to(&self, listener: Arc<dyn ImageListener>) {
         // Only the first listener is registered.
-        let _ = self.inner.teller.0.set(witness);
+        let _ = self.inner.emitter.0.set(listener);
     }
 
     /// Looks up an image by name, digest or id prefix.
@@ -315,7 +315,7 @@ impl ImageStore {
         let record = records.images.get(&selected.manifest);
         let record = record.ok_or_else(|| GetError::from(SelectError::Missing { text: text.to_owned() }))?;
         self.inner.records.put(record, std::slice::from_ref(&name), &[])?;
-        self.inner.tell(record, &familiar(&name), ImageEvent::Tagged);
+        self.inner.emit(record, &familiar(&name), ImageEvent::Tagged);
         Ok(())
     }
 
@@ -357,7 +357,7 @@ impl ImageStore {
         let inner = Arc::clone(&self.inner);
         let work = move || {
             inner.records.remove(&names, &[])?;
-            inner.tell_untagged(&before, &names);
+            inner.emit_untagged(&before, &names);
             Ok(names)
         };
         tokio::task::spawn_blocking(work).await.map_err(|_| RemoveError::Interrupted)?
@@ -372,7 +372,7 @@ impl ImageStore {
         let records = self.inner.records.all()?;
         let removal = plan_removal(&records, &select(&records, text)?);
         self.inner.records.remove(&removal.names, &[])?;
-        self.inner.tell_untagged(&records, &removal.names);
+        self.inner.emit_untagged(&records, &removal.names);
         Ok(removal.names)
     }
 
@@ -412,9 +412,9 @@ impl ImageStore {
             })?;
             inner.records.remove(&names, &images)?;
             crash_point!("image.forgotten");
-            inner.tell_untagged(&before, &names);
+            inner.emit_untagged(&before, &names);
             for record in images.iter().filter_map(|manifest| before.images.get(manifest)) {
-                inner.tell(record, record.config.as_str(), ImageEvent::Removed);
+                inner.emit(record, record.config.as_str(), ImageEvent::Removed);
             }
             let freed_bytes = inner.collect().map_err(RemoveError::Free)?;
             Ok(Removed { untagged: names, deleted: images, freed_bytes })
@@ -448,7 +448,7 @@ impl Inner {
                     source: std::io::Error::other(error),
                 }
             })?;
-            let stored = Everything { blobs: self.blobs.list()?, layers: self.layers.list()? };
+            let stored = StoredContent { blobs: self.blobs.list()?, layers: self.layers.list()? };
             let Garbage { blobs, layers } = garbage(stored, &records.links(), leased);
             let mut freed = 0;
             for blob in &blobs {

@@ -8,9 +8,9 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::mpsc;
 
 /// Channel capacity in chunks.
-const PIECES: usize = 8;
+const MAX_QUEUED_CHUNKS: usize = 8;
 /// Read chunk size in bytes.
-const PIECE: usize = 128 << 10;
+const CHUNK_SIZE: usize = 128 << 10;
 
 /// The sending half. Dropping it without `finish` makes the reader fail instead of seeing a truncated stream.
 pub struct ChannelWriter {
@@ -26,7 +26,7 @@ pub struct ChannelReader {
 
 /// Creates a connected writer and reader.
 pub fn channel() -> (ChannelWriter, ChannelReader) {
-    let (sender, receiver) = mpsc::channel(PIECES);
+    let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     (ChannelWriter { sender }, ChannelReader { receiver, piece: Bytes::new(), ended: false })
 }
 
@@ -63,8 +63,8 @@ pub async fn pump(mut reader: impl AsyncRead + Unpin, writer: ChannelWriter) -> 
     let mut buffer = bytes::BytesMut::new();
     loop {
         // Small chunks share one allocation.
-        if buffer.capacity() < PIECE / 4 {
-            buffer = bytes::BytesMut::with_capacity(PIECE);
+        if buffer.capacity() < CHUNK_SIZE / 4 {
+            buffer = bytes::BytesMut::with_capacity(CHUNK_SIZE);
         }
         let mut count = reader.read_buf(&mut buffer).await?;
         // Clients send each file header in a separate packet, so coalesce the available packets into one chunk.

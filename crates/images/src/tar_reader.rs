@@ -287,9 +287,9 @@ impl<R: Read> TarReader<R> {
         }
         let numbers = if sparse.in_data {
             let mut numbers = Vec::new();
-            let mut wanted = 1;
+            let mut requested = 1;
             let mut text = Vec::new();
-            while numbers.len() < wanted {
+            while numbers.len() < requested {
                 let mut block = [0; BLOCK as usize];
                 if self.data_left < BLOCK {
                     return Err(self.malformed("a sparse map is longer than its file's data"));
@@ -297,18 +297,18 @@ impl<R: Read> TarReader<R> {
                 self.fill(&mut block)?;
                 self.data_left -= BLOCK;
                 text.extend_from_slice(&block);
-                while numbers.len() < wanted
+                while numbers.len() < requested
                     && let Some(end) = text.iter().position(|&byte| byte == b'\n')
                 {
                     let line: Vec<u8> = text.drain(..=end).collect();
                     let value = decimal(&line[..end]).ok_or_else(|| self.malformed("malformed sparse map"))?;
                     if numbers.is_empty() {
                         let count = usize::try_from(value).ok().filter(|&count| count <= SEGMENT_LIMIT);
-                        wanted += 2 * count.ok_or_else(|| self.malformed("a sparse map is too long"))?;
+                        requested += 2 * count.ok_or_else(|| self.malformed("a sparse map is too long"))?;
                     }
                     numbers.push(value);
                 }
-                if text.len() > 64 && numbers.len() < wanted && !text.contains(&b'\n') {
+                if text.len() > 64 && numbers.len() < requested && !text.contains(&b'\n') {
                     return Err(self.malformed("malformed sparse map"));
                 }
             }
@@ -385,13 +385,13 @@ impl<R: Read> TarReader<R> {
     }
 
     fn skip_data(&mut self) -> Result<(), TarError> {
-        let (content, wanted) = (self.data_left, self.data_left + self.padding);
+        let (content, requested) = (self.data_left, self.data_left + self.padding);
         (self.data_left, self.padding) = (0, 0);
-        let skipped = io::copy(&mut (&mut self.reader).take(wanted), &mut io::sink()).map_err(TarError::Read)?;
+        let skipped = io::copy(&mut (&mut self.reader).take(requested), &mut io::sink()).map_err(TarError::Read)?;
         self.position += skipped;
         // Docker's CLI and umoci end an archive right after the last file's data, so missing padding is accepted.
         // Partial padding means truncation.
-        if skipped != content && skipped != wanted {
+        if skipped != content && skipped != requested {
             Err(TarError::Truncated { position: self.position })
         } else {
             Ok(())
@@ -417,8 +417,8 @@ impl<R: Read> Read for TarReader<R> {
         if self.data_left == 0 || buffer.is_empty() {
             return Ok(0);
         }
-        let wanted = usize::try_from(self.data_left).unwrap_or(usize::MAX).min(buffer.len());
-        let count = self.reader.read(&mut buffer[..wanted])?;
+        let requested = usize::try_from(self.data_left).unwrap_or(usize::MAX).min(buffer.len());
+        let count = self.reader.read(&mut buffer[..requested])?;
         if count == 0 {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, TarError::Truncated { position: self.position }));
         }

@@ -167,8 +167,8 @@ fn inconsistent_sparse_map_is_rejected() {
             &block(EntryType::Regular, "f", 6),
             b"AAAABB",
         );
-        let answer = TarReader::new(archive.as_slice()).next_entry();
-        assert!(matches!(answer, Err(TarError::Malformed { .. })), "{map}: {answer:?}");
+        let response = TarReader::new(archive.as_slice()).next_entry();
+        assert!(matches!(response, Err(TarError::Malformed { .. })), "{map}: {response:?}");
     }
 }
 

@@ -141,11 +141,11 @@ impl<W: Write> TarWriter<W> {
 
 impl<W: Write> Write for TarWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let wanted = usize::try_from(self.left).unwrap_or(usize::MAX).min(bytes.len());
-        if wanted == 0 && !bytes.is_empty() {
+        let requested = usize::try_from(self.left).unwrap_or(usize::MAX).min(bytes.len());
+        if requested == 0 && !bytes.is_empty() {
             return Err(io::Error::other("an archive entry is longer than the size in its header"));
         }
-        let count = self.writer.write(bytes.get(..wanted).unwrap_or(bytes))?;
+        let count = self.writer.write(bytes.get(..requested).unwrap_or(bytes))?;
         self.left -= count as u64;
         Ok(count)
     }
@@ -219,7 +219,7 @@ fn header(path: &[u8], kind: u8, mode: u32, size: u64, entry: Option<&Entry>) ->
         }
     };
     let octal = |value: u64, digits: usize| format!("{value:0digits$o}").into_bytes();
-    let fitting = |value: u64, most: u64| if value > most { 0 } else { value };
+    let fitting = |value: u64, max: u64| if value > max { 0 } else { value };
     put(0, 100, path);
     put(100, 7, &octal(u64::from(mode & 0o7777), 7));
     put(108, 7, &octal(entry.map_or(0, |entry| fitting(entry.user.into(), SMALL)), 7));

@@ -290,13 +290,13 @@ impl Unpacker {
         let parent = self.parent(&place.parent, &entry.path)?;
         self.check_kind(entry, &parent, place.name)?;
         let hidden = place.name.strip_prefix(WHITEOUT).filter(|_| self.into.is_none());
-        let answer = if let Some(hidden) = hidden {
+        let response = if let Some(hidden) = hidden {
             self.whiteout(entry, &parent, place.name, hidden)
         } else {
             self.put(entry, &parent, place.name, data)
         };
         self.parent = Some((place.parent, parent));
-        answer
+        response
     }
 
     /// Handles the entry for the layer's root directory.
@@ -462,7 +462,7 @@ impl Unpacker {
                 self.forget_times(&entry.path);
                 link().map_err(|errno| failure("create the hard link", &entry.path, errno))
             }
-            answer => answer.map_err(|errno| failure("create the hard link", &entry.path, errno)),
+            response => response.map_err(|errno| failure("create the hard link", &entry.path, errno)),
         }
     }
 
@@ -482,7 +482,7 @@ impl Unpacker {
                 self.parent = None;
                 make().map_err(|errno| failure(action, &entry.path, errno))
             }
-            answer => answer.map_err(|errno| failure(action, &entry.path, errno)),
+            response => response.map_err(|errno| failure(action, &entry.path, errno)),
         }
     }
 
@@ -506,10 +506,10 @@ impl Unpacker {
             .map_err(|errno| failure("set the mode of", &entry.path, errno))?;
         self.attributes(entry, |name, value| {
             // SAFETY: the file descriptor is open, `name` is NUL-terminated, and the length matches `value`.
-            let answer = unsafe {
+            let response = unsafe {
                 libc::fsetxattr(file.as_fd().as_raw_fd(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0)
             };
-            Errno::result(answer).map(drop)
+            Errno::result(response).map(drop)
         })
     }
 
@@ -529,9 +529,9 @@ impl Unpacker {
         self.attributes(entry, |name, value| {
             // SAFETY: both strings are NUL-terminated and the length matches `value`. The last component is not
             // followed.
-            let answer =
+            let response =
                 unsafe { libc::lsetxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) };
-            Errno::result(answer).map(drop)
+            Errno::result(response).map(drop)
         })?;
         let time = time(entry.modified);
         utimensat(parent, file_name, &time, &time, UtimensatFlags::NoFollowSymlink)
@@ -636,7 +636,7 @@ impl Unpacker {
             match openat2(&self.root, path, how) {
                 // Retry: a concurrent rename anywhere on the system makes the kernel return EAGAIN.
                 Err(Errno::EAGAIN | Errno::EINTR) => {}
-                answer => return answer,
+                response => return response,
             }
         }
     }
@@ -764,8 +764,9 @@ fn is_whiteout(parent: &OwnedFd, name: &[u8]) -> bool {
 
 fn set_opaque(directory: &OwnedFd) -> nix::Result<()> {
     // SAFETY: the file descriptor is open, the name is NUL-terminated, and the value is one byte long.
-    let answer = unsafe { libc::fsetxattr(directory.as_raw_fd(), opaque_xattr().as_ptr(), b"y".as_ptr().cast(), 1, 0) };
-    Errno::result(answer).map(drop)
+    let response =
+        unsafe { libc::fsetxattr(directory.as_raw_fd(), opaque_xattr().as_ptr(), b"y".as_ptr().cast(), 1, 0) };
+    Errno::result(response).map(drop)
 }
 
 fn real_path(directory: &OwnedFd) -> nix::Result<PathBuf> {
@@ -780,7 +781,7 @@ fn remove(parent: &OwnedFd, name: &[u8], entry: &[u8], depth: usize) -> Result<(
     }
     match unlinkat(parent, OsStr::from_bytes(name), UnlinkatFlags::NoRemoveDir) {
         Err(Errno::EISDIR) => {}
-        answer => return answer.map_err(|errno| failure("replace", entry, errno)),
+        response => return response.map_err(|errno| failure("replace", entry, errno)),
     }
     let directory = open_directory(parent, name).map_err(|errno| failure("replace", entry, errno))?;
     let listing = directory.try_clone().map_err(|source| io_failure("replace", entry, source))?;
@@ -805,8 +806,8 @@ fn copy(data: &mut impl Read, file: &mut File, length: u64, entry: &[u8]) -> Res
     let mut buffer = [0; 64 << 10];
     let mut left = length;
     while left > 0 {
-        let wanted = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
-        let count = match data.read(&mut buffer[..wanted]) {
+        let requested = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
+        let count = match data.read(&mut buffer[..requested]) {
             Ok(0) => return Err(TarError::Truncated { position: 0 }.into()),
             Ok(count) => count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,

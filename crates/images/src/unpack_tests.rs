@@ -80,13 +80,13 @@ impl Archive {
         std::fs::create_dir(&root).unwrap();
         std::fs::create_dir(temporary.path().join("outside")).unwrap();
         std::fs::write(temporary.path().join("outside/secret"), b"secret").unwrap();
-        let answer = unpack(&mut TarReader::new(self.0.as_slice()), &root, UnpackLimits::default());
-        (temporary, root, answer)
+        let response = unpack(&mut TarReader::new(self.0.as_slice()), &root, UnpackLimits::default());
+        (temporary, root, response)
     }
 
     fn unpacked(&self) -> (tempfile::TempDir, PathBuf) {
-        let (temporary, root, answer) = self.unpack();
-        answer.unwrap();
+        let (temporary, root, response) = self.unpack();
+        response.unwrap();
         (temporary, root)
     }
 }
@@ -261,13 +261,13 @@ pub(crate) fn refused_archives() -> Vec<(Archive, &'static str)> {
 
 #[test]
 fn invalid_archives_are_rejected() {
-    for (archive, told) in refused_archives() {
-        let (_temporary, _root, answer) = archive.unpack();
-        let text = match answer {
+    for (archive, reported) in refused_archives() {
+        let (_temporary, _root, response) = archive.unpack();
+        let text = match response {
             Err(error) => error.to_string(),
             Ok(_) => String::new(),
         };
-        assert!(text.contains(told), "expected `{told}`, got `{text}`");
+        assert!(text.contains(reported), "expected `{reported}`, got `{text}`");
     }
 }
 

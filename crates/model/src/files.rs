@@ -52,7 +52,9 @@ pub struct Content(pub Vec<u8>);
 
 impl Content {
     /// The maximum size in bytes, the same as in Swarm.
-    pub const LARGEST: usize = 500 * 1024;
+    pub const MAX_BYTES: usize = 500 * 1024;
+    #[deprecated = "renamed to `MAX_BYTES`"]
+    pub const LARGEST: usize = Self::MAX_BYTES;
 }
 
 impl fmt::Debug for Content {
@@ -219,8 +221,8 @@ mod tests {
         let text = serde_json::to_string(&content).unwrap();
         assert!(!text.contains("hunter2"));
         assert_eq!(serde_json::from_str::<Content>(&text).unwrap(), content);
-        let refused = serde_json::from_str::<Content>("\"hunter2!\"").unwrap_err().to_string();
-        assert!(!refused.contains("hunter2"), "{refused}");
+        let rejected = serde_json::from_str::<Content>("\"hunter2!\"").unwrap_err().to_string();
+        assert!(!rejected.contains("hunter2"), "{rejected}");
     }
 
     #[test]

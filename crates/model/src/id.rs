@@ -38,9 +38,9 @@ fn to_base36(value: u128) -> [u8; ID_DIGITS] {
 }
 
 fn from_base36(text: &str) -> Result<u128, ParseIdError> {
-    let refuse = || ParseIdError::NotAnId { text: text.chars().take(64).collect() };
+    let reject = || ParseIdError::NotAnId { text: text.chars().take(64).collect() };
     if text.len() != ID_DIGITS {
-        return Err(refuse());
+        return Err(reject());
     }
     let (first, rest) = text.as_bytes().split_at(ID_DIGITS % 12);
     let mut value = 0_u128;
@@ -50,19 +50,19 @@ fn from_base36(text: &str) -> Result<u128, ParseIdError> {
             let digit = match byte {
                 b'0'..=b'9' => byte - b'0',
                 b'a'..=b'z' => byte - b'a' + 10,
-                _ => return Err(refuse()),
+                _ => return Err(reject()),
             };
             part = part * 36 + u64::from(digit);
         }
-        value = value.checked_mul(HALF).and_then(|value| value.checked_add(u128::from(part))).ok_or_else(refuse)?;
+        value = value.checked_mul(HALF).and_then(|value| value.checked_add(u128::from(part))).ok_or_else(reject)?;
     }
     Ok(value)
 }
 
 /// A serde visitor that parses a string without allocating a copy.
-struct Text<T>(std::marker::PhantomData<T>);
+struct FromStrVisitor<T>(std::marker::PhantomData<T>);
 
-impl<T: FromStr<Err = ParseIdError>> de::Visitor<'_> for Text<T> {
+impl<T: FromStr<Err = ParseIdError>> de::Visitor<'_> for FromStrVisitor<T> {
     type Value = T;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -129,7 +129,7 @@ macro_rules! id {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                deserializer.deserialize_str(Text(std::marker::PhantomData))
+                deserializer.deserialize_str(FromStrVisitor(std::marker::PhantomData))
             }
         }
     };

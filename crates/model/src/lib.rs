@@ -32,9 +32,11 @@ pub use format::FORMAT;
 pub use id::{NodeId, ParseIdError, ProposalId, TaskId};
 pub use name::{NameError, RequestId, ServiceKey, ServiceName, StackName};
 pub use network::{
-    AssignedNetwork, Draining, EndpointState, GuestAnswer, GuestWishes, NetworkDocument, NetworkEndpoint, NetworkGuest,
-    NetworkHost, NetworkService, Wish,
+    AssignedNetwork, AttachmentRequests, AttachmentResponse, Draining, EndpointState, NetworkDocument, NetworkEndpoint,
+    NetworkGuest, NetworkHost, NetworkService, Wish,
 };
+#[expect(deprecated, reason = "released names")]
+pub use network::{GuestAnswer, GuestWishes};
 pub use node::{Availability, Node, NodeDescription, NodeEncryption, NodeRole, Readiness, TunnelKey};
 pub use origin::Origin;
 pub use placeholders::Placeholders;

@@ -87,18 +87,24 @@ pub struct Wish {
 }
 
 /// All of a host's standalone containers that are or should be on overlay networks, by network and container.
-pub type GuestWishes = BTreeMap<String, BTreeMap<String, Wish>>;
+pub type AttachmentRequests = BTreeMap<String, BTreeMap<String, Wish>>;
+
+#[deprecated = "renamed to `AttachmentRequests`"]
+pub type GuestWishes = AttachmentRequests;
 
 /// The response to one attachment request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum GuestAnswer {
+pub enum AttachmentResponse {
     /// The allocated addresses, IPv4 first.
     #[schema(value_type = Vec<String>)]
     Addresses(Vec<IpAddr>),
     /// The request was rejected for this reason.
     Refused(String),
 }
+
+#[deprecated = "renamed to `AttachmentResponse`"]
+pub type GuestAnswer = AttachmentResponse;
 
 /// One host on a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -182,7 +188,9 @@ pub struct Draining {
 
 impl Draining {
     /// The maximum time to wait for hosts to acknowledge.
-    pub const LONGEST: Milliseconds = Milliseconds::from_seconds(10);
+    pub const MAX_WAIT: Milliseconds = Milliseconds::from_seconds(10);
+    #[deprecated = "renamed to `MAX_WAIT`"]
+    pub const LONGEST: Milliseconds = Self::MAX_WAIT;
 }
 
 impl NetworkDocument {

@@ -163,7 +163,9 @@ pub enum ServiceMode {
 
 impl ServiceMode {
     /// The maximum replica count of a service, because every controller stores every task.
-    pub const MOST_REPLICAS: u32 = 10_000;
+    pub const MAX_REPLICAS: u32 = 10_000;
+    #[deprecated = "renamed to `MAX_REPLICAS`"]
+    pub const MOST_REPLICAS: u32 = Self::MAX_REPLICAS;
 
     /// Whether its tasks are expected to exit.
     #[must_use]

@@ -13,7 +13,9 @@ pub const NAMESPACE: &str = "com.docker.stack.namespace";
 pub const OWN_NAME: &str = "stack.docker.name";
 
 /// The usual paths of Docker's socket.
-pub const USUAL_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+pub const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
+#[deprecated = "renamed to `DEFAULT_SOCKETS`"]
+pub const USUAL_SOCKETS: [&str; 2] = DEFAULT_SOCKETS;
 /// A mount source that refers to the Docker API of the task's host, regardless of its run directory.
 pub const SOCKET: &str = "/run/stack/docker.sock";
 /// Like [`SOCKET`], for the read-only socket.

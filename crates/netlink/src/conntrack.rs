@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 
 use nix::sys::socket::SockProtocol;
 
-use crate::error::{Error, was_there};
+use crate::error::{Error, ignore_absent};
 use crate::message::{self, Message, at, attributes, family, find, flag, number, octets};
 use crate::socket::Socket;
 
@@ -16,8 +16,8 @@ const DELETE: u16 = 0x0102;
 const HEADER: usize = 4;
 
 /// Attributes of a connection (`CTA_*`).
-const ASKED: u16 = 1;
-const ANSWERING: u16 = 2;
+const TUPLE_ORIG: u16 = 1;
+const TUPLE_REPLY: u16 = 2;
 const STATUS: u16 = 3;
 const PROTOCOL_STATE: u16 = 4;
 const ID: u16 = 12;
@@ -42,8 +42,8 @@ const UDP: u8 = 17;
 /// The connection has DNAT (`IPS_DST_NAT`).
 const TRANSLATED: u32 = 1 << 5;
 /// Filter attributes, one per direction, and the field bits from the kernel's `nf_internals.h`.
-const FILTER_ASKED: u16 = 1;
-const FILTER_ANSWERING: u16 = 2;
+const FILTER_ORIG: u16 = 1;
+const FILTER_REPLY: u16 = 2;
 const BY_SOURCE: u32 = 1;
 const BY_PROTOCOL: u32 = 1 << 3;
 
@@ -87,7 +87,7 @@ pub enum Filter {
     /// UDP connections.
     Datagrams,
     /// Connections whose replies come from this address.
-    AnsweredBy(IpAddr),
+    ReplySource(IpAddr),
 }
 
 impl Tuple {
@@ -111,12 +111,12 @@ impl Connection {
     fn read(body: &[u8]) -> Option<Self> {
         let [family, ..]: [u8; HEADER] = at(body, 0)?;
         let rest = body.get(HEADER..)?;
-        let asked = find(rest, ASKED)?;
+        let asked = find(rest, TUPLE_ORIG)?;
         let tcp = find(rest, PROTOCOL_STATE).and_then(|state| find(state, TCP));
         let state = tcp.and_then(|tcp| find(tcp, TCP_STATE)).and_then(|state| state.first().copied());
         Some(Self {
             asked: Tuple::read(asked),
-            answering: Tuple::read(find(rest, ANSWERING)?),
+            answering: Tuple::read(find(rest, TUPLE_REPLY)?),
             protocol: *find(find(asked, PROTOCOL)?, NUMBER)?.first()?,
             is_translated: find(rest, STATUS).and_then(at_network_order).unwrap_or_default() & TRANSLATED != 0,
             is_closed: matches!(state, Some(TIME_WAIT | CLOSED)),
@@ -142,19 +142,19 @@ impl Filter {
             Self::Datagrams => [2, 10]
                 .map(|family| {
                     Message::new(GET, flag::DUMP, header(family))
-                        .nest(ASKED, |tuple| tuple.nest(PROTOCOL, |protocol| protocol.with(NUMBER, [UDP])))
-                        .nest(FILTER, |filter| filter.with(FILTER_ASKED, BY_PROTOCOL.to_ne_bytes()))
+                        .nest(TUPLE_ORIG, |tuple| tuple.nest(PROTOCOL, |protocol| protocol.with(NUMBER, [UDP])))
+                        .nest(FILTER, |filter| filter.with(FILTER_ORIG, BY_PROTOCOL.to_ne_bytes()))
                 })
                 .into(),
-            Self::AnsweredBy(address) => {
+            Self::ReplySource(address) => {
                 let request = Message::new(GET, flag::DUMP, header(family(address)));
                 // The kernel's IPv6 address filter is broken: it treats equal addresses as different.
                 let IpAddr::V4(_) = address else { return vec![request] };
                 let answering = |tuple: Message| tuple.nest(ADDRESSES, |all| all.with(SOURCES[0], octets(address)));
                 vec![
                     request
-                        .nest(ANSWERING, answering)
-                        .nest(FILTER, |filter| filter.with(FILTER_ANSWERING, BY_SOURCE.to_ne_bytes())),
+                        .nest(TUPLE_REPLY, answering)
+                        .nest(FILTER, |filter| filter.with(FILTER_REPLY, BY_SOURCE.to_ne_bytes())),
                 ]
             }
         }
@@ -165,7 +165,7 @@ impl Filter {
         match self {
             Self::All => true,
             Self::Datagrams => connection.protocol == UDP,
-            Self::AnsweredBy(address) => connection.answering.source == Some(address),
+            Self::ReplySource(address) => connection.answering.source == Some(address),
         }
     }
 }
@@ -194,9 +194,9 @@ impl Conntrack {
     pub fn forget(&self, connection: &Connection) -> Result<bool, Error> {
         let [asked, zone, id] = &connection.name;
         let request = Message::new(DELETE, 0, header(connection.family))
-            .nest(ASKED, |tuple| tuple.raw(asked.as_deref().unwrap_or_default()))
+            .nest(TUPLE_ORIG, |tuple| tuple.raw(asked.as_deref().unwrap_or_default()))
             .with_some(ZONE, zone.as_deref())
             .with_some(ID, id.as_deref());
-        was_there(self.0.request(&request))
+        ignore_absent(self.0.request(&request))
     }
 }

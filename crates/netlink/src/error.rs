@@ -7,10 +7,10 @@ use nix::errno::Errno;
 
 /// A request that the kernel rejected or that could not be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Error(Box<Refusal>);
+pub struct Error(Box<Rejection>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Refusal {
+struct Rejection {
     errno: Errno,
     /// The kernel's extended error message, if any.
     reason: String,
@@ -18,7 +18,7 @@ struct Refusal {
 
 impl Error {
     pub(crate) fn new(errno: Errno, reason: impl Into<String>) -> Self {
-        Self(Box::new(Refusal { errno, reason: reason.into() }))
+        Self(Box::new(Rejection { errno, reason: reason.into() }))
     }
 
     /// Adds the position of the failed request.
@@ -76,7 +76,7 @@ impl From<io::Error> for Error {
 }
 
 /// Treats a missing object as success. Returns whether it existed.
-pub(crate) fn was_there(done: Result<(), Error>) -> Result<bool, Error> {
+pub(crate) fn ignore_absent(done: Result<(), Error>) -> Result<bool, Error> {
     match done {
         Ok(()) => Ok(true),
         Err(error) if error.is_absent() => Ok(false),

@@ -29,12 +29,12 @@ const AFTER_REQUEST: usize = 20;
 const BUFFER: usize = 64 * 1024;
 /// Receive timeout. The kernel responds before the send returns, so this only guards against a response that never
 /// comes.
-const PATIENCE: i64 = 30;
+const TIMEOUT: i64 = 30;
 /// Attempts to get an uninterrupted dump.
 const ATTEMPTS: usize = 8;
 
 /// Enables a netlink socket option.
-fn switch_on(socket: &OwnedFd, option: libc::c_int) -> Result<(), Error> {
+fn enable_option(socket: &OwnedFd, option: libc::c_int) -> Result<(), Error> {
     let on: libc::c_int = 1;
     let length = libc::socklen_t::try_from(size_of_val(&on)).unwrap_or_default();
     // SAFETY: the option takes an integer, which outlives the call.
@@ -61,9 +61,9 @@ impl Socket {
             None => open()?,
         };
         // Errors should include the kernel's message but not echo the whole request.
-        switch_on(&descriptor, libc::NETLINK_EXT_ACK)?;
-        switch_on(&descriptor, libc::NETLINK_CAP_ACK)?;
-        setsockopt(&descriptor, sockopt::ReceiveTimeout, &TimeVal::new(PATIENCE, 0))?;
+        enable_option(&descriptor, libc::NETLINK_EXT_ACK)?;
+        enable_option(&descriptor, libc::NETLINK_CAP_ACK)?;
+        setsockopt(&descriptor, sockopt::ReceiveTimeout, &TimeVal::new(TIMEOUT, 0))?;
         Ok(Self { descriptor, last: Mutex::new(0) })
     }
 
@@ -121,18 +121,18 @@ impl Socket {
         bytes.zeroize();
         sent?;
         let (mut outcome, mut is_consistent) = (Ok(()), true);
-        self.receive(MsgFlags::empty(), &mut |answer| {
-            if answer.sequence != *last {
+        self.receive(MsgFlags::empty(), &mut |response| {
+            if response.sequence != *last {
                 return false;
             }
-            is_consistent &= answer.flags & INTERRUPTED == 0;
-            match answer.kind {
+            is_consistent &= response.flags & INTERRUPTED == 0;
+            match response.kind {
                 ERROR | DONE => {
-                    outcome = outcome_of(answer);
+                    outcome = outcome_of(response);
                     true
                 }
                 _ => {
-                    take(answer.body);
+                    take(response.body);
                     false
                 }
             }
@@ -176,10 +176,10 @@ impl Socket {
         }
         self.send(&bytes)?;
         let mut left = messages.len();
-        self.receive(MsgFlags::empty(), &mut |answer| {
-            let place = usize::try_from(answer.sequence.wrapping_sub(first)).unwrap_or(usize::MAX);
-            if let Some(outcome) = outcomes.get_mut(place).filter(|_| answer.kind == ERROR) {
-                *outcome = outcome_of(answer);
+        self.receive(MsgFlags::empty(), &mut |response| {
+            let place = usize::try_from(response.sequence.wrapping_sub(first)).unwrap_or(usize::MAX);
+            if let Some(outcome) = outcomes.get_mut(place).filter(|_| response.kind == ERROR) {
+                *outcome = outcome_of(response);
                 left -= 1;
             }
             left == 0
@@ -200,13 +200,13 @@ impl Socket {
         self.send(&bytes)?;
         let mut outcome = Ok(());
         // The kernel only responds to failed requests.
-        self.receive(MsgFlags::MSG_DONTWAIT, &mut |answer| {
-            let place = answer.sequence.wrapping_sub(first);
-            if answer.kind == ERROR
+        self.receive(MsgFlags::MSG_DONTWAIT, &mut |response| {
+            let place = response.sequence.wrapping_sub(first);
+            if response.kind == ERROR
                 && outcome.is_ok()
                 && usize::try_from(place).is_ok_and(|place| place < messages.len())
             {
-                outcome = outcome_of(answer).map_err(|error| error.at(format!("step {place} of {}", messages.len())));
+                outcome = outcome_of(response).map_err(|error| error.at(format!("step {place} of {}", messages.len())));
             }
             false
         })?;
@@ -220,13 +220,13 @@ impl AsFd for Socket {
     }
 }
 
-fn outcome_of(answer: Received<'_>) -> Result<(), Error> {
+fn outcome_of(response: Received<'_>) -> Result<(), Error> {
     // A negative errno. It may be missing at the end of a dump.
-    let number = message::at(answer.body, 0).map_or(0, i32::from_ne_bytes);
+    let number = message::at(response.body, 0).map_or(0, i32::from_ne_bytes);
     if number == 0 {
         return Ok(());
     }
-    let reason = answer.body.get(AFTER_REQUEST..).and_then(|rest| message::find(rest, REASON));
+    let reason = response.body.get(AFTER_REQUEST..).and_then(|rest| message::find(rest, REASON));
     Err(Error::new(Errno::from_raw(number.saturating_neg()), reason.map(message::text_of).unwrap_or_default()))
 }
 

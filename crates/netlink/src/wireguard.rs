@@ -222,7 +222,7 @@ impl Wireguard {
                     peer.with(peer::PUBLIC_KEY, key)
                         .with(peer::FLAGS, peer::REPLACE_ADDRESSES.to_ne_bytes())
                         .with(peer::ENDPOINT, socket_address(*endpoint))
-                        .nest(peer::ADDRESSES, |all| all.nest(0, |one| responsible(one, *net)))
+                        .nest(peer::ADDRESSES, |all| all.nest(0, |one| with_allowed_ip(one, *net)))
                 })
             };
             self.socket.request(&request().nest(device::PEERS, |peers| some.iter().fold(peers, set)))?;
@@ -231,7 +231,7 @@ impl Wireguard {
     }
 }
 
-fn responsible(message: Message, net: IpNet) -> Message {
+fn with_allowed_ip(message: Message, net: IpNet) -> Message {
     message
         .with(subnet::FAMILY, u16::from(family(net.addr())).to_ne_bytes())
         .with(subnet::ADDRESS, octets(net.addr()))

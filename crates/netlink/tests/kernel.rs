@@ -11,7 +11,7 @@ use std::process::Stdio;
 use ipnet::IpNet;
 use nix::sched::{CloneFlags, setns, unshare};
 use stack_netlink::nftables::{
-    Action, AddressFamily, Chain, Condition, Family, FoundChain, Hook, Map, Nftables, Part, PartType, Rule, Table,
+    Action, AddressFamily, Chain, Condition, Family, Hook, ListedChain, Map, Nftables, Part, PartType, Rule, Table,
     Value, ValueType, difference,
 };
 use stack_netlink::{
@@ -276,7 +276,7 @@ fn table() -> Table {
         vec![Condition::OneIn(3)],
     ];
     let filter: Vec<Rule> = conditions.map(|conditions| rule(conditions, Action::Accept)).into();
-    let refusals = vec![
+    let rejections = vec![
         rule(vec![Condition::Protocol(6)], Action::Reset),
         rule(vec![Condition::Protocol(17)], Action::Refuse),
         rule(Vec::new(), Action::Drop),
@@ -296,7 +296,7 @@ fn table() -> Table {
         chain("arriving", Some(Hook::TranslatePrerouting), arriving),
         chain("leaving", Some(Hook::TranslatePostrouting), vec![rule(Vec::new(), Action::Masquerade)]),
         chain("early", Some(Hook::RawOutput), vec![rule(Vec::new(), Action::Untracked)]),
-        chain("refusing", Some(Hook::FilterOutput), refusals),
+        chain("refusing", Some(Hook::FilterOutput), rejections),
         chain("passing", Some(Hook::FilterForward), filter),
     ];
     Table { name: "everything".to_owned(), maps, chains, ..Table::default() }
@@ -353,8 +353,8 @@ fn a_table_is_changed_and_compared() {
     broken.maps[4].elements.clear();
     let mut changes = difference(&before, &broken).unwrap();
     changes.push(stack_netlink::nftables::Change::AddElements(&wrong, wrong.elements.iter().collect()));
-    let refusal = socket.change(&broken, &changes).unwrap_err();
-    assert!(refusal.is_absent() && refusal.to_string().contains("step 2 of 4"), "{refusal}");
+    let rejection = socket.change(&broken, &changes).unwrap_err();
+    assert!(rejection.is_absent() && rejection.to_string().contains("step 2 of 4"), "{rejection}");
     assert!(has_all(&before));
     place.nft(&["delete", "element", "inet", "everything", "ports", "{ tcp . 80 }"], "");
     assert!(!has_all(&before));
@@ -406,7 +406,7 @@ fn foreign_chain_is_amended() {
         "table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; tcp dport 22 accept comment \"theirs\"; }; }",
     );
     let socket = Nftables::open_in(&place.0).unwrap();
-    let chain = FoundChain {
+    let chain = ListedChain {
         family: Family::Ip,
         table: "filter".to_owned(),
         name: "FORWARD".to_owned(),
@@ -447,9 +447,9 @@ fn conntrack_entries_are_listed_and_deleted() {
         (17, Some(5300), Some(ip("127.0.0.1")))
     );
     assert!(!asked.is_closed && !asked.is_translated);
-    assert_eq!(socket.connections(Filter::AnsweredBy(ip("127.0.0.1"))).unwrap().len(), 2);
-    assert_eq!(socket.connections(Filter::AnsweredBy(ip("::1"))).unwrap().len(), 1);
-    assert_eq!(socket.connections(Filter::AnsweredBy(ip("127.0.0.2"))).unwrap(), []);
+    assert_eq!(socket.connections(Filter::ReplySource(ip("127.0.0.1"))).unwrap().len(), 2);
+    assert_eq!(socket.connections(Filter::ReplySource(ip("::1"))).unwrap().len(), 1);
+    assert_eq!(socket.connections(Filter::ReplySource(ip("127.0.0.2"))).unwrap(), []);
     assert!(socket.forget(asked).unwrap());
     assert!(!socket.forget(asked).unwrap());
     assert_eq!(socket.connections(Filter::Datagrams).unwrap(), []);

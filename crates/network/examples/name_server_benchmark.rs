@@ -50,7 +50,7 @@ fn question(name: &str, record_type: RecordType) -> Vec<u8> {
 }
 
 /// Sends queries from inside a namespace as fast as they are answered, until `stop` is set.
-fn ask(netns: &File, question: &[u8], stop: &AtomicBool, answers: &AtomicU64) {
+fn ask(netns: &File, question: &[u8], stop: &AtomicBool, responses: &AtomicU64) {
     setns(netns.as_fd(), CloneFlags::CLONE_NEWNET).unwrap();
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
     socket.connect((NAME_SERVER, 53)).unwrap();
@@ -64,7 +64,7 @@ fn ask(netns: &File, question: &[u8], stop: &AtomicBool, answers: &AtomicU64) {
             if socket.recv(&mut buffer).is_err() {
                 break;
             }
-            answers.fetch_add(1, Ordering::Relaxed);
+            responses.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -90,15 +90,15 @@ fn alone(netns: &File, question: &[u8]) -> (Duration, Duration) {
 /// Runs two clients. Returns the number of answered queries, the elapsed seconds and the server's CPU seconds.
 async fn asked(from: [File; 2], question: &[u8], processor: impl Fn() -> Duration) -> (f64, f64, f64) {
     let stop = Arc::new(AtomicBool::new(false));
-    let answers = Arc::new(AtomicU64::new(0));
+    let responses = Arc::new(AtomicU64::new(0));
     let clients = from.map(|netns| {
-        let (question, stop, answers) = (question.to_vec(), Arc::clone(&stop), Arc::clone(&answers));
-        std::thread::spawn(move || ask(&netns, &question, &stop, &answers))
+        let (question, stop, responses) = (question.to_vec(), Arc::clone(&stop), Arc::clone(&responses));
+        std::thread::spawn(move || ask(&netns, &question, &stop, &responses))
     });
     let (began, before) = (Instant::now(), processor());
-    let counted = answers.load(Ordering::Relaxed);
+    let counted = responses.load(Ordering::Relaxed);
     tokio::time::sleep(MEASURED).await;
-    let count = (answers.load(Ordering::Relaxed) - counted) as f64;
+    let count = (responses.load(Ordering::Relaxed) - counted) as f64;
     let (wall, processor) = (began.elapsed().as_secs_f64(), (processor() - before).as_secs_f64());
     stop.store(true, Ordering::Relaxed);
     for client in clients {

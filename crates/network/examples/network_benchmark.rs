@@ -159,7 +159,7 @@ fn encrypt(cluster: &Cluster, program: PathBuf, directory: &std::path::Path) -> 
         let host = cluster.host(number);
         let place = directory.join(number.to_string());
         let tunnels = host.machine.run(|| Tunnels::open(config.clone(), "stack", place).unwrap());
-        let wanted = Encryption {
+        let requested = Encryption {
             keys: vec![OwnKey { private_key: keys[usize::from(number - 1)].clone(), slot: Slot::First }],
             mtu: 1440,
             peers: BTreeSet::from([Peer {
@@ -168,7 +168,7 @@ fn encrypt(cluster: &Cluster, program: PathBuf, directory: &std::path::Path) -> 
             }]),
         };
         by = format!("{:?}", host.machine.wait(|| tunnels.implementation()).unwrap());
-        host.machine.wait(|| tunnels.set(Some(&wanted))).unwrap();
+        host.machine.wait(|| tunnels.set(Some(&requested))).unwrap();
         let mut value = cluster.value(number);
         for network in value.networks.values_mut() {
             network.encrypted = true;

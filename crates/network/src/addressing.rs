@@ -81,8 +81,8 @@ pub fn choose_address6(
         |address: &Ipv6Addr| is_host6(subnet, *address) && range.contains(address) && !taken.contains(address);
     let (first, end) = (range.network().to_bits(), range.broadcast().to_bits());
     // This many candidates must include a free one, unless the range ends first.
-    let most = u128::try_from(taken.len()).unwrap_or(u128::MAX).saturating_add(2);
-    let from = |start: u128| start..=start.saturating_add(most).min(end);
+    let max = u128::try_from(taken.len()).unwrap_or(u128::MAX).saturating_add(2);
+    let from = |start: u128| start..=start.saturating_add(max).min(end);
     let after = last.filter(|last| range.contains(last)).map(|last| from(last.to_bits().saturating_add(1)));
     let in_order = after.into_iter().flatten().chain(from(first)).map(Ipv6Addr::from_bits);
     alike.into_iter().chain(in_order).find(is_free)

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::request::{LONGEST_LINK_NAME, NetworkRecord};
+use super::request::{MAX_LINK_NAME, NetworkRecord};
 
 /// Valid VLAN ids. 0 and 4095 are reserved (IEEE 802.1Q).
 const VLANS: std::ops::RangeInclusive<u16> = 1..=4094;
@@ -75,7 +75,7 @@ pub enum IpvlanReach {
 
 /// A parent interface that is created on demand.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MadeParent {
+pub enum GeneratedParent {
     /// A dummy interface without connectivity.
     Dummy,
     /// A VLAN on a host interface.
@@ -132,9 +132,9 @@ pub fn check(driver: &Driver) -> Result<(), String> {
         return Err(format!("loopback interface is not a valid {} parent link", driver.as_str()));
     }
     let plain = |character: char| character.is_ascii_graphic() && !matches!(character, '/' | ':');
-    if parent.is_empty() || parent.len() > LONGEST_LINK_NAME || !parent.chars().all(plain) || parent.starts_with('.') {
+    if parent.is_empty() || parent.len() > MAX_LINK_NAME || !parent.chars().all(plain) || parent.starts_with('.') {
         return Err(format!(
-            "invalid parent `{parent}`: expected the name of an interface on this host, 1 to {LONGEST_LINK_NAME} \
+            "invalid parent `{parent}`: expected the name of an interface on this host, 1 to {MAX_LINK_NAME} \
              characters without `/`, `:` or spaces"
         ));
     }
@@ -150,13 +150,13 @@ pub fn dummy_name(id: &str) -> String {
 ///
 /// # Errors
 /// Fails if the name does not denote a valid VLAN.
-pub fn vlan_of(parent: &str) -> Result<MadeParent, String> {
+pub fn vlan_of(parent: &str) -> Result<GeneratedParent, String> {
     let Some((of, id)) = parent.rsplit_once('.').filter(|(of, _)| !of.is_empty()) else {
         return Err("only VLAN interfaces, such as eth0.10, can be created automatically".to_owned());
     };
     match id.parse::<u16>() {
         Ok(number) if VLANS.contains(&number) && number.to_string() == id => {
-            Ok(MadeParent::Vlan { of: of.to_owned(), id: number })
+            Ok(GeneratedParent::Vlan { of: of.to_owned(), id: number })
         }
         _ => Err(format!("vlan id must be between {} and {}, received: {id}", VLANS.start(), VLANS.end())),
     }
@@ -206,8 +206,8 @@ mod tests {
 
     #[test]
     fn vlan_is_parsed_from_its_name() {
-        assert_eq!(vlan_of("eth0.10"), Ok(MadeParent::Vlan { of: "eth0".to_owned(), id: 10 }));
-        assert_eq!(vlan_of("a.b.4094"), Ok(MadeParent::Vlan { of: "a.b".to_owned(), id: 4094 }));
+        assert_eq!(vlan_of("eth0.10"), Ok(GeneratedParent::Vlan { of: "eth0".to_owned(), id: 10 }));
+        assert_eq!(vlan_of("a.b.4094"), Ok(GeneratedParent::Vlan { of: "a.b".to_owned(), id: 4094 }));
         for (wrong, text) in [
             ("eth1", "such as eth0.10"),
             (".10", "such as eth0.10"),
@@ -239,18 +239,18 @@ mod tests {
             settings: NetworkSettings { driver, ..NetworkSettings::default() },
             ..NetworkRecord::new("old", "eth0", "10.0.0.0/24".parse().unwrap(), "10.0.0.1".parse().unwrap())
         };
-        let refused = |new: Driver, old: Driver| check_shared(&new, "eth0", [having(old)].iter()).err();
-        assert_eq!(refused(macvlan(MacvlanMode::Bridge), macvlan(MacvlanMode::Private)), None);
-        assert_eq!(refused(macvlan(MacvlanMode::Passthru), Driver::Bridge), None);
+        let rejected = |new: Driver, old: Driver| check_shared(&new, "eth0", [having(old)].iter()).err();
+        assert_eq!(rejected(macvlan(MacvlanMode::Bridge), macvlan(MacvlanMode::Private)), None);
+        assert_eq!(rejected(macvlan(MacvlanMode::Passthru), Driver::Bridge), None);
         assert_eq!(
-            refused(macvlan(MacvlanMode::Bridge), macvlan(MacvlanMode::Passthru)).unwrap(),
+            rejected(macvlan(MacvlanMode::Bridge), macvlan(MacvlanMode::Passthru)).unwrap(),
             "macvlan network old is already using parent interface eth0 in mode passthru"
         );
         assert_eq!(
-            refused(macvlan(MacvlanMode::Passthru), macvlan(MacvlanMode::Bridge)).unwrap(),
+            rejected(macvlan(MacvlanMode::Passthru), macvlan(MacvlanMode::Bridge)).unwrap(),
             "cannot use mode passthru, macvlan network old is already using parent interface eth0"
         );
-        assert_eq!(refused(ipvlan(), ipvlan()).unwrap(), "network old is already using parent interface eth0");
+        assert_eq!(rejected(ipvlan(), ipvlan()).unwrap(), "network old is already using parent interface eth0");
         assert_eq!(check_shared(&ipvlan(), "eth1", [having(ipvlan())].iter()), Ok(()));
     }
 }

@@ -7,7 +7,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use super::kernel;
-use super::kernel::settings::pass_on_ipv6;
+use super::kernel::settings::enable_ipv6_forwarding;
 use super::networks::Networks;
 
 /// The IP forwarding sysctls, by address family.
@@ -33,13 +33,13 @@ pub struct ClosedLink {
 
 /// The forwarding state found by the first daemon after boot. Later daemons would only see what the first one changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FoundForwarding {
+pub struct InitialForwarding {
     /// The boot id.
     pub boot: String,
     pub closed: ClosedLinks,
 }
 
-impl FoundForwarding {
+impl InitialForwarding {
     /// Returns the saved state if it is from this boot, otherwise the current state with these links.
     ///
     /// # Errors
@@ -73,7 +73,7 @@ impl Networks {
             BTreeSet::new()
         });
         let noted = self.records.forwarding();
-        match FoundForwarding::look(noted.clone(), || links) {
+        match InitialForwarding::look(noted.clone(), || links) {
             Ok(found) => {
                 if noted.as_ref() != Some(&found)
                     && let Err(error) = self.records.put_forwarding(&found)
@@ -124,7 +124,7 @@ pub fn enable_ipv6(bridge: &str) -> Result<(), SettingError> {
     set(format!("/proc/sys/net/ipv6/conf/{bridge}/accept_ra"), "0")?;
     set(format!("/proc/sys/net/ipv6/conf/{bridge}/accept_dad"), NO_DETECTION)?;
     set(format!("/proc/sys/net/ipv6/conf/{bridge}/disable_ipv6"), "0")?;
-    pass_on_ipv6().map_err(|source| SettingError {
+    enable_ipv6_forwarding().map_err(|source| SettingError {
         path: "/proc/sys/net/ipv6/conf/all/forwarding".to_owned(),
         value: "1",
         source,

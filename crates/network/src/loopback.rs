@@ -26,9 +26,9 @@ const SENDERS: usize = 1024;
 /// Connect timeout, after which the next container is tried.
 const CONNECT: Duration = Duration::from_secs(5);
 /// Delay after a socket error that no client caused.
-const RESPITE: Duration = Duration::from_millis(100);
+const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// Idle timeout for a UDP client, as in Docker's proxy. Its next packet starts a new session.
-const SILENCE: Duration = Duration::from_secs(90);
+const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum UDP packet size.
 const DATAGRAM: usize = 65_535;
 
@@ -107,11 +107,11 @@ impl Drop for Relay {
 
 impl LoopbackRelays {
     /// Starts, updates and stops relays. Returns the listening ports of the relays that have backends, and any errors.
-    pub fn arrange(&self, wanted: BTreeMap<At, Backends>) -> (BTreeMap<At, u16>, Vec<(At, io::Error)>) {
+    pub fn arrange(&self, desired: BTreeMap<At, Backends>) -> (BTreeMap<At, u16>, Vec<(At, io::Error)>) {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-        running.retain(|at, _| wanted.contains_key(at));
+        running.retain(|at, _| desired.contains_key(at));
         let (mut ports, mut failures) = (BTreeMap::new(), Vec::new());
-        for (at, backends) in wanted {
+        for (at, backends) in desired {
             let is_served = !backends.ready.is_empty();
             let port = match running.get(&at) {
                 Some(relay) => {
@@ -186,13 +186,13 @@ async fn accept(listener: tokio::net::TcpListener, backends: watch::Receiver<Bac
             Ok((client, _)) => client,
             Err(error) => {
                 tracing::debug!(%error, "loopback relay could not accept a connection");
-                tokio::time::sleep(RESPITE).await;
+                tokio::time::sleep(ERROR_BACKOFF).await;
                 continue;
             }
         };
         let backends = backends.clone();
         tokio::spawn(async move {
-            if let Err(error) = carry(client, backends).await {
+            if let Err(error) = relay_connection(client, backends).await {
                 tracing::debug!(%error, "loopback relay connection ended");
             }
             drop(permit);
@@ -201,8 +201,8 @@ async fn accept(listener: tokio::net::TcpListener, backends: watch::Receiver<Bac
 }
 
 /// Relays one connection until both sides close it or its container is removed.
-async fn carry(mut client: TcpStream, mut backends: watch::Receiver<Backends>) -> io::Result<()> {
-    let ready = turned(&backends.borrow().ready);
+async fn relay_connection(mut client: TcpStream, mut backends: watch::Receiver<Backends>) -> io::Result<()> {
+    let ready = rotated(&backends.borrow().ready);
     let Some((mut served, to)) = connect(ready).await else {
         streams::reset(client)?;
         return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "no container accepts connections"));
@@ -216,7 +216,7 @@ async fn carry(mut client: TcpStream, mut backends: watch::Receiver<Backends>) -
 }
 
 /// Rotates the backends to an arbitrary starting point.
-fn turned(ready: &[SocketAddr]) -> Vec<SocketAddr> {
+fn rotated(ready: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut all = ready.to_vec();
     if !all.is_empty() {
         let by = rand::random::<u32>() as usize % all.len();
@@ -248,7 +248,7 @@ async fn receive(socket: Arc<tokio::net::UdpSocket>, mut backends: watch::Receiv
                 Ok(received) => received,
                 Err(error) => {
                     tracing::debug!(%error, "loopback relay could not receive a UDP packet");
-                    tokio::time::sleep(RESPITE).await;
+                    tokio::time::sleep(ERROR_BACKOFF).await;
                     continue;
                 }
             },
@@ -279,15 +279,15 @@ async fn receive(socket: Arc<tokio::net::UdpSocket>, mut backends: watch::Receiv
             Some(by) => by,
             None if senders.len() >= SENDERS && !senders.contains_key(&from) => continue,
             None => {
-                let Some(to) = turned(&backends.borrow().ready).into_iter().next() else { continue };
-                let by = match towards(to).await {
+                let Some(to) = rotated(&backends.borrow().ready).into_iter().next() else { continue };
+                let by = match connect_udp(to).await {
                     Ok(by) => Arc::new(by),
                     Err(error) => {
                         tracing::debug!(container = %to, %error, "loopback relay could not forward a UDP packet");
                         continue;
                     }
                 };
-                let task = answering.spawn(answer(Arc::clone(&socket), Arc::clone(&by), from));
+                let task = answering.spawn(respond(Arc::clone(&socket), Arc::clone(&by), from));
                 senders.insert(from, (Arc::clone(&by), to, task));
                 by
             }
@@ -297,7 +297,7 @@ async fn receive(socket: Arc<tokio::net::UdpSocket>, mut backends: watch::Receiv
     }
 }
 
-async fn towards(to: SocketAddr) -> io::Result<tokio::net::UdpSocket> {
+async fn connect_udp(to: SocketAddr) -> io::Result<tokio::net::UdpSocket> {
     let any = if to.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     let socket = tokio::net::UdpSocket::bind(SocketAddr::new(any, 0)).await?;
     socket.connect(to).await?;
@@ -305,11 +305,11 @@ async fn towards(to: SocketAddr) -> io::Result<tokio::net::UdpSocket> {
 }
 
 /// Relays a container's responses to one client until the idle timeout. Returns the client's address.
-async fn answer(socket: Arc<tokio::net::UdpSocket>, by: Arc<tokio::net::UdpSocket>, from: SocketAddr) -> SocketAddr {
+async fn respond(socket: Arc<tokio::net::UdpSocket>, by: Arc<tokio::net::UdpSocket>, from: SocketAddr) -> SocketAddr {
     loop {
-        match tokio::time::timeout(SILENCE, by.readable()).await {
+        match tokio::time::timeout(UDP_IDLE_TIMEOUT, by.readable()).await {
             Ok(Ok(())) => {}
-            Ok(Err(_)) => tokio::time::sleep(RESPITE).await,
+            Ok(Err(_)) => tokio::time::sleep(ERROR_BACKOFF).await,
             Err(_elapsed) => return from,
         }
         // Allocate only when there is data, since there may be many idle clients.

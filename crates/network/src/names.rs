@@ -6,7 +6,7 @@ use super::request::{ContainerRecord, NetworkRecord};
 use crate::dns::{EndpointNames, NetworkNames};
 
 /// The default network. It has no DNS names, and its containers use the host's nameservers.
-pub const USUAL_NETWORK: &str = "bridge";
+pub const DEFAULT_NETWORK: &str = "bridge";
 
 /// Length of a short container id.
 const SHORT_ID: usize = 12;
@@ -18,7 +18,7 @@ pub fn names<'a>(
     containers: &[&ContainerRecord],
 ) -> Vec<NetworkNames> {
     networks
-        .filter(|network| network.name != USUAL_NETWORK)
+        .filter(|network| network.name != DEFAULT_NETWORK)
         .map(|network| NetworkNames {
             network: network.name.clone(),
             subnets: network.subnets().collect(),

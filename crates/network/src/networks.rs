@@ -15,11 +15,12 @@ use ipnet::IpNet;
 use sha2::{Digest as _, Sha256};
 use stack_netlink::nftables::Table;
 
-use super::USUAL_NETWORK;
-use super::choosing::{check_network_name, check_request};
+use super::DEFAULT_NETWORK;
 use super::errors::{AttachError, Failure, Failures, NetworkError, OpenError, all_or};
+use super::events::{ChangedNetwork, EventEmitter, NetworkChange, NetworkListener};
+use super::firewall_repair::flush_stale_udp_flows;
 use super::forwarding::{self, ClosedLinks};
-use super::keeping::forget_moved;
+use super::ipam::{check_network_name, check_request};
 use super::kernel::{self, KernelError, LinkPlan, Rules};
 use super::loopback::{self, LoopbackRelays};
 use super::names;
@@ -31,15 +32,14 @@ use super::request::{
 };
 use super::reservation::Reservations;
 use super::ruleset::ruleset;
-use super::telling::{ChangedNetwork, NetworkChange, NetworkWitness, Teller};
 use crate::dns::{Directory, Layer};
 use stack_faults::crash_point;
 use stack_oci::Protocol;
 
 /// Bridge MTU in bytes on a host without a default route.
-const USUAL_MTU: u32 = 1500;
+const DEFAULT_MTU: u32 = 1500;
 /// Maximum bridge MTU in bytes.
-const LARGEST_MTU: u32 = 65_535;
+const MAX_MTU: u32 = 65_535;
 
 /// The networks of this host.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub struct Networks {
     pub(super) records: Records,
     state: Mutex<State>,
     /// Held while a network is created or removed, so that two callers cannot choose the same subnet.
-    pub(super) shaping: tokio::sync::Mutex<()>,
+    pub(super) topology_lock: tokio::sync::Mutex<()>,
     /// The ruleset currently in the kernel.
     applied: tokio::sync::Mutex<Option<Table>>,
     /// The links from which the host must not forward. Set by [`Networks::adopt`].
@@ -57,7 +57,7 @@ pub struct Networks {
     relays: LoopbackRelays,
     /// The DNS directory that container names are published in, once set.
     directory: OnceLock<Arc<Directory>>,
-    pub(super) teller: Teller,
+    pub(super) teller: EventEmitter,
 }
 
 #[derive(Debug, Default)]
@@ -99,7 +99,7 @@ impl Networks {
         let mut state = State { warnings: remembered.warnings, ..State::default() };
         for mut network in remembered.networks {
             if network.id.is_empty() {
-                network.id = usual_id(&network.name);
+                network.id = derived_id(&network.name);
             }
             state.networks.insert(network.name.clone(), network);
         }
@@ -116,17 +116,17 @@ impl Networks {
             config,
             records,
             state: Mutex::new(state),
-            shaping: tokio::sync::Mutex::default(),
+            topology_lock: tokio::sync::Mutex::default(),
             applied: tokio::sync::Mutex::default(),
             closed: OnceLock::new(),
             relays: LoopbackRelays::default(),
             directory: OnceLock::new(),
-            teller: Teller::default(),
+            teller: EventEmitter::default(),
         })
     }
 
     /// Sets the listener for network creation and removal events.
-    pub fn tell_to(&self, witness: Arc<dyn NetworkWitness>) {
+    pub fn tell_to(&self, witness: Arc<dyn NetworkListener>) {
         // Only the first listener is registered.
         let _ = self.teller.0.set(witness);
     }
@@ -145,7 +145,7 @@ impl Networks {
 
     pub(super) fn tell(&self, network: &NetworkRecord, change: NetworkChange) {
         // The default network always appears to exist, so it has no events.
-        if network.name != USUAL_NETWORK {
+        if network.name != DEFAULT_NETWORK {
             let (id, name) = (network.id.clone(), network.name.clone());
             let driver = network.settings.driver.as_str();
             self.teller.tell(|| ChangedNetwork { id, name, driver, change });
@@ -195,10 +195,10 @@ impl Networks {
     /// On failure, partial work is rolled back.
     pub async fn attach(&self, id: &str, netns: &File, request: &NetworkRequest) -> Result<Attachment, AttachError> {
         check_request(id, request)?;
-        let kernel_refused = |source| AttachError::Kernel { id: id.to_owned(), source };
+        let kernel_rejected = |source| AttachError::Kernel { id: id.to_owned(), source };
         {
-            let inside = kernel::open_in(netns).map_err(kernel_refused)?;
-            kernel::loopback_up(&inside).map_err(kernel_refused)?;
+            let inside = kernel::open_in(netns).map_err(kernel_rejected)?;
+            kernel::loopback_up(&inside).map_err(kernel_rejected)?;
         }
         let mut on = Vec::new();
         for network in &request.networks {
@@ -249,13 +249,13 @@ impl Networks {
             let interface = network.interface_beside(&given.chain(asked).collect::<Vec<_>>());
             let endpoint = state.choose_endpoint(id, network, interface)?;
             record.links.push(state.host_link(&self.config.prefix, &endpoint, &record.links)?);
-            state.note_given(&endpoint);
+            state.record_allocated(&endpoint);
             record.attachment.endpoints.push(endpoint);
             record.sysctls.push(network.sysctls.clone());
         }
-        let wanted = state.ports_wanted(&record, &request.ports)?;
-        ports::check(&wanted, state.containers.values().map(|entry| &entry.record))?;
-        let held = state.hold_ports(wanted).and_then(|ports| {
+        let desired = state.resolve_ports(&record, &request.ports)?;
+        ports::check(&desired, state.containers.values().map(|entry| &entry.record))?;
+        let held = state.hold_ports(desired).and_then(|ports| {
             record.attachment.ports = ports;
             self.records.put_container(&record).map_err(|source| AttachError::Record { id: id.to_owned(), source })
         });
@@ -304,8 +304,8 @@ impl Networks {
         let settings = self.lock().networks.get(&endpoint.network).map(|network| network.settings.clone());
         let NetworkSettings { driver, mtu, .. } = settings.unwrap_or_default();
         let leads = |leading: Option<&Endpoint>| leading.is_some_and(|leading| leading.network == endpoint.network);
-        let leads4 = leads(record.attachment.leading4().map(|(leading, _)| leading));
-        let leads6 = leads(record.attachment.leading6().map(|(leading, _)| leading));
+        let leads4 = leads(record.attachment.primary4().map(|(leading, _)| leading));
+        let leads6 = leads(record.attachment.primary6().map(|(leading, _)| leading));
         let file = |name: &str| format!("net/{}", name.replace('.', "/").replace("IFNAME", &endpoint.interface));
         let sysctls = record.sysctls.get(index).into_iter().flatten();
         let route4 = endpoint.gateway.filter(|_| leads4).map(|gateway| endpoint.default_route(gateway.into()));
@@ -327,7 +327,7 @@ impl Networks {
     /// Whether a network has external connectivity in this family. A network that does not exist yet will have it for
     /// IPv4.
     #[must_use]
-    pub fn leads_outside(&self, name: &str, is_ipv6: bool) -> bool {
+    pub fn has_external_route(&self, name: &str, is_ipv6: bool) -> bool {
         let state = self.lock();
         let Some(network) = state.networks.get(name) else { return !is_ipv6 };
         let has_family = if is_ipv6 { network.ipv6.is_some() } else { network.subnet.is_some() };
@@ -353,7 +353,7 @@ impl Networks {
             failures.extend(kernel::delete_link(link).err().map(Failure::from));
         }
         for (_, address) in record.serving().filter(|_| !record.attachment.ports.is_empty()) {
-            failures.extend(kernel::forget_connections(address).err().map(Failure::from));
+            failures.extend(kernel::flush_flows_to(address).err().map(Failure::from));
         }
         crash_point!("detach.unlinked");
         if failures.is_empty() {
@@ -401,7 +401,7 @@ impl Networks {
     /// The index of the host link that a container's link attaches to.
     pub(super) async fn usable_network(&self, name: &str) -> Result<u32, NetworkError> {
         check_network_name(name)?;
-        if name != USUAL_NETWORK && !self.lock().networks.contains_key(name) {
+        if name != DEFAULT_NETWORK && !self.lock().networks.contains_key(name) {
             return Err(NetworkError::Missing { name: name.to_owned() });
         }
         self.ensure_network(name).await
@@ -409,19 +409,19 @@ impl Networks {
 
     /// Ensures that a network exists, and returns the index of its bridge or parent.
     async fn ensure_network(&self, name: &str) -> Result<u32, NetworkError> {
-        let kernel_refused = |source| NetworkError::Kernel { name: name.to_owned(), source };
+        let kernel_rejected = |source| NetworkError::Kernel { name: name.to_owned(), source };
         let known = self.lock().networks.get(name).cloned();
         if let Some(network) = known {
-            if let Some(index) = kernel::link_index(&network.link).map_err(kernel_refused)? {
+            if let Some(index) = kernel::link_index(&network.link).map_err(kernel_rejected)? {
                 return Ok(index);
             }
             return self.make_host_link(&network).await;
         }
-        let _shaping = self.shaping.lock().await;
+        let _shaping = self.topology_lock.lock().await;
         let known = self.lock().networks.get(name).cloned();
         let network = match known {
             Some(network) => network,
-            None => self.decide_network(name, usual_id(name), &NetworkSettings::default())?,
+            None => self.decide_network(name, derived_id(name), &NetworkSettings::default())?,
         };
         self.make_host_link(&network).await
     }
@@ -434,15 +434,15 @@ impl Networks {
     async fn make_bridge(&self, network: &NetworkRecord) -> Result<u32, NetworkError> {
         let name = &network.name;
         let setting = |source| NetworkError::Setting { name: name.clone(), source };
-        let kernel_refused = |source| NetworkError::Kernel { name: name.clone(), source };
+        let kernel_rejected = |source| NetworkError::Kernel { name: name.clone(), source };
         if network.subnet.is_some() {
             forwarding::enable_forwarding().map_err(setting)?;
         }
         let mtu = match network.settings.mtu.or(self.config.mtu) {
             Some(mtu) => mtu,
-            None => kernel::mtu_outside().map_err(kernel_refused)?.map_or(USUAL_MTU, |mtu| mtu.min(LARGEST_MTU)),
+            None => kernel::default_route_mtu().map_err(kernel_rejected)?.map_or(DEFAULT_MTU, |mtu| mtu.min(MAX_MTU)),
         };
-        let index = kernel::ensure_bridge(network, mtu).map_err(kernel_refused)?;
+        let index = kernel::ensure_bridge(network, mtu).map_err(kernel_rejected)?;
         crash_point!("network.link");
         if network.subnet.is_some() {
             forwarding::route_loopback(&network.link).map_err(setting)?;
@@ -450,12 +450,12 @@ impl Networks {
         if let Some(part) = network.ipv6 {
             forwarding::enable_ipv6(&network.link).map_err(setting)?;
             if network.has_bridge_address(true) {
-                kernel::give_address6(&network.link, index, part).map_err(kernel_refused)?;
+                kernel::assign_address6(&network.link, index, part).map_err(kernel_rejected)?;
             }
         }
-        self.apply().await.map_err(kernel_refused)?;
+        self.apply().await.map_err(kernel_rejected)?;
         crash_point!("network.ruled");
-        self.open_firewalls().map_err(kernel_refused)?;
+        self.open_firewalls().map_err(kernel_rejected)?;
         Ok(index)
     }
 
@@ -479,7 +479,7 @@ impl Networks {
     /// # Errors
     /// Fails if containers are attached to it or a step fails.
     pub async fn remove_network(&self, name: &str) -> Result<(), NetworkError> {
-        let _shaping = self.shaping.lock().await;
+        let _shaping = self.topology_lock.lock().await;
         let network = {
             let mut state = self.lock();
             let count = state.on_network(name).count();
@@ -586,7 +586,7 @@ impl Networks {
         for reason in lost {
             self.warn(format!("could not reserve a published port again: {reason}"));
         }
-        failures.extend(self.remove_strangers());
+        failures.extend(self.remove_orphaned_links());
         let (networks, containers) = self.served();
         let relayed: BTreeSet<u16> = loopback::wanted(&networks, &containers)
             .into_keys()
@@ -594,7 +594,7 @@ impl Networks {
             .map(|at| at.port)
             .collect();
         if !relayed.is_empty() {
-            failures.extend(kernel::forget_relayed(&relayed).err().map(Failure::from));
+            failures.extend(kernel::flush_relayed_flows(&relayed).err().map(Failure::from));
         }
         failures.extend(self.reconcile().await.err().into_iter().flat_map(|error| error.failures));
         all_or(|| "could not restore all networks".to_owned(), failures)?;
@@ -602,7 +602,7 @@ impl Networks {
     }
 
     /// Removes links that have our prefix but no record.
-    fn remove_strangers(&self) -> Vec<Failure> {
+    fn remove_orphaned_links(&self) -> Vec<Failure> {
         let known: BTreeSet<String> = {
             let state = self.lock();
             let links = state.networks.values().map(|network| network.link.clone());
@@ -670,29 +670,29 @@ impl Networks {
     /// applied.
     pub(super) async fn apply(&self) -> Result<(), KernelError> {
         let mut applied = self.applied.lock().await;
-        let wanted = self.wanted();
-        if applied.as_ref() == Some(&wanted) {
+        let desired = self.wanted();
+        if applied.as_ref() == Some(&desired) {
             return Ok(());
         }
         // The kernel's ruleset is unknown until the request succeeds.
         let present = applied.take();
-        Rules::open(None)?.apply(present.as_ref(), &wanted)?;
-        forget_moved(present.as_ref(), &wanted).await;
-        *applied = Some(wanted);
+        Rules::open(None)?.apply(present.as_ref(), &desired)?;
+        flush_stale_udp_flows(present.as_ref(), &desired).await;
+        *applied = Some(desired);
         Ok(())
     }
 
     /// Restores the ruleset if another process changed it. Returns whether it did.
     pub(super) async fn repair(&self) -> Result<bool, KernelError> {
         let mut applied = self.applied.lock().await;
-        let wanted = self.wanted();
-        if applied.as_ref() == Some(&wanted) && Rules::open(None)?.has_all(&wanted)? {
+        let desired = self.wanted();
+        if applied.as_ref() == Some(&desired) && Rules::open(None)?.has_all(&desired)? {
             return Ok(false);
         }
         *applied = None;
-        Rules::open(None)?.apply(None, &wanted)?;
-        forget_moved(None, &wanted).await;
-        *applied = Some(wanted);
+        Rules::open(None)?.apply(None, &desired)?;
+        flush_stale_udp_flows(None, &desired).await;
+        *applied = Some(desired);
         Ok(true)
     }
 
@@ -701,7 +701,7 @@ impl Networks {
     /// # Errors
     /// Continues past failures and returns them all.
     pub async fn remove_all(&self) -> Result<(), Failures> {
-        let _shaping = self.shaping.lock().await;
+        let _shaping = self.topology_lock.lock().await;
         let mut applied = self.applied.lock().await;
         let mut failures: Vec<Failure> = Vec::new();
         *applied = None;
@@ -743,7 +743,7 @@ impl Networks {
 }
 
 /// The id of an implicitly created network, derived from its name.
-fn usual_id(name: &str) -> String {
+fn derived_id(name: &str) -> String {
     hex::encode(Sha256::digest(format!("network\0{name}")))
 }
 

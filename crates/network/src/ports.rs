@@ -108,7 +108,7 @@ pub struct Families {
 
 /// A requested binding, expanded per address family. All parts share one host port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wanted {
+pub struct PortRequest {
     /// The bindings with their host addresses resolved.
     pub bindings: Vec<PortBinding>,
     /// Bindings that reserve no host port.
@@ -117,7 +117,7 @@ pub struct Wanted {
     pub range: Option<(u16, u16)>,
 }
 
-impl Wanted {
+impl PortRequest {
     /// The bindings with the allocated host port filled in.
     pub fn with(self, port: u16) -> impl Iterator<Item = PortBinding> {
         let translated = self.bindings.into_iter().map(move |binding| PortBinding {
@@ -133,7 +133,7 @@ impl Wanted {
 ///
 /// # Errors
 /// Fails on the first invalid binding.
-pub fn resolve(bindings: &[PortBinding], families: Families) -> Result<Vec<Wanted>, PortError> {
+pub fn resolve(bindings: &[PortBinding], families: Families) -> Result<Vec<PortRequest>, PortError> {
     bindings.iter().map(|binding| resolve_one(binding, families)).collect()
 }
 
@@ -146,7 +146,7 @@ pub const fn is_relayable(protocol: Protocol) -> bool {
     }
 }
 
-fn resolve_one(binding: &PortBinding, families: Families) -> Result<Wanted, PortError> {
+fn resolve_one(binding: &PortBinding, families: Families) -> Result<PortRequest, PortError> {
     const ANY6: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
     const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
     if binding.container_port == 0 {
@@ -180,25 +180,25 @@ fn resolve_one(binding: &PortBinding, families: Families) -> Result<Wanted, Port
             None => return Err(PortError::NoIpv6 { binding: binding.clone() }),
         },
     };
-    let mut wanted = Wanted { bindings: Vec::new(), routed: Vec::new(), range };
+    let mut desired = PortRequest { bindings: Vec::new(), routed: Vec::new(), range };
     for (family, host_ip) in published {
         if family.translates {
-            wanted.bindings.push(PortBinding { host_ip, ..binding.clone() });
+            desired.bindings.push(PortBinding { host_ip, ..binding.clone() });
         } else {
-            wanted.routed.push(PortBinding { host_ip, host_port: 0, host_port_last: None, ..binding.clone() });
+            desired.routed.push(PortBinding { host_ip, host_port: 0, host_port_last: None, ..binding.clone() });
         }
     }
-    Ok(wanted)
+    Ok(desired)
 }
 
 /// Rejects the first binding that conflicts with another container's, naming the owner. Bindings without a fixed host
 /// port are skipped, since they get a free one.
 pub fn check<'a>(
-    wanted: &[Wanted],
+    desired: &[PortRequest],
     others: impl Iterator<Item = &'a ContainerRecord> + Clone,
 ) -> Result<(), PortError> {
     let mut seen: Vec<HostPort> = Vec::new();
-    for one in wanted {
+    for one in desired {
         let Some((first, _)) = one.range.filter(|(first, last)| first == last) else { continue };
         for binding in &one.bindings {
             let port = held_at(binding, first);
@@ -234,15 +234,15 @@ fn owner<'a>(
 /// Builds the error for an exhausted range, naming the owners of its first ports.
 #[must_use]
 pub fn range_taken<'a>(
-    wanted: &Wanted,
+    desired: &PortRequest,
     (first, last): (u16, u16),
     others: impl Iterator<Item = &'a ContainerRecord> + Clone,
 ) -> PortError {
     const NAMED: usize = 3;
-    let binding = wanted.bindings.first().cloned().unwrap_or_default();
+    let binding = desired.bindings.first().cloned().unwrap_or_default();
     let has = |number: u16| {
         let mut owners =
-            wanted.bindings.iter().filter_map(|binding| owner(binding, held_at(binding, number), others.clone()));
+            desired.bindings.iter().filter_map(|binding| owner(binding, held_at(binding, number), others.clone()));
         match owners.next() {
             Some(owner) => format!("{number} by container {}", owner.id),
             None => format!("{number} by another process on this host, or by this container"),
@@ -311,18 +311,18 @@ mod tests {
     }
 
     fn try_beside<'a>(
-        wanted: &[PortBinding],
+        desired: &[PortBinding],
         others: impl Iterator<Item = &'a ContainerRecord> + Clone,
     ) -> Result<(), PortError> {
-        check(&resolve(wanted, BOTH)?, others)
+        check(&resolve(desired, BOTH)?, others)
     }
 
     #[test]
     fn port_is_exclusive_unless_all_owners_share_it() {
         let one = [container("one", vec![binding(None, 8080, false)])];
-        let refusal = try_beside(&[binding(None, 8080, true)], one.iter()).unwrap_err();
+        let rejection = try_beside(&[binding(None, 8080, true)], one.iter()).unwrap_err();
         assert_eq!(
-            refusal.to_string(),
+            rejection.to_string(),
             "Bind for 0.0.0.0:8080 failed: port is already allocated (tcp, by container one)"
         );
         try_beside(&[binding(Some("10.0.0.1"), 8080, false)], one.iter()).unwrap_err();
@@ -330,8 +330,8 @@ mod tests {
         // Address families are independent.
         try_beside(&[binding(Some("::"), 8080, false)], one.iter()).unwrap();
         let six = [container("six", vec![binding(Some("fd00::1"), 8080, false)])];
-        let refusal = try_beside(&[binding(Some("::"), 8080, false)], six.iter()).unwrap_err();
-        assert!(refusal.to_string().starts_with("Bind for [::]:8080 failed"), "{refusal}");
+        let rejection = try_beside(&[binding(Some("::"), 8080, false)], six.iter()).unwrap_err();
+        assert!(rejection.to_string().starts_with("Bind for [::]:8080 failed"), "{rejection}");
         let shared = [container("one", vec![binding(None, 8080, true)])];
         try_beside(&[binding(None, 8080, true)], shared.iter()).unwrap();
         try_beside(&[binding(None, 8080, false)], shared.iter()).unwrap_err();
@@ -371,13 +371,13 @@ mod tests {
     #[test]
     fn a_binding_without_an_address_is_for_every_family() {
         let at = |address: Option<&str>, protocol, families| -> Vec<String> {
-            let wanted = PortBinding { protocol, ..binding(address, 80, false) };
-            let wanted = resolve(&[wanted], families).unwrap().remove(0);
+            let desired = PortBinding { protocol, ..binding(address, 80, false) };
+            let desired = resolve(&[desired], families).unwrap().remove(0);
             let shown = |binding: PortBinding| {
                 let address = binding.host_ip.map_or("any".to_owned(), |address| address.to_string());
                 format!("{address} {}", binding.host_port)
             };
-            wanted.with(7).map(shown).collect()
+            desired.with(7).map(shown).collect()
         };
         let (tcp, routed) = (Protocol::Tcp, Some(Family { translates: false }));
         assert_eq!(at(None, tcp, IPV4), ["any 7"]);
@@ -400,12 +400,12 @@ mod tests {
     fn exhausted_range_error_names_the_owners() {
         let others = [container("one", vec![binding(None, 8000, false)])];
         let range = PortBinding { host_port_last: Some(8005), ..binding(None, 8000, false) };
-        let wanted = resolve(&[range], IPV4).unwrap();
-        check(&wanted, others.iter()).unwrap();
-        let refusal = range_taken(&wanted[0], (8000, 8005), others.iter()).to_string();
+        let desired = resolve(&[range], IPV4).unwrap();
+        check(&desired, others.iter()).unwrap();
+        let rejection = range_taken(&desired[0], (8000, 8005), others.iter()).to_string();
         let process = "by another process on this host, or by this container";
         assert_eq!(
-            refusal,
+            rejection,
             format!(
                 "Bind for 0.0.0.0:8000-8005 failed: all ports are allocated (tcp: 8000 by container one, 8001 {process}, \
                  8002 {process}, and 3 more)"

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::forwarding::FoundForwarding;
+use super::forwarding::InitialForwarding;
 use super::request::{ContainerRecord, NetworkRecord, NetworkTemplate};
 use stack_faults::crash_point;
 
@@ -36,7 +36,7 @@ pub struct Records {
 
 /// The records loaded at startup.
 #[derive(Debug, Default)]
-pub struct Remembered {
+pub struct LoadedRecords {
     pub networks: Vec<NetworkRecord>,
     pub containers: Vec<ContainerRecord>,
     /// Configuration networks.
@@ -61,8 +61,8 @@ impl Records {
     }
 
     /// Loads all records.
-    pub fn load(&self) -> Result<Remembered, RecordError> {
-        let mut remembered = Remembered::default();
+    pub fn load(&self) -> Result<LoadedRecords, RecordError> {
+        let mut remembered = LoadedRecords::default();
         remembered.networks = read_all(&self.networks, &mut remembered.warnings)?;
         remembered.containers = read_all(&self.containers, &mut remembered.warnings)?;
         remembered.templates = read_all(&self.templates, &mut remembered.warnings)?;
@@ -71,12 +71,12 @@ impl Records {
 
     /// The saved forwarding state. `None` if it is missing or corrupt.
     #[must_use]
-    pub fn forwarding(&self) -> Option<FoundForwarding> {
+    pub fn forwarding(&self) -> Option<InitialForwarding> {
         serde_json::from_slice(&fs::read(&self.forwarding).ok()?).ok()
     }
 
     /// Saves the forwarding state.
-    pub fn put_forwarding(&self, found: &FoundForwarding) -> Result<(), RecordError> {
+    pub fn put_forwarding(&self, found: &InitialForwarding) -> Result<(), RecordError> {
         write(&self.forwarding, found, Lifetime::UntilReboot)
     }
 

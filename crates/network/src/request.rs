@@ -14,10 +14,10 @@ use super::driver::Driver;
 use crate::overlay::OverlayEndpoint;
 
 /// Maximum length of the link name prefix. With the eight hexadecimal digits of an address, it must fit IFNAMSIZ.
-pub const LONGEST_PREFIX: usize = 7;
+pub const MAX_PREFIX: usize = 7;
 
 /// The kernel's limit: IFNAMSIZ minus the terminating NUL.
-pub const LONGEST_LINK_NAME: usize = 15;
+pub const MAX_LINK_NAME: usize = 15;
 
 /// An engine's network configuration. Two engines in the same network namespace need different prefixes and tables.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ impl Default for NetworkConfig {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkConfigError {
     /// Not usable in link names.
-    #[error("network prefix `{prefix}`: expected 1 to {LONGEST_PREFIX} lower-case letters and digits, a letter first")]
+    #[error("network prefix `{prefix}`: expected 1 to {MAX_PREFIX} lower-case letters and digits, a letter first")]
     Prefix { prefix: String },
     #[error("nftables table `{table}`: expected 1 to 32 lower-case letters, digits, `-` and `_`, a letter first")]
     Table { table: String },
@@ -77,7 +77,7 @@ impl NetworkConfig {
     pub fn check(&self) -> Result<(), NetworkConfigError> {
         let starts_with_letter = |text: &str| text.starts_with(|first: char| first.is_ascii_lowercase());
         let plain = |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
-        if self.prefix.len() > LONGEST_PREFIX || !starts_with_letter(&self.prefix) || !self.prefix.chars().all(plain) {
+        if self.prefix.len() > MAX_PREFIX || !starts_with_letter(&self.prefix) || !self.prefix.chars().all(plain) {
             return Err(NetworkConfigError::Prefix { prefix: self.prefix.clone() });
         }
         let in_table = |character: char| plain(character) || matches!(character, '-' | '_');
@@ -216,19 +216,19 @@ impl FromStr for MacAddress {
     type Err = MacAddressError;
 
     fn from_str(text: &str) -> Result<Self, MacAddressError> {
-        let refuse = || MacAddressError { text: text.chars().take(80).collect() };
+        let reject = || MacAddressError { text: text.chars().take(80).collect() };
         let separator = if text.contains('-') { '-' } else { ':' };
         let pairs: Vec<&str> = text.split(separator).collect();
         let mut bytes = [0; 6];
         if pairs.len() != bytes.len() {
-            return Err(refuse());
+            return Err(reject());
         }
         for (byte, pair) in bytes.iter_mut().zip(pairs) {
             let plain = pair.len() == 2 && pair.bytes().all(|digit| digit.is_ascii_hexdigit());
-            *byte = u8::from_str_radix(pair, 16).ok().filter(|_| plain).ok_or_else(refuse)?;
+            *byte = u8::from_str_radix(pair, 16).ok().filter(|_| plain).ok_or_else(reject)?;
         }
         // Reject multicast addresses.
-        if bytes[0] & 1 == 1 { Err(refuse()) } else { Ok(Self(bytes)) }
+        if bytes[0] & 1 == 1 { Err(reject()) } else { Ok(Self(bytes)) }
     }
 }
 
@@ -380,14 +380,14 @@ impl Attachment {
     /// The interface with the IPv4 default route: the eligible one with the highest priority. Ties are broken by
     /// network name.
     #[must_use]
-    pub fn leading4(&self) -> Option<(&Endpoint, Ipv4Part)> {
+    pub fn primary4(&self) -> Option<(&Endpoint, Ipv4Part)> {
         let leads = first(self.endpoints.iter().filter(|endpoint| !endpoint.internal && endpoint.ipv4().is_some()))?;
         leads.ipv4().map(|part| (leads, part))
     }
 
     /// The interface with the IPv6 default route, chosen the same way.
     #[must_use]
-    pub fn leading6(&self) -> Option<(&Endpoint, Ipv6Part)> {
+    pub fn primary6(&self) -> Option<(&Endpoint, Ipv6Part)> {
         let leads = first(self.endpoints.iter().filter(|endpoint| !endpoint.internal && endpoint.ipv6.is_some()))?;
         leads.ipv6.map(|part| (leads, part))
     }
@@ -655,8 +655,8 @@ impl ContainerRecord {
 
     /// The interfaces and addresses that serve the published ports, one per family.
     pub fn serving(&self) -> impl Iterator<Item = (&Endpoint, IpAddr)> {
-        let ipv4 = self.attachment.leading4().map(|(leading, part)| (leading, IpAddr::V4(part.net.addr())));
-        let ipv6 = self.attachment.leading6().map(|(leading, part)| (leading, IpAddr::V6(part.net.addr())));
+        let ipv4 = self.attachment.primary4().map(|(leading, part)| (leading, IpAddr::V4(part.net.addr())));
+        let ipv6 = self.attachment.primary6().map(|(leading, part)| (leading, IpAddr::V6(part.net.addr())));
         ipv4.into_iter().chain(ipv6)
     }
 }

@@ -11,15 +11,15 @@ use stack_netlink::nftables::{
     Action, AddressFamily, Chain, Condition, Hook, Map, Part, PartType, Rule, Table, Value, ValueType,
 };
 
-use super::datagrams::DatagramServers;
 use super::forwarding::{ClosedLink, ClosedLinks};
 use super::loopback::At;
 use super::request::{ContainerRecord, GatewayMode, NetworkRecord};
+use super::udp_flows::UdpBackends;
 use stack_oci::Protocol;
 
 /// The backends of a table's published UDP ports.
 #[must_use]
-pub fn datagram_servers(table: &Table) -> DatagramServers {
+pub fn udp_backends(table: &Table) -> UdpBackends {
     let mut ports: BTreeMap<&str, u16> = BTreeMap::new();
     for (key, value) in table.map(PUBLISHED_MAP).iter().flat_map(|map| &map.elements) {
         if let ([Part::Protocol(protocol), Part::Port(port)], Value::Goto(chain)) = (&key[..], value)
@@ -28,7 +28,7 @@ pub fn datagram_servers(table: &Table) -> DatagramServers {
             ports.insert(chain, *port);
         }
     }
-    let mut servers = DatagramServers::default();
+    let mut servers = UdpBackends::default();
     for chain in &table.chains {
         let Some(&port) = ports.get(chain.name.as_str()) else { continue };
         for rule in &chain.rules {

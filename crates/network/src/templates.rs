@@ -1,11 +1,11 @@
 //! Docker's configuration networks: stored settings for other networks.
 
-use super::choosing::check_network_name;
+use super::create::check;
 use super::errors::NetworkError;
-use super::making::check;
+use super::events::{ChangedNetwork, NetworkChange};
+use super::ipam::check_network_name;
 use super::networks::{Networks, now};
 use super::request::{NetworkSettings, NetworkTemplate};
-use super::telling::{ChangedNetwork, NetworkChange};
 
 /// The driver name that Docker reports for a configuration network.
 const DRIVER: &str = "null";
@@ -18,7 +18,7 @@ impl Networks {
     pub async fn make_template(&self, name: &str, settings: &NetworkSettings) -> Result<NetworkTemplate, NetworkError> {
         check_network_name(name)?;
         check(settings).map_err(|problem| NetworkError::Settings { problem })?;
-        let _shaping = self.shaping.lock().await;
+        let _shaping = self.topology_lock.lock().await;
         if self.is_name_taken(name) {
             return Err(NetworkError::Exists { name: name.to_owned() });
         }
@@ -31,7 +31,7 @@ impl Networks {
         let failed = |source| NetworkError::Record { name: name.to_owned(), source };
         self.records.put_template(&template).map_err(failed)?;
         self.lock().templates.insert(name.to_owned(), template.clone());
-        self.tell_template(&template, NetworkChange::Created);
+        self.emit_template_event(&template, NetworkChange::Created);
         Ok(template)
     }
 
@@ -40,7 +40,7 @@ impl Networks {
     /// # Errors
     /// Fails if networks were created from it, or the record cannot be removed.
     pub async fn remove_template(&self, name: &str) -> Result<(), NetworkError> {
-        let _shaping = self.shaping.lock().await;
+        let _shaping = self.topology_lock.lock().await;
         let template = {
             let state = self.lock();
             if state.networks.values().any(|network| network.settings.made_from.as_deref() == Some(name)) {
@@ -54,7 +54,7 @@ impl Networks {
         let failed = |source| NetworkError::Record { name: name.to_owned(), source };
         self.records.remove_template(&template).map_err(failed)?;
         self.lock().templates.remove(name);
-        self.tell_template(&template, NetworkChange::Removed);
+        self.emit_template_event(&template, NetworkChange::Removed);
         Ok(())
     }
 
@@ -70,7 +70,7 @@ impl Networks {
         state.networks.contains_key(name) || state.templates.contains_key(name)
     }
 
-    fn tell_template(&self, template: &NetworkTemplate, change: NetworkChange) {
+    fn emit_template_event(&self, template: &NetworkTemplate, change: NetworkChange) {
         let (id, name) = (template.id.clone(), template.name.clone());
         self.teller.tell(|| ChangedNetwork { id, name, driver: DRIVER, change });
     }

@@ -276,11 +276,11 @@ pub fn parse_document(digest: &Digest, bytes: &[u8]) -> Result<Document, Documen
 ///
 /// # Errors
 /// Fails if none matches.
-pub fn choose<'a>(index: &'a Index, wanted: &Platform) -> Result<&'a Descriptor, DocumentError> {
+pub fn choose<'a>(index: &'a Index, requested: &Platform) -> Result<&'a Descriptor, DocumentError> {
     let mut best: Option<(u32, &Descriptor)> = None;
     for descriptor in &index.manifests {
         let fits = match &descriptor.platform {
-            Some(platform) => wanted.suits(platform),
+            Some(platform) => requested.suits(platform),
             // A single-image index may omit the platform, and a nested index always does.
             None if index.manifests.len() == 1 || is_index(descriptor) => Some(0),
             None => None,
@@ -292,7 +292,7 @@ pub fn choose<'a>(index: &'a Index, wanted: &Platform) -> Result<&'a Descriptor,
         }
     }
     best.map(|(_, descriptor)| descriptor).ok_or_else(|| DocumentError::NoPlatform {
-        wanted: wanted.clone(),
+        wanted: requested.clone(),
         available: index
             .manifests
             .iter()

@@ -21,9 +21,9 @@ fn index(platforms: &[Option<Platform>]) -> Index {
     Index { schema_version: 2, media_type: None, manifests }
 }
 
-fn chosen(platforms: &[Option<Platform>], wanted: &Platform) -> Option<usize> {
+fn chosen(platforms: &[Option<Platform>], expected: &Platform) -> Option<usize> {
     let index = index(platforms);
-    let digest = &choose(&index, wanted).ok()?.digest;
+    let digest = &choose(&index, expected).ok()?.digest;
     index.manifests.iter().position(|descriptor| descriptor.digest == *digest)
 }
 
@@ -104,9 +104,9 @@ proptest! {
     fn chosen_image_is_compatible(variants in prop::collection::vec(prop::option::of(1u8..6), 0..6), have in 1u8..6) {
         let offered: Vec<_> =
             variants.iter().map(|level| Some(platform("amd64", level.map(|level| format!("v{level}")).as_deref()))).collect();
-        let wanted = platform("amd64", Some(&format!("v{have}")));
+        let expected = platform("amd64", Some(&format!("v{have}")));
         let best = variants.iter().map(|level| level.unwrap_or(1)).filter(|&level| level <= have).max();
-        prop_assert_eq!(chosen(&offered, &wanted).map(|at| variants[at].unwrap_or(1)), best);
+        prop_assert_eq!(chosen(&offered, &expected).map(|at| variants[at].unwrap_or(1)), best);
     }
 }
 

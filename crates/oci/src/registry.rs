@@ -1,7 +1,7 @@
 //! Pure. Registry names in image names and logins.
 
 /// Docker Hub, which image names may omit.
-const USUAL: &str = "docker.io";
+const DOCKER_HUB: &str = "docker.io";
 
 /// The registry host and port of an image reference. By Docker's rule, it is the part before the first `/` if that
 /// looks like a host (contains `.` or `:`, or is `localhost`), otherwise Docker Hub.
@@ -9,7 +9,7 @@ const USUAL: &str = "docker.io";
 pub fn registry_of(reference: &str) -> &str {
     match reference.split_once('/') {
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => registry_name(host),
-        _ => USUAL,
+        _ => DOCKER_HUB,
     }
 }
 
@@ -19,7 +19,7 @@ pub fn registry_of(reference: &str) -> &str {
 pub fn registry_name(address: &str) -> &str {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
     match rest.split('/').next().unwrap_or_default() {
-        "index.docker.io" | "registry-1.docker.io" | "registry.hub.docker.com" => USUAL,
+        "index.docker.io" | "registry-1.docker.io" | "registry.hub.docker.com" => DOCKER_HUB,
         host => host,
     }
 }

@@ -56,7 +56,7 @@ struct Layer {
 
 /// The payload digests and signatures in a manifest at [`signature_tag`].
 #[must_use]
-pub fn signed_texts(manifest: &[u8]) -> Vec<(Digest, String)> {
+pub fn signed_payloads(manifest: &[u8]) -> Vec<(Digest, String)> {
     let layers = serde_json::from_slice::<Layers>(manifest).map_or_else(|_| Vec::new(), |manifest| manifest.layers);
     let signed = layers.into_iter().filter(|layer| layer.media_type == SIMPLE_SIGNING);
     signed.filter_map(|mut layer| Some((layer.digest, layer.annotations.remove(SIGNATURE)?))).collect()
@@ -165,7 +165,7 @@ mod tests {
             {{"mediaType":"other","digest":"{image}","size":1}}]}}"#,
             Digest::of(text.as_bytes())
         );
-        let texts = signed_texts(manifest.as_bytes());
+        let texts = signed_payloads(manifest.as_bytes());
         assert_eq!(texts, [(Digest::of(text.as_bytes()), "MEU=".to_owned())]);
         let signature = of_text(text.clone().into_bytes(), "MEU=".to_owned()).unwrap();
         assert_eq!((signature.image, signature.signed), (image.clone(), text.into_bytes()));
@@ -194,7 +194,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_text_does_not_panic(text in "\\PC{0,200}") {
-            let _ = (signed_texts(text.as_bytes()), bundles(text.as_bytes()), of_text(text.clone().into_bytes(), String::new()));
+            let _ = (signed_payloads(text.as_bytes()), bundles(text.as_bytes()), of_text(text.clone().into_bytes(), String::new()));
             let _ = of_bundle(text.as_bytes(), |text| Some(text.as_bytes().to_vec()));
         }
     }

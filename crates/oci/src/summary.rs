@@ -9,7 +9,7 @@ use crate::digest::Digest;
 use crate::document::{DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST};
 
 /// Maximum references per manifest.
-const MOST_REFERENCES: usize = 4096;
+const MAX_REFERENCES: usize = 4096;
 
 /// The metadata of a manifest, index or artifact in a registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -45,7 +45,7 @@ pub enum SummaryError {
     OtherType { stated: String, requested: String },
     #[error("`{0}` is not a manifest media type")]
     UnknownType(String),
-    #[error("it references more than {MOST_REFERENCES} documents and layers")]
+    #[error("it references more than {MAX_REFERENCES} documents and layers")]
     TooMany,
 }
 
@@ -103,7 +103,7 @@ impl ManifestSummary {
             _ => return Err(SummaryError::UnknownType(media_type.chars().take(200).collect())),
         };
         let manifests = manifests.unwrap_or_default();
-        if layers.len() + manifests.len() > MOST_REFERENCES {
+        if layers.len() + manifests.len() > MAX_REFERENCES {
             return Err(SummaryError::TooMany);
         }
         let of_config = config.as_ref().map(|config| config.media_type.clone()).filter(|kind| !kind.is_empty());
@@ -182,13 +182,14 @@ mod tests {
 
     #[test]
     fn other_documents_are_rejected_with_a_reason() {
-        let refused =
+        let rejected =
             |requested, text: &str| ManifestSummary::read(requested, text.as_bytes()).unwrap_err().to_string();
-        assert!(refused(None, "[]").contains("not a valid manifest"));
-        assert!(refused(None, r#"{"schemaVersion":1}"#).contains("schema 1"));
-        assert!(refused(Some("text/plain"), "{}").contains("`text/plain`"));
+        assert!(rejected(None, "[]").contains("not a valid manifest"));
+        assert!(rejected(None, r#"{"schemaVersion":1}"#).contains("schema 1"));
+        assert!(rejected(Some("text/plain"), "{}").contains("`text/plain`"));
         assert!(
-            refused(Some(OCI_INDEX), &format!(r#"{{"mediaType":"{OCI_MANIFEST}"}}"#)).contains("the request specifies")
+            rejected(Some(OCI_INDEX), &format!(r#"{{"mediaType":"{OCI_MANIFEST}"}}"#))
+                .contains("the request specifies")
         );
     }
 

@@ -16,11 +16,11 @@ use crate::command::Command;
 use crate::moves::VolumeChange;
 use crate::rejected::Rejected;
 use crate::state::State;
-use crate::{files, guests, images, moves, networks, reconciliation, restart, volumes};
+use crate::{guests, images, moves, networks, reconciliation, restart, secrets, volumes};
 use announcements::announce;
 use nodes::{add_node, remove_node, set_role};
 use stacks::{Scope, put_stack, remove_stack, scale};
-pub(crate) use stacks::{can_roll_back, go_round_together};
+pub(crate) use stacks::{can_roll_back, restart_dependents};
 pub use tasks::is_news;
 use tasks::{Loads, commit, lose, take_report};
 
@@ -74,7 +74,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
     }
     let (before, proposal) = (state.clone(), entry.proposal);
     let decided = reconciliation::decided_by(state, &command);
-    let outcome = carry_out(state, entry, command)
+    let outcome = execute(state, entry, command)
         .map(|applied| Applied { changed: reconciliation::note_decided(state, decided) || applied.changed, ..applied });
     if outcome.is_ok() {
         announce(&before, state);
@@ -85,7 +85,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
     outcome
 }
 
-fn carry_out(state: &mut State, entry: Entry, command: Command) -> Result<Applied, Rejected> {
+fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied, Rejected> {
     if let Command::Initialize { identity } = command {
         if state.identity.is_some() {
             return Err(Rejected::AlreadyInitialized);
@@ -202,21 +202,21 @@ fn carry_out(state: &mut State, entry: Entry, command: Command) -> Result<Applie
             let is_news = state.cluster_backups.insert(node, last.clone()) != Some(last);
             Ok(if is_news { changed(state) } else { unchanged(state) })
         }
-        Command::DeclareGuests { node, said, guests } => {
-            let is_news = guests::declare(state, node, said, &guests)?;
+        Command::DeclareGuests { node, said: message, guests } => {
+            let is_news = guests::declare(state, node, message, &guests)?;
             Ok(if is_news { changed(state) } else { unchanged(state) })
         }
         Command::PutNetwork { name, spec } => {
-            networks::put_by_hand(state, &name, spec)?;
+            networks::put_standalone(state, &name, spec)?;
             Ok(changed(state))
         }
         Command::RemoveNetwork { name } => {
-            networks::remove_by_hand(state, &name)?;
+            networks::remove_standalone(state, &name)?;
             Ok(changed(state))
         }
         Command::ForgetVolume { name } => {
             volumes::forget(state, &name)?;
-            if state.controllers_know(MOVES_VOLUMES) {
+            if state.controllers_support(MOVES_VOLUMES) {
                 lose_tasks_with(state, &name);
             }
             Ok(changed(state))
@@ -273,15 +273,15 @@ fn carry_out(state: &mut State, entry: Entry, command: Command) -> Result<Applie
             Ok(changed(state))
         }
         Command::CreateFile { kind, name, labels, id, content } => {
-            files::create(state, kind, name, labels, id, content)?;
+            secrets::create(state, kind, name, labels, id, content)?;
             Ok(changed(state))
         }
         Command::LabelFile { kind, name, labels, expected_revision } => {
-            files::label(state, kind, &name, labels, expected_revision)?;
+            secrets::label(state, kind, &name, labels, expected_revision)?;
             Ok(changed(state))
         }
         Command::RemoveFile { kind, name } => {
-            files::remove(state, kind, &name)?;
+            secrets::remove(state, kind, &name)?;
             Ok(changed(state))
         }
         Command::Commit { plan } => {

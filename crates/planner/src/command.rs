@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 use stack_model::address_pools::AddressPools;
 use stack_model::spec::{NetworkSpec, StackSpec};
 use stack_model::{
-    Availability, Content, ContentId, Contents, Digest, FileKind, GuestWishes, HostState, NodeDescription, NodeId,
-    NodeRole, Readiness, RegistryCredential, Report, ServiceKey, ServiceName, Slot, StackName, TaskId, Timestamp,
+    AttachmentRequests, Availability, Content, ContentId, Contents, Digest, FileKind, HostState, NodeDescription,
+    NodeId, NodeRole, Readiness, RegistryCredential, Report, ServiceKey, ServiceName, Slot, StackName, TaskId,
+    Timestamp,
 };
 
 use crate::guests::Said;
@@ -162,7 +163,7 @@ pub enum Command {
         /// The declaration's sequence number.
         said: Said,
         /// The containers, by network.
-        guests: GuestWishes,
+        guests: AttachmentRequests,
     },
     /// Creates or changes a network outside of any stack.
     PutNetwork { name: String, spec: NetworkSpec },

@@ -39,7 +39,9 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
     for item in before.tasks.diff(&after.tasks) {
         match item {
             DiffItem::Add(_, new) => kinds.push(task(after, new)),
-            DiffItem::Update { old: (_, old), new: (_, new) } if has_moved_on(old, new) => kinds.push(task(after, new)),
+            DiffItem::Update { old: (_, old), new: (_, new) } if has_progressed(old, new) => {
+                kinds.push(task(after, new))
+            }
             // The task's end was already reported; deleting it is not an event.
             DiffItem::Update { .. } | DiffItem::Remove(..) => {}
         }
@@ -151,7 +153,7 @@ fn update(key: &ServiceKey, old: &Service, new: &Service) -> Option<EventKind> {
 }
 
 /// Whether a task changed enough for an event. Message changes do not count, because agents report every retry delay.
-fn has_moved_on(old: &Task, new: &Task) -> bool {
+fn has_progressed(old: &Task, new: &Task) -> bool {
     (old.status.phase, old.status.ready, old.status.restarts)
         != (new.status.phase, new.status.ready, new.status.restarts)
 }

@@ -4,7 +4,7 @@
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::{Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
 
-use crate::rollout::{is_current, wanted_slots};
+use crate::rollout::{desired_slots, is_current};
 use crate::state::{Service, State, UpdateState};
 
 /// Why the service cannot start tasks yet, or `None` if its dependencies are met.
@@ -21,7 +21,7 @@ fn unmet_dependency(state: &State, key: &ServiceKey, name: &ServiceName, depende
     if service.stopped {
         return if dependency.optional { None } else { waiting("to be restarted") };
     }
-    let slots = wanted_slots(state, &other, service).into_iter().filter(|slot| !is_away(state, *slot));
+    let slots = desired_slots(state, &other, service).into_iter().filter(|slot| !is_away(state, *slot));
     let reached = |slot: Slot| {
         let mut tasks = state.tasks_of(&other).filter(|task| task.slot == slot && is_current(service, task));
         tasks.any(|task| has_reached(state, task, dependency.condition))

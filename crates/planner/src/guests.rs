@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use stack_model::{GuestAnswer, GuestWishes, NodeId, Wish};
+use stack_model::{AttachmentRequests, AttachmentResponse, NodeId, Wish};
 
 use crate::encryption;
 use crate::networks::{Network, settle_hosts, sweep};
@@ -36,7 +36,7 @@ pub struct Said {
 }
 
 /// Why a container cannot join a network, or `None` if it can.
-fn refusal(state: &State, node: NodeId, name: &str, container: &str, wish: &Wish) -> Option<String> {
+fn rejection(state: &State, node: NodeId, name: &str, container: &str, request: &Wish) -> Option<String> {
     let Some(network) = state.networks.get(name) else { return Some(format!("network {name} not found")) };
     if !network.spec.attachable {
         // Matches Docker's error text.
@@ -51,8 +51,8 @@ fn refusal(state: &State, node: NodeId, name: &str, container: &str, wish: &Wish
     if let Some(reason) = unable {
         return Some(format!("network {name} is encrypted, and this host cannot join it: {reason}"));
     }
-    let wanted = match wanted_number(network, wish) {
-        Ok(wanted) => wanted,
+    let desired = match wanted_number(network, request) {
+        Ok(desired) => desired,
         Err(address) => {
             let subnets: Vec<String> = network.subnets.iter().map(ToString::to_string).collect();
             let subnets = subnets.join(", ");
@@ -61,11 +61,11 @@ fn refusal(state: &State, node: NodeId, name: &str, container: &str, wish: &Wish
             ));
         }
     };
-    if let Some(number) = wanted.filter(|number| network.is_used(*number)) {
+    if let Some(number) = desired.filter(|number| network.is_used(*number)) {
         let taken = network.addresses(number).first().map(ToString::to_string).unwrap_or_default();
         return Some(format!("Address already in use: {taken} on the network `{name}`"));
     }
-    let needed = u32::from(wanted.is_none()) + u32::from(!network.hosts.contains_key(&node));
+    let needed = u32::from(desired.is_none()) + u32::from(!network.hosts.contains_key(&node));
     if network.free() < needed {
         return Some(format!("the network `{name}` has no free address: {} are in use", network.capacity()));
     }
@@ -73,9 +73,9 @@ fn refusal(state: &State, node: NodeId, name: &str, container: &str, wish: &Wish
 }
 
 /// The offset of the requested addresses, which must be the same in both families.
-fn wanted_number(network: &Network, wish: &Wish) -> Result<Option<u32>, IpAddr> {
+fn wanted_number(network: &Network, request: &Wish) -> Result<Option<u32>, IpAddr> {
     let mut found = None;
-    for address in [wish.address.map(IpAddr::V4), wish.address6.map(IpAddr::V6)].into_iter().flatten() {
+    for address in [request.address.map(IpAddr::V4), request.address6.map(IpAddr::V6)].into_iter().flatten() {
         let number = network.number_of(address).ok_or(address)?;
         if found.is_some_and(|other| other != number) {
             return Err(address);
@@ -90,63 +90,71 @@ fn wanted_number(network: &Network, wish: &Wish) -> Result<Option<u32>, IpAddr> 
 pub fn guest_answers(
     state: &State,
     node: NodeId,
-    wishes: &GuestWishes,
-) -> BTreeMap<String, BTreeMap<String, GuestAnswer>> {
-    let answer = |name: &String, container: &String, wish: &Wish| {
+    requests: &AttachmentRequests,
+) -> BTreeMap<String, BTreeMap<String, AttachmentResponse>> {
+    let response = |name: &String, container: &String, request: &Wish| {
         let network = state.networks.get(name);
         let guest = network.and_then(|network| network.guests.get(container)).filter(|guest| guest.node == node);
         match (network, guest) {
-            (Some(network), Some(guest)) => GuestAnswer::Addresses(network.addresses(guest.number)),
-            _ => GuestAnswer::Refused(refusal(state, node, name, container, wish).unwrap_or_else(|| {
+            (Some(network), Some(guest)) => AttachmentResponse::Addresses(network.addresses(guest.number)),
+            _ => AttachmentResponse::Refused(rejection(state, node, name, container, request).unwrap_or_else(|| {
                 // It was rejected when applied but would be accepted now, so a retry will succeed.
                 "the network changed concurrently: try again".to_owned()
             })),
         }
     };
-    let of = |(name, wanted): (&String, &BTreeMap<String, Wish>)| {
-        let answers = wanted.iter().map(|(container, wish)| (container.clone(), answer(name, container, wish)));
-        (name.clone(), answers.collect())
+    let of = |(name, desired): (&String, &BTreeMap<String, Wish>)| {
+        let responses =
+            desired.iter().map(|(container, request)| (container.clone(), response(name, container, request)));
+        (name.clone(), responses.collect())
     };
-    wishes.iter().map(of).collect()
+    requests.iter().map(of).collect()
 }
 
 /// Whether the state already matches a host's declaration as far as possible. The leader checks this before writing it
 /// to the log.
 #[must_use]
-pub fn are_as_declared(state: &State, node: NodeId, wishes: &GuestWishes) -> bool {
-    let mut left = wishes.values().map(BTreeMap::len).sum::<usize>();
+pub fn are_as_declared(state: &State, node: NodeId, requests: &AttachmentRequests) -> bool {
+    let mut left = requests.values().map(BTreeMap::len).sum::<usize>();
     for (name, network) in &state.networks {
         for (container, guest) in network.guests.iter().filter(|(_, guest)| guest.node == node) {
-            match wishes.get(name).and_then(|wanted| wanted.get(container)) {
-                Some(wish) if wish.names == guest.names => left -= 1,
+            match requests.get(name).and_then(|desired| desired.get(container)) {
+                Some(request) if request.names == guest.names => left -= 1,
                 _ => return false,
             }
         }
     }
-    let refused =
-        |name: &String, container: &String, wish: &Wish| refusal(state, node, name, container, wish).is_some();
-    let missing = wishes.iter().flat_map(|(name, wanted)| wanted.iter().map(move |(id, wish)| (name, id, wish)));
-    let possible = missing.filter(|(name, container, wish)| {
+    let rejected =
+        |name: &String, container: &String, request: &Wish| rejection(state, node, name, container, request).is_some();
+    let missing =
+        requests.iter().flat_map(|(name, desired)| desired.iter().map(move |(id, request)| (name, id, request)));
+    let possible = missing.filter(|(name, container, request)| {
         let has = state.networks.get(*name).is_some_and(|network| network.guests.contains_key(*container));
-        !has && !refused(name, container, wish)
+        !has && !rejected(name, container, request)
     });
     left == 0 || possible.count() == 0
 }
 
 /// Applies a host's declaration. Invalid requests are skipped; [`guest_answers`] reports why.
-pub(crate) fn declare(state: &mut State, node: NodeId, said: Said, wishes: &GuestWishes) -> Result<bool, Rejected> {
+pub(crate) fn declare(
+    state: &mut State,
+    node: NodeId,
+    message: Said,
+    requests: &AttachmentRequests,
+) -> Result<bool, Rejected> {
     if !state.nodes.contains_key(&node) {
         return Err(Rejected::UnknownNode { node });
     }
-    if state.said.get(&node).is_some_and(|last| last.life == said.life && last.sequence >= said.sequence) {
+    if state.said.get(&node).is_some_and(|last| last.life == message.life && last.sequence >= message.sequence) {
         return Ok(false);
     }
-    state.said.insert(node, said);
-    let mut touched =
-        release(state, node, |name, container| wishes.get(name).is_some_and(|wanted| wanted.contains_key(container)));
-    for (name, wanted) in wishes {
-        for (container, wish) in wanted {
-            touched |= join(state, node, name, container, wish);
+    state.said.insert(node, message);
+    let mut touched = release(state, node, |name, container| {
+        requests.get(name).is_some_and(|desired| desired.contains_key(container))
+    });
+    for (name, desired) in requests {
+        for (container, request) in desired {
+            touched |= join(state, node, name, container, request);
         }
     }
     if touched {
@@ -156,26 +164,26 @@ pub(crate) fn declare(state: &mut State, node: NodeId, said: Said, wishes: &Gues
 }
 
 /// Attaches one container to a network, or updates its names there.
-fn join(state: &mut State, node: NodeId, name: &str, container: &str, wish: &Wish) -> bool {
+fn join(state: &mut State, node: NodeId, name: &str, container: &str, request: &Wish) -> bool {
     let present = state.networks.get(name).and_then(|network| network.guests.get(container)).cloned();
     match present {
-        Some(guest) if guest.node == node && guest.names == wish.names => return false,
+        Some(guest) if guest.node == node && guest.names == request.names => return false,
         Some(guest) if guest.node == node => {
             if let Some(network) = state.networks.get_mut(name) {
-                network.guests.insert(container.to_owned(), Guest { names: wish.names.clone(), ..guest });
+                network.guests.insert(container.to_owned(), Guest { names: request.names.clone(), ..guest });
             }
         }
         Some(_) | None => {
-            if refusal(state, node, name, container, wish).is_some() {
+            if rejection(state, node, name, container, request).is_some() {
                 return false;
             }
             let Some(network) = state.networks.get_mut(name) else { return false };
-            let number = match wanted_number(network, wish) {
+            let number = match wanted_number(network, request) {
                 Ok(Some(number)) => network.take_number(number),
                 Ok(None) | Err(_) => network.take(),
             };
             let Some(number) = number else { return false };
-            network.guests.insert(container.to_owned(), Guest { node, number, names: wish.names.clone() });
+            network.guests.insert(container.to_owned(), Guest { node, number, names: request.names.clone() });
         }
     }
     settle_hosts(state, name);

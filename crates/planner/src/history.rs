@@ -16,9 +16,9 @@ use crate::limits::written_size;
 use crate::state::{Stack, State};
 
 /// The number of versions kept in addition to the current one.
-const MOST_VERSIONS: usize = 10;
+const MAX_VERSIONS: usize = 10;
 /// The maximum total size of those versions in bytes, including contents that only they reference.
-const MOST_BYTES: u64 = 4 << 20;
+const MAX_BYTES: u64 = 4 << 20;
 
 /// One version of a stack.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub struct Version {
 
 /// Records a new version of a stack. `before` is the previous stack, if it existed.
 pub(crate) fn note(state: &mut State, name: &StackName, before: Option<&Stack>, entry: &Entry, scaled: bool) {
-    if !state.controllers_know(RUNS_JOBS) {
+    if !state.controllers_support(RUNS_JOBS) {
         return;
     }
     let mut versions = before.map(|stack| stack.versions.clone()).unwrap_or_default();
@@ -66,19 +66,19 @@ pub(crate) fn note(state: &mut State, name: &StackName, before: Option<&Stack>, 
 /// Drops a stack's oldest versions until it is within the count and size limits.
 fn trim(state: &mut State, name: &StackName) {
     let Some(stack) = state.stacks.get(name) else { return };
-    let former = stack.versions.len().saturating_sub(1);
+    let previous = stack.versions.len().saturating_sub(1);
     let mut named: BTreeSet<ContentId> = contents(&stack.spec).cloned().collect();
     let mut bytes = 0_u64;
     let fits = |spec: &Arc<StackSpec>| {
         let new: Vec<&ContentId> = contents(spec).filter(|id| named.insert((*id).clone())).collect();
         let held = new.into_iter().filter_map(|id| state.contents.get(id)).map(|content| content.0.len() as u64);
         bytes = bytes.saturating_add(written_size(spec)).saturating_add(held.sum());
-        bytes <= MOST_BYTES
+        bytes <= MAX_BYTES
     };
     let specs = stack.versions.iter().rev().filter_map(|version| version.spec.as_ref());
-    let kept = specs.take(MOST_VERSIONS).map(fits).take_while(|fits| *fits).count();
+    let kept = specs.take(MAX_VERSIONS).map(fits).take_while(|fits| *fits).count();
     if let Some(stack) = state.stacks.get_mut(name) {
-        stack.versions.drain(..former.saturating_sub(kept));
+        stack.versions.drain(..previous.saturating_sub(kept));
     }
 }
 
@@ -97,35 +97,35 @@ impl Stack {
     /// The rollback target and its revision: the given revision, or else the previous version.
     #[must_use]
     pub fn version(&self, revision: Option<u64>) -> Option<(u64, &StackSpec)> {
-        let mut former = self.former();
-        let found = former.find(|(version, _)| revision.is_none_or(|revision| version.revision == revision));
+        let mut previous = self.former();
+        let found = previous.find(|(version, _)| revision.is_none_or(|revision| version.revision == revision));
         found.map(|(version, spec)| (version.revision, &**spec))
     }
 
     /// The current specification with one service reverted to before its last change, and the revision that the service
     /// comes from.
     #[must_use]
-    pub fn with_former_service(&self, name: &ServiceName) -> Option<(u64, StackSpec)> {
+    pub fn with_previous_service(&self, name: &ServiceName) -> Option<(u64, StackSpec)> {
         let differs =
-            |former: &StackSpec| former.services.contains_key(name) && !is_same_service(former, &self.spec, name);
+            |previous: &StackSpec| previous.services.contains_key(name) && !is_same_service(previous, &self.spec, name);
         self.spec.services.get(name)?;
-        let (version, former) = self.former().find(|(_, spec)| differs(spec))?;
+        let (version, previous) = self.former().find(|(_, spec)| differs(spec))?;
         let mut spec = StackSpec::clone(&self.spec);
-        spec.services.insert(name.clone(), former.services.get(name)?.clone());
+        spec.services.insert(name.clone(), previous.services.get(name)?.clone());
         // The service may need resources that have since left the stack. Existing ones are kept for the other services,
         // except for files that only this service reads.
         let others = |kind: FileKind, key: &str| {
             let mut others = self.spec.services.iter().filter(|(other, _)| *other != name);
             others.any(|(_, other)| other.container.files(kind).iter().any(|reference| reference.source == key))
         };
-        for (key, network) in &former.networks {
+        for (key, network) in &previous.networks {
             spec.networks.entry(key.clone()).or_insert_with(|| network.clone());
         }
-        for (key, volume) in &former.volumes {
+        for (key, volume) in &previous.volumes {
             spec.volumes.entry(key.clone()).or_insert_with(|| volume.clone());
         }
         for kind in [FileKind::Secret, FileKind::Config] {
-            for (key, file) in former.files(kind) {
+            for (key, file) in previous.files(kind) {
                 if !spec.files(kind).contains_key(key) || !others(kind, key) {
                     spec.files_mut(kind).insert(key.clone(), file.clone());
                 }
@@ -138,7 +138,7 @@ impl Stack {
     #[must_use]
     pub fn changes(&self) -> Vec<(&Version, Vec<String>)> {
         let mut before: Option<&StackSpec> = None;
-        let told = self.versions.iter().map(|version| {
+        let reported = self.versions.iter().map(|version| {
             let spec = version.spec.as_deref().unwrap_or(&self.spec);
             let words = match before {
                 Some(before) => differences(before, spec),
@@ -148,7 +148,7 @@ impl Stack {
             before = Some(spec);
             (version, words)
         });
-        told.collect()
+        reported.collect()
     }
 }
 

@@ -270,13 +270,13 @@ pub fn user(state: &State, image: &Digest) -> Option<ServiceKey> {
         specs.flat_map(|spec| spec.container.image_digests()).any(|digest| is_it(Some(digest)))
     };
     state.services.iter().find(uses).map(|(key, _)| key.clone()).or_else(|| {
-        let is_kept = is_shipped(state, image) || state.controllers_know(KEEPS_HISTORY_IMAGES);
-        is_kept.then(|| former_user(state, &is_it))?
+        let is_kept = is_shipped(state, image) || state.controllers_support(KEEPS_HISTORY_IMAGES);
+        is_kept.then(|| previous_user(state, &is_it))?
     })
 }
 
 /// A service whose stack history references an image. No registry could supply it for a rollback.
-fn former_user(state: &State, is_it: &dyn Fn(Option<&Digest>) -> bool) -> Option<ServiceKey> {
+fn previous_user(state: &State, is_it: &dyn Fn(Option<&Digest>) -> bool) -> Option<ServiceKey> {
     let specs = state
         .stacks
         .values()
@@ -330,9 +330,9 @@ pub(crate) fn put(state: &mut State, new: NewManifest) -> Result<bool, Rejected>
     if stored.keepers.is_empty() {
         stored.keepers.insert(node);
     }
-    let former = tag.as_ref().and_then(|tag| tagged(state, &repository, tag)).cloned();
-    if let Some(former) = former {
-        touch(state, &former);
+    let previous = tag.as_ref().and_then(|tag| tagged(state, &repository, tag)).cloned();
+    if let Some(previous) = previous {
+        touch(state, &previous);
     }
     let repository = state.images.repositories.entry(repository).or_default();
     repository.manifests.insert(digest.clone());
@@ -351,7 +351,7 @@ pub(crate) fn put(state: &mut State, new: NewManifest) -> Result<bool, Rejected>
 
 /// Resets a manifest's age when it loses a tag.
 fn touch(state: &mut State, digest: &Digest) {
-    let (now, is_known) = (state.time, state.controllers_know(KEEPS_HISTORY_IMAGES));
+    let (now, is_known) = (state.time, state.controllers_support(KEEPS_HISTORY_IMAGES));
     if is_known && let Some(stored) = state.images.manifests.get_mut(digest) {
         stored.changed_at = now;
     }
@@ -391,7 +391,7 @@ pub(crate) fn remove(state: &mut State, name: &str, target: &ImageTarget, sweep:
         return Err(Rejected::ImageInUse { image: target.in_repository(name), service });
     }
     let mut spared = Vec::new();
-    if state.controllers_know(KEEPS_HISTORY_IMAGES) {
+    if state.controllers_support(KEEPS_HISTORY_IMAGES) {
         let family = if goes { family(state, repository, &digest) } else { BTreeSet::new() };
         spared.extend(repository.manifests.iter().filter(|other| !family.contains(*other)).cloned());
     }
@@ -497,7 +497,7 @@ pub(crate) fn prune(state: &mut State, before: Timestamp, all: bool) -> bool {
         let Some(repository) = state.images.repositories.get(&name) else { continue };
         let kept: Vec<Digest> = repository.manifests.iter().filter(young).cloned().collect();
         // The children of an index are older than the loss of its tag, so spare them explicitly.
-        let spared = if state.controllers_know(KEEPS_HISTORY_IMAGES) { kept.as_slice() } else { &[] };
+        let spared = if state.controllers_support(KEEPS_HISTORY_IMAGES) { kept.as_slice() } else { &[] };
         drop_unneeded(state, &name, spared);
         if let Some(repository) = state.images.repositories.get_mut(&name) {
             repository.manifests.extend(kept);
@@ -542,7 +542,7 @@ pub(crate) fn report(state: &mut State, node: NodeId, present: &BTreeSet<Digest>
 
 /// Whether a report changes anything.
 #[must_use]
-pub fn is_report_news(state: &State, node: NodeId, present: &BTreeSet<Digest>) -> bool {
+pub fn report_changes_state(state: &State, node: NodeId, present: &BTreeSet<Digest>) -> bool {
     state.images.manifests.iter().any(|(digest, stored)| stored.holders.contains(&node) != present.contains(digest))
 }
 

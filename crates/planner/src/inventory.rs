@@ -28,7 +28,7 @@ pub struct VolumeCopy {
 #[must_use]
 pub fn is_reporting(state: &State, node: NodeId) -> bool {
     state.nodes.get(&node).is_some_and(|node| node.description.protocol >= REPORTS_VOLUMES)
-        && state.controllers_know(REPORTS_VOLUMES)
+        && state.controllers_support(REPORTS_VOLUMES)
 }
 
 /// Discards generations that come from another cluster.
@@ -67,8 +67,8 @@ pub fn holders(state: &State, name: &str) -> BTreeSet<NodeId> {
     }
     let home = state.volumes.get(name);
     // A host that left and rejoined is a new node with the same disk.
-    let least = home.map(|home| expected(state, name, home.last)).unwrap_or_default();
-    let usable = || copies(state, name).filter(|(_, copy)| !copy.outdated && copy.identity.satisfies(&least));
+    let min = home.map(|home| expected(state, name, home.last)).unwrap_or_default();
+    let usable = || copies(state, name).filter(|(_, copy)| !copy.outdated && copy.identity.satisfies(&min));
     let newest = usable().map(|(_, copy)| copy.identity.generation).max();
     usable().filter(|(_, copy)| Some(copy.identity.generation) == newest).map(|(node, _)| node).collect()
 }
@@ -198,12 +198,12 @@ pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) 
     let copies = state.inventories.get(&node).into_iter().flatten();
     let newest: Vec<String> = copies.filter(is_newest).map(|(name, _)| name.clone()).collect();
     for name in &newest {
-        let former = state.volumes.get(name).map(|home| home.last).filter(|former| is_reporting(state, *former));
+        let previous = state.volumes.get(name).map(|home| home.last).filter(|previous| is_reporting(state, *previous));
         settle(state, name, node);
         // A promotion left superseded data there.
         let until = expected(state, name, node).generation.saturating_sub(1);
         if let Some(home) = state.volumes.get_mut(name) {
-            home.superseded.extend(former.map(|former| (former, until)));
+            home.superseded.extend(previous.map(|previous| (previous, until)));
         }
     }
     newest
@@ -253,8 +253,8 @@ pub(crate) fn confirm(state: &mut State, id: TaskId, inventory: Option<&Inventor
     for name in volumes::local_volumes(&task.spec, task.slot) {
         // Otherwise a service that last ran on a removed node would not follow the current data.
         if let Some(home) = state.volumes.get_mut(name.as_ref()) {
-            for former in home.nodes().into_iter().filter(|node| !state.nodes.contains_key(node)) {
-                home.leave(former);
+            for previous in home.nodes().into_iter().filter(|node| !state.nodes.contains_key(node)) {
+                home.leave(previous);
             }
         }
         let found = inventory.and_then(|inventory| inventory.volumes.get(name.as_ref()));

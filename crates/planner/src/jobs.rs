@@ -5,8 +5,8 @@ use stack_model::spec::ServiceMode;
 use stack_model::{Availability, DesiredState, NodeId, Phase, Readiness, ServiceKey, Slot, Task, Timestamp};
 
 use crate::rollout::{
-    Needs, Start, forget_history, is_current, rejected_pause, rejecting_nodes, rest, retire, tasks_by_slot,
-    wanted_slots,
+    Needs, Start, desired_slots, forget_history, is_current, rejected_backoff, rejecting_nodes, rest, retire,
+    tasks_by_slot,
 };
 use crate::schedule;
 use crate::state::{Service, State};
@@ -21,18 +21,18 @@ pub(crate) fn has_succeeded(state: &State, key: &ServiceKey, service: &Service, 
 }
 
 /// The number of slots that may run concurrently. `None` means all.
-fn most_at_once(service: &Service) -> Option<usize> {
+fn max_concurrent_slots(service: &Service) -> Option<usize> {
     match service.spec.mode {
-        ServiceMode::ReplicatedJob { max_concurrent: most @ 1.., .. } => usize::try_from(most).ok(),
+        ServiceMode::ReplicatedJob { max_concurrent: max @ 1.., .. } => usize::try_from(max).ok(),
         _ => None,
     }
 }
 
 /// Whether a slot may run within the concurrency limit.
 pub(crate) fn has_room(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> bool {
-    let Some(most) = most_at_once(service) else { return true };
+    let Some(max) = max_concurrent_slots(service) else { return true };
     let others = state.tasks_of(key).filter(|task| task.slot != slot && schedule::occupies_slot(state, task));
-    others.take(most).count() < most
+    others.take(max).count() < max
 }
 
 pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, now: Timestamp) -> Needs<'a> {
@@ -41,9 +41,9 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
         // A new version replaces all running tasks at once.
         needs.update = Some(None);
     }
-    let wanted = wanted_slots(state, key, service);
-    for (slot, tasks) in &tasks_by_slot(state, key, &wanted) {
-        if wanted.contains(slot) {
+    let desired = desired_slots(state, key, service);
+    for (slot, tasks) in &tasks_by_slot(state, key, &desired) {
+        if desired.contains(slot) {
             forget_history(service, tasks, &mut needs);
             stand(state, key, service, *slot, tasks, now, &mut needs);
         } else if !service.removing
@@ -56,7 +56,7 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
         }
     }
     let running = || state.tasks_of(key).filter(|task| schedule::occupies_slot(state, task)).count();
-    needs.room = most_at_once(service).map(|most| most.saturating_sub(running()));
+    needs.room = max_concurrent_slots(service).map(|max| max.saturating_sub(running()));
     needs
 }
 
@@ -109,7 +109,7 @@ fn stand<'a>(
     let last = tasks.last().filter(|last| last.desired == DesiredState::Running && is_current(service, last));
     match last.map(|last| (last.status.phase, last.ended_at)) {
         Some((Phase::Rejected, ended)) => {
-            let until = ended.unwrap_or(now) + rejected_pause(service, tasks);
+            let until = ended.unwrap_or(now) + rejected_backoff(service, tasks);
             if until > now {
                 needs.wake(until);
             } else {

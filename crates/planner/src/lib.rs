@@ -4,14 +4,13 @@
 //! [`assignment`](assignment()) is the view of one node. Time, ids and randomness are arguments, so the same entries lead to the
 //! same state on every controller and in tests.
 
-mod answers;
 pub mod apply;
 pub mod assignment;
 pub mod backups;
 pub mod command;
+mod dedup;
 mod encryption;
 pub mod events;
-pub mod files;
 mod gates;
 mod guests;
 pub mod history;
@@ -35,6 +34,7 @@ pub mod removal;
 pub mod restart;
 mod rollout;
 mod schedule;
+pub mod secrets;
 pub mod standby;
 pub mod state;
 pub mod status;

@@ -16,17 +16,17 @@ use crate::rejected::Rejected;
 use crate::state::State;
 
 /// The maximum total size of one stack's task specs. Snapshots and assignments hold one per task.
-const MOST_TASK_BYTES: u64 = 256 * 1024 * 1024;
+const MAX_TASK_BYTES: u64 = 256 * 1024 * 1024;
 /// The maximum length of a label key or registry name, the same as for a host name.
-const LONGEST_NAME: usize = 253;
-const LONGEST_LABEL: usize = 4096;
+const MAX_NAME: usize = 253;
+const MAX_LABEL: usize = 4096;
 /// Large, because a password may be a key file.
-const LONGEST_PASSWORD: usize = 64 * 1024;
-const MOST_LABELS: usize = 256;
+const MAX_PASSWORD: usize = 64 * 1024;
+const MAX_LABELS: usize = 256;
 /// The maximum size of a manifest summary: its references and signature annotations.
-const LARGEST_MANIFEST: u64 = 512 * 1024;
+const MAX_MANIFEST: u64 = 512 * 1024;
 /// The maximum size of a node description.
-const LONGEST_DESCRIPTION: u64 = 64 * 1024;
+const MAX_DESCRIPTION: u64 = 64 * 1024;
 
 /// Checks a command against the controller's current `state` before it is proposed.
 ///
@@ -46,27 +46,27 @@ pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
             registry_name(registry)?;
             match credential {
                 Some(credential) => {
-                    text("a registry's user name", &credential.username, LONGEST_LABEL)?;
-                    size("a registry's password", credential.password.len(), LONGEST_PASSWORD)
+                    text("a registry's user name", &credential.username, MAX_LABEL)?;
+                    size("a registry's password", credential.password.len(), MAX_PASSWORD)
                 }
                 None => Ok(()),
             }
         }
         Command::PutManifest { new } => {
             let bytes = written_size(new.as_ref());
-            if bytes <= LARGEST_MANIFEST {
+            if bytes <= MAX_MANIFEST {
                 return Ok(());
             }
             Err(Rejected::OutOfBounds {
                 what: "a manifest's references and annotations".to_owned(),
-                limit: format!("must be at most {LARGEST_MANIFEST} bytes, not {bytes}"),
+                limit: format!("must be at most {MAX_MANIFEST} bytes, not {bytes}"),
             })
         }
         Command::SetTrust { name, rule } => {
-            text("the name of a signature rule", name, LONGEST_NAME)?;
-            rule.as_ref().map_or(Ok(()), |rule| size("a public key", rule.key.len(), LONGEST_PASSWORD))
+            text("the name of a signature rule", name, MAX_NAME)?;
+            rule.as_ref().map_or(Ok(()), |rule| size("a public key", rule.key.len(), MAX_PASSWORD))
         }
-        Command::SetRegistryToken { name, .. } => text("the name of a registry token", name, LONGEST_NAME),
+        Command::SetRegistryToken { name, .. } => text("the name of a registry token", name, MAX_NAME),
         Command::Initialize { .. }
         | Command::RotateToken { .. }
         | Command::RemoveStack { .. }
@@ -122,7 +122,7 @@ fn scale(state: &State, replicas: &BTreeMap<ServiceKey, u32>) -> Result<(), Reje
 /// The size of the specs of all tasks of a service.
 fn task_bytes(state: &State, key: &ServiceKey, service: &ServiceSpec, mode: ServiceMode) -> Result<u64, Rejected> {
     let tasks = match mode.slots() {
-        Some(replicas) if replicas > ServiceMode::MOST_REPLICAS => {
+        Some(replicas) if replicas > ServiceMode::MAX_REPLICAS => {
             return Err(Rejected::TooManyReplicas { service: key.clone(), replicas });
         }
         Some(replicas) => u64::from(replicas),
@@ -132,7 +132,7 @@ fn task_bytes(state: &State, key: &ServiceKey, service: &ServiceSpec, mode: Serv
 }
 
 fn together(stack: &stack_model::StackName, bytes: u64) -> Result<(), Rejected> {
-    if bytes <= MOST_TASK_BYTES {
+    if bytes <= MAX_TASK_BYTES {
         return Ok(());
     }
     Err(Rejected::OutOfBounds {
@@ -140,7 +140,7 @@ fn together(stack: &stack_model::StackName, bytes: u64) -> Result<(), Rejected> 
         limit: format!(
             "is {} MiB, but the limit is {} MiB: use fewer replicas, or put long values into configs or the image",
             bytes >> 20,
-            MOST_TASK_BYTES >> 20
+            MAX_TASK_BYTES >> 20
         ),
     })
 }
@@ -157,10 +157,10 @@ fn node_labels(state: &State, id: NodeId, labels: &BTreeMap<String, Option<Strin
 }
 
 fn count(labels: usize) -> Result<(), Rejected> {
-    if labels <= MOST_LABELS {
+    if labels <= MAX_LABELS {
         return Ok(());
     }
-    Err(Rejected::OutOfBounds { what: "labels".to_owned(), limit: format!("are limited to {MOST_LABELS}") })
+    Err(Rejected::OutOfBounds { what: "labels".to_owned(), limit: format!("are limited to {MAX_LABELS}") })
 }
 
 fn label(key: &str, value: &str) -> Result<(), Rejected> {
@@ -168,13 +168,13 @@ fn label(key: &str, value: &str) -> Result<(), Rejected> {
         let limit = "must be non-empty and contain no space or `=`".to_owned();
         return Err(Rejected::OutOfBounds { what: "a label key".to_owned(), limit });
     }
-    text("a label key", key, LONGEST_NAME)?;
-    text("a label value", value, LONGEST_LABEL)
+    text("a label key", key, MAX_NAME)?;
+    text("a label value", value, MAX_LABEL)
 }
 
 fn registry_name(registry: &str) -> Result<(), Rejected> {
     let fits = |letter: char| letter.is_ascii_alphanumeric() || "-._:[]/".contains(letter);
-    if !registry.is_empty() && registry.len() <= LONGEST_NAME && registry.chars().all(fits) {
+    if !registry.is_empty() && registry.len() <= MAX_NAME && registry.chars().all(fits) {
         return Ok(());
     }
     Err(Rejected::OutOfBounds {
@@ -201,12 +201,12 @@ fn size(what: &str, size: usize, largest: usize) -> Result<(), Rejected> {
 
 fn describes(description: &NodeDescription) -> Result<(), Rejected> {
     let size = written_size(description);
-    if size <= LONGEST_DESCRIPTION {
+    if size <= MAX_DESCRIPTION {
         return Ok(());
     }
     Err(Rejected::OutOfBounds {
         what: "the description of a host (routes and `engine_labels`)".to_owned(),
-        limit: format!("must be at most {LONGEST_DESCRIPTION} bytes, not {size}"),
+        limit: format!("must be at most {MAX_DESCRIPTION} bytes, not {size}"),
     })
 }
 

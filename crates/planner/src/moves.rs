@@ -15,8 +15,8 @@ use stack_model::node::REPORTS_VOLUMES;
 use stack_model::{Availability, NodeId, Readiness, ServiceKey, Slot, TaskId, Timestamp};
 
 use crate::rejected::Rejected;
-use crate::rollout::{Needs, wanted_slots};
-use crate::schedule::{self, Board, Wanted};
+use crate::rollout::{Needs, desired_slots};
+use crate::schedule::{self, Scheduler, TaskRequest};
 use crate::standby::Promotion;
 use crate::state::{Service, State};
 use crate::volumes::{self, VolumeHome};
@@ -250,8 +250,8 @@ pub(crate) fn hold(state: &State, service: &Service, needs: &mut Needs<'_>, key:
         return Vec::new();
     }
     let is_done = |slot: &Slot| service.spec.mode.is_job() && jobs::has_succeeded(state, key, service, *slot);
-    let wanted = wanted_slots(state, key, service).into_iter().filter(|slot| !is_done(slot));
-    let slots: BTreeMap<Slot, _> = wanted.filter_map(|slot| Some((slot, moving(state, service, slot)?))).collect();
+    let desired = desired_slots(state, key, service).into_iter().filter(|slot| !is_done(slot));
+    let slots: BTreeMap<Slot, _> = desired.filter_map(|slot| Some((slot, moving(state, service, slot)?))).collect();
     if slots.is_empty() {
         return Vec::new();
     }
@@ -396,7 +396,7 @@ fn complete(state: &mut State, generation: u64) {
         return;
     }
     for name in together {
-        let has_identities = state.controllers_know(REPORTS_VOLUMES);
+        let has_identities = state.controllers_support(REPORTS_VOLUMES);
         let Some(home) = state.volumes.get_mut(&name) else { continue };
         let Some(moving) = home.moving.take() else { continue };
         home.outdated.remove(&moving.to);
@@ -428,7 +428,7 @@ fn check_settled(state: &State, name: &str, node: NodeId) -> Result<(), Rejected
 }
 
 fn begin(state: &mut State, name: &str, to: NodeId, transfer: Transfer) -> Result<bool, Rejected> {
-    let refused = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
+    let rejected = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
     let Some(home) = state.volumes.get(name) else {
         return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });
     };
@@ -438,33 +438,33 @@ fn begin(state: &mut State, name: &str, to: NodeId, transfer: Transfer) -> Resul
             return Ok(false);
         }
         if moving.from != to {
-            return refused(format!("it is already moving to {}", node_name(state, moving.to)));
+            return rejected(format!("it is already moving to {}", node_name(state, moving.to)));
         }
         let generation = moving.generation;
         return change(state, name, VolumeChange::Abandon { generation, reason: "it was called back".to_owned() });
     }
     if let Some(hosts) = crate::reconciliation::awaited_hosts(state) {
-        return refused(format!("newer data may be on {hosts}"));
+        return rejected(format!("newer data may be on {hosts}"));
     }
     let from = source(state, name, home)?;
     if inventory::is_missing(state, name, from) {
-        return refused(format!("{} no longer has its data", node_name(state, from)));
+        return rejected(format!("{} no longer has its data", node_name(state, from)));
     }
     if from == to {
-        return refused(format!("it is already on {}", target.name));
+        return rejected(format!("it is already on {}", target.name));
     }
     if state.nodes.get(&from).is_none_or(|node| node.readiness == Readiness::Down) {
         let reason = format!("{} is down: start it, or restore a backup on another host", node_name(state, from));
-        return refused(reason);
+        return rejected(reason);
     }
-    let trouble = match (target.readiness, target.availability) {
+    let problem = match (target.readiness, target.availability) {
         (Readiness::Down, _) => Some("down"),
         (Readiness::Ready, Availability::Drain) => Some("drained"),
         (Readiness::Ready, Availability::Pause) => Some("paused"),
         (Readiness::Ready, Availability::Active) => None,
     };
-    if let Some(trouble) = trouble {
-        return refused(format!("{} is {trouble}", target.name));
+    if let Some(problem) = problem {
+        return rejected(format!("{} is {problem}", target.name));
     }
     let together = together(state, name);
     for name in &together {
@@ -473,10 +473,10 @@ fn begin(state: &mut State, name: &str, to: NodeId, transfer: Transfer) -> Resul
         }
         for (key, service, _) in volumes::services(state, name) {
             if service.spec.mode.slots().is_none() {
-                return refused(format!("the global service `{key}` has different data on every host"));
+                return rejected(format!("the global service `{key}` has different data on every host"));
             }
             if !schedule::matches_constraints(target, &service.spec) {
-                return refused(format!("the placement constraints of `{key}` exclude {}", target.name));
+                return rejected(format!("the placement constraints of `{key}` exclude {}", target.name));
             }
         }
     }
@@ -495,7 +495,7 @@ fn begin(state: &mut State, name: &str, to: NodeId, transfer: Transfer) -> Resul
 /// # Errors
 /// Fails if no other node can run the task.
 pub fn best_target(state: &State, name: &str) -> Result<NodeId, Rejected> {
-    let refused = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
+    let rejected = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
     let Some(home) = state.volumes.get(name) else {
         return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });
     };
@@ -505,11 +505,11 @@ pub fn best_target(state: &State, name: &str) -> Result<NodeId, Rejected> {
         node.availability = Availability::Drain;
     }
     let Some((key, service, slot)) = volumes::services(state, name).next() else {
-        return refused("no service uses it: specify a host".to_owned());
+        return rejected("no service uses it: specify a host".to_owned());
     };
     let instead_of = state.tasks_in(key, slot).find(|task| task.is_active());
-    let wanted = Wanted { key, service: &service.spec, task: &service.task_spec, instead_of };
-    Board::new(&without_it).choose(wanted, None, &[], None).or_else(refused)
+    let desired = TaskRequest { key, service: &service.spec, task: &service.task_spec, instead_of };
+    Scheduler::new(&without_it).choose(desired, None, &[], None).or_else(rejected)
 }
 
 /// Checks that a volume's tasks fit on the target of a move. Not part of [`crate::apply`], where controllers of
@@ -517,12 +517,12 @@ pub fn best_target(state: &State, name: &str) -> Result<NodeId, Rejected> {
 pub fn check_target(state: &State, name: &str, to: NodeId) -> Result<(), Rejected> {
     // Check this first, because its errors are more specific.
     begin(&mut state.clone(), name, to, Transfer::Archive)?;
-    let (board, together) = (Board::new(state), together(state, name));
+    let (board, together) = (Scheduler::new(state), together(state, name));
     for (key, service, slot) in together.iter().flat_map(|name| volumes::services(state, name)) {
         let instead_of = state.tasks_in(key, slot).find(|task| task.is_active() && task.node != to);
-        let wanted = Wanted { key, service: &service.spec, task: &service.task_spec, instead_of };
+        let desired = TaskRequest { key, service: &service.spec, task: &service.task_spec, instead_of };
         if instead_of.is_some()
-            && let Err(reason) = board.choose(wanted, Some(to), &[], None)
+            && let Err(reason) = board.choose(desired, Some(to), &[], None)
         {
             let reason = format!("`{key}` could not start on {}: {reason}", node_name(state, to));
             return Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
@@ -533,9 +533,9 @@ pub fn check_target(state: &State, name: &str, to: NodeId) -> Result<(), Rejecte
 
 /// The only node with the data of a volume that is not moving.
 fn source(state: &State, name: &str, home: &VolumeHome) -> Result<NodeId, Rejected> {
-    let refused = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
+    let rejected = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
     if let Some(moving) = &home.moving {
-        return refused(format!("it is already moving to {}", node_name(state, moving.to)));
+        return rejected(format!("it is already moving to {}", node_name(state, moving.to)));
     }
     let nodes: BTreeSet<NodeId> = home.nodes().into_iter().filter(|node| state.nodes.contains_key(node)).collect();
     match nodes.first() {
@@ -543,9 +543,9 @@ fn source(state: &State, name: &str, home: &VolumeHome) -> Result<NodeId, Reject
         Some(_) => {
             let names: Vec<String> = nodes.iter().map(|node| node_name(state, *node)).collect();
             let names = names.join(" and ");
-            refused(format!("{names} have different data: remove one with `stack volume rm {name} --node NODE`"))
+            rejected(format!("{names} have different data: remove one with `stack volume rm {name} --node NODE`"))
         }
-        None => refused("its host is no longer a member: restore a backup".to_owned()),
+        None => rejected("its host is no longer a member: restore a backup".to_owned()),
     }
 }
 

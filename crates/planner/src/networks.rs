@@ -201,7 +201,7 @@ fn address(subnet: &IpNet, number: u32) -> IpAddr {
     }
 }
 
-fn meet(one: &IpNet, other: &IpNet) -> bool {
+fn overlaps(one: &IpNet, other: &IpNet) -> bool {
     one.contains(other) || other.contains(one)
 }
 
@@ -238,7 +238,7 @@ pub(crate) fn with_stack(state: &State, stack: &StackSpec) -> Result<OrdMap<Stri
         if let Some(present) = networks.get_mut(&name)
             && present.stack.is_none()
             && present.spec.labels.get(NAMESPACE).is_some_and(|owner| owner == stack.name.as_str())
-            && state.controllers_know(EDITS)
+            && state.controllers_support(EDITS)
         {
             present.stack = Some(stack.name.clone());
         }
@@ -336,7 +336,7 @@ fn put(
         // A network adopted from a host after a restore has its subnets, but not the spec that named them.
         let has_them = present.spec.subnets.is_empty()
             && spec.subnets.iter().all(|subnet| present.subnets.contains(&subnet.trunc()))
-            && state.controllers_know(REPORTS_VOLUMES);
+            && state.controllers_support(REPORTS_VOLUMES);
         let same = (present.spec.subnets == spec.subnets || has_them) && families(&present.spec) == families(&spec);
         if same && spec.encrypted == Some(is_encrypted) {
             let mut changed = present.clone();
@@ -361,7 +361,9 @@ fn put(
         if capacity(&given) < 2 {
             return Err(Rejected::SubnetTooSmall { network: name.to_owned(), subnet: given });
         }
-        if let Some((other, network)) = others().find(|(_, other)| other.subnets.iter().any(|net| meet(net, &given))) {
+        if let Some((other, network)) =
+            others().find(|(_, other)| other.subnets.iter().any(|net| overlaps(net, &given)))
+        {
             let whose = format!("that of network `{other}` ({})", texts(&network.subnets));
             return Err(Rejected::SubnetTaken { network: name.to_owned(), subnet: given, whose });
         }
@@ -424,7 +426,7 @@ fn texts(subnets: &[IpNet]) -> String {
 /// A host with a route that overlaps the subnet, and that route.
 fn route_of_a_host(state: &State, subnet: &IpNet) -> Option<(String, IpNet)> {
     state.nodes.values().find_map(|node| {
-        let route = node.description.routes.iter().find(|route| meet(route, subnet))?;
+        let route = node.description.routes.iter().find(|route| overlaps(route, subnet))?;
         Some((node.name.clone(), *route))
     })
 }
@@ -451,7 +453,7 @@ fn unique_local(state: &State, vni: u32) -> Ipv6Net {
 
 /// Reserves the static addresses of services.
 fn fix_addresses(state: &State, networks: &mut OrdMap<String, Network>, stack: &StackSpec) -> Result<(), Rejected> {
-    let mut wanted: BTreeMap<(String, ServiceKey), u32> = BTreeMap::new();
+    let mut desired: BTreeMap<(String, ServiceKey), u32> = BTreeMap::new();
     for (service_name, service) in &stack.services {
         let key = ServiceKey { stack: stack.name.clone(), service: service_name.clone() };
         for (network_key, attachment) in &service.networks {
@@ -460,7 +462,7 @@ fn fix_addresses(state: &State, networks: &mut OrdMap<String, Network>, stack: &
             };
             let given = stack.networks.get(network_key).and_then(|network| network.name.as_ref());
             let name = stack.name.full_name(given, network_key);
-            let refuse = |reason: String| Rejected::AddressRefused { service: key.clone(), address: fixed, reason };
+            let reject = |reason: String| Rejected::AddressRefused { service: key.clone(), address: fixed, reason };
             let Some(network) = networks.get(&name) else { continue };
             let number = network.fixed_number(network_key, attachment);
             let number = number.map_err(|(address, reason)| Rejected::AddressRefused {
@@ -470,22 +472,22 @@ fn fix_addresses(state: &State, networks: &mut OrdMap<String, Network>, stack: &
             })?;
             let Some(number) = number else { continue };
             if !matches!(service.mode.slots(), Some(0 | 1)) {
-                return Err(refuse("a static address requires a service with one replica".to_owned()));
+                return Err(reject("a static address requires a service with one replica".to_owned()));
             }
             if schedule::can_start_first(service) {
-                return Err(refuse(
+                return Err(reject(
                     "`update_config.order: start-first` would need it for two tasks at once".to_owned(),
                 ));
             }
-            let twice = wanted.iter().any(|((other, _), taken)| *other == name && *taken == number);
+            let twice = desired.iter().any(|((other, _), taken)| *other == name && *taken == number);
             let is_another_services = |task: &TaskId| state.tasks.get(task).is_some_and(|task| task.service != key);
             let elsewhere = network.hosts.values().chain(network.services.values()).any(|taken| *taken == number)
                 || network.fixed.iter().any(|(other, taken)| *other != key && *taken == number)
                 || network.tasks.iter().any(|(task, taken)| *taken == number && is_another_services(task));
             if twice || elsewhere {
-                return Err(refuse("it is already in use on the network".to_owned()));
+                return Err(reject("it is already in use on the network".to_owned()));
             }
-            wanted.insert((name, key.clone()), number);
+            desired.insert((name, key.clone()), number);
         }
     }
     let names: Vec<String> = networks.keys().cloned().collect();
@@ -496,7 +498,7 @@ fn fix_addresses(state: &State, networks: &mut OrdMap<String, Network>, stack: &
             .iter()
             .filter(|(key, _)| key.stack != stack.name)
             .map(|(key, number)| (key.clone(), *number))
-            .chain(wanted.iter().filter(|((other, _), _)| *other == name).map(|((_, key), n)| (key.clone(), *n)))
+            .chain(desired.iter().filter(|((other, _), _)| *other == name).map(|((_, key), n)| (key.clone(), *n)))
             .collect();
         if fixed != network.fixed {
             let mut network = network.clone();
@@ -543,8 +545,8 @@ pub(crate) fn settle_service(state: &mut State, key: &ServiceKey) {
 /// tasks.
 pub(crate) fn published(state: &State, name: &str, key: &ServiceKey) -> Vec<PublishedPort> {
     let Some(service) = state.services.get(key) else { return Vec::new() };
-    let leads_outside = |name: &String| state.networks.get(name).is_some_and(|network| !network.spec.internal);
-    let leading = service.task_spec.networks.iter().filter(|(name, _)| leads_outside(name));
+    let has_external_route = |name: &String| state.networks.get(name).is_some_and(|network| !network.spec.internal);
+    let leading = service.task_spec.networks.iter().filter(|(name, _)| has_external_route(name));
     let by = leading.min_by_key(|(_, attachment)| Reverse(attachment.gateway_priority));
     if by.is_none_or(|(by, _)| by != name) {
         return Vec::new();
@@ -558,7 +560,7 @@ pub(crate) fn settle_hosts(state: &mut State, name: &str) {
     let Some(network) = state.networks.get(name) else { return };
     let on_every_host = |port: &PublishedPort| port.mode == PublishMode::Ingress;
     let is_published = network.services.keys().any(|key| published(state, name, key).iter().any(on_every_host));
-    let wanted: BTreeSet<NodeId> = if is_published {
+    let desired: BTreeSet<NodeId> = if is_published {
         // A host that cannot join the network runs none of its tasks and publishes none of its ports.
         let may = |node: &&Node| !encryption::is_encrypted(network) || encryption::unable(node).is_none();
         state.nodes.values().filter(may).map(|node| node.id).collect()
@@ -567,16 +569,16 @@ pub(crate) fn settle_hosts(state: &mut State, name: &str) {
         of_tasks.chain(network.guests.values().map(|guest| guest.node)).collect()
     };
     let present: BTreeSet<NodeId> = network.hosts.keys().copied().collect();
-    if wanted == present {
+    if desired == present {
         return;
     }
     if let Some(network) = state.networks.get_mut(name) {
-        for node in present.difference(&wanted) {
+        for node in present.difference(&desired) {
             if let Some(number) = network.hosts.remove(node) {
                 network.give_back(number);
             }
         }
-        for node in wanted.difference(&present) {
+        for node in desired.difference(&present) {
             if let Some(number) = network.take() {
                 network.hosts.insert(*node, number);
             }
@@ -664,7 +666,7 @@ fn remove(state: &mut State, name: &str) {
 }
 
 /// Creates a network outside of any stack.
-pub(crate) fn put_by_hand(state: &mut State, name: &str, spec: NetworkSpec) -> Result<(), Rejected> {
+pub(crate) fn put_standalone(state: &mut State, name: &str, spec: NetworkSpec) -> Result<(), Rejected> {
     if let Some(present) = state.networks.get(name)
         && let Some(owner) = &present.stack
     {
@@ -677,7 +679,7 @@ pub(crate) fn put_by_hand(state: &mut State, name: &str, spec: NetworkSpec) -> R
 }
 
 /// Removes a manually created network.
-pub(crate) fn remove_by_hand(state: &mut State, name: &str) -> Result<(), Rejected> {
+pub(crate) fn remove_standalone(state: &mut State, name: &str) -> Result<(), Rejected> {
     let network =
         state.networks.get(name).ok_or_else(|| Rejected::UnknownClusterNetwork { network: name.to_owned() })?;
     if let Some(owner) = &network.stack {

@@ -6,7 +6,7 @@ use stack_model::{NodeId, ServiceKey, Slot, Task};
 
 use crate::command::NewTask;
 use crate::plan::Ids;
-use crate::schedule::{Board, Wanted};
+use crate::schedule::{Scheduler, TaskRequest};
 use crate::state::{Service, State};
 use crate::{moves, reconciliation, rollout, volumes};
 
@@ -15,7 +15,7 @@ pub(crate) enum Successor {
     /// A task created before the old one stops. It either starts first or is held until then.
     Start(NewTask),
     /// The replacement is scheduled only after the old task has stopped.
-    AfterIt,
+    AfterStop,
 }
 
 /// Finds nodes for the tasks of one service.
@@ -24,9 +24,9 @@ pub(crate) struct Placing<'a, 'b, 'c> {
     pub(crate) key: &'a ServiceKey,
     pub(crate) service: &'a Service,
     pub(crate) ids: &'b mut Ids<'c>,
-    pub(crate) board: &'b mut Board<'a>,
+    pub(crate) board: &'b mut Scheduler<'a>,
     /// Caches why no node can take another task. Later placements only use more room, so it stays valid for this plan.
-    pub(crate) hopeless: Option<String>,
+    pub(crate) no_fit_reason: Option<String>,
 }
 
 impl<'a> Placing<'a, '_, '_> {
@@ -43,12 +43,13 @@ impl<'a> Placing<'a, '_, '_> {
             Slot::Replica(_) => bound.as_ref().map(|(node, _volume)| *node),
             Slot::Node(node) => Some(node),
         };
-        let wanted = Wanted { key: self.key, service: &self.service.spec, task: &self.service.task_spec, instead_of };
+        let desired =
+            TaskRequest { key: self.key, service: &self.service.spec, task: &self.service.task_spec, instead_of };
         let unrecorded = volumes::unrecorded(self.state, self.service, slot);
         if !unrecorded.is_empty() {
             let lacks_one = |node: &NodeId| unrecorded.iter().any(|(_, holders)| !holders.contains(node));
             let others: Vec<NodeId> = self.state.nodes.keys().copied().filter(lacks_one).collect();
-            return self.board.choose(wanted, only, &others, None).map_err(|_| {
+            return self.board.choose(desired, only, &others, None).map_err(|_| {
                 let place = |(volume, holders): &(_, BTreeSet<NodeId>)| {
                     let names: Vec<String> = holders.iter().map(|node| moves::node_name(self.state, *node)).collect();
                     format!("volume `{volume}` is on {}", names.join(" and "))
@@ -67,13 +68,13 @@ impl<'a> Placing<'a, '_, '_> {
             .or(anonymous)
             .or_else(|| volumes::former_node(self.state, self.key, self.service, slot))
             .or_else(|| self.board.sharing_node(&self.service.task_spec).filter(|_| volumes::is_alone(self.service)));
-        let choice = match self.board.choose(wanted, only, avoid, home) {
-            Err(_) if !avoid.is_empty() => self.board.choose(wanted, only, &[], home),
+        let choice = match self.board.choose(desired, only, avoid, home) {
+            Err(_) if !avoid.is_empty() => self.board.choose(desired, only, &[], home),
             choice => choice,
         };
         choice.map_err(|reason| {
-            let trouble = bound.and_then(|(node, volume)| Some((node, volume, self.board.trouble(wanted, node)?)));
-            trouble.map_or(reason, |(node, volume, trouble)| volumes::waits(self.state, node, &volume, &trouble))
+            let problem = bound.and_then(|(node, volume)| Some((node, volume, self.board.problem(desired, node)?)));
+            problem.map_or(reason, |(node, volume, problem)| volumes::waits(self.state, node, &volume, &problem))
         })
     }
 
@@ -87,7 +88,7 @@ impl<'a> Placing<'a, '_, '_> {
     /// # Errors
     /// Explains, with counts, why no node fits.
     pub(crate) fn start(&mut self, slot: Slot, avoid: &[NodeId]) -> Result<NewTask, String> {
-        if let (Some(reason), Slot::Replica(_)) = (&self.hopeless, slot) {
+        if let (Some(reason), Slot::Replica(_)) = (&self.no_fit_reason, slot) {
             return Err(reason.clone());
         }
         match self.choose(slot, avoid, None) {
@@ -96,7 +97,7 @@ impl<'a> Placing<'a, '_, '_> {
                 let is_free = volumes::bound(self.state, self.key, self.service, slot).is_none()
                     && volumes::unrecorded(self.state, self.service, slot).is_empty()
                     && reconciliation::awaits_volume(self.state, self.service, slot).is_none();
-                self.hopeless = (is_free && matches!(slot, Slot::Replica(_))).then(|| reason.clone());
+                self.no_fit_reason = (is_free && matches!(slot, Slot::Replica(_))).then(|| reason.clone());
                 Err(reason)
             }
         }
@@ -111,29 +112,29 @@ impl<'a> Placing<'a, '_, '_> {
         // The new task reuses the old one's static address, so it cannot be scheduled until that is released.
         let mut networks = self.service.task_spec.networks.keys().filter_map(|name| self.state.networks.get(name));
         if networks.any(|network| network.fixed.contains_key(self.key)) {
-            return Ok(Successor::AfterIt);
+            return Ok(Successor::AfterStop);
         }
-        let mut refused = None;
+        let mut rejected = None;
         let mut starts_first = rollout::starts_first(self.state, self.service, old);
         if volumes::may_become_bound(self.state, self.service, old) {
             // Only the old task's final report shows whether the slot may leave its node.
             if self.choose(old.slot, avoid, Some(old))? != old.node {
-                return Ok(Successor::AfterIt);
+                return Ok(Successor::AfterStop);
             }
             starts_first &= self.choose(old.slot, avoid, None) == Ok(old.node);
         }
         if starts_first {
             match self.start(old.slot, avoid) {
                 Ok(start) => return Ok(Successor::Start(start)),
-                Err(reason) => refused = Some(reason),
+                Err(reason) => rejected = Some(reason),
             }
         }
         if !rollout::prepares(self.state, old.node) {
-            return refused.map_or(Ok(Successor::AfterIt), Err);
+            return rejected.map_or(Ok(Successor::AfterStop), Err);
         }
-        let node = self.choose(old.slot, avoid, Some(old)).map_err(|reason| refused.unwrap_or(reason))?;
+        let node = self.choose(old.slot, avoid, Some(old)).map_err(|reason| rejected.unwrap_or(reason))?;
         if !rollout::prepares(self.state, node) {
-            return Ok(Successor::AfterIt);
+            return Ok(Successor::AfterStop);
         }
         Ok(Successor::Start(self.place(old.slot, node, true)))
     }
@@ -148,12 +149,12 @@ impl<'a> Placing<'a, '_, '_> {
         }
         let lacks_it = |node: &NodeId| *node == task.node || !self.board.has_image(*node, &task.spec);
         let avoid: Vec<NodeId> = self.state.nodes.keys().copied().filter(lacks_it).collect();
-        let wanted = Wanted {
+        let desired = TaskRequest {
             key: self.key,
             service: &self.service.spec,
             task: &self.service.task_spec,
             instead_of: Some(task),
         };
-        self.board.choose(wanted, None, &avoid, None).is_ok()
+        self.board.choose(desired, None, &avoid, None).is_ok()
     }
 }

@@ -10,7 +10,7 @@ use crate::moves;
 use crate::networks;
 use crate::placing::{Placing, Successor};
 use crate::rollout::{self, Candidate, Start};
-use crate::schedule::Board;
+use crate::schedule::Scheduler;
 use crate::state::{Service, State, Unplaced};
 use crate::volumes;
 
@@ -28,7 +28,7 @@ impl Ids<'_> {
 pub fn plan(state: &State, now: Timestamp, ids: &mut Ids<'_>) -> Plan {
     let now = now.max(state.time);
     let mut plan = Plan::default();
-    let mut board = Board::new(state);
+    let mut board = Scheduler::new(state);
     for (key, service) in &state.services {
         plan_service(state, key, service, now, ids, &mut board, &mut plan);
     }
@@ -42,7 +42,7 @@ pub fn plan(state: &State, now: Timestamp, ids: &mut Ids<'_>) -> Plan {
         .collect();
     for task in state.draining().filter(|task| !forgotten.contains(&task.id)) {
         let Some(draining) = task.draining else { continue };
-        let at = draining.since + Draining::LONGEST;
+        let at = draining.since + Draining::MAX_WAIT;
         if at <= now || networks::is_drained(state, task) {
             plan.changes.push(Change::ReleaseTask { task: task.id });
         } else {
@@ -68,7 +68,7 @@ fn plan_service<'a>(
     service: &'a Service,
     now: Timestamp,
     ids: &mut Ids<'_>,
-    board: &mut Board<'a>,
+    board: &mut Scheduler<'a>,
     plan: &mut Plan,
 ) {
     let mut needs = rollout::needs(state, key, service, now);
@@ -106,7 +106,7 @@ fn plan_service<'a>(
     for reason in needs.awaits_data.into_iter().map(|(_slot, reason)| reason).chain(held) {
         pending(1, reason);
     }
-    let mut placing = Placing { state, key, service, ids, board, hopeless: None };
+    let mut placing = Placing { state, key, service, ids, board, no_fit_reason: None };
     let mut room = needs.room.unwrap_or(usize::MAX);
     for Start { slot, instead_of_lost, holds_up_rollout, avoid } in needs.starts {
         if instead_of_lost.is_none() && room == 0 {
@@ -136,7 +136,7 @@ fn plan_service<'a>(
         }
         match placing.successor(task, &avoid) {
             Ok(Successor::Start(start)) => plan.changes.push(Change::StartTask { start }),
-            Ok(Successor::AfterIt) => plan.changes.push(Change::StopTask { stop: task.id }),
+            Ok(Successor::AfterStop) => plan.changes.push(Change::StopTask { stop: task.id }),
             Err(reason) => {
                 pending(1, reason);
                 // A task with a local volume cannot move.

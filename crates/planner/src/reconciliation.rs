@@ -141,6 +141,6 @@ pub fn check_replaceable(state: &State, key: &ServiceKey) -> Result<(), Rejected
 }
 
 /// Accepts an edit only if it matches what is running, because the client based it on a stale or incomplete definition.
-pub(crate) fn check_edit(state: &State, key: &ServiceKey, wanted: &TaskSpec) -> Result<(), Rejected> {
-    if newer_specs(state, key).any(|spec| is_same_spec(spec, wanted)) { Ok(()) } else { check_replaceable(state, key) }
+pub(crate) fn check_edit(state: &State, key: &ServiceKey, desired: &TaskSpec) -> Result<(), Rejected> {
+    if newer_specs(state, key).any(|spec| is_same_spec(spec, desired)) { Ok(()) } else { check_replaceable(state, key) }
 }

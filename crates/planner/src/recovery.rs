@@ -19,9 +19,9 @@ const REVISIONS_PER_MILLISECOND: u64 = 16;
 
 /// Prepares a state to continue with new controllers. All hosts remain members, including previous controllers, which
 /// lose their vote. `survivor` is the continuing host with its new Raft id; `None` means the next host that is added.
-pub fn go_on_without_controllers(state: &mut State, now: Timestamp, survivor: Option<(NodeId, u64)>) {
+pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: Option<(NodeId, u64)>) {
     // Previous controllers on an older release must be able to rejoin.
-    let (backup, reconciles) = (state.revision, survivor.is_none() || state.controllers_know(REPORTS_VOLUMES));
+    let (backup, reconciles) = (state.revision, survivor.is_none() || state.controllers_support(REPORTS_VOLUMES));
     state.time = state.time.max(now);
     state.revision = (state.revision + 1).max(now.0.saturating_mul(REVISIONS_PER_MILLISECOND));
     state.controllers = survivor.into_iter().map(|(node, raft_id)| (node, ControllerMember { raft_id })).collect();
@@ -43,8 +43,8 @@ pub fn go_on_without_controllers(state: &mut State, now: Timestamp, survivor: Op
         let backup = state
             .reconciliation
             .as_ref()
-            .filter(|former| !former.pending.is_empty())
-            .map_or(backup, |former| former.backup);
+            .filter(|previous| !previous.pending.is_empty())
+            .map_or(backup, |previous| previous.backup);
         state.reconciliation = Some(Reconciliation {
             backup,
             resumed: revision,

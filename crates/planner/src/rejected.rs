@@ -50,7 +50,7 @@ pub enum Rejected {
         /// Services that this deploy lacks, or has with a different image.
         services: Vec<ServiceName>,
     },
-    #[error("service `{service}`: {replicas} replicas exceed the limit of {} per service", ServiceMode::MOST_REPLICAS)]
+    #[error("service `{service}`: {replicas} replicas exceed the limit of {} per service", ServiceMode::MAX_REPLICAS)]
     TooManyReplicas { service: ServiceKey, replicas: u32 },
     /// A string or number exceeds a limit.
     #[error("{what} {limit}")]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use stack_model::{RequestId, ServiceKey, StackName, Task};
 
-use crate::apply::{Applied, changed, go_round_together, unchanged};
+use crate::apply::{Applied, changed, restart_dependents, unchanged};
 use crate::reconciliation::check_replaceable;
 use crate::rejected::Rejected;
 use crate::state::{Service, State, Update, UpdateState};
@@ -31,7 +31,7 @@ pub(crate) fn restart(
     }
     for stack in stacks {
         let keys: Vec<ServiceKey> = state.services.keys().filter(|key| key.stack == *stack).cloned().collect();
-        go_round_together(state, &keys, request);
+        restart_dependents(state, &keys, request);
     }
     Ok(changed(state))
 }

@@ -18,9 +18,9 @@ use crate::{jobs, reconciliation, schedule, volumes};
 
 /// The number of finished tasks kept per slot, with their logs.
 pub const HISTORY: usize = 5;
-/// The initial backoff before a rejected task is retried. It doubles up to [`REJECTED_PAUSE_MOST`].
-const REJECTED_PAUSE: Milliseconds = Milliseconds::from_seconds(1);
-const REJECTED_PAUSE_MOST: Milliseconds = Milliseconds::from_seconds(60);
+/// The initial backoff before a rejected task is retried. It doubles up to [`MAX_REJECTED_BACKOFF`].
+const REJECTED_BACKOFF: Milliseconds = Milliseconds::from_seconds(1);
+const MAX_REJECTED_BACKOFF: Milliseconds = Milliseconds::from_seconds(60);
 /// The number of consecutive rejections that reaches the maximum backoff. No more are kept.
 const REJECTIONS: usize = 7;
 
@@ -117,7 +117,8 @@ pub(crate) fn allows_two(service: &Service) -> bool {
 
 /// Whether all controllers and the node support held tasks, so that a successor is prepared before a task is stopped.
 pub(crate) fn prepares(state: &State, node: NodeId) -> bool {
-    state.nodes.get(&node).is_some_and(|node| node.description.protocol >= PREPARES) && state.controllers_know(PREPARES)
+    state.nodes.get(&node).is_some_and(|node| node.description.protocol >= PREPARES)
+        && state.controllers_support(PREPARES)
 }
 
 /// Whether a task matches the service's spec. Compares content, so a reverted spec matches; a job reruns for each
@@ -133,12 +134,12 @@ pub fn is_current(service: &Service, task: &Task) -> bool {
 }
 
 /// The slots that the service should fill: for a global service, the nodes that may run it.
-pub(crate) fn wanted_slots(state: &State, key: &ServiceKey, service: &Service) -> BTreeSet<Slot> {
+pub(crate) fn desired_slots(state: &State, key: &ServiceKey, service: &Service) -> BTreeSet<Slot> {
     if service.removing || service.stopped {
         return BTreeSet::new();
     }
     match service.spec.mode.slots() {
-        Some(slots) => (1..=slots.min(ServiceMode::MOST_REPLICAS)).map(Slot::Replica).collect(),
+        Some(slots) => (1..=slots.min(ServiceMode::MAX_REPLICAS)).map(Slot::Replica).collect(),
         None => state
             .nodes
             .values()
@@ -156,7 +157,7 @@ pub(crate) fn wanted_slots(state: &State, key: &ServiceKey, service: &Service) -
 }
 
 /// The state of one slot.
-enum Standing<'a> {
+enum SlotState<'a> {
     /// Nothing to do. The task is ready, or has exited and is not restarted.
     Settled(Option<&'a Task>),
     /// In transition.
@@ -179,9 +180,9 @@ enum Standing<'a> {
 pub(crate) fn tasks_by_slot<'a>(
     state: &'a State,
     key: &ServiceKey,
-    wanted: &BTreeSet<Slot>,
+    desired: &BTreeSet<Slot>,
 ) -> BTreeMap<Slot, Vec<&'a Task>> {
-    let mut slots: BTreeMap<Slot, Vec<&'a Task>> = wanted.iter().map(|slot| (*slot, Vec::new())).collect();
+    let mut slots: BTreeMap<Slot, Vec<&'a Task>> = desired.iter().map(|slot| (*slot, Vec::new())).collect();
     for task in state.tasks_of(key) {
         slots.entry(task.slot).or_default().push(task);
     }
@@ -196,10 +197,10 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
         return jobs::needs(state, key, service, now);
     }
     let mut needs = Needs::default();
-    let wanted = wanted_slots(state, key, service);
-    let slots = tasks_by_slot(state, key, &wanted);
+    let desired = desired_slots(state, key, service);
+    let slots = tasks_by_slot(state, key, &desired);
 
-    let failure = judge_rollout(state, key, service, wanted.len(), now, &mut needs);
+    let failure = check_rollout(state, key, service, desired.len(), now, &mut needs);
     let mut in_flux = 0;
     let mut candidates: Vec<Candidate<'a>> = Vec::new();
     let mut settled = true;
@@ -210,7 +211,7 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
             rest(service, tasks, &mut needs);
             continue;
         }
-        if !wanted.contains(slot) {
+        if !desired.contains(slot) {
             let is_drained =
                 |task: &Task| state.nodes.get(&task.node).is_none_or(|node| node.availability == Availability::Drain);
             let stays = |task: &Task| task.newer && task.is_active() && !service.removing && !is_drained(task);
@@ -221,24 +222,24 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
         forget_history(service, tasks, &mut needs);
         let standing = stand(state, service, *slot, tasks, now, &mut needs);
         match standing {
-            Standing::Settled(task) => {
+            SlotState::Settled(task) => {
                 failed |= task.is_none() && tasks.last().is_some_and(|last| last.status.phase == Phase::Failed);
                 last_ready = last_ready.max(task.and_then(|task| task.ready_since));
             }
-            Standing::Busy => {
+            SlotState::Busy => {
                 in_flux += 1;
                 settled = false;
             }
-            Standing::Away => {}
-            Standing::Outdated(task) | Standing::Misplaced(task) => {
+            SlotState::Away => {}
+            SlotState::Outdated(task) | SlotState::Misplaced(task) => {
                 settled = false;
                 candidates.push(Candidate {
                     task,
-                    is_misplaced: matches!(standing, Standing::Misplaced(_)),
+                    is_misplaced: matches!(standing, SlotState::Misplaced(_)),
                     avoid: rejecting_nodes(service, tasks, now),
                 });
             }
-            Standing::Lost(task) => {
+            SlotState::Lost(task) => {
                 in_flux += 1;
                 settled = false;
                 let bound = volumes::bound(state, key, service, *slot).filter(|(node, _)| *node == task.node);
@@ -253,7 +254,7 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
                     avoid: rejecting_nodes(service, tasks, now),
                 });
             }
-            Standing::Empty => {
+            SlotState::Empty => {
                 in_flux += 1;
                 settled = false;
                 if let Some(reason) = tasks.last().and_then(|last| reconciliation::awaits_successor(state, last)) {
@@ -267,7 +268,7 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
                     avoid: rejecting_nodes(service, tasks, now),
                 });
             }
-            Standing::Waiting(until) => {
+            SlotState::Waiting(until) => {
                 in_flux += 1;
                 settled = false;
                 needs.wake(until);
@@ -319,7 +320,7 @@ fn stand<'a>(
     tasks: &[&'a Task],
     now: Timestamp,
     needs: &mut Needs<'a>,
-) -> Standing<'a> {
+) -> SlotState<'a> {
     let is_down = |node: NodeId| state.nodes.get(&node).is_none_or(|node| node.readiness == Readiness::Down);
     let fits = |task: &Task| {
         state.nodes.get(&task.node).is_some_and(|node| {
@@ -342,42 +343,42 @@ fn stand<'a>(
                 needs.stops.push(other.id);
             }
         }
-        return if keep.status.ready { Standing::Settled(Some(keep)) } else { Standing::Busy };
+        return if keep.status.ready { SlotState::Settled(Some(keep)) } else { SlotState::Busy };
     }
     if !active.is_empty() {
         return stand_without_good_one(state, service, slot, tasks, &active, now, needs);
     }
     if tasks.iter().any(|task| schedule::occupies_slot(state, task)) {
-        return Standing::Busy;
+        return SlotState::Busy;
     }
     if let Slot::Node(node) = slot
         && is_down(node)
     {
-        return Standing::Away;
+        return SlotState::Away;
     }
-    let Some(last) = tasks.last().copied() else { return Standing::Empty };
+    let Some(last) = tasks.last().copied() else { return SlotState::Empty };
     if last.desired == DesiredState::Stopped || !is_current(service, last) {
-        return Standing::Empty;
+        return SlotState::Empty;
     }
     match last.status.phase {
         Phase::Rejected => {
-            let until = last.ended_at.unwrap_or(now) + rejected_pause(service, tasks);
-            if until > now { Standing::Waiting(until) } else { Standing::Empty }
+            let until = last.ended_at.unwrap_or(now) + rejected_backoff(service, tasks);
+            if until > now { SlotState::Waiting(until) } else { SlotState::Empty }
         }
         // It exited, and its restart policy does not restart it.
-        _ => Standing::Settled(None),
+        _ => SlotState::Settled(None),
     }
 }
 
 /// Handles a slot whose new task is held. The predecessor is stopped once the new task is ready to start.
-fn stand_while_held<'a>(state: &State, tasks: &[&'a Task], held: &Task, needs: &mut Needs<'_>) -> Standing<'a> {
+fn stand_while_held<'a>(state: &State, tasks: &[&'a Task], held: &Task, needs: &mut Needs<'_>) -> SlotState<'a> {
     let mut others = tasks.iter().filter(|task| task.id != held.id && schedule::occupies_slot(state, task)).peekable();
     if others.peek().is_none() {
         needs.launches.push(held.id);
     } else if held.status.prepared {
         needs.stops.extend(others.filter(|task| task.is_active()).map(|task| task.id));
     }
-    Standing::Busy
+    SlotState::Busy
 }
 
 /// Handles a slot that has active tasks, but none that is up to date and correctly placed.
@@ -389,26 +390,26 @@ fn stand_without_good_one<'a>(
     active: &[&'a Task],
     now: Timestamp,
     needs: &mut Needs<'_>,
-) -> Standing<'a> {
+) -> SlotState<'a> {
     let is_down = |task: &Task| state.nodes.get(&task.node).is_none_or(|node| node.readiness == Readiness::Down);
     // Keep one for now, preferring a reachable one, then a ready one, then the newest.
     let incumbent = active.iter().copied().enumerate().max_by_key(|(age, task)| {
         let reachable = !is_down(task);
         (reachable, reachable && task.status.ready, !task.held, *age)
     });
-    let Some((_, incumbent)) = incumbent else { return Standing::Empty };
+    let Some((_, incumbent)) = incumbent else { return SlotState::Empty };
     needs.stops.extend(active.iter().filter(|task| task.id != incumbent.id).map(|task| task.id));
     let others = tasks.iter().filter(|task| task.id != incumbent.id && schedule::occupies_slot(state, task)).count();
     let starts_first = starts_first(state, service, incumbent);
     if is_down(incumbent) {
         return match slot {
-            Slot::Node(_) => Standing::Away,
-            Slot::Replica(_) if others > usize::from(starts_first) => Standing::Busy,
-            Slot::Replica(_) => Standing::Lost(incumbent),
+            Slot::Node(_) => SlotState::Away,
+            Slot::Replica(_) if others > usize::from(starts_first) => SlotState::Busy,
+            Slot::Replica(_) => SlotState::Lost(incumbent),
         };
     }
     if others > 0 {
-        return Standing::Busy;
+        return SlotState::Busy;
     }
     let is_misplaced = is_current(service, incumbent);
     // Its replacement was already created and has exited.
@@ -419,19 +420,19 @@ fn stand_without_good_one<'a>(
     {
         if is_misplaced || last.status.phase == Phase::Complete {
             needs.stops.push(incumbent.id);
-            return Standing::Busy;
+            return SlotState::Busy;
         }
         if last.status.phase == Phase::Rejected {
-            let until = last.ended_at.unwrap_or(now) + rejected_pause(service, tasks);
+            let until = last.ended_at.unwrap_or(now) + rejected_backoff(service, tasks);
             if until > now {
-                return Standing::Waiting(until);
+                return SlotState::Waiting(until);
             }
         } else {
             // The new task failed permanently, so the old one keeps serving.
-            return Standing::Settled(None);
+            return SlotState::Settled(None);
         }
     }
-    if is_misplaced { Standing::Misplaced(incumbent) } else { Standing::Outdated(incumbent) }
+    if is_misplaced { SlotState::Misplaced(incumbent) } else { SlotState::Outdated(incumbent) }
 }
 
 /// Whether the rollout stopped the slot's task to make room for the new version.
@@ -448,10 +449,10 @@ fn rejections<'a, 'b>(service: &'b Service, tasks: &'b [&'a Task]) -> impl Itera
     tasks.iter().rev().copied().take_while(|task| task.status.phase == Phase::Rejected && is_current(service, task))
 }
 
-pub(crate) fn rejected_pause(service: &Service, tasks: &[&Task]) -> Milliseconds {
+pub(crate) fn rejected_backoff(service: &Service, tasks: &[&Task]) -> Milliseconds {
     let count = rejections(service, tasks).count().clamp(1, REJECTIONS);
-    let doubled = REJECTED_PAUSE.0.saturating_mul(1 << (count - 1));
-    Milliseconds(doubled.min(REJECTED_PAUSE_MOST.0))
+    let doubled = REJECTED_BACKOFF.0.saturating_mul(1 << (count - 1));
+    Milliseconds(doubled.min(MAX_REJECTED_BACKOFF.0))
 }
 
 /// Nodes that rejected the slot's task or failed to pull its images within the last minute. Other nodes are tried
@@ -460,17 +461,17 @@ pub(crate) fn rejecting_nodes(service: &Service, tasks: &[&Task], now: Timestamp
     let without_image = tasks.iter().copied().filter(|task| task.status.lacks_image && is_current(service, task));
     rejections(service, tasks)
         .chain(without_image)
-        .filter(|task| task.ended_at.is_some_and(|ended| now.since(ended) < REJECTED_PAUSE_MOST))
+        .filter(|task| task.ended_at.is_some_and(|ended| now.since(ended) < MAX_REJECTED_BACKOFF))
         .map(|task| task.node)
         .collect()
 }
 
 /// Whether the rollout has failed, in which case this plan replaces nothing more.
-fn judge_rollout(
+fn check_rollout(
     state: &State,
     key: &ServiceKey,
     service: &Service,
-    wanted: usize,
+    desired: usize,
     now: Timestamp,
     needs: &mut Needs<'_>,
 ) -> bool {
@@ -491,7 +492,7 @@ fn judge_rollout(
         .collect();
     let Some(first) = failed.first() else { return false };
     let allowed =
-        u64::try_from(wanted).unwrap_or(u64::MAX).saturating_mul(u64::from(policy.max_failure_ratio_permille));
+        u64::try_from(desired).unwrap_or(u64::MAX).saturating_mul(u64::from(policy.max_failure_ratio_permille));
     let happened = u64::try_from(failed.len()).unwrap_or(u64::MAX).saturating_mul(1000);
     if happened <= allowed {
         return false;

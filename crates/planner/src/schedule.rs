@@ -14,7 +14,7 @@ use crate::volumes;
 
 /// Why one node cannot take a task.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Refusal {
+pub(crate) enum Unschedulable {
     Down,
     Pending,
     Drained,
@@ -29,7 +29,7 @@ pub(crate) enum Refusal {
     RejectedIt,
 }
 
-impl Refusal {
+impl Unschedulable {
     fn text(&self, count: usize, total: usize) -> String {
         let nodes = if total == 1 { "node" } else { "nodes" };
         format!("{count} of {total} {nodes} {}", self.of(count == 1))
@@ -169,7 +169,7 @@ fn attribute(node: &Node, attribute: &str) -> Option<String> {
 
 /// A task to be scheduled.
 #[derive(Clone, Copy)]
-pub(crate) struct Wanted<'a> {
+pub(crate) struct TaskRequest<'a> {
     pub(crate) key: &'a ServiceKey,
     pub(crate) service: &'a ServiceSpec,
     pub(crate) task: &'a TaskSpec,
@@ -178,60 +178,60 @@ pub(crate) struct Wanted<'a> {
 }
 
 /// The first reason why `node`, with `load` on it, cannot take a task, or `None` if it can.
-pub(crate) fn refusal(state: &State, node: &Node, load: &Load, wanted: Wanted<'_>) -> Option<Refusal> {
-    let Wanted { service, task, .. } = wanted;
+pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRequest<'_>) -> Option<Unschedulable> {
+    let TaskRequest { service, task, .. } = desired;
     if node.readiness == Readiness::Down {
-        return Some(Refusal::Down);
+        return Some(Unschedulable::Down);
     }
     if state.is_pending(node.id) {
-        return Some(Refusal::Pending);
+        return Some(Unschedulable::Pending);
     }
     match node.availability {
         Availability::Active => {}
-        Availability::Pause => return Some(Refusal::Paused),
-        Availability::Drain => return Some(Refusal::Drained),
+        Availability::Pause => return Some(Unschedulable::Paused),
+        Availability::Drain => return Some(Unschedulable::Drained),
     }
     if let Some(constraint) = service.placement.constraints.iter().find(|constraint| !matches(node, constraint)) {
         let operator = if constraint.equal { "==" } else { "!=" };
-        return Some(Refusal::Constraint(format!("{} {operator} {}", constraint.attribute, constraint.value)));
+        return Some(Unschedulable::Constraint(format!("{} {operator} {}", constraint.attribute, constraint.value)));
     }
     if !has_platform(node, service) {
         let host = &node.description;
-        return Some(Refusal::Platform(format!("{}/{}", host.operating_system, host.architecture)));
+        return Some(Unschedulable::Platform(format!("{}/{}", host.operating_system, host.architecture)));
     }
-    let leaving = wanted.instead_of.filter(|leaving| leaving.node == node.id);
+    let leaving = desired.instead_of.filter(|leaving| leaving.node == node.id);
     let left = leaving.map_or_else(Resources::default, |leaving| leaving.spec.resources);
     let resources = &task.resources;
     let cpu_millis = load.cpu_millis.saturating_sub(left.cpu_reservation_millis);
     if cpu_millis.saturating_add(resources.cpu_reservation_millis) > node.description.cpu_millis
         && resources.cpu_reservation_millis > 0
     {
-        return Some(Refusal::Cpu(resources.cpu_reservation_millis));
+        return Some(Unschedulable::Cpu(resources.cpu_reservation_millis));
     }
     let memory_bytes = load.memory_bytes.saturating_sub(left.memory_reservation_bytes);
     if memory_bytes.saturating_add(resources.memory_reservation_bytes) > node.description.memory_bytes
         && resources.memory_reservation_bytes > 0
     {
-        return Some(Refusal::Memory(resources.memory_reservation_bytes));
+        return Some(Unschedulable::Memory(resources.memory_reservation_bytes));
     }
-    if let Some(port) = task.ports.iter().find(|port| load.has_port(wanted.key, port, leaving)) {
+    if let Some(port) = task.ports.iter().find(|port| load.has_port(desired.key, port, leaving)) {
         let number = port.published.unwrap_or(0);
-        return Some(Refusal::Port(format!("{number}/{}", port.protocol.as_str())));
+        return Some(Unschedulable::Port(format!("{number}/{}", port.protocol.as_str())));
     }
     if let Some(limit) = service.placement.max_replicas_per_node
-        && load.of_service(wanted.key, leaving) >= limit
+        && load.of_service(desired.key, leaving) >= limit
     {
-        return Some(Refusal::Replicas(limit));
+        return Some(Unschedulable::Replicas(limit));
     }
     let mut networks = task.networks.keys().filter_map(|name| state.networks.get(name));
     if networks.any(encryption::is_encrypted) {
-        return encryption::unable(node).map(Refusal::Encryption);
+        return encryption::unable(node).map(Unschedulable::Encryption);
     }
     None
 }
 
 /// The scheduler's view of the nodes and their load, updated while a plan is built.
-pub(crate) struct Board<'a> {
+pub(crate) struct Scheduler<'a> {
     state: &'a State,
     loads: BTreeMap<NodeId, Load>,
     /// The number of addresses that this plan allocates on each network.
@@ -242,7 +242,7 @@ pub(crate) struct Board<'a> {
     shared_volumes: BTreeMap<&'a str, NodeId>,
 }
 
-impl<'a> Board<'a> {
+impl<'a> Scheduler<'a> {
     pub(crate) fn new(state: &'a State) -> Self {
         let mut loads: BTreeMap<NodeId, Load> = state.nodes.keys().map(|id| (*id, Load::default())).collect();
         let mut images: BTreeMap<&Digest, BTreeSet<NodeId>> = BTreeMap::new();
@@ -280,12 +280,12 @@ impl<'a> Board<'a> {
     }
 
     /// Explains which of the task's networks has no address available for it, if any.
-    fn full_network(&self, wanted: Wanted<'_>) -> Option<String> {
-        wanted.task.networks.keys().find_map(|name| {
+    fn full_network(&self, desired: TaskRequest<'_>) -> Option<String> {
+        desired.task.networks.keys().find_map(|name| {
             let Some(network) = self.state.networks.get(name) else {
                 return Some(format!("network `{name}` no longer exists: deploy the stack again"));
             };
-            if let Some(fixed) = network.fixed.get(wanted.key) {
+            if let Some(fixed) = network.fixed.get(desired.key) {
                 let held = network.tasks.values().any(|number| number == fixed);
                 return held.then(|| format!("network `{name}`: the previous task still holds the static address"));
             }
@@ -297,11 +297,11 @@ impl<'a> Board<'a> {
     }
 
     /// Why a node cannot take another task of the service, as a predicate for a message about the node.
-    pub(crate) fn trouble(&self, wanted: Wanted<'_>, node: NodeId) -> Option<String> {
+    pub(crate) fn problem(&self, desired: TaskRequest<'_>, node: NodeId) -> Option<String> {
         let idle = Load::default();
         let found = self.state.nodes.get(&node)?;
         let load = self.loads.get(&node).unwrap_or(&idle);
-        refusal(self.state, found, load, wanted).map(|refusal| refusal.of(true))
+        rejection(self.state, found, load, desired).map(|rejection| rejection.of(true))
     }
 
     /// The best node for another task of the service. Ranks by having its data, fewest of its tasks in the spread
@@ -312,20 +312,20 @@ impl<'a> Board<'a> {
     /// Explains, with counts, why no node fits.
     pub(crate) fn choose(
         &self,
-        wanted: Wanted<'_>,
+        desired: TaskRequest<'_>,
         only: Option<NodeId>,
         avoid: &[NodeId],
         home: Option<NodeId>,
     ) -> Result<NodeId, String> {
-        if let Some(reason) = self.full_network(wanted) {
+        if let Some(reason) = self.full_network(desired) {
             return Err(reason);
         }
         let idle = Load::default();
         let load = |node: &Node| self.loads.get(&node.id).unwrap_or(&idle);
         let of_service =
-            |node: &Node| load(node).of_service(wanted.key, wanted.instead_of.filter(|task| task.node == node.id));
+            |node: &Node| load(node).of_service(desired.key, desired.instead_of.filter(|task| task.node == node.id));
         // The number of the service's tasks in each group of each spread preference.
-        let groups: Vec<(&String, BTreeMap<Option<String>, u32>)> = wanted
+        let groups: Vec<(&String, BTreeMap<Option<String>, u32>)> = desired
             .service
             .placement
             .spread
@@ -338,20 +338,20 @@ impl<'a> Board<'a> {
                 (name, groups)
             })
             .collect();
-        let mut refusals: BTreeMap<Refusal, usize> = BTreeMap::new();
+        let mut rejections: BTreeMap<Unschedulable, usize> = BTreeMap::new();
         let mut count = 0;
         let mut best: Option<(Vec<u32>, NodeId)> = None;
         for node in self.state.nodes.values().filter(|node| only.is_none_or(|only| node.id == only)) {
             count += 1;
-            let refused = refusal(self.state, node, load(node), wanted)
-                .or_else(|| avoid.contains(&node.id).then_some(Refusal::RejectedIt));
-            if let Some(refused) = refused {
-                *refusals.entry(refused).or_default() += 1;
+            let rejected = rejection(self.state, node, load(node), desired)
+                .or_else(|| avoid.contains(&node.id).then_some(Unschedulable::RejectedIt));
+            if let Some(rejected) = rejected {
+                *rejections.entry(rejected).or_default() += 1;
                 continue;
             }
             let mut rank = vec![u32::from(home.is_some_and(|home| home != node.id))];
             rank.extend(groups.iter().map(|(name, groups)| groups.get(&attribute(node, name)).copied().unwrap_or(0)));
-            let lacks_image = u32::from(!self.has_image(node.id, wanted.task));
+            let lacks_image = u32::from(!self.has_image(node.id, desired.task));
             // If a node failed to run it, the image may be the cause, so prefer nodes that have it.
             rank.push(if avoid.is_empty() { 0 } else { lacks_image });
             rank.push(of_service(node));
@@ -365,7 +365,8 @@ impl<'a> Board<'a> {
             if count == 0 {
                 return "the cluster has no nodes".to_owned();
             }
-            let reasons: Vec<String> = refusals.iter().map(|(refusal, nodes)| refusal.text(*nodes, count)).collect();
+            let reasons: Vec<String> =
+                rejections.iter().map(|(rejection, nodes)| rejection.text(*nodes, count)).collect();
             format!("no node fits: {}", reasons.join(", "))
         })
     }

@@ -77,16 +77,16 @@ fn is_copied(volume: &VolumeSpec) -> bool {
 
 /// The volumes with `x-stack-standby` that have a record.
 fn wanted(state: &State) -> BTreeMap<&str, StandbySpec> {
-    let mut wanted = BTreeMap::new();
+    let mut desired = BTreeMap::new();
     for (key, service) in &state.services {
         let Some(stack) = state.stacks.get(&key.stack) else { continue };
         for (key, volume) in service.task_spec.volumes.iter().filter(|(_, volume)| is_copied(volume)) {
             let Some(spec) = stack.spec.volumes.get(key).and_then(|volume| volume.standby) else { continue };
             let recorded = inventory::of_volume(&state.volumes, volume).filter(|_| !service.removing);
-            wanted.extend(recorded.map(|(name, _)| (name.as_str(), spec)));
+            desired.extend(recorded.map(|(name, _)| (name.as_str(), spec)));
         }
     }
-    wanted
+    desired
 }
 
 fn only_node(state: &State, name: &str) -> Option<NodeId> {
@@ -162,7 +162,7 @@ impl Group {
     /// Returns a human-readable reason if there is none.
     pub fn target(&self, state: &State, now: Timestamp) -> Result<NodeId, &'static str> {
         let knows = |node: &Node| node.description.protocol >= COPIES_BLOCKS;
-        if !state.controllers_know(COPIES_BLOCKS) || !state.nodes.get(&self.source).is_some_and(knows) {
+        if !state.controllers_support(COPIES_BLOCKS) || !state.nodes.get(&self.source).is_some_and(knows) {
             return Err("its host or a controller runs an older release");
         }
         let services: Vec<_> = self.volumes.iter().flat_map(|name| volumes::services(state, name)).collect();
@@ -273,19 +273,19 @@ pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
 /// # Errors
 /// Fails if the volume needs no promotion, or has no usable copy.
 pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> Result<Found<'a>, Rejected> {
-    let refused = |reason: String| Err(Rejected::NoPromotion { volume: name.to_owned(), reason });
+    let rejected = |reason: String| Err(Rejected::NoPromotion { volume: name.to_owned(), reason });
     let Some(home) = state.volumes.get(name) else {
         return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });
     };
     if let Some(hosts) = reconciliation::awaited_hosts(state) {
-        return refused(format!("newer data may be on {hosts}"));
+        return rejected(format!("newer data may be on {hosts}"));
     }
     if let Some(up) = home.nodes().into_iter().find(|up| state.is_up(*up) && !inventory::is_missing(state, name, *up)) {
         let (up, target) = (node_name(state, up), newest(state, name).map(|found| node_name(state, found.node)));
         let remedy = target
             .map(|target| format!(" `stack volume move {name} --to {target}` loses no data."))
             .unwrap_or_default();
-        return refused(format!(
+        return rejected(format!(
             "{up} is up and has all of its data.{remedy} A lost host is marked down after a few seconds"
         ));
     }
@@ -293,13 +293,13 @@ pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> 
     let Some(found) = candidates.max_by_key(|found| (state.is_up(found.node), found.taken_at)) else {
         let place =
             node.map_or_else(|| "no host has a".to_owned(), |node| format!("{} has no", node_name(state, node)));
-        return refused(format!(
+        return rejected(format!(
             "{place} complete standby copy of it. `stack backup restore {name}` restores a backup"
         ));
     };
     let host = node_name(state, found.node);
     if !state.is_up(found.node) {
-        return refused(format!("its standby copy is on {host}, which is down"));
+        return rejected(format!("its standby copy is on {host}, which is down"));
     }
     let mut users = promoted(state, name, &found).into_iter().filter_map(|volume| {
         let waits = |task: &&stack_model::Task| task.claim.is_some() && task.status.container.is_none();
@@ -334,8 +334,8 @@ pub(crate) fn promote(state: &mut State, name: &str, node: NodeId) -> Result<(),
     }
     for name in &names {
         let Some(home) = state.volumes.get_mut(name) else { continue };
-        let former = home.nodes().into_iter().filter(|former| state.nodes.contains_key(former));
-        home.superseded.extend(former.map(|former| (former, generation.saturating_sub(1))));
+        let previous = home.nodes().into_iter().filter(|previous| state.nodes.contains_key(previous));
+        home.superseded.extend(previous.map(|previous| (previous, generation.saturating_sub(1))));
         home.settle(node);
         home.outdated.remove(&node);
         home.expect_copy(node, generation);

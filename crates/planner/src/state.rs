@@ -13,8 +13,8 @@ use stack_model::{
     RequestId, ServiceKey, Slot, StackName, Stamp, Task, TaskId, TaskSpec, Timestamp, registry_name, registry_of,
 };
 
-use crate::answers::Answers;
 use crate::command::ClusterIdentity;
+use crate::dedup::Results;
 use crate::guests::Said;
 use crate::history::Version;
 use crate::images::Images;
@@ -76,7 +76,7 @@ pub struct State {
     /// When a backup was restored. Its hosts have [`RETURN`] to rejoin before they count as lost.
     pub restored_at: Option<Timestamp>,
     /// The results of recent proposals, for deduplication.
-    pub(crate) answers: Answers,
+    pub(crate) answers: Results,
     /// Index over `tasks`.
     tasks_of_service: OrdMap<ServiceKey, OrdSet<(Slot, TaskId)>>,
     /// Index over `tasks`.
@@ -288,7 +288,7 @@ impl State {
     /// Whether every controller supports at least this [`stack_model::NodeDescription::protocol`]. An older one halts
     /// at a command that it cannot parse.
     #[must_use]
-    pub fn controllers_know(&self, protocol: u32) -> bool {
+    pub fn controllers_support(&self, protocol: u32) -> bool {
         let knows = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.description.protocol >= protocol);
         self.controllers.keys().all(knows)
     }
@@ -404,8 +404,8 @@ struct StoredState {
     last_vni: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restored_at: Option<Timestamp>,
-    #[serde(default, skip_serializing_if = "Answers::is_empty")]
-    answers: Answers,
+    #[serde(default, skip_serializing_if = "Results::is_empty")]
+    answers: Results,
 }
 
 impl From<StoredState> for State {

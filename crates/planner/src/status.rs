@@ -2,7 +2,7 @@
 
 use stack_model::{Phase, Readiness, ServiceKey, Slot};
 
-use crate::rollout::{is_current, wanted_slots};
+use crate::rollout::{desired_slots, is_current};
 use crate::state::{Service, State, UpdateState};
 
 /// The task counts of a service.
@@ -33,10 +33,10 @@ pub fn service_status(state: &State, key: &ServiceKey) -> Option<ServiceStatus> 
 fn status_of(state: &State, key: &ServiceKey, service: &Service) -> ServiceStatus {
     let is_down = |node| state.nodes.get(&node).is_none_or(|node| node.readiness == Readiness::Down);
     // Do not wait for a node that is down: a global service's task starts there when it returns.
-    let mut wanted = wanted_slots(state, key, service);
-    wanted.retain(|slot| !matches!(slot, Slot::Node(node) if is_down(*node)));
+    let mut requested = desired_slots(state, key, service);
+    requested.retain(|slot| !matches!(slot, Slot::Node(node) if is_down(*node)));
     let mut status = ServiceStatus {
-        desired: u32::try_from(wanted.len()).unwrap_or(u32::MAX),
+        desired: u32::try_from(requested.len()).unwrap_or(u32::MAX),
         ready: 0,
         updated: 0,
         completed: 0,
@@ -45,7 +45,7 @@ fn status_of(state: &State, key: &ServiceKey, service: &Service) -> ServiceStatu
     };
     let is_job = service.spec.mode.is_job();
     let mut leftovers = false;
-    for slot in &wanted {
+    for slot in &requested {
         let mut ready = false;
         let mut updated = false;
         let mut completed = false;
@@ -74,7 +74,7 @@ fn status_of(state: &State, key: &ServiceKey, service: &Service) -> ServiceStatu
         .as_ref()
         .is_some_and(|update| matches!(update.state, UpdateState::Rolling | UpdateState::RollingBack { .. }));
     let surplus =
-        state.tasks_of(key).any(|task| task.is_active() && !wanted.contains(&task.slot) && !is_down(task.node));
+        state.tasks_of(key).any(|task| task.is_active() && !requested.contains(&task.slot) && !is_down(task.node));
     status.converged = status.updated == status.desired && !service.waits && !rolling && !leftovers && !surplus;
     status
 }

@@ -277,8 +277,8 @@ pub fn left_path<'a>(state: &'a State, service: &'a Service, slot: Slot, node: N
     let Slot::Replica(replica) = slot else { return None };
     host_paths(&service.task_spec).find_map(|path| {
         let home = state.volumes.get(path)?;
-        let former = home.replicas.get(&replica).copied().filter(|former| state.nodes.contains_key(former))?;
-        (former != node).then_some((path, former))
+        let previous = home.replicas.get(&replica).copied().filter(|previous| state.nodes.contains_key(previous))?;
+        (previous != node).then_some((path, previous))
     })
 }
 
@@ -331,7 +331,7 @@ pub(crate) fn recorded_node(
     let follows_last = || {
         volume.per_replica
             || home.services.is_empty()
-            || (state.controllers_know(REPORTS_VOLUMES) && !is_pinned_apart())
+            || (state.controllers_support(REPORTS_VOLUMES) && !is_pinned_apart())
     };
     let own = home.services.get(key).filter(|_| !volume.per_replica).copied();
     own.or_else(|| follows_last().then_some(home.last)).filter(|node| state.nodes.contains_key(node))
@@ -447,7 +447,7 @@ fn has(spec: &TaskSpec, name: &str, slot: Slot) -> bool {
 }
 
 /// Explains why a task waits for its data, and how to resolve that.
-pub(crate) fn waits(state: &State, node: NodeId, volume: &str, trouble: &str) -> String {
+pub(crate) fn waits(state: &State, node: NodeId, volume: &str, problem: &str) -> String {
     let Some(found) = state.nodes.get(&node) else {
         return format!("volume `{volume}` is on {node}, which left the cluster");
     };
@@ -456,7 +456,7 @@ pub(crate) fn waits(state: &State, node: NodeId, volume: &str, trouble: &str) ->
     let promote = standby::newest(state, volume).filter(|found| state.is_up(found.node));
     let promote =
         promote.map(|_| format!(" use its standby copy (stack volume promote {volume}),")).unwrap_or_default();
-    let (trouble, remedies) = match (found.readiness, since) {
+    let (problem, remedies) = match (found.readiness, since) {
         (Readiness::Down, Some(since)) => (
             format!("has been down since {}", since.strftime("%Y-%m-%d %H:%M UTC")),
             format!(
@@ -464,15 +464,15 @@ pub(crate) fn waits(state: &State, node: NodeId, volume: &str, trouble: &str) ->
                  --node NODE), or discard the data (stack volume forget {volume})"
             ),
         ),
-        _ => (trouble.to_owned(), format!("To move it: stack volume move {volume} --to NODE")),
+        _ => (problem.to_owned(), format!("To move it: stack volume move {volume} --to NODE")),
     };
-    format!("volume `{volume}` is on {}, which {trouble}: elsewhere it would be empty. {remedies}", found.name)
+    format!("volume `{volume}` is on {}, which {problem}: elsewhere it would be empty. {remedies}", found.name)
 }
 
 /// Discards a volume's data, so that its tasks may start on other nodes with an empty one.
 pub(crate) fn forget(state: &mut State, name: &str) -> Result<(), Rejected> {
     // Its first task may have started on a host that was lost immediately afterwards.
-    let may_exist = state.controllers_know(MOVES_VOLUMES) && tasks(state, name).next().is_some();
+    let may_exist = state.controllers_support(MOVES_VOLUMES) && tasks(state, name).next().is_some();
     if !state.volumes.contains_key(name) && !may_exist && inventory::holders(state, name).is_empty() {
         return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });
     }

@@ -7,7 +7,7 @@ pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+", env!("STACK_CO
 /// Restricts name lookups to glibc's built-in NSS backends. Otherwise a statically linked binary loads the host's NSS
 /// modules as `/etc/nsswitch.conf` directs, and fails or crashes if they belong to a different libc. Call it first,
 /// before spawning threads.
-pub fn look_up_names_alone() {
+pub fn use_builtin_nss() {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     {
         use std::ffi::{CStr, c_char, c_int};

@@ -14,29 +14,29 @@ use stack_oci::{Digest, Hasher};
 
 use crate::blobs::{text, value};
 use crate::catalogue::{Access, Login};
+use crate::error::Rejection;
 use crate::listener::PeerAddress;
-use crate::login::{Claimed, NOBODY, claimed, pause, token};
-use crate::refusal::Refusal;
+use crate::login::{ANONYMOUS_TOKEN, Authorization, claimed, pause, token};
 use crate::registry::{Inner, Parameters, lock};
 
 /// How long the cluster's verdict on a login is cached.
-const MEMORY: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of cached logins, and of tracked addresses.
-const MOST: usize = 1024;
+const MAX_ENTRIES: usize = 1024;
 /// An address's failed logins are forgotten after this long without another failure.
-const FORGIVEN: Duration = Duration::from_secs(60);
+const FAILURE_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of queued logins per address.
-const QUEUE: usize = 32;
+const MAX_QUEUED: usize = 32;
 
 /// Login cache and throttling state.
 pub(crate) struct Logins {
     /// Makes credential hashes useless outside this process.
     salt: [u8; 32],
     answers: Mutex<HashMap<Digest, (Instant, Option<Access>)>>,
-    sources: Mutex<HashMap<IpAddr, Source>>,
+    sources: Mutex<HashMap<IpAddr, Throttle>>,
 }
 
-struct Source {
+struct Throttle {
     failures: u32,
     last: Instant,
     /// Serializes login checks for an address.
@@ -53,7 +53,7 @@ fn source_of(address: Option<&PeerAddress>) -> IpAddr {
 }
 
 /// Whether a client presents no login, token or certificate. `/v2/` tells such a client where to get a token.
-pub(crate) fn is_stranger(parts: &Parts) -> bool {
+pub(crate) fn is_unauthenticated(parts: &Parts) -> bool {
     parts.extensions.get::<Access>().is_none() && !parts.headers.contains_key(AUTHORIZATION)
 }
 
@@ -72,36 +72,36 @@ impl Logins {
         hasher.finish()
     }
 
-    fn remembered(&self, key: &Digest) -> Option<Option<Access>> {
-        lock(&self.answers).get(key).filter(|(at, _)| at.elapsed() < MEMORY).map(|(_, access)| *access)
+    fn cached(&self, key: &Digest) -> Option<Option<Access>> {
+        lock(&self.answers).get(key).filter(|(at, _)| at.elapsed() < CACHE_TTL).map(|(_, access)| *access)
     }
 
     fn remember(&self, key: Digest, access: Option<Access>) {
-        let mut answers = lock(&self.answers);
-        if answers.len() >= MOST {
-            answers.retain(|_, (at, _)| at.elapsed() < MEMORY);
+        let mut responses = lock(&self.answers);
+        if responses.len() >= MAX_ENTRIES {
+            responses.retain(|_, (at, _)| at.elapsed() < CACHE_TTL);
         }
-        if answers.len() < MOST {
-            answers.insert(key, (Instant::now(), access));
+        if responses.len() < MAX_ENTRIES {
+            responses.insert(key, (Instant::now(), access));
         }
     }
 
     /// Updates an address's failure count with `change`. Returns the count and the address's lock.
     fn source(&self, mut address: IpAddr, change: impl FnOnce(u32) -> u32) -> (u32, Arc<tokio::sync::Mutex<()>>) {
         let mut sources = lock(&self.sources);
-        if sources.len() >= MOST && !sources.contains_key(&address) {
-            sources.retain(|_, source| source.last.elapsed() < FORGIVEN || Arc::strong_count(&source.turn) > 1);
-            if sources.len() >= MOST {
+        if sources.len() >= MAX_ENTRIES && !sources.contains_key(&address) {
+            sources.retain(|_, source| source.last.elapsed() < FAILURE_TTL || Arc::strong_count(&source.turn) > 1);
+            if sources.len() >= MAX_ENTRIES {
                 // Once the table is full, all new addresses share one entry.
                 address = Ipv4Addr::UNSPECIFIED.into();
             }
         }
-        let source = sources.entry(address).or_insert_with(|| Source {
+        let source = sources.entry(address).or_insert_with(|| Throttle {
             failures: 0,
             last: Instant::now(),
             turn: Arc::default(),
         });
-        let before = if source.last.elapsed() < FORGIVEN { source.failures } else { 0 };
+        let before = if source.last.elapsed() < FAILURE_TTL { source.failures } else { 0 };
         let after = change(before);
         if after > before {
             source.last = Instant::now();
@@ -113,26 +113,30 @@ impl Logins {
 
 impl Inner {
     /// Authorizes a request and returns its access level, which must be at least `needed`.
-    pub(crate) async fn access(&self, parts: &Parts, needed: Access) -> Result<Access, Refusal> {
+    pub(crate) async fn access(&self, parts: &Parts, needed: Access) -> Result<Access, Rejection> {
         let access = match parts.extensions.get::<Access>() {
             Some(access) => *access,
             None => {
                 let header = parts.headers.get(AUTHORIZATION).map(|value| value.to_str().unwrap_or("-"));
                 match claimed(header) {
                     // For writes, send a challenge, because the client may have credentials.
-                    Claimed::Nobody | Claimed::Nothing if self.settings.anonymous_pull && needed == Access::Read => {
+                    Authorization::Anonymous | Authorization::Nothing
+                        if self.settings.anonymous_pull && needed == Access::Read =>
+                    {
                         Access::Read
                     }
-                    Claimed::Nobody | Claimed::Nothing | Claimed::Unclear => return Err(Refusal::Unauthorized),
-                    Claimed::Login(login) => {
+                    Authorization::Anonymous | Authorization::Nothing | Authorization::Unclear => {
+                        return Err(Rejection::Unauthorized);
+                    }
+                    Authorization::Login(login) => {
                         let address = source_of(parts.extensions.get());
-                        self.logged_in(&login, address).await?.ok_or(Refusal::Unauthorized)?
+                        self.logged_in(&login, address).await?.ok_or(Rejection::Unauthorized)?
                     }
                 }
             }
         };
         if access < needed {
-            return Err(Refusal::Denied("this login has pull access only; use one with push access".to_owned()));
+            return Err(Rejection::Denied("this login has pull access only; use one with push access".to_owned()));
         }
         Ok(access)
     }
@@ -155,38 +159,38 @@ impl Inner {
     }
 
     /// Issues a token to an authorized client.
-    pub(crate) async fn token(&self, parts: &Parts, query: &Parameters) -> Result<Response, Refusal> {
+    pub(crate) async fn token(&self, parts: &Parts, query: &Parameters) -> Result<Response, Rejection> {
         if !self.settings.anonymous_pull {
-            return Err(Refusal::NoRoute);
+            return Err(Rejection::NoRoute);
         }
         let pulls = query.get("scope").is_some_and(|scope| scope.split(' ').all(|scope| scope.ends_with(":pull")));
         let header = parts.headers.get(AUTHORIZATION).map(|value| value.to_str().unwrap_or("-"));
         let token = match claimed(header) {
-            Claimed::Nothing | Claimed::Nobody => NOBODY.to_owned(),
-            Claimed::Unclear => return Err(Refusal::Unauthorized),
+            Authorization::Nothing | Authorization::Anonymous => ANONYMOUS_TOKEN.to_owned(),
+            Authorization::Unclear => return Err(Rejection::Unauthorized),
             // Docker sends its Docker Hub credentials to mirrors.
-            Claimed::Login(_) if pulls => NOBODY.to_owned(),
-            Claimed::Login(login) => {
-                self.logged_in(&login, source_of(parts.extensions.get())).await?.ok_or(Refusal::Unauthorized)?;
+            Authorization::Login(_) if pulls => ANONYMOUS_TOKEN.to_owned(),
+            Authorization::Login(login) => {
+                self.logged_in(&login, source_of(parts.extensions.get())).await?.ok_or(Rejection::Unauthorized)?;
                 token(&login)
             }
         };
-        let answer = serde_json::json!({ "token": token, "access_token": token, "expires_in": 3600 });
-        Ok(([(CACHE_CONTROL, "no-store")], axum::Json(answer)).into_response())
+        let response = serde_json::json!({ "token": token, "access_token": token, "expires_in": 3600 });
+        Ok(([(CACHE_CONTROL, "no-store")], axum::Json(response)).into_response())
     }
 
-    async fn logged_in(&self, login: &Login, address: IpAddr) -> Result<Option<Access>, Refusal> {
+    async fn logged_in(&self, login: &Login, address: IpAddr) -> Result<Option<Access>, Rejection> {
         let key = self.logins.key(login);
-        if let Some(access) = self.logins.remembered(&key) {
+        if let Some(access) = self.logins.cached(&key) {
             return Ok(access);
         }
         let (_, turn) = self.logins.source(address, |failures| failures);
-        if Arc::strong_count(&turn) > QUEUE + 2 {
-            return Err(Refusal::TooManyLogins);
+        if Arc::strong_count(&turn) > MAX_QUEUED + 2 {
+            return Err(Rejection::TooManyLogins);
         }
         let _turn = turn.lock().await;
         // Another request may have checked the same login while this one waited.
-        if let Some(access) = self.logins.remembered(&key) {
+        if let Some(access) = self.logins.cached(&key) {
             return Ok(access);
         }
         let (failures, _) = self.logins.source(address, |failures| failures);
@@ -216,12 +220,12 @@ mod tests {
     #[test]
     fn table_size_is_bounded() {
         let logins = Logins::new();
-        for number in 0..2 * u32::try_from(MOST).unwrap() {
+        for number in 0..2 * u32::try_from(MAX_ENTRIES).unwrap() {
             logins.source(Ipv4Addr::from(number + 1).into(), |failures| failures + 1);
             logins.remember(Digest::of(&number.to_le_bytes()), None);
         }
-        assert!(lock(&logins.sources).len() <= MOST + 1);
-        assert_eq!(lock(&logins.answers).len(), MOST);
+        assert!(lock(&logins.sources).len() <= MAX_ENTRIES + 1);
+        assert_eq!(lock(&logins.answers).len(), MAX_ENTRIES);
         // Addresses that do not fit are throttled together.
         assert!(logins.source(Ipv4Addr::new(192, 0, 2, 1).into(), |failures| failures).0 > 1000);
     }

@@ -16,16 +16,16 @@ use tokio::io::AsyncReadExt as _;
 use tokio_util::io::ReaderStream;
 
 use crate::download::Download;
-use crate::ranges::{Asked, asked};
-use crate::refusal::Refusal;
+use crate::error::Rejection;
+use crate::ranges::{RequestedRange, asked};
 use crate::registry::Inner;
 use crate::upstream::{Places, Source, places};
 
 /// Read chunk size in bytes.
-const PIECE: usize = 256 << 10;
+const CHUNK_SIZE: usize = 256 << 10;
 
 /// The location of a blob.
-pub(crate) enum Place {
+pub(crate) enum BlobLocation {
     Here,
     /// On another host of the cluster.
     Elsewhere,
@@ -65,15 +65,15 @@ pub(crate) fn unchanged(headers: &HeaderMap, digest: &Digest) -> Option<Response
 
 impl Inner {
     /// The location and size of a blob in this registry. The host's own images are not part of the registry.
-    pub(crate) async fn find_blob(&self, digest: &Digest) -> Result<Option<(Place, u64)>, Refusal> {
-        let here = self.store.blob_bytes(digest).map(|bytes| (Place::Here, bytes));
+    pub(crate) async fn find_blob(&self, digest: &Digest) -> Result<Option<(BlobLocation, u64)>, Rejection> {
+        let here = self.store.blob_bytes(digest).map(|bytes| (BlobLocation::Here, bytes));
         let source = self.mirror.blob(digest);
         if here.is_some() && (self.is_pushed(digest) || source.is_some()) {
             return Ok(here);
         }
-        let upstream = source.map(|(source, bytes)| (Place::Upstream(source), bytes));
+        let upstream = source.map(|(source, bytes)| (BlobLocation::Upstream(source), bytes));
         match self.catalogue.blob_bytes(digest).await {
-            Ok(Some(bytes)) => Ok(Some(here.unwrap_or((Place::Elsewhere, bytes)))),
+            Ok(Some(bytes)) => Ok(Some(here.unwrap_or((BlobLocation::Elsewhere, bytes)))),
             Ok(None) => Ok(upstream),
             Err(error) => upstream.map(Some).ok_or_else(|| error.into()),
         }
@@ -85,27 +85,28 @@ impl Inner {
         repository: &str,
         digest: &Digest,
         namespace: Option<&str>,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, Rejection> {
         let mut found = self.find_blob(digest).await?;
         let Places { own, source } = places(repository, namespace, &self.settings.upstreams);
         // Behind a load balancer, a different host may have fetched the manifest. A push probes with HEAD and must
         // still upload the blob.
         if let Some(source) = source.filter(|_| found.is_none() && (own.is_none() || parts.method == Method::GET)) {
-            found = self.mirrored_blob_bytes(&source, digest).await?.map(|bytes| (Place::Upstream(source), bytes));
+            found =
+                self.mirrored_blob_bytes(&source, digest).await?.map(|bytes| (BlobLocation::Upstream(source), bytes));
         }
-        let (place, length) = found.ok_or_else(|| Refusal::BlobUnknown(digest.clone()))?;
+        let (place, length) = found.ok_or_else(|| Rejection::BlobUnknown(digest.clone()))?;
         if let Some(unchanged) = unchanged(&parts.headers, digest) {
             return Ok(unchanged);
         }
         let is_same = text(&parts.headers, IF_RANGE).is_none_or(|tag| has(Some(tag), digest));
         let range = text(&parts.headers, RANGE).filter(|_| is_same && parts.method == Method::GET);
         let (status, range, note) = match asked(range, length) {
-            Asked::All => (StatusCode::OK, 0..length, None),
-            Asked::Part(range) => {
+            RequestedRange::All => (StatusCode::OK, 0..length, None),
+            RequestedRange::Part(range) => {
                 let note = format!("bytes {}-{}/{length}", range.start, range.end - 1);
                 (StatusCode::PARTIAL_CONTENT, range, Some(note))
             }
-            Asked::Outside => {
+            RequestedRange::Outside => {
                 let note = [(CONTENT_RANGE, value(&format!("bytes */{length}")))];
                 return Ok((StatusCode::RANGE_NOT_SATISFIABLE, note).into_response());
             }
@@ -113,8 +114,8 @@ impl Inner {
         let count = range.end - range.start;
         let body = match place {
             _ if parts.method == Method::HEAD || count == 0 => Body::empty(),
-            Place::Here => self.read_here(digest, range).await?,
-            Place::Elsewhere => {
+            BlobLocation::Here => self.read_here(digest, range).await?,
+            BlobLocation::Elsewhere => {
                 let part = (count < length).then(|| range.clone());
                 match (self.catalogue.read(digest, part).await, self.mirror.blob(digest)) {
                     (Ok(pieces), _) => Body::from_stream(pieces),
@@ -122,7 +123,7 @@ impl Inner {
                     (Err(error), None) => return Err(error.into()),
                 }
             }
-            Place::Upstream(source) => self.read_upstream(&source, digest, length, range).await?,
+            BlobLocation::Upstream(source) => self.read_upstream(&source, digest, length, range).await?,
         };
         let mut response = (status, described(digest), body).into_response();
         let headers = response.headers_mut();
@@ -135,15 +136,15 @@ impl Inner {
         Ok(response)
     }
 
-    async fn read_here(&self, digest: &Digest, range: Range<u64>) -> Result<Body, Refusal> {
+    async fn read_here(&self, digest: &Digest, range: Range<u64>) -> Result<Body, Rejection> {
         let (store, digest, start) = (self.store.clone(), digest.clone(), range.start);
         let open = move || {
             let mut file = store.open_blob(&digest)?;
-            file.seek(SeekFrom::Start(start)).map_err(|error| Refusal::internal(&error))?;
-            Ok::<_, Refusal>(file)
+            file.seek(SeekFrom::Start(start)).map_err(|error| Rejection::internal(&error))?;
+            Ok::<_, Rejection>(file)
         };
         let file = tokio::fs::File::from_std(tokio::task::spawn_blocking(open).await??);
-        Ok(Body::from_stream(ReaderStream::with_capacity(file.take(range.end - range.start), PIECE)))
+        Ok(Body::from_stream(ReaderStream::with_capacity(file.take(range.end - range.start), CHUNK_SIZE)))
     }
 
     /// Streams a blob while it downloads from an upstream registry.
@@ -153,7 +154,7 @@ impl Inner {
         digest: &Digest,
         length: u64,
         range: Range<u64>,
-    ) -> Result<Body, Refusal> {
+    ) -> Result<Body, Rejection> {
         match self.download(source, digest, length)? {
             Some(download) => Ok(Body::from_stream(download.read(range).await?)),
             None => self.read_here(digest, range).await,
@@ -166,21 +167,21 @@ impl Inner {
         source: &Source,
         digest: &Digest,
         length: u64,
-    ) -> Result<Option<Download>, Refusal> {
-        let reference = source.pinned(digest).ok_or_else(|| Refusal::BlobUnknown(digest.clone()))?;
+    ) -> Result<Option<Download>, Rejection> {
+        let reference = source.pinned(digest).ok_or_else(|| Rejection::BlobUnknown(digest.clone()))?;
         let (inner, name) = (Arc::clone(self), source.name());
-        let done = async move { inner.tell(&name).await };
+        let done = async move { inner.publish(&name).await };
         self.mirror.downloads.get(&self.store, &reference, digest, length, done)
     }
 
-    pub(crate) async fn delete_blob(self: &Arc<Self>, digest: &Digest) -> Result<Response, Refusal> {
+    pub(crate) async fn delete_blob(self: &Arc<Self>, digest: &Digest) -> Result<Response, Rejection> {
         if self.catalogue.blob_bytes(digest).await?.is_some() {
             let reason = "this blob is referenced by manifests; it is removed when the last of them is deleted";
-            return Err(Refusal::Unsupported(reason.to_owned()));
+            return Err(Rejection::Unsupported(reason.to_owned()));
         }
         match self.give_up(digest).await? {
             true => Ok(StatusCode::ACCEPTED.into_response()),
-            false => Err(Refusal::BlobUnknown(digest.clone())),
+            false => Err(Rejection::BlobUnknown(digest.clone())),
         }
     }
 }

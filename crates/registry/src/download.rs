@@ -16,19 +16,19 @@ use stack_images::{ImageStore, PullError, Reference};
 use stack_oci::Digest;
 use tokio::sync::{Semaphore, watch};
 
-use crate::refusal::Refusal;
+use crate::error::Rejection;
 use crate::registry::lock;
 
 /// Maximum number of concurrent downloads. Further ones are queued.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT: usize = 16;
 /// Read chunk size in bytes.
-const PIECE: usize = 256 << 10;
+const CHUNK_SIZE: usize = 256 << 10;
 
 /// The progress of a download.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
     /// This many bytes are readable.
-    Coming(u64),
+    Downloading(u64),
     /// Complete and verified.
     Done,
     /// Failed, with a user-facing reason.
@@ -51,7 +51,7 @@ pub(crate) struct Downloads {
 
 impl Default for Downloads {
     fn default() -> Self {
-        Self { present: Mutex::default(), slots: Arc::new(Semaphore::new(AT_ONCE)) }
+        Self { present: Mutex::default(), slots: Arc::new(Semaphore::new(MAX_CONCURRENT)) }
     }
 }
 
@@ -65,7 +65,7 @@ impl Downloads {
         digest: &Digest,
         size: u64,
         done: D,
-    ) -> Result<Option<Download>, Refusal> {
+    ) -> Result<Option<Download>, Rejection> {
         let mut present = lock(&self.present);
         if let Some(download) = present.get(digest) {
             return Ok(Some(download.clone()));
@@ -75,7 +75,7 @@ impl Downloads {
         }
         let writer = store.write_blob()?;
         let file = Arc::new(writer.reopen()?);
-        let (sender, state) = watch::channel(State::Coming(0));
+        let (sender, state) = watch::channel(State::Downloading(0));
         let download = Download { file, state, size };
         present.insert(digest.clone(), download.clone());
         let (downloads, store, reference, digest) =
@@ -83,11 +83,11 @@ impl Downloads {
         tokio::spawn(async move {
             let _slot = downloads.slots.acquire().await;
             let (target, source) = channel();
-            let (into, wanted, told) = (store.clone(), digest.clone(), sender.clone());
+            let (into, requested, reported) = (store.clone(), digest.clone(), sender.clone());
             let stored = tokio::task::spawn_blocking(move || {
                 let mut writer = writer;
-                copy(source, &mut writer, size, &told)?;
-                into.commit_blob(writer, &wanted).map_err(io::Error::other)
+                copy(source, &mut writer, size, &reported)?;
+                into.commit_blob(writer, &requested).map_err(io::Error::other)
             });
             let sent = store.upstream_blob(&reference, &digest, size, target).await;
             let stored = stored.await.map_err(io::Error::other).flatten();
@@ -120,7 +120,7 @@ fn copy(
     size: u64,
     state: &watch::Sender<State>,
 ) -> io::Result<()> {
-    let (mut piece, mut bytes) = (vec![0; PIECE], 0);
+    let (mut piece, mut bytes) = (vec![0; CHUNK_SIZE], 0);
     loop {
         let count = source.read(&mut piece)?;
         if count == 0 {
@@ -128,25 +128,25 @@ fn copy(
         }
         writer.write_all(&piece[..count])?;
         bytes += count as u64;
-        state.send_replace(State::Coming(bytes.min(size.saturating_sub(1))));
+        state.send_replace(State::Downloading(bytes.min(size.saturating_sub(1))));
     }
 }
 
 impl Download {
     /// Waits until the blob is stored.
-    pub(crate) async fn wait(mut self) -> Result<(), Refusal> {
-        match self.state.wait_for(|state| !matches!(state, State::Coming(_))).await.as_deref() {
-            Ok(State::Failed(reason)) => Err(Refusal::Unavailable(reason.clone())),
+    pub(crate) async fn wait(mut self) -> Result<(), Rejection> {
+        match self.state.wait_for(|state| !matches!(state, State::Downloading(_))).await.as_deref() {
+            Ok(State::Failed(reason)) => Err(Rejection::Unavailable(reason.clone())),
             Ok(_) => Ok(()),
-            Err(_) => Err(Refusal::Unavailable("the registry is shutting down".to_owned())),
+            Err(_) => Err(Rejection::Unavailable("the registry is shutting down".to_owned())),
         }
     }
 
     /// Waits for the first bytes and returns a stream of the range.
-    pub(crate) async fn read(mut self, range: Range<u64>) -> Result<BoxStream<'static, io::Result<Bytes>>, Refusal> {
-        let first = self.state.wait_for(|state| *state != State::Coming(0)).await.map(|state| state.clone());
+    pub(crate) async fn read(mut self, range: Range<u64>) -> Result<BoxStream<'static, io::Result<Bytes>>, Rejection> {
+        let first = self.state.wait_for(|state| *state != State::Downloading(0)).await.map(|state| state.clone());
         if let Ok(State::Failed(reason)) = first {
-            return Err(Refusal::Unavailable(reason));
+            return Err(Rejection::Unavailable(reason));
         }
         let next = async |(mut download, range): (Self, Range<u64>)| {
             if range.is_empty() {
@@ -155,17 +155,17 @@ impl Download {
             let failed = |reason: String| Err(io::Error::other(reason));
             let end = match download
                 .state
-                .wait_for(|state| !matches!(state, State::Coming(bytes) if *bytes <= range.start))
+                .wait_for(|state| !matches!(state, State::Downloading(bytes) if *bytes <= range.start))
                 .await
             {
                 Err(_) => return failed("the registry is shutting down".to_owned()),
                 Ok(state) => match &*state {
-                    State::Coming(bytes) => *bytes,
+                    State::Downloading(bytes) => *bytes,
                     State::Done => download.size,
                     State::Failed(reason) => return failed(reason.clone()),
                 },
             };
-            let count = usize::try_from(end.min(range.end) - range.start).unwrap_or(PIECE).min(PIECE);
+            let count = usize::try_from(end.min(range.end) - range.start).unwrap_or(CHUNK_SIZE).min(CHUNK_SIZE);
             let (file, start) = (Arc::clone(&download.file), range.start);
             let read = move || {
                 let mut piece = vec![0; count];

@@ -1,13 +1,13 @@
 //! Pure. Decides when this host unpins pushed blobs.
 
 /// Minimum pin age in seconds, which gives the cluster time to replicate the blob.
-const COPYING: u64 = 60 * 60;
+const MIN_PIN_AGE: u64 = 60 * 60;
 /// How long a blob without a manifest is kept, in seconds.
-const WAITING: u64 = 24 * 60 * 60;
+const UNREFERENCED_TTL: u64 = 24 * 60 * 60;
 
 /// Whether the cluster references a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Known {
+pub(crate) enum Referenced {
     /// A manifest refers to it.
     Yes,
     /// No manifest refers to it.
@@ -18,15 +18,15 @@ pub(crate) enum Known {
 
 /// Whether a pin is old enough to check with the cluster.
 pub(crate) fn is_due(age: u64) -> bool {
-    age >= COPYING
+    age >= MIN_PIN_AGE
 }
 
 /// Whether to release a pin of this age, in seconds.
-pub(crate) fn is_over(age: u64, known: Known) -> bool {
+pub(crate) fn is_over(age: u64, known: Referenced) -> bool {
     match known {
-        Known::Yes => is_due(age),
-        Known::No => age >= WAITING,
-        Known::Unclear => false,
+        Referenced::Yes => is_due(age),
+        Referenced::No => age >= UNREFERENCED_TTL,
+        Referenced::Unclear => false,
     }
 }
 
@@ -36,10 +36,10 @@ mod tests {
 
     #[test]
     fn pin_expires_when_the_cluster_has_the_blob_or_after_a_day() {
-        assert!(!is_over(60, Known::Yes));
-        assert!(is_over(COPYING, Known::Yes));
-        assert!(!is_over(COPYING, Known::No));
-        assert!(is_over(WAITING, Known::No));
-        assert!(!is_over(u64::MAX, Known::Unclear));
+        assert!(!is_over(60, Referenced::Yes));
+        assert!(is_over(MIN_PIN_AGE, Referenced::Yes));
+        assert!(!is_over(MIN_PIN_AGE, Referenced::No));
+        assert!(is_over(UNREFERENCED_TTL, Referenced::No));
+        assert!(!is_over(u64::MAX, Referenced::Unclear));
     }
 }

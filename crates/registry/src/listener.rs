@@ -27,20 +27,20 @@ use tokio_util::task::TaskTracker;
 use crate::catalogue::Access;
 
 /// TLS handshake timeout.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent TLS handshakes. Further connections are closed immediately.
-const HANDSHAKES: usize = 256;
+const MAX_HANDSHAKES: usize = 256;
 /// Maximum number of connections. Further ones are closed immediately.
-const CONNECTIONS: usize = 1024;
+const MAX_CONNECTIONS: usize = 1024;
 /// Timeout for reading the request headers.
-const HEADER: Duration = Duration::from_secs(30);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// A connection that is idle for this long accepts no more requests.
-const IDLE: Duration = Duration::from_secs(5 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// A connection that is idle for this long is closed even with requests in flight. Disk and cluster operations finish
 /// well before then.
-const STUCK: Duration = Duration::from_secs(30 * 60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Grace period for open connections at shutdown.
-const FAREWELL: Duration = Duration::from_secs(10);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 /// HTTP/2 flow-control windows per stream and per connection, in bytes. Unauthenticated clients can fill them too.
 const WINDOWS: (u32, u32) = (512 << 10, 1 << 20);
 
@@ -63,7 +63,8 @@ pub struct Tls {
 /// Serves a router over TLS until cancelled. Returns once all connections are closed.
 pub async fn serve(listener: TcpListener, tls: Tls, router: Router, stop: CancellationToken) {
     let tracker = TaskTracker::new();
-    let (handshakes, connections) = (Arc::new(Semaphore::new(HANDSHAKES)), Arc::new(Semaphore::new(CONNECTIONS)));
+    let (handshakes, connections) =
+        (Arc::new(Semaphore::new(MAX_HANDSHAKES)), Arc::new(Semaphore::new(MAX_CONNECTIONS)));
     while let Some((stream, address)) = accept(&stop, &listener).await {
         let (Ok(handshake), Ok(connection)) =
             (Arc::clone(&handshakes).try_acquire_owned(), Arc::clone(&connections).try_acquire_owned())
@@ -74,7 +75,7 @@ pub async fn serve(listener: TcpListener, tls: Tls, router: Router, stop: Cancel
         let (tls, router, stop) = (tls.clone(), router.clone(), stop.clone());
         tracker.spawn(async move {
             let acceptor = TlsAcceptor::from((tls.config)());
-            let shaken = stop.run_until_cancelled(shake_hands(stream, address, &acceptor)).await;
+            let shaken = stop.run_until_cancelled(tls_handshake(stream, address, &acceptor)).await;
             drop(handshake);
             let Some(stream) = shaken.flatten() else { return };
             let access = stream.get_ref().1.peer_certificates().and_then(|certificates| (tls.access)(certificates));
@@ -106,12 +107,12 @@ async fn accept(stop: &CancellationToken, listener: &TcpListener) -> Option<(Tcp
     }
 }
 
-async fn shake_hands(stream: TcpStream, address: SocketAddr, acceptor: &TlsAcceptor) -> Option<TlsStream<TcpStream>> {
+async fn tls_handshake(stream: TcpStream, address: SocketAddr, acceptor: &TlsAcceptor) -> Option<TlsStream<TcpStream>> {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%address, %error, "a connection was closed");
         return None;
     }
-    match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => Some(stream),
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
             tracing::info!(%address, reason = %error, "refused: the TLS handshake with the registry failed");
@@ -179,7 +180,7 @@ async fn serve_connection(stream: TlsStream<TcpStream>, router: Router, stop: Ca
             async move { response.map(|body| sent.follow(body)) }
         }));
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -193,7 +194,7 @@ async fn serve_connection(stream: TlsStream<TcpStream>, router: Router, stop: Ca
     let finished = tokio::select! {
         result = connection.as_mut() => Some(result),
         () = stop.cancelled() => None,
-        () = activity.ended(IDLE) => None,
+        () = activity.ended(IDLE_TIMEOUT) => None,
     };
     let result = match finished {
         Some(result) => result,
@@ -202,11 +203,11 @@ async fn serve_connection(stream: TlsStream<TcpStream>, router: Router, stop: Ca
             connection.as_mut().graceful_shutdown();
             let farewell = async {
                 stop.cancelled().await;
-                tokio::time::sleep(FAREWELL).await;
+                tokio::time::sleep(SHUTDOWN_GRACE).await;
             };
             tokio::select! {
                 result = connection => result,
-                () = activity.ended(STUCK) => Ok(()),
+                () = activity.ended(STALL_TIMEOUT) => Ok(()),
                 () = farewell => Ok(()),
             }
         }

@@ -10,22 +10,22 @@ use stack_oci::Digest;
 use stack_oci::document::{MANIFEST_LIMIT, OCI_INDEX};
 
 use crate::catalogue::{Found, Page};
-use crate::refusal::Refusal;
+use crate::error::Rejection;
 use crate::registry::{Inner, Parameters};
 
 /// Maximum number of entries per response. The `Link` header points to the next page.
-const MOST: usize = 1000;
+const MAX_PAGE_SIZE: usize = 1000;
 
 /// Parses the pagination parameters.
-fn page(query: &Parameters) -> Result<Page, Refusal> {
-    let most = match query.get("n") {
-        None => MOST,
+fn page(query: &Parameters) -> Result<Page, Rejection> {
+    let max = match query.get("n") {
+        None => MAX_PAGE_SIZE,
         Some(number) if !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()) => {
-            number.parse().unwrap_or(MOST).min(MOST)
+            number.parse().unwrap_or(MAX_PAGE_SIZE).min(MAX_PAGE_SIZE)
         }
-        Some(_) => return Err(Refusal::PageInvalid),
+        Some(_) => return Err(Rejection::PageInvalid),
     };
-    Ok(Page { after: query.get("last").filter(|last| !last.is_empty()).cloned(), most })
+    Ok(Page { after: query.get("last").filter(|last| !last.is_empty()).cloned(), most: max })
 }
 
 /// The `Link` header for the next page.
@@ -98,7 +98,7 @@ fn referrers(found: &[Found], last: Option<&str>, limit: u64) -> (Vec<String>, O
 }
 
 impl Inner {
-    pub(crate) async fn list_repositories(&self, query: &Parameters) -> Result<Response, Refusal> {
+    pub(crate) async fn list_repositories(&self, query: &Parameters) -> Result<Response, Rejection> {
         let page = page(query)?;
         let asked = Page { most: page.most + 1, ..page.clone() };
         let mut names = self.catalogue.repositories(&asked).await?;
@@ -106,13 +106,13 @@ impl Inner {
         Ok(linked(json!({ "repositories": names }), next))
     }
 
-    pub(crate) async fn list_tags(&self, repository: &str, query: &Parameters) -> Result<Response, Refusal> {
+    pub(crate) async fn list_tags(&self, repository: &str, query: &Parameters) -> Result<Response, Rejection> {
         let page = page(query)?;
         let asked = Page { most: page.most + 1, ..page.clone() };
         let mut tags = match self.catalogue.tags(repository, &asked).await? {
             Some(tags) => tags,
             None if self.is_noted(repository) => Vec::new(),
-            None => return Err(Refusal::NameUnknown(repository.to_owned())),
+            None => return Err(Rejection::NameUnknown(repository.to_owned())),
         };
         let next = cut(&mut tags, &format!("{repository}/tags/list"), &page);
         Ok(linked(json!({ "name": repository, "tags": tags }), next))
@@ -123,7 +123,7 @@ impl Inner {
         repository: &str,
         subject: &Digest,
         query: &Parameters,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, Rejection> {
         let mut found = self.catalogue.referrers(repository, subject).await?;
         let kind = query.get("artifactType").filter(|kind| !kind.is_empty());
         if let Some(kind) = kind {

@@ -2,7 +2,7 @@
 //!
 //! Docker asks for a login only if `/v2/` returns 401, and then requires one for every request. A registry that allows
 //! anonymous pulls therefore uses the distribution project's token authentication. Its tokens are either the
-//! credentials in HTTP Basic encoding or [`NOBODY`].
+//! credentials in HTTP Basic encoding or [`ANONYMOUS_TOKEN`].
 
 use std::time::Duration;
 
@@ -11,24 +11,24 @@ use base64::Engine as _;
 use crate::catalogue::Login;
 
 /// Maximum header length. None of our logins is longer.
-const LONGEST: usize = 4096;
+const MAX_HEADER_BYTES: usize = 4096;
 /// Number of failed logins per address before throttling starts.
 const FREE: u32 = 5;
 /// Initial backoff. It doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// Maximum backoff.
-const LONGEST_PAUSE: Duration = Duration::from_secs(4);
+const MAX_BACKOFF: Duration = Duration::from_secs(4);
 
 /// The token for anonymous clients: an empty username and password.
-pub(crate) const NOBODY: &str = "Og==";
+pub(crate) const ANONYMOUS_TOKEN: &str = "Og==";
 
 /// The identity that a client claims.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Claimed {
+pub(crate) enum Authorization {
     /// There is no header.
     Nothing,
     /// Explicitly anonymous.
-    Nobody,
+    Anonymous,
     /// A username and token.
     Login(Login),
     /// The header is malformed.
@@ -41,25 +41,25 @@ pub(crate) fn token(login: &Login) -> String {
 }
 
 /// Parses HTTP Basic authentication (RFC 7617) and our bearer tokens.
-pub(crate) fn claimed(authorization: Option<&str>) -> Claimed {
+pub(crate) fn claimed(authorization: Option<&str>) -> Authorization {
     let Some(header) = authorization.map(str::trim).filter(|header| !header.is_empty()) else {
-        return Claimed::Nothing;
+        return Authorization::Nothing;
     };
-    let Some((scheme, encoded)) = header.split_once(' ').filter(|_| header.len() <= LONGEST) else {
-        return Claimed::Unclear;
+    let Some((scheme, encoded)) = header.split_once(' ').filter(|_| header.len() <= MAX_HEADER_BYTES) else {
+        return Authorization::Unclear;
     };
     if !["basic", "bearer"].iter().any(|known| scheme.eq_ignore_ascii_case(known)) {
-        return Claimed::Unclear;
+        return Authorization::Unclear;
     }
     let text = base64::engine::general_purpose::STANDARD.decode(encoded.trim()).ok();
     let text = text.and_then(|text| String::from_utf8(text).ok());
     match text.as_deref().and_then(|text| text.split_once(':')) {
         // This is how clients without credentials respond to a challenge.
-        Some(("", "")) => Claimed::Nobody,
+        Some(("", "")) => Authorization::Anonymous,
         Some((username, password)) => {
-            Claimed::Login(Login { username: username.to_owned(), password: password.to_owned() })
+            Authorization::Login(Login { username: username.to_owned(), password: password.to_owned() })
         }
-        None => Claimed::Unclear,
+        None => Authorization::Unclear,
     }
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn claimed(authorization: Option<&str>) -> Claimed {
 pub(crate) fn pause(failures: u32) -> Duration {
     match failures.checked_sub(FREE) {
         None => Duration::ZERO,
-        Some(more) => FIRST_PAUSE.saturating_mul(1 << more.min(10)).min(LONGEST_PAUSE),
+        Some(more) => FIRST_PAUSE.saturating_mul(1 << more.min(10)).min(MAX_BACKOFF),
     }
 }
 
@@ -84,15 +84,15 @@ mod tests {
     #[test]
     fn parses_client_headers() {
         let login = |username: &str, password: &str| {
-            Claimed::Login(Login { username: username.into(), password: password.into() })
+            Authorization::Login(Login { username: username.into(), password: password.into() })
         };
-        assert_eq!(claimed(None), Claimed::Nothing);
-        assert_eq!(claimed(Some(&format!("Bearer {NOBODY}"))), Claimed::Nobody);
-        assert_eq!(claimed(Some(&basic(":"))), Claimed::Nobody);
+        assert_eq!(claimed(None), Authorization::Nothing);
+        assert_eq!(claimed(Some(&format!("Bearer {ANONYMOUS_TOKEN}"))), Authorization::Anonymous);
+        assert_eq!(claimed(Some(&basic(":"))), Authorization::Anonymous);
         assert_eq!(claimed(Some(&basic("a:b:c"))), login("a", "b:c"));
         assert_eq!(claimed(Some(&basic("a:b").replace("Basic", "bAsIc"))), login("a", "b"));
         for unclear in ["Basic", "Basic !", "Bearer a.b.c", "Digest a", &basic("a"), &basic(&"a:".repeat(4000))] {
-            assert_eq!(claimed(Some(unclear)), Claimed::Unclear);
+            assert_eq!(claimed(Some(unclear)), Authorization::Unclear);
         }
     }
 
@@ -100,7 +100,7 @@ mod tests {
     fn backoff_grows_with_failures() {
         assert_eq!(pause(0), Duration::ZERO);
         assert_eq!(pause(FREE), FIRST_PAUSE);
-        assert_eq!(pause(u32::MAX), LONGEST_PAUSE);
+        assert_eq!(pause(u32::MAX), MAX_BACKOFF);
     }
 
     proptest! {
@@ -113,7 +113,7 @@ mod tests {
         fn logins_round_trip(username in "[^:\\pC]{1,20}", password in "\\PC{0,20}") {
             let login = Login { username, password };
             let header = format!("Bearer {}", token(&login));
-            prop_assert_eq!(claimed(Some(&header)), Claimed::Login(login));
+            prop_assert_eq!(claimed(Some(&header)), Authorization::Login(login));
         }
     }
 }

@@ -15,27 +15,27 @@ use stack_faults::full_text;
 use stack_oci::document::MANIFEST_LIMIT;
 use stack_oci::{Digest, ManifestSummary};
 
-use crate::blobs::{Place, described, text, unchanged, value};
+use crate::blobs::{BlobLocation, described, text, unchanged, value};
 use crate::catalogue::{Found, Target};
-use crate::refusal::Refusal;
+use crate::error::Rejection;
 use crate::registry::{Inner, Parameters};
 use crate::upstream::{Places, places};
 
-fn unknown(repository: &str, target: &Target) -> Refusal {
+fn unknown(repository: &str, target: &Target) -> Rejection {
     let target = match target {
         Target::Tag(tag) => tag.clone(),
         Target::Digest(digest) => digest.to_string(),
     };
-    Refusal::ManifestUnknown { repository: repository.to_owned(), target }
+    Rejection::ManifestUnknown { repository: repository.to_owned(), target }
 }
 
 /// Reads a request body, rejecting one that is too large.
-async fn read(body: Body) -> Result<Bytes, Refusal> {
+async fn read(body: Body) -> Result<Bytes, Rejection> {
     let limit = usize::try_from(MANIFEST_LIMIT).unwrap_or(usize::MAX);
     match Limited::new(body, limit).collect().await {
         Ok(text) => Ok(text.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => Err(Refusal::ManifestTooLarge(MANIFEST_LIMIT)),
-        Err(_) => Err(Refusal::ManifestInvalid("the connection was interrupted".to_owned())),
+        Err(error) if error.is::<LengthLimitError>() => Err(Rejection::ManifestTooLarge(MANIFEST_LIMIT)),
+        Err(_) => Err(Rejection::ManifestInvalid("the connection was interrupted".to_owned())),
     }
 }
 
@@ -46,7 +46,7 @@ impl Inner {
         repository: &str,
         target: &Target,
         namespace: Option<&str>,
-    ) -> Result<Option<Found>, Refusal> {
+    ) -> Result<Option<Found>, Rejection> {
         let Places { own, source } = places(repository, namespace, &self.settings.upstreams);
         if let Some(own) = own
             && let Some(found) = self.catalogue.find(&own, target).await?
@@ -65,7 +65,7 @@ impl Inner {
         repository: &str,
         target: &Target,
         query: &Parameters,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, Rejection> {
         let found = self.find_manifest(repository, target, query.get("ns").map(String::as_str)).await?;
         let found = found.ok_or_else(|| unknown(repository, target))?;
         if let Some(unchanged) = unchanged(&parts.headers, &found.digest) {
@@ -83,9 +83,9 @@ impl Inner {
     }
 
     /// Reads and verifies a manifest from this host or another one.
-    async fn manifest_text(&self, digest: &Digest) -> Result<Bytes, Refusal> {
-        let (store, wanted) = (self.store.clone(), digest.clone());
-        match tokio::task::spawn_blocking(move || store.read_blob(&wanted, MANIFEST_LIMIT)).await? {
+    async fn manifest_text(&self, digest: &Digest) -> Result<Bytes, Rejection> {
+        let (store, requested) = (self.store.clone(), digest.clone());
+        match tokio::task::spawn_blocking(move || store.read_blob(&requested, MANIFEST_LIMIT)).await? {
             Ok(text) => return Ok(text.into()),
             Err(stack_images::content::ContentError::Missing(_)) => {}
             // Another host may have an intact copy.
@@ -96,7 +96,7 @@ impl Inner {
         }
         let mut pieces = self.catalogue.read(digest, None).await?;
         let mut text = Vec::new();
-        let broken = |reason: String| Refusal::Unavailable(format!("manifest {digest} cannot be read: {reason}"));
+        let broken = |reason: String| Rejection::Unavailable(format!("manifest {digest} cannot be read: {reason}"));
         while let Some(piece) = pieces.try_next().await.map_err(|error| broken(error.to_string()))? {
             if text.len() as u64 + piece.len() as u64 > MANIFEST_LIMIT {
                 return Err(broken("it is too large".to_owned()));
@@ -115,20 +115,20 @@ impl Inner {
         repository: &str,
         target: &Target,
         body: Body,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, Rejection> {
         let text_of_manifest = read(body).await?;
         let digest = Digest::of(&text_of_manifest);
         let tag = match target {
             Target::Tag(tag) => Some(tag.as_str()),
             Target::Digest(expected) if *expected == digest => None,
             Target::Digest(expected) => {
-                return Err(Refusal::DigestInvalid(format!(
+                return Err(Rejection::DigestInvalid(format!(
                     "the manifest has digest {digest}, but the URL specifies {expected}"
                 )));
             }
         };
         let summary = ManifestSummary::read(text(&parts.headers, CONTENT_TYPE), &text_of_manifest)
-            .map_err(|error| Refusal::ManifestInvalid(full_text(&error)))?;
+            .map_err(|error| Rejection::ManifestInvalid(full_text(&error)))?;
         let found = Found { digest, summary };
         self.take_manifest(repository, &found, text_of_manifest).await?;
         self.catalogue.put(repository, tag, &found, false).await?;
@@ -142,7 +142,7 @@ impl Inner {
     }
 
     /// Stores a manifest whose content is complete, and pins it along with its local content.
-    async fn take_manifest(self: &Arc<Self>, repository: &str, found: &Found, text: Bytes) -> Result<(), Refusal> {
+    async fn take_manifest(self: &Arc<Self>, repository: &str, found: &Found, text: Bytes) -> Result<(), Rejection> {
         let mut kept: BTreeSet<Digest> = found.summary.blobs.keys().cloned().collect();
         kept.insert(found.digest.clone());
         // Take the lease before checking, so that the content cannot be collected afterwards.
@@ -151,14 +151,14 @@ impl Inner {
             lease.add(digest);
         }
         for (digest, stated) in &found.summary.blobs {
-            let unknown = || Refusal::ContentUnknown { what: "blob", digest: digest.clone() };
+            let unknown = || Rejection::ContentUnknown { what: "blob", digest: digest.clone() };
             let (place, bytes) = self.find_blob(digest).await?.ok_or_else(unknown)?;
             if bytes != *stated {
                 let reason = format!("it lists {digest} as {stated} bytes, but the blob is {bytes}");
-                return Err(Refusal::ManifestInvalid(reason));
+                return Err(Rejection::ManifestInvalid(reason));
             }
             // A base image layer that the client found through the mirror and therefore did not push.
-            if let Place::Upstream(source) = place
+            if let BlobLocation::Upstream(source) = place
                 && let Some(download) = self.download(&source, digest, bytes)?
             {
                 download.wait().await?;
@@ -167,7 +167,7 @@ impl Inner {
         for digest in &found.summary.manifests {
             let target = Target::Digest(digest.clone());
             if self.catalogue.find(repository, &target).await?.is_none() {
-                return Err(Refusal::ContentUnknown { what: "manifest", digest: digest.clone() });
+                return Err(Rejection::ContentUnknown { what: "manifest", digest: digest.clone() });
             }
         }
         let (inner, name) = (Arc::clone(self), found.digest.clone());
@@ -176,12 +176,12 @@ impl Inner {
             inner.keep(&name, kept)?;
             inner.store.put_blob(&text)?;
             drop(lease);
-            Ok::<_, Refusal>(())
+            Ok::<_, Rejection>(())
         })
         .await?
     }
 
-    pub(crate) async fn delete_manifest(&self, repository: &str, target: &Target) -> Result<Response, Refusal> {
+    pub(crate) async fn delete_manifest(&self, repository: &str, target: &Target) -> Result<Response, Rejection> {
         if !self.catalogue.remove(repository, target).await? {
             return Err(unknown(repository, target));
         }

@@ -16,20 +16,20 @@ use stack_oci::{Digest, ManifestSummary};
 
 use crate::catalogue::{Found, Target};
 use crate::download::Downloads;
-use crate::refusal::Refusal;
+use crate::error::Rejection;
 use crate::registry::{Inner, lock};
 use crate::upstream::{Source, places};
 
 /// Name prefix of mirror pins.
 const PIN: &str = "mirror/";
 /// How long a tag lookup is cached.
-const CURRENT: Duration = Duration::from_secs(60);
+const TAG_TTL: Duration = Duration::from_secs(60);
 /// Upstream timeout when a cached copy is available.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an unused image is kept, in seconds.
-const UNUSED: u64 = 7 * 24 * 60 * 60;
+const UNUSED_TTL: u64 = 7 * 24 * 60 * 60;
 /// Interval for renewing the pin of an image in use, in seconds.
-const RENEWED: u64 = 24 * 60 * 60;
+const RENEW_INTERVAL: u64 = 24 * 60 * 60;
 
 /// An upstream tag.
 struct Tag {
@@ -43,7 +43,7 @@ struct Tag {
 struct Stored {
     summary: ManifestSummary,
     /// What was last published to the catalogue: the manifests of an index, and the tags.
-    told: Option<(BTreeSet<Digest>, BTreeSet<String>)>,
+    published: Option<(BTreeSet<Digest>, BTreeSet<String>)>,
     used: bool,
 }
 
@@ -65,8 +65,8 @@ pub(crate) struct Mirror {
     pub(crate) downloads: Arc<Downloads>,
 }
 
-fn refused(error: &PullError) -> Refusal {
-    Refusal::Unavailable(full_text(error))
+fn refused(error: &PullError) -> Rejection {
+    Rejection::Unavailable(full_text(error))
 }
 
 impl Mirror {
@@ -95,7 +95,7 @@ impl Mirror {
         let mut repositories = lock(&self.repositories);
         let tag = repositories.get_mut(name)?.tags.get_mut(tag)?;
         tag.used = true;
-        Some((tag.digest.clone(), tag.checked.is_some_and(|checked| checked.elapsed() < CURRENT)))
+        Some((tag.digest.clone(), tag.checked.is_some_and(|checked| checked.elapsed() < TAG_TTL)))
     }
 
     fn note_tag(&self, name: &str, tag: &str, digest: &Digest, checked: Option<Instant>) {
@@ -110,20 +110,20 @@ impl Mirror {
         let manifests = &mut repositories.entry(source.name()).or_default().manifests;
         manifests.entry(found.digest.clone()).or_insert_with(|| Stored {
             summary: found.summary.clone(),
-            told: None,
+            published: None,
             used,
         });
     }
 
     /// A repository's pending catalogue updates: complete manifests first, then the indexes that list them.
-    fn news(&self, name: &str, is_here: impl Fn(&Digest) -> bool) -> Vec<(Found, BTreeSet<String>)> {
+    fn pending_updates(&self, name: &str, is_here: impl Fn(&Digest) -> bool) -> Vec<(Found, BTreeSet<String>)> {
         let repositories = lock(&self.repositories);
         let Some(Repository { tags, manifests }) = repositories.get(name) else { return Vec::new() };
         let is_complete =
             |stored: &Stored| stored.summary.manifests.is_empty() && stored.summary.blobs.keys().all(&is_here);
         let complete: BTreeSet<_> =
             manifests.iter().filter(|(_, stored)| is_complete(stored)).map(|(digest, _)| digest).collect();
-        let mut news = Vec::new();
+        let mut pending_updates = Vec::new();
         for is_index in [false, true] {
             for (digest, stored) in
                 manifests.iter().filter(|(_, stored)| stored.summary.manifests.is_empty() != is_index)
@@ -135,20 +135,20 @@ impl Mirror {
                 }
                 let names: BTreeSet<_> =
                     tags.iter().filter(|(_, tag)| tag.digest == *digest).map(|(tag, _)| tag.clone()).collect();
-                if stored.told.as_ref() != Some(&(parts.clone(), names.clone())) {
+                if stored.published.as_ref() != Some(&(parts.clone(), names.clone())) {
                     let summary = ManifestSummary { manifests: parts, ..stored.summary.clone() };
-                    news.push((Found { digest: digest.clone(), summary }, names));
+                    pending_updates.push((Found { digest: digest.clone(), summary }, names));
                 }
             }
         }
-        news
+        pending_updates
     }
 
-    fn note_told(&self, name: &str, found: &Found, tags: BTreeSet<String>) {
+    fn mark_published(&self, name: &str, found: &Found, tags: BTreeSet<String>) {
         let mut repositories = lock(&self.repositories);
         let stored = repositories.get_mut(name).and_then(|found_in| found_in.manifests.get_mut(&found.digest));
         if let Some(stored) = stored {
-            stored.told = Some((found.summary.manifests.clone(), tags));
+            stored.published = Some((found.summary.manifests.clone(), tags));
         }
     }
 }
@@ -176,7 +176,11 @@ impl Inner {
     }
 
     /// Gets an upstream manifest, falling back to the cached one if the upstream is unavailable.
-    pub(crate) async fn mirrored(self: &Arc<Self>, source: &Source, target: &Target) -> Result<Option<Found>, Refusal> {
+    pub(crate) async fn mirrored(
+        self: &Arc<Self>,
+        source: &Source,
+        target: &Target,
+    ) -> Result<Option<Found>, Rejection> {
         let name = source.name();
         let tag = match target {
             Target::Digest(digest) => return self.mirrored_digest(source, digest).await,
@@ -194,11 +198,11 @@ impl Inner {
             return Ok(stored);
         }
         let asked = self.ask(source, &reference, stored.as_ref());
-        let answer = match &stored {
-            Some(_) => tokio::time::timeout(PATIENCE, asked).await.unwrap_or(Err(PullError::Interrupted)),
+        let response = match &stored {
+            Some(_) => tokio::time::timeout(TIMEOUT, asked).await.unwrap_or(Err(PullError::Interrupted)),
             None => asked.await,
         };
-        let found = match (answer, stored) {
+        let found = match (response, stored) {
             (Ok(found), _) => found,
             (Err(error), Some(stored)) if error.is_retryable() => {
                 tracing::warn!(%reference, reason = full_text(&error), "the upstream registry is not responding; serving the cached image");
@@ -213,7 +217,7 @@ impl Inner {
         Ok(Some(found))
     }
 
-    async fn mirrored_digest(self: &Arc<Self>, source: &Source, digest: &Digest) -> Result<Option<Found>, Refusal> {
+    async fn mirrored_digest(self: &Arc<Self>, source: &Source, digest: &Digest) -> Result<Option<Found>, Rejection> {
         let Some(reference) = source.pinned(digest) else { return Ok(None) };
         let turn = self.mirror.turn(reference.to_string());
         let _turn = turn.lock().await;
@@ -228,7 +232,7 @@ impl Inner {
     }
 
     /// The size of an upstream blob whose manifest this host has not seen.
-    pub(crate) async fn mirrored_blob_bytes(&self, source: &Source, digest: &Digest) -> Result<Option<u64>, Refusal> {
+    pub(crate) async fn mirrored_blob_bytes(&self, source: &Source, digest: &Digest) -> Result<Option<u64>, Rejection> {
         let Some(reference) = source.pinned(digest) else { return Ok(None) };
         match self.store.upstream_blob_bytes(&reference, digest).await {
             Err(PullError::NotFound { .. } | PullError::Unauthorized { .. } | PullError::Denied { .. }) => Ok(None),
@@ -285,7 +289,7 @@ impl Inner {
         Ok(found)
     }
 
-    async fn keep_tag(self: &Arc<Self>, name: &str, tag: &str, digest: &Digest) -> Result<(), Refusal> {
+    async fn keep_tag(self: &Arc<Self>, name: &str, tag: &str, digest: &Digest) -> Result<(), Rejection> {
         let is_known = self.mirror.tag(name, tag).is_some_and(|(known, _)| known == *digest);
         self.mirror.note_tag(name, tag, digest, Some(Instant::now()));
         if !is_known {
@@ -294,23 +298,23 @@ impl Inner {
             tokio::task::spawn_blocking(move || inner.change_pins(|| inner.store.pin(&pin, blobs))).await??;
             // All its content may already be stored.
             let (inner, name) = (Arc::clone(self), name.to_owned());
-            tokio::spawn(async move { inner.tell(&name).await });
+            tokio::spawn(async move { inner.publish(&name).await });
         }
         Ok(())
     }
 
     /// Publishes complete manifests to the catalogue.
-    pub(crate) async fn tell(&self, name: &str) {
+    pub(crate) async fn publish(&self, name: &str) {
         let turn = self.mirror.turn(format!("tell {name}"));
         let _turn = turn.lock().await;
-        for (found, tags) in self.mirror.news(name, |digest| self.store.blob_bytes(digest).is_some()) {
+        for (found, tags) in self.mirror.pending_updates(name, |digest| self.store.blob_bytes(digest).is_some()) {
             let all: Vec<_> = tags.iter().map(|tag| Some(tag.as_str())).collect();
-            let mut told = Ok(());
+            let mut published = Ok(());
             for tag in if all.is_empty() { vec![None] } else { all } {
-                told = told.and(self.catalogue.put(name, tag, &found, true).await);
+                published = published.and(self.catalogue.put(name, tag, &found, true).await);
             }
-            match told {
-                Ok(()) => self.mirror.note_told(name, &found, tags),
+            match published {
+                Ok(()) => self.mirror.mark_published(name, &found, tags),
                 // The next blob or tag triggers a retry.
                 Err(error) => tracing::warn!(name, %error, "could not publish a mirrored image to the cluster"),
             }
@@ -324,7 +328,7 @@ impl Inner {
         for (full, pin) in self.store.pins()? {
             let Some(name) = full.strip_prefix(PIN) else { continue };
             let age = now.saturating_sub(pin.at);
-            if age < RENEWED {
+            if age < RENEW_INTERVAL {
                 continue;
             }
             let mut repositories = lock(&self.mirror.repositories);
@@ -340,7 +344,7 @@ impl Inner {
             drop(repositories);
             if is_used {
                 self.store.pin(&full, pin.blobs)?;
-            } else if age >= UNUSED {
+            } else if age >= UNUSED_TTL {
                 over.push(full);
             }
         }

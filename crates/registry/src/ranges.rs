@@ -5,7 +5,7 @@ use std::ops::Range;
 
 /// The requested part of a blob.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum RequestedRange {
     /// The whole blob. Also used for multiple ranges and unknown units.
     All,
     Part(Range<u64>),
@@ -14,11 +14,11 @@ pub(crate) enum Asked {
 }
 
 /// Parses a `Range` header for a blob of `length` bytes.
-pub(crate) fn asked(header: Option<&str>, length: u64) -> Asked {
+pub(crate) fn asked(header: Option<&str>, length: u64) -> RequestedRange {
     let Some((first, last)) =
         header.and_then(|header| header.trim().strip_prefix("bytes=")).and_then(|range| range.split_once('-'))
     else {
-        return Asked::All;
+        return RequestedRange::All;
     };
     let number = |text: &str| match text.trim() {
         "" => Some(None),
@@ -31,9 +31,9 @@ pub(crate) fn asked(header: Option<&str>, length: u64) -> Asked {
         }
         // A suffix range.
         (Some(None), Some(Some(count))) => (length - count.min(length), length),
-        _ => return Asked::All,
+        _ => return RequestedRange::All,
     };
-    if start < end { Asked::Part(start..end) } else { Asked::Outside }
+    if start < end { RequestedRange::Part(start..end) } else { RequestedRange::Outside }
 }
 
 /// Parses a chunk's `Content-Range`: `0-99`. Some clients send `bytes 0-99/200`.
@@ -58,21 +58,21 @@ mod tests {
     #[test]
     fn ranges_of_blobs() {
         for (header, expected) in [
-            (None, Asked::All),
-            (Some("bytes=0-0"), Asked::Part(0..1)),
-            (Some("bytes=2-"), Asked::Part(2..10)),
-            (Some("bytes=2-99"), Asked::Part(2..10)),
-            (Some("bytes=-3"), Asked::Part(7..10)),
-            (Some("bytes=-99999999999999999999999"), Asked::Part(0..10)),
-            (Some("bytes=10-"), Asked::Outside),
-            (Some("bytes=-0"), Asked::Outside),
-            (Some("bytes=5-2"), Asked::All),
-            (Some("bytes=0-1,3-4"), Asked::All),
-            (Some("lines=0-1"), Asked::All),
+            (None, RequestedRange::All),
+            (Some("bytes=0-0"), RequestedRange::Part(0..1)),
+            (Some("bytes=2-"), RequestedRange::Part(2..10)),
+            (Some("bytes=2-99"), RequestedRange::Part(2..10)),
+            (Some("bytes=-3"), RequestedRange::Part(7..10)),
+            (Some("bytes=-99999999999999999999999"), RequestedRange::Part(0..10)),
+            (Some("bytes=10-"), RequestedRange::Outside),
+            (Some("bytes=-0"), RequestedRange::Outside),
+            (Some("bytes=5-2"), RequestedRange::All),
+            (Some("bytes=0-1,3-4"), RequestedRange::All),
+            (Some("lines=0-1"), RequestedRange::All),
         ] {
             assert_eq!(asked(header, 10), expected, "{header:?}");
         }
-        assert_eq!(asked(Some("bytes=0-"), 0), Asked::Outside);
+        assert_eq!(asked(Some("bytes=0-"), 0), RequestedRange::Outside);
     }
 
     #[test]
@@ -87,7 +87,7 @@ mod tests {
     proptest! {
         #[test]
         fn range_is_always_within_the_blob(header in "(bytes=)?[0-9]{0,21}-?[0-9, -]{0,21}", length in any::<u64>()) {
-            if let Asked::Part(part) = asked(Some(&header), length) {
+            if let RequestedRange::Part(part) = asked(Some(&header), length) {
                 prop_assert!(part.start < part.end && part.end <= length);
             }
             let _ = chunk(&header);

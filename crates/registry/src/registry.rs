@@ -19,20 +19,20 @@ use stack_images::{ImageStore, RecordError};
 use stack_oci::Digest;
 use tokio_util::sync::CancellationToken;
 
-use crate::access::{Logins, is_stranger};
+use crate::access::{Logins, is_unauthenticated};
 use crate::catalogue::{Access, Catalogue};
-use crate::expiry::{Known, is_due, is_over};
+use crate::error::Rejection;
+use crate::expiry::{Referenced, is_due, is_over};
 use crate::mirror::Mirror;
-use crate::refusal::Refusal;
 use crate::route::{Route, route};
 use crate::uploads::Sessions;
 
 /// Interval between scans for expired uploads and pins.
-const TIDY: Duration = Duration::from_secs(10 * 60);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// An idle upload expires after this long.
-const ABANDONED: Duration = Duration::from_secs(24 * 60 * 60);
+const UPLOAD_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of empty repositories to remember.
-const MOST_NAMES: usize = 1000;
+const MAX_NAMES: usize = 1000;
 
 /// Operator-provided settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -115,14 +115,14 @@ impl Registry {
             .route("/v2", any(base))
             .route("/v2/", any(base))
             .route("/v2/{*path}", any(named))
-            .fallback(async || Refusal::NoRoute)
+            .fallback(async || Rejection::NoRoute)
             .with_state(self.clone())
     }
 
     /// Periodically removes abandoned uploads and unpins pushed blobs that are replicated or unreferenced, until
     /// cancelled.
     pub async fn maintain(&self, stop: CancellationToken) {
-        while stop.run_until_cancelled(tokio::time::sleep(TIDY)).await.is_some() {
+        while stop.run_until_cancelled(tokio::time::sleep(CLEANUP_INTERVAL)).await.is_some() {
             self.tidy().await;
         }
     }
@@ -154,7 +154,8 @@ impl Inner {
     /// Handles a request for a path under `/v2/`. `path` is `Err` if it is not valid UTF-8.
     async fn respond(self: &Arc<Self>, path: Result<&str, ()>, request: Request) -> Response {
         let (parts, body) = request.into_parts();
-        let mut response = self.answer(path, &parts, body).await.unwrap_or_else(IntoResponse::into_response);
+        let mut response =
+            self.authorize_and_dispatch(path, &parts, body).await.unwrap_or_else(IntoResponse::into_response);
         if response.status() == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(WWW_AUTHENTICATE, self.challenge(&parts, path.unwrap_or_default()));
         }
@@ -163,19 +164,24 @@ impl Inner {
         response
     }
 
-    async fn answer(self: &Arc<Self>, path: Result<&str, ()>, parts: &Parts, body: Body) -> Result<Response, Refusal> {
+    async fn authorize_and_dispatch(
+        self: &Arc<Self>,
+        path: Result<&str, ()>,
+        parts: &Parts,
+        body: Body,
+    ) -> Result<Response, Rejection> {
         let Query(query) = Query::<Parameters>::try_from_uri(&parts.uri)
-            .map_err(|_| Refusal::NameInvalid("the query string is invalid".to_owned()))?;
+            .map_err(|_| Rejection::NameInvalid("the query string is invalid".to_owned()))?;
         let is_read = matches!(parts.method, Method::GET | Method::HEAD);
         if path == Ok("_token") && is_read {
             return self.token(parts, &query).await;
         }
         // Authorize first, so that unauthenticated clients learn nothing about repository names.
         let access = self.access(parts, if is_read { Access::Read } else { Access::Write }).await?;
-        if path == Ok("") && access == Access::Read && is_stranger(parts) {
-            return Err(Refusal::Unauthorized);
+        if path == Ok("") && access == Access::Read && is_unauthenticated(parts) {
+            return Err(Rejection::Unauthorized);
         }
-        let path = path.map_err(|()| Refusal::NameInvalid("the path is not valid UTF-8".to_owned()))?;
+        let path = path.map_err(|()| Rejection::NameInvalid("the path is not valid UTF-8".to_owned()))?;
         self.dispatch(route(path)?, parts, &query, body).await
     }
 
@@ -185,7 +191,7 @@ impl Inner {
         parts: &Parts,
         query: &Parameters,
         body: Body,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, Rejection> {
         let is_read = matches!(parts.method, Method::GET | Method::HEAD);
         match (route, &parts.method) {
             (Route::Base, _) if is_read => Ok(self.welcome()),
@@ -214,7 +220,7 @@ impl Inner {
                 self.finish_upload(parts, &repository, &id, query, body).await
             }
             (Route::Upload { id, .. }, &Method::DELETE) => self.cancel_upload(&id).await,
-            _ => Err(Refusal::Unsupported(format!("{} is not allowed on this path", parts.method))),
+            _ => Err(Rejection::Unsupported(format!("{} is not allowed on this path", parts.method))),
         }
     }
 
@@ -251,7 +257,7 @@ impl Inner {
     }
 
     /// Unpins a pushed blob. Returns false if there is none.
-    pub(crate) async fn give_up(self: &Arc<Self>, digest: &Digest) -> Result<bool, Refusal> {
+    pub(crate) async fn give_up(self: &Arc<Self>, digest: &Digest) -> Result<bool, Rejection> {
         if !self.is_pushed(digest) {
             return Ok(false);
         }
@@ -281,9 +287,9 @@ impl Inner {
         }
     }
 
-    async fn expire_uploads(self: &Arc<Self>) -> Result<(), Refusal> {
+    async fn expire_uploads(self: &Arc<Self>) -> Result<(), Rejection> {
         let inner = Arc::clone(self);
-        let expired = tokio::task::spawn_blocking(move || inner.uploads.expire(ABANDONED)).await??;
+        let expired = tokio::task::spawn_blocking(move || inner.uploads.expire(UPLOAD_TTL)).await??;
         for id in expired {
             tracing::info!(id, "an abandoned upload was removed");
             self.sessions.forget(&id);
@@ -291,7 +297,7 @@ impl Inner {
         Ok(())
     }
 
-    async fn release_pins(self: &Arc<Self>) -> Result<(), Refusal> {
+    async fn release_pins(self: &Arc<Self>) -> Result<(), Rejection> {
         let inner = Arc::clone(self);
         let pins = tokio::task::spawn_blocking(move || inner.store.pins()).await??;
         let now = now();
@@ -300,7 +306,7 @@ impl Inner {
             let age = now.saturating_sub(pin.at);
             let Some(digest) = name.strip_prefix(UPLOAD_PIN).filter(|_| is_due(age)) else { continue };
             let known = self.is_known(digest, &pin.blobs).await;
-            if known == Known::Unclear {
+            if known == Referenced::Unclear {
                 // Stop here, because every further request may time out too.
                 break;
             }
@@ -331,22 +337,22 @@ impl Inner {
 
     /// Whether the cluster's manifests reference a pin's blobs. A manifest's pin is named after the manifest and is
     /// checked by its content.
-    async fn is_known(&self, name: &str, blobs: &BTreeSet<Digest>) -> Known {
+    async fn is_known(&self, name: &str, blobs: &BTreeSet<Digest>) -> Referenced {
         let content: Vec<_> = blobs.iter().filter(|blob| blobs.len() == 1 || blob.as_str() != name).collect();
         for blob in content {
             match self.catalogue.blob_bytes(blob).await {
                 Ok(Some(_)) => {}
-                Ok(None) => return Known::No,
-                Err(_) => return Known::Unclear,
+                Ok(None) => return Referenced::No,
+                Err(_) => return Referenced::Unclear,
             }
         }
-        Known::Yes
+        Referenced::Yes
     }
 
     /// Remembers that a repository exists, even if the cluster has nothing in it.
     pub(crate) fn note_name(&self, repository: &str) {
         let mut names = lock(&self.names);
-        if names.len() >= MOST_NAMES {
+        if names.len() >= MAX_NAMES {
             names.pop_first();
         }
         names.insert(repository.to_owned());

@@ -4,7 +4,7 @@ use stack_oci::Digest;
 use stack_oci::reference::{is_repository, is_tag};
 
 use crate::catalogue::Target;
-use crate::refusal::Refusal;
+use crate::error::Rejection;
 
 /// The resource that a request addresses.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,10 +28,10 @@ pub(crate) enum Route {
 }
 
 /// Parses a digest. Algorithms other than SHA-256 get a specific error.
-pub(crate) fn digest(text: &str) -> Result<Digest, Refusal> {
+pub(crate) fn digest(text: &str) -> Result<Digest, Rejection> {
     text.parse().map_err(|error: stack_oci::ParseDigestError| {
         let algorithm = text.split(':').next().unwrap_or_default();
-        Refusal::DigestInvalid(if matches!(algorithm, "sha512" | "sha384" | "blake3") && text.contains(':') {
+        Rejection::DigestInvalid(if matches!(algorithm, "sha512" | "sha384" | "blake3") && text.contains(':') {
             format!("{algorithm} digests are not supported; use sha256")
         } else {
             error.to_string()
@@ -40,7 +40,7 @@ pub(crate) fn digest(text: &str) -> Result<Digest, Refusal> {
 }
 
 /// Parses a path without its `/v2/` prefix.
-pub(crate) fn route(path: &str) -> Result<Route, Refusal> {
+pub(crate) fn route(path: &str) -> Result<Route, Rejection> {
     let path = path.trim_start_matches('/');
     if path.is_empty() {
         return Ok(Route::Base);
@@ -53,7 +53,7 @@ pub(crate) fn route(path: &str) -> Result<Route, Refusal> {
             return Ok(repository.to_owned());
         }
         let shown: String = repository.chars().take(100).collect();
-        Err(Refusal::NameInvalid(format!(
+        Err(Rejection::NameInvalid(format!(
             "`{shown}` is not a valid repository name: use at most 255 lower-case letters and digits, separated by \
              `.`, `_`, `__`, `-` or `/`"
         )))
@@ -64,7 +64,7 @@ pub(crate) fn route(path: &str) -> Result<Route, Refusal> {
     if let Some(repository) = path.strip_suffix("/blobs/uploads/").or_else(|| path.strip_suffix("/blobs/uploads")) {
         return Ok(Route::Uploads { repository: named(repository)? });
     }
-    let (rest, last) = path.rsplit_once('/').ok_or(Refusal::NoRoute)?;
+    let (rest, last) = path.rsplit_once('/').ok_or(Rejection::NoRoute)?;
     if let Some(repository) = rest.strip_suffix("/blobs/uploads") {
         return Ok(Route::Upload { repository: named(repository)?, id: last.to_owned() });
     }
@@ -83,14 +83,14 @@ pub(crate) fn route(path: &str) -> Result<Route, Refusal> {
             Target::Tag(last.to_owned())
         } else {
             let shown: String = last.chars().take(130).collect();
-            return Err(Refusal::ManifestInvalid(format!(
+            return Err(Rejection::ManifestInvalid(format!(
                 "`{shown}` is not a valid tag: use at most 128 letters, digits, `_`, `.` and `-`, not starting \
                  with `.` or `-`"
             )));
         };
         return Ok(Route::Manifest { repository, target });
     }
-    Err(Refusal::NoRoute)
+    Err(Rejection::NoRoute)
 }
 
 #[cfg(test)]

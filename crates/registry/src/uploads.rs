@@ -17,9 +17,9 @@ use stack_oci::{Digest, Hasher};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
-use crate::blobs::{Place, described, text, value};
+use crate::blobs::{BlobLocation, described, text, value};
+use crate::error::Rejection;
 use crate::ranges::chunk;
-use crate::refusal::Refusal;
 use crate::registry::{Inner, Parameters, lock};
 use crate::route;
 
@@ -81,7 +81,7 @@ fn created(repository: &str, digest: &Digest) -> Response {
 }
 
 /// Writes on a blocking thread.
-async fn write(mut upload: Upload, pieces: Vec<Bytes>) -> Result<Upload, Refusal> {
+async fn write(mut upload: Upload, pieces: Vec<Bytes>) -> Result<Upload, Rejection> {
     let work = move || {
         for piece in &pieces {
             upload.append(piece)?;
@@ -96,7 +96,7 @@ async fn receive(
     mut upload: Upload,
     body: Body,
     ended: &CancellationToken,
-) -> (Result<Upload, Refusal>, Option<Refusal>) {
+) -> (Result<Upload, Rejection>, Option<Rejection>) {
     let mut body = body.into_data_stream();
     let (mut pieces, mut bytes) = (Vec::new(), 0);
     let problem = loop {
@@ -116,12 +116,12 @@ async fn receive(
         if bytes >= BATCH {
             upload = match write(upload, std::mem::take(&mut pieces)).await {
                 Ok(upload) => upload,
-                refused => return (refused, None),
+                rejected => return (rejected, None),
             };
             bytes = 0;
         }
     };
-    (write(upload, pieces).await, problem.map(|problem| Refusal::UploadInvalid(problem.to_owned())))
+    (write(upload, pieces).await, problem.map(|problem| Rejection::UploadInvalid(problem.to_owned())))
 }
 
 impl Inner {
@@ -132,20 +132,20 @@ impl Inner {
         repository: &str,
         query: &Parameters,
         body: Body,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, Rejection> {
         self.note_name(repository);
         if let Some(mounted) = query.get("mount") {
             let digest = route::digest(mounted)?;
             match self.find_blob(&digest).await? {
-                Some((Place::Here, _)) => {
+                Some((BlobLocation::Here, _)) => {
                     let (inner, kept) = (Arc::clone(self), digest.clone());
                     // Pin it until the manifest arrives.
                     tokio::task::spawn_blocking(move || inner.keep(&kept, BTreeSet::from([kept.clone()]))).await??;
                     return Ok(created(repository, &digest));
                 }
-                Some((Place::Elsewhere, _)) => return Ok(created(repository, &digest)),
+                Some((BlobLocation::Elsewhere, _)) => return Ok(created(repository, &digest)),
                 // An upstream blob may never be downloaded, so do not mount it.
-                Some((Place::Upstream(_), _)) | None => {}
+                Some((BlobLocation::Upstream(_), _)) | None => {}
             }
         }
         let digest = query.get("digest").map(|digest| route::digest(digest)).transpose()?;
@@ -161,7 +161,7 @@ impl Inner {
     }
 
     /// `GET`: reports the upload's progress.
-    pub(crate) fn upload_status(&self, repository: &str, id: &str) -> Result<Response, Refusal> {
+    pub(crate) fn upload_status(&self, repository: &str, id: &str) -> Result<Response, Rejection> {
         Ok(progress(StatusCode::NO_CONTENT, repository, id, self.uploads.bytes(id)?))
     }
 
@@ -172,9 +172,9 @@ impl Inner {
         repository: &str,
         id: &str,
         body: Body,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, Rejection> {
         let taken = self.take(parts, id, None, body).await;
-        answer(taken, repository, id, |bytes| progress(StatusCode::ACCEPTED, repository, id, bytes))
+        respond(taken, repository, id, |bytes| progress(StatusCode::ACCEPTED, repository, id, bytes))
     }
 
     /// `PUT`: appends the last chunk and verifies the digest.
@@ -185,16 +185,16 @@ impl Inner {
         id: &str,
         query: &Parameters,
         body: Body,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, Rejection> {
         let digest =
-            query.get("digest").ok_or_else(|| Refusal::DigestInvalid("the parameter `digest` is missing".into()))?;
+            query.get("digest").ok_or_else(|| Rejection::DigestInvalid("the parameter `digest` is missing".into()))?;
         let digest = route::digest(digest)?;
         let taken = self.take(parts, id, Some(&digest), body).await;
-        answer(taken, repository, id, |_| created(repository, &digest))
+        respond(taken, repository, id, |_| created(repository, &digest))
     }
 
     /// `DELETE`: cancels an upload.
-    pub(crate) async fn cancel_upload(self: &Arc<Self>, id: &str) -> Result<Response, Refusal> {
+    pub(crate) async fn cancel_upload(self: &Arc<Self>, id: &str) -> Result<Response, Rejection> {
         self.uploads.bytes(id)?;
         self.remove_upload(id).await;
         Ok(StatusCode::NO_CONTENT.into_response())
@@ -215,7 +215,7 @@ impl Inner {
         id: &str,
         digest: Option<&Digest>,
         body: Body,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, Rejection> {
         // Do not create a session for an unknown id.
         self.uploads.bytes(id)?;
         let length = text(&parts.headers, CONTENT_LENGTH).and_then(|length| length.parse::<u64>().ok());
@@ -223,7 +223,7 @@ impl Inner {
             // Some clients send a range with an empty body.
             Some(_) if length == Some(0) => None,
             Some(range) => {
-                let unclear = || Refusal::UploadInvalid("`Content-Range` must have the form 0-99".to_owned());
+                let unclear = || Rejection::UploadInvalid("`Content-Range` must have the form 0-99".to_owned());
                 Some(chunk(range).ok_or_else(unclear)?)
             }
             None => None,
@@ -233,7 +233,7 @@ impl Inner {
         {
             let stated = range.end - range.start;
             let reason = format!("`Content-Range` specifies {stated} bytes, but the body has {length}");
-            return Err(Refusal::SizeInvalid(reason));
+            return Err(Rejection::SizeInvalid(reason));
         }
         let (inner, id, digest) = (Arc::clone(self), id.to_owned(), digest.cloned());
         let start = range.map(|range| range.start);
@@ -246,7 +246,7 @@ impl Inner {
         start: Option<u64>,
         digest: Option<Digest>,
         body: Body,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, Rejection> {
         let Turn { mut known, ended } = self.sessions.turn(id).await;
         let (inner, name, hashed) = (Arc::clone(&self), id.to_owned(), known.take());
         let upload = match tokio::task::spawn_blocking(move || inner.uploads.resume(&name, hashed)).await? {
@@ -259,16 +259,16 @@ impl Inner {
         let before = upload.bytes();
         if start.is_some_and(|start| start != before) {
             *known = Some(upload.pause());
-            return Err(Refusal::OutOfOrder(before));
+            return Err(Rejection::OutOfOrder(before));
         }
         let (upload, problem) = receive(upload, body, &ended).await;
         let upload = match upload {
             Ok(upload) => upload,
-            Err(refusal) => {
+            Err(rejection) => {
                 // Remove the partial upload, which would otherwise keep the disk full.
                 self.remove_upload(id).await;
                 drop(known);
-                return Err(refusal);
+                return Err(rejection);
             }
         };
         let bytes = upload.bytes();
@@ -283,7 +283,7 @@ impl Inner {
                 inner.keep(&digest, BTreeSet::from([digest.clone()]))?;
             }
             inner.uploads.commit(upload, &digest)?;
-            Ok::<_, Refusal>(())
+            Ok::<_, Rejection>(())
         };
         let finished = tokio::task::spawn_blocking(finish).await?;
         drop(known);
@@ -293,16 +293,16 @@ impl Inner {
 }
 
 /// An out-of-order chunk is rejected with the upload's current progress.
-fn answer(
-    taken: Result<u64, Refusal>,
+fn respond(
+    taken: Result<u64, Rejection>,
     repository: &str,
     id: &str,
     done: impl FnOnce(u64) -> Response,
-) -> Result<Response, Refusal> {
+) -> Result<Response, Rejection> {
     match taken {
-        Err(Refusal::OutOfOrder(bytes)) => {
+        Err(Rejection::OutOfOrder(bytes)) => {
             let state = progress(StatusCode::RANGE_NOT_SATISFIABLE, repository, id, bytes);
-            let mut response = Refusal::OutOfOrder(bytes).into_response();
+            let mut response = Rejection::OutOfOrder(bytes).into_response();
             for name in [LOCATION, RANGE, HeaderName::from_static("docker-upload-uuid")] {
                 response.headers_mut().extend(state.headers().get(&name).cloned().map(|value| (name, value)));
             }

@@ -8,7 +8,7 @@ use crate::identity::{self, Identity};
 use crate::root_path::{self, Links};
 
 /// Longer passwd and group files are truncated, since they come from an untrusted image.
-const LONGEST_FILE: u64 = 16 * 1024 * 1024;
+const MAX_FILE: u64 = 16 * 1024 * 1024;
 
 /// Resolves `user` and the additional groups `more` from the files under the container's `root`.
 ///
@@ -21,7 +21,7 @@ pub fn look_up(user: &str, more: &[String], root: BorrowedFd<'_>) -> Result<Iden
         let Ok(file) = root_path::open(root, path, flags, Links::Follow).map(File::from) else { return String::new() };
         let is_file = file.metadata().is_ok_and(|found| found.is_file());
         let mut bytes = Vec::new();
-        if !is_file || file.take(LONGEST_FILE).read_to_end(&mut bytes).is_err() {
+        if !is_file || file.take(MAX_FILE).read_to_end(&mut bytes).is_err() {
             return String::new();
         }
         String::from_utf8_lossy(&bytes).into_owned()

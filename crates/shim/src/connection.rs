@@ -12,21 +12,21 @@ use nix::cmsg_space;
 use nix::poll::PollFlags;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, UnixAddr, recvmsg, sendmsg};
 use stack_shim::log_record::Stream;
-use stack_shim::protocol::{Attach, MOST_DESCRIPTORS, Request, Response, announced_length, encode};
-use stack_shim::stream::{HEADER, LONGEST_PACKET, Packet, header, read_header};
+use stack_shim::protocol::{Attach, MAX_DESCRIPTORS, Request, Response, announced_length, encode};
+use stack_shim::stream::{HEADER, MAX_PACKET, Packet, header, read_header};
 
 /// High-water mark of a connection's buffer, at which output pauses.
-const FULL: usize = 256 * 1024;
+const HIGH_WATER: usize = 256 * 1024;
 /// Low-water mark, at which output resumes.
-const ROOM: usize = 128 * 1024;
+const LOW_WATER: usize = 128 * 1024;
 /// How long a full connection may block the container before it is dropped.
 pub const STALL: Duration = Duration::from_secs(2);
 /// Timeout for flushing the remaining output after the container has exited.
-const FAREWELL: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long output waits for a full connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Patience {
+pub enum Backpressure {
     /// Up to [`STALL`], so that one reader cannot block a container.
     Short,
     /// As long as the connection is open.
@@ -54,7 +54,7 @@ pub struct Connection {
 
 struct Attached {
     wanted: Attach,
-    patience: Patience,
+    backpressure: Backpressure,
     outgoing: Outgoing,
     /// When the buffer became full.
     stalled: Option<Instant>,
@@ -85,7 +85,7 @@ impl Outgoing {
         }
         if self.len() == 0 {
             *self = Self::default();
-        } else if self.sent >= ROOM {
+        } else if self.sent >= LOW_WATER {
             self.bytes.drain(..self.sent);
             self.sent = 0;
         }
@@ -120,13 +120,14 @@ impl Connection {
 
     /// The deadline for a full connection, if it has one.
     pub fn stalled_until(&self) -> Option<Instant> {
-        let attached = self.attached.as_ref().filter(|attached| attached.patience == Patience::Short);
+        let attached = self.attached.as_ref().filter(|attached| attached.backpressure == Backpressure::Short);
         attached.and_then(|attached| attached.stalled).map(|since| since + STALL)
     }
 
     /// Starts streaming output to this connection.
-    pub fn attach(&mut self, wanted: Attach, patience: Patience) {
-        self.attached = Some(Attached { wanted, patience, outgoing: Outgoing::default(), stalled: None });
+    pub fn attach(&mut self, requested: Attach, backpressure: Backpressure) {
+        self.attached =
+            Some(Attached { wanted: requested, backpressure, outgoing: Outgoing::default(), stalled: None });
     }
 
     /// Queues output if the client subscribed to the stream. Returns false if the connection is broken.
@@ -139,7 +140,7 @@ impl Connection {
         if !is_wanted {
             return true;
         }
-        for part in output.chunks(LONGEST_PACKET) {
+        for part in output.chunks(MAX_PACKET) {
             let Ok(header) = header(packet, part.len()) else { return false };
             attached.outgoing.bytes.extend_from_slice(&header);
             attached.outgoing.bytes.extend_from_slice(part);
@@ -152,23 +153,23 @@ impl Connection {
         let Some(attached) = &mut self.attached else { return true };
         let fine = attached.outgoing.flush(&mut self.stream);
         let kept = attached.outgoing.len();
-        if kept >= FULL {
+        if kept >= HIGH_WATER {
             attached.stalled.get_or_insert_with(Instant::now);
-        } else if kept <= ROOM {
+        } else if kept <= LOW_WATER {
             attached.stalled = None;
         }
         fine
     }
 
     /// Flushes the remaining output after the process has exited.
-    pub fn say_farewell(&mut self) {
+    pub fn flush_remaining(&mut self) {
         let Some(attached) = &mut self.attached else { return };
         let began = Instant::now();
         // A client that does not read in time loses the rest.
         let _ = self.stream.set_nonblocking(false);
-        let is_patient = attached.patience == Patience::Endless;
-        while attached.outgoing.len() > 0 && (is_patient || began.elapsed() < FAREWELL) {
-            let _ = self.stream.set_write_timeout(Some(FAREWELL));
+        let is_patient = attached.backpressure == Backpressure::Endless;
+        while attached.outgoing.len() > 0 && (is_patient || began.elapsed() < FLUSH_TIMEOUT) {
+            let _ = self.stream.set_write_timeout(Some(FLUSH_TIMEOUT));
             if !attached.outgoing.flush(&mut self.stream) {
                 return;
             }
@@ -176,7 +177,7 @@ impl Connection {
     }
 
     /// Sends a response. Returns false if the connection is broken.
-    pub fn answer(&mut self, response: &Response) -> bool {
+    pub fn respond(&mut self, response: &Response) -> bool {
         let Ok(frame) = encode(response) else { return false };
         // Responses are smaller than the socket buffer. A client that let it fill up is disconnected.
         self.stream.write_all(&frame).is_ok()
@@ -200,7 +201,7 @@ impl Connection {
     }
 
     fn read_with_descriptors(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut beside = cmsg_space!([RawFd; MOST_DESCRIPTORS]);
+        let mut beside = cmsg_space!([RawFd; MAX_DESCRIPTORS]);
         let mut parts = [IoSliceMut::new(buffer)];
         let flags = MsgFlags::MSG_CMSG_CLOEXEC;
         let message = recvmsg::<UnixAddr>(self.stream.as_raw_fd(), &mut parts, Some(&mut beside), flags)?;
@@ -211,7 +212,7 @@ impl Connection {
             }
         }
         // If a client sends more descriptors than any frame carries, drop the oldest.
-        let excess = self.descriptors.len().saturating_sub(MOST_DESCRIPTORS);
+        let excess = self.descriptors.len().saturating_sub(MAX_DESCRIPTORS);
         self.descriptors.drain(..excess);
         Ok(message.bytes)
     }
@@ -271,16 +272,16 @@ mod tests {
 
     use super::*;
 
-    fn attached(patience: Patience) -> (Connection, UnixStream) {
+    fn attached(backpressure: Backpressure) -> (Connection, UnixStream) {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let mut connection = Connection::new(ours).unwrap();
-        connection.attach(Attach { input: true, output: true, error: false, replay: false }, patience);
+        connection.attach(Attach { input: true, output: true, error: false, replay: false }, backpressure);
         (connection, theirs)
     }
 
     #[test]
     fn idle_client_fills_up_and_reading_client_gets_everything() {
-        let (mut connection, mut reader) = attached(Patience::Short);
+        let (mut connection, mut reader) = attached(Backpressure::Short);
         let chunk = [b'x'; 16 * 1024];
         let mut given = 0usize;
         while connection.stalled_until().is_none() {
@@ -303,7 +304,7 @@ mod tests {
             }
             taken
         });
-        connection.say_farewell();
+        connection.flush_remaining();
         assert!(connection.flush());
         assert_eq!(taker.join().unwrap(), given);
         assert!(connection.stalled_until().is_none());
@@ -311,19 +312,19 @@ mod tests {
 
     #[test]
     fn exec_waits_for_its_client_while_it_is_connected() {
-        let (mut connection, reader) = attached(Patience::Endless);
+        let (mut connection, reader) = attached(Backpressure::Endless);
         while !connection.is_full() {
             assert!(connection.give(Stream::Stdout, &[b'x'; 16 * 1024]));
         }
         assert!(connection.stalled_until().is_none(), "nobody cuts it off");
         drop(reader);
         assert!(!connection.flush(), "it is gone");
-        connection.say_farewell();
+        connection.flush_remaining();
     }
 
     #[test]
     fn input_packets_are_reassembled_from_any_split() {
-        let (mut connection, mut writer) = attached(Patience::Short);
+        let (mut connection, mut writer) = attached(Backpressure::Short);
         let mut bytes = header(Packet::Input, 5).unwrap().to_vec();
         bytes.extend_from_slice(b"hello");
         bytes.extend_from_slice(&header(Packet::EndOfInput, 0).unwrap());

@@ -12,15 +12,15 @@ use serde::{Deserialize, Serialize};
 use stack_shim::launch::{IdRange, Launch, MountSource, Namespaces};
 use stack_shim::protocol::{Failure, FailureKind};
 
-use crate::failing::{During, failure};
-use crate::labelling::{self, LabelMoment};
+use crate::failure::{During, failure};
 use crate::peer::Peers;
+use crate::selinux::{self, LabelMoment};
 use crate::users::{self, Founder};
 use crate::{hooks, init, mounts, process, syscalls};
 
 /// A message from the first process to the shim before exec. The socket closing signals that exec succeeded.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Told {
+pub enum SetupMessage {
     /// Setup is complete. Carries the PTY master, if there is one.
     Ready,
     /// An exec's process was created; it sends the remaining messages itself.
@@ -45,7 +45,7 @@ impl Streams {
     pub fn give(&self, ids: IdRange) {
         let outputs = self.output.iter().flat_map(|(output, error)| [output, error]);
         for stream in self.input.iter().chain(outputs) {
-            users::give_pipe(stream.as_fd(), ids);
+            users::chown_pipe(stream.as_fd(), ids);
         }
     }
 }
@@ -53,7 +53,7 @@ impl Streams {
 /// The `CLONE_NEW*` flags for the container's own namespaces. The cgroup namespace is created later, after joining the
 /// cgroups.
 pub fn clone_flags(namespaces: Namespaces) -> u64 {
-    let flag = |wanted: bool, flag: i32| if wanted { u64::from(flag.unsigned_abs()) } else { 0 };
+    let flag = |requested: bool, flag: i32| if requested { u64::from(flag.unsigned_abs()) } else { 0 };
     flag(true, libc::CLONE_NEWNS)
         | flag(namespaces.pid, libc::CLONE_NEWPID)
         | flag(namespaces.network, libc::CLONE_NEWNET)
@@ -62,8 +62,8 @@ pub fn clone_flags(namespaces: Namespaces) -> u64 {
 }
 
 /// Sends a message, optionally with a file descriptor.
-pub fn tell(socket: &OwnedFd, told: &Told, descriptor: Option<RawFd>) -> io::Result<()> {
-    let bytes = serde_json::to_vec(told)?;
+pub fn send_status(socket: &OwnedFd, reported: &SetupMessage, descriptor: Option<RawFd>) -> io::Result<()> {
+    let bytes = serde_json::to_vec(reported)?;
     let descriptors: Vec<RawFd> = descriptor.into_iter().collect();
     let control = [ControlMessage::ScmRights(&descriptors)];
     let control = if descriptors.is_empty() { &[][..] } else { &control[..] };
@@ -72,7 +72,7 @@ pub fn tell(socket: &OwnedFd, told: &Told, descriptor: Option<RawFd>) -> io::Res
 }
 
 /// Receives a message. Returns `None` if the peer closed the socket.
-pub fn hear(socket: &OwnedFd) -> io::Result<Option<(Told, Option<OwnedFd>)>> {
+pub fn receive_status(socket: &OwnedFd) -> io::Result<Option<(SetupMessage, Option<OwnedFd>)>> {
     let mut bytes = vec![0; 64 * 1024];
     let (length, descriptor) = receive(socket.as_fd(), &mut bytes)?;
     if length == 0 {
@@ -106,7 +106,7 @@ pub fn receive(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<(usize, O
 }
 
 /// The entry point of the cloned child. Never returns.
-pub fn live(launch: &Launch, shim: &OwnedFd, streams: Streams, peers: Peers, founder: Option<Founder>) -> ! {
+pub fn child_main(launch: &Launch, shim: &OwnedFd, streams: Streams, peers: Peers, founder: Option<Founder>) -> ! {
     // The shim kills the founder, not this process.
     let founder = std::mem::ManuallyDrop::new(founder);
     let failure = match set_up(launch, shim, streams, peers, founder.as_ref()) {
@@ -116,7 +116,7 @@ pub fn live(launch: &Launch, shim: &OwnedFd, streams: Streams, peers: Peers, fou
     };
     let code = failure.kind.exit_code();
     // Ignore the error: the shim may be gone.
-    let _ = tell(shim, &Told::Failed(failure), None);
+    let _ = send_status(shim, &SetupMessage::Failed(failure), None);
     // SAFETY: exits immediately; no destructors need to run.
     unsafe { libc::_exit(code) }
 }
@@ -170,7 +170,7 @@ fn set_up(
     }
     let mut sources = mounts::take_sources(&launch.mounts, &peers, founder.map(Founder::users))?;
     drop(peers);
-    mounts::leave_peers()?;
+    mounts::make_mounts_private()?;
     if let (Some(users), Some(founder)) = (&launch.users, founder) {
         let of_images = launch.mounts.iter().flat_map(|mount| match &mount.source {
             MountSource::Image { lower, .. } => lower.as_slice(),
@@ -187,7 +187,7 @@ fn set_up(
         users::make_as_root_of(users.ids)?;
     }
     let root = mounts::mount_root(&launch.root)?;
-    mounts::furnish(root.as_fd(), launch, sources)?;
+    mounts::populate_root(root.as_fd(), launch, sources)?;
     hooks::run(launch)?;
     let terminal = if launch.process.terminal { Some(open_terminal(root.as_fd())?) } else { None };
     process::set_limits(&launch.process)?;
@@ -206,7 +206,7 @@ fn set_up(
     }
     mounts::write_sysctls(proc.as_fd(), &launch.sysctls)?;
     if let Some(label) = &launch.process.label {
-        labelling::label_keys(label, proc.as_fd())?;
+        selinux::label_keys(label, proc.as_fd())?;
     }
     match syscalls::join_new_session_keyring() {
         // A kernel without keyrings has nothing to leak.
@@ -220,7 +220,8 @@ fn set_up(
         Some((controlling, peer)) => (Some(controlling), Some(peer)),
         None => (None, None),
     };
-    tell(shim, &Told::Ready, controlling.as_ref().map(AsRawFd::as_raw_fd)).during(|| "notify the shim".to_owned())?;
+    send_status(shim, &SetupMessage::Ready, controlling.as_ref().map(AsRawFd::as_raw_fd))
+        .during(|| "notify the shim".to_owned())?;
     drop(controlling);
     wait_for_start(shim)?;
     connect(streams, peer)?;

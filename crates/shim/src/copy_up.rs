@@ -19,7 +19,7 @@ use crate::root_path::{self, Links};
 type Copied = HashMap<(u64, u64), CString>;
 
 /// The initial mode of a new volume's directory.
-const MADE_MODE: u32 = 0o755;
+const INITIAL_MODE: u32 = 0o755;
 
 /// When an empty volume inherits the owner, mode and xattrs of an image directory that is also empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,23 +37,23 @@ pub fn fill(from: BorrowedFd<'_>, to: BorrowedFd<'_>, attributes: Attributes) ->
     if !names(&to)?.is_empty() {
         return Ok(());
     }
-    let wanted = fstat(from.as_fd())?;
+    let requested = fstat(from.as_fd())?;
     if !names(&from)?.is_empty() {
         let mut copied = Copied::new();
         copy_entries(&from, &to, &to, &CString::default(), &mut copied)?;
-        return copy_attributes(&wanted, &from, &to);
+        return copy_attributes(&requested, &from, &to);
     }
     let present = fstat(to.as_fd())?;
     let is_taken = match attributes {
         Attributes::Taken => true,
         Attributes::TakenWhileNew(root) => {
-            (present.st_uid, present.st_gid, present.st_mode & 0o7777) == (root, root, MADE_MODE)
+            (present.st_uid, present.st_gid, present.st_mode & 0o7777) == (root, root, INITIAL_MODE)
         }
     };
     if !is_taken {
         return Ok(());
     }
-    match copy_attributes(&wanted, &from, &to) {
+    match copy_attributes(&requested, &from, &to) {
         // The mounted storage may be read-only or control file ownership itself. No data is missing.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EROFS | libc::EINVAL)) => Ok(()),
         result => result,

@@ -23,12 +23,12 @@ use stack_shim::protocol::{
     EXEC_FILE, ExecLaunch, ExecRequest, ExecResponse, Failure, FailureKind, OciExec, read_frame, write_frame,
 };
 
-use crate::container::{self, Streams, Told};
-use crate::failing::{During, failure};
-use crate::labelling::{self, LabelMoment};
+use crate::container::{self, SetupMessage, Streams};
+use crate::failure::{During, failure};
 use crate::log_writer::LogWriter;
-use crate::run::{blocked_signals, pipes, told_pair};
-use crate::supervisor::{Held, Program, Recorded, Supervisor};
+use crate::run::{blocked_signals, pipes, status_socket_pair};
+use crate::selinux::{self, LabelMoment};
+use crate::supervisor::{ExitRecording, HeldStreams, Program, Supervisor};
 use crate::{mounts, oci_runtime, peer, process, syscalls, users};
 
 /// Supervises the process that the document in `directory` describes. `listener` is the socket that the engine connects to.
@@ -42,8 +42,8 @@ pub fn supervise(directory: &Path, listener: OwnedFd) -> io::Result<()> {
     blocked.thread_block()?;
     let listener = UnixListener::from(listener);
     listener.set_nonblocking(true)?;
-    let recorded = Recorded { attempt: 0, exit_file: launch.exit_file, oom: None };
-    let mut supervisor = Supervisor::new(Further(launch.request), recorded, listener, LogWriter::new(None), None);
+    let recorded = ExitRecording { attempt: 0, exit_file: launch.exit_file, oom: None };
+    let mut supervisor = Supervisor::new(ExecProcess(launch.request), recorded, listener, LogWriter::new(None), None);
     let ended = supervisor.serve(&blocked)?;
     match supervisor.finish(ended) {
         // The container exited and its directory is gone. Waiting clients were already notified.
@@ -53,10 +53,10 @@ pub fn supervise(directory: &Path, listener: OwnedFd) -> io::Result<()> {
 }
 
 /// An exec process, created when its start is requested.
-struct Further(ExecRequest);
+struct ExecProcess(ExecRequest);
 
-impl Program for Further {
-    fn start(&mut self) -> Result<Option<(Pid, Held)>, Failure> {
+impl Program for ExecProcess {
+    fn start(&mut self) -> Result<Option<(Pid, HeldStreams)>, Failure> {
         let request = &self.0;
         let terminal = request.process.terminal;
         let (streams, mut held) = pipes(request.stdin_open && !terminal, !terminal).during(entering)?;
@@ -67,7 +67,7 @@ impl Program for Further {
         Ok(Some((spawned.pid, held)))
     }
 
-    fn is_forgotten(&self) -> bool {
+    fn is_abandonable(&self) -> bool {
         true
     }
 }
@@ -140,34 +140,34 @@ fn spawn(request: &ExecRequest, streams: Streams) -> Result<Spawned, Failure> {
     if let Some(by) = &request.runtime {
         return spawn_by(request, by, streams);
     }
-    let (ours, theirs) = told_pair().during(entering)?;
-    let Some(enterer) = syscalls::clone3(0, None).during(entering)? else { live(request, &theirs, streams) };
+    let (ours, theirs) = status_socket_pair().during(entering)?;
+    let Some(enterer) = syscalls::clone3(0, None).during(entering)? else { child_main(request, &theirs, streams) };
     drop((theirs, streams));
-    let (mut pid, mut terminal, mut refusal) = (None, None, None);
+    let (mut pid, mut terminal, mut rejection) = (None, None, None);
     // Read until the process execs or exits, either of which closes the other end.
     loop {
-        match container::hear(&ours) {
+        match container::receive_status(&ours) {
             Ok(None) => break,
-            Ok(Some((Told::Born { pid: born }, _))) => pid = Some(Pid::from_raw(born)),
-            Ok(Some((Told::Ready, sent))) => terminal = sent,
-            Ok(Some((Told::Failed(failure), _))) => refusal = Some(failure),
+            Ok(Some((SetupMessage::Born { pid: born }, _))) => pid = Some(Pid::from_raw(born)),
+            Ok(Some((SetupMessage::Ready, sent))) => terminal = sent,
+            Ok(Some((SetupMessage::Failed(failure), _))) => rejection = Some(failure),
             Err(error) => {
-                refusal.get_or_insert_with(|| failure(FailureKind::Kernel, entering(), error.to_string()));
+                rejection.get_or_insert_with(|| failure(FailureKind::Kernel, entering(), error.to_string()));
                 break;
             }
         }
     }
     // It exits on its own; reap it.
     let _ = waitpid(Pid::from_raw(enterer), None);
-    match (pid, refusal) {
+    match (pid, rejection) {
         (Some(pid), None) => Ok(Spawned { pid, terminal }),
         (None, None) => Err(failure(FailureKind::Kernel, entering(), "the process entering it was killed")),
-        (pid, Some(refusal)) => {
+        (pid, Some(rejection)) => {
             if let Some(pid) = pid {
                 let _ = kill(pid, Signal::SIGKILL);
                 let _ = waitpid(pid, None);
             }
-            Err(refusal)
+            Err(rejection)
         }
     }
 }
@@ -179,31 +179,32 @@ fn leave(code: i32) -> ! {
 }
 
 /// Reports the failure and exits.
-fn give_up(told: &OwnedFd, failure: Failure) -> ! {
+fn report_and_exit(reported: &OwnedFd, failure: Failure) -> ! {
     let code = failure.kind.exit_code();
     // Ignore the error: the helper may be gone.
-    let _ = container::tell(told, &Told::Failed(failure), None);
+    let _ = container::send_status(reported, &SetupMessage::Failed(failure), None);
     leave(code)
 }
 
 /// The entry point of the child that enters the container. Never returns.
-fn live(request: &ExecRequest, told: &OwnedFd, streams: Streams) -> ! {
-    let mut kept: Vec<_> = [Some(told), streams.input.as_ref()].into_iter().flatten().map(AsRawFd::as_raw_fd).collect();
+fn child_main(request: &ExecRequest, reported: &OwnedFd, streams: Streams) -> ! {
+    let mut kept: Vec<_> =
+        [Some(reported), streams.input.as_ref()].into_iter().flatten().map(AsRawFd::as_raw_fd).collect();
     kept.extend(streams.output.iter().flat_map(|(output, error)| [output.as_raw_fd(), error.as_raw_fd()]));
     if let Err(failure) = syscalls::close_all_but(&mut kept).during(entering) {
-        give_up(told, failure);
+        report_and_exit(reported, failure);
     }
     match enter(request) {
-        Err(failure) => give_up(told, failure),
+        Err(failure) => report_and_exit(reported, failure),
         Ok(Entered::Enterer { pid }) => {
             // If the helper is gone, the process dies with it.
-            let _ = container::tell(told, &Told::Born { pid }, None);
+            let _ = container::send_status(reported, &SetupMessage::Born { pid }, None);
             leave(0)
         }
         Ok(Entered::Process { container, groups, filter }) => {
-            match set_up(request, &container, &groups, filter, told, streams) {
-                Ok(prepared) => give_up(told, process::execute(&prepared)),
-                Err(failure) => give_up(told, failure),
+            match set_up(request, &container, &groups, filter, reported, streams) {
+                Ok(prepared) => report_and_exit(reported, process::execute(&prepared)),
+                Err(failure) => report_and_exit(reported, failure),
             }
         }
     }
@@ -244,7 +245,7 @@ fn set_up(
     container: &OwnedFd,
     groups: &[File],
     filter: Option<Vec<u8>>,
-    told: &OwnedFd,
+    reported: &OwnedFd,
     streams: Streams,
 ) -> Result<process::Prepared, Failure> {
     syscalls::forbid_dumping().during(|| "make the process non-dumpable".to_owned())?;
@@ -258,13 +259,13 @@ fn set_up(
         streams.give(ids);
         if streams.output.is_none() {
             // Without a terminal, these are the caller's pipes.
-            users::give_pipe(io::stdout().as_fd(), ids);
-            users::give_pipe(io::stderr().as_fd(), ids);
+            users::chown_pipe(io::stdout().as_fd(), ids);
+            users::chown_pipe(io::stderr().as_fd(), ids);
         }
         users::enter(container.as_fd())?;
     }
     if let Some(label) = &request.process.label {
-        labelling::label_keys(label, proc.as_fd())?;
+        selinux::label_keys(label, proc.as_fd())?;
     }
     match syscalls::join_new_session_keyring() {
         Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => {}
@@ -281,7 +282,8 @@ fn set_up(
             syscalls::set_terminal_size(controlling.as_fd(), size.rows, size.columns)
                 .during(|| "set the terminal size".to_owned())?;
         }
-        container::tell(told, &Told::Ready, Some(controlling.as_raw_fd())).during(|| "notify the helper".to_owned())?;
+        container::send_status(reported, &SetupMessage::Ready, Some(controlling.as_raw_fd()))
+            .during(|| "notify the helper".to_owned())?;
         terminal = Some(peer);
     }
     container::connect(streams, terminal)?;

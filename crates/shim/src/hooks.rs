@@ -15,13 +15,13 @@ use serde_json::json;
 use stack_shim::launch::{Hook, Launch};
 use stack_shim::protocol::{Failure, FailureKind};
 
-use crate::failing::{During, failure};
+use crate::failure::{During, failure};
 use crate::syscalls;
 
 /// The default hook timeout. Hooks block the container's start.
-const USUAL_TIMEOUT: Duration = Duration::from_secs(60);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum bytes of a hook's stderr to report.
-const TOLD: usize = 1000;
+const MAX_STDERR_BYTES: usize = 1000;
 
 /// Runs the hooks in order, stopping at the first failure.
 pub fn run(launch: &Launch) -> Result<(), Failure> {
@@ -62,7 +62,7 @@ fn state(launch: &Launch) -> String {
 }
 
 fn timeout(hook: &Hook) -> Duration {
-    hook.timeout_seconds.map_or(USUAL_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
+    hook.timeout_seconds.map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
 }
 
 fn run_one(hook: &Hook, state: &str) -> io::Result<(Option<ExitStatus>, String)> {
@@ -100,7 +100,7 @@ fn run_one(hook: &Hook, state: &str) -> io::Result<(Option<ExitStatus>, String)>
 /// Waits for the hook itself to exit, not for its children, and drains its stderr meanwhile.
 fn wait(child: &mut Child, errors: Option<File>, until: Instant) -> io::Result<(Option<ExitStatus>, String)> {
     let process = syscalls::open_process(child.id())?;
-    let (mut errors, mut said) = (errors, Vec::new());
+    let (mut errors, mut message) = (errors, Vec::new());
     loop {
         let left = until.saturating_duration_since(Instant::now());
         if left.is_zero() {
@@ -119,10 +119,10 @@ fn wait(child: &mut Child, errors: Option<File>, until: Instant) -> io::Result<(
             match stream.read(&mut bytes) {
                 Ok(0) => errors = None,
                 Ok(length) => {
-                    said.extend(bytes.iter().take(length));
+                    message.extend(bytes.iter().take(length));
                     // Keep the tail, which usually has the cause.
-                    let surplus = said.len().saturating_sub(TOLD);
-                    said.drain(..surplus);
+                    let surplus = message.len().saturating_sub(MAX_STDERR_BYTES);
+                    message.drain(..surplus);
                     continue;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -130,7 +130,7 @@ fn wait(child: &mut Child, errors: Option<File>, until: Instant) -> io::Result<(
             }
         }
         if ended {
-            return Ok((Some(child.wait()?), String::from_utf8_lossy(&said).into_owned()));
+            return Ok((Some(child.wait()?), String::from_utf8_lossy(&message).into_owned()));
         }
     }
 }

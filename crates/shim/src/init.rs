@@ -8,7 +8,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use stack_shim::protocol::{Failure, FailureKind};
 
-use crate::failing::failure;
+use crate::failure::failure;
 use crate::process::{self, Prepared};
 use crate::syscalls;
 

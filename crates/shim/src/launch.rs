@@ -16,7 +16,7 @@ pub const RUNTIME_VERSION: &str = "1.2.0";
 /// The name of the shim's socket in the run directory.
 pub const SOCKET_FILE: &str = "shim.sock";
 /// The file in the run directory that receives the shim's stderr.
-pub const COMPLAINTS_FILE: &str = "shim.err";
+pub const STDERR_FILE: &str = "shim.err";
 
 /// One start of one container. Written by the engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

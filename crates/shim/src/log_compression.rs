@@ -47,7 +47,7 @@ fn partial(directory: &Path, number: u64) -> PathBuf {
 }
 
 /// Removes partial files left by an interrupted compression.
-fn clear_up(directory: &Path) -> io::Result<()> {
+fn remove_partial_files(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "partial") {
@@ -58,7 +58,7 @@ fn clear_up(directory: &Path) -> io::Result<()> {
 }
 
 fn compress_all(directory: &Path, before: u64, stop: &AtomicBool) -> io::Result<()> {
-    clear_up(directory)?;
+    remove_partial_files(directory)?;
     for number in numbers(directory)?.into_iter().filter(|&number| number < before) {
         let (plain, compressed) = (directory.join(file_name(number)), directory.join(compressed_name(number)));
         if !plain.exists() {

@@ -14,7 +14,7 @@
 //! complete and durable before the plain one is removed.
 
 /// Longer lines are split into records of this many bytes.
-pub const LONGEST_OUTPUT: usize = 16 * 1024;
+pub const MAX_OUTPUT: usize = 16 * 1024;
 /// Size of a record's header.
 pub const HEAD: usize = 17;
 /// Size of a record's trailer.
@@ -48,15 +48,15 @@ pub enum Broken {
     Damaged,
 }
 
-fn check_sum(head: &[u8], output: &[u8]) -> u32 {
+fn checksum(head: &[u8], output: &[u8]) -> u32 {
     // Two plain loops are faster: a chained iterator branches on every byte.
     let add = |sum: u32, &byte: &u8| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193);
     output.iter().fold(head.iter().fold(0x811c_9dc5, add), add)
 }
 
-/// Appends a record to `to`. The caller must split output longer than [`LONGEST_OUTPUT`].
+/// Appends a record to `to`. The caller must split output longer than [`MAX_OUTPUT`].
 pub fn encode(record: &Record<'_>, to: &mut Vec<u8>) {
-    let output = &record.output[..record.output.len().min(LONGEST_OUTPUT)];
+    let output = &record.output[..record.output.len().min(MAX_OUTPUT)];
     let length = u32::try_from(output.len()).unwrap_or(0).to_le_bytes();
     let start = to.len();
     to.extend_from_slice(&length);
@@ -65,7 +65,7 @@ pub fn encode(record: &Record<'_>, to: &mut Vec<u8>) {
         Stream::Stdout => 0x81,
         Stream::Stderr => 0x82,
     });
-    let sum = check_sum(&to[start..], output);
+    let sum = checksum(&to[start..], output);
     to.extend_from_slice(&sum.to_le_bytes());
     to.extend_from_slice(output);
     to.extend_from_slice(&length);
@@ -86,7 +86,7 @@ pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), Broken> {
         0x82 => Stream::Stderr,
         _ => return Err(Broken::Damaged),
     };
-    if length > LONGEST_OUTPUT {
+    if length > MAX_OUTPUT {
         return Err(Broken::Damaged);
     }
     let whole = HEAD + length + TAIL;
@@ -94,7 +94,7 @@ pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), Broken> {
         return Err(Broken::Short);
     }
     let output = &bytes[HEAD..HEAD + length];
-    if number(&bytes[13..17]) != check_sum(&bytes[..13], output) || bytes[HEAD + length..whole] != bytes[..4] {
+    if number(&bytes[13..17]) != checksum(&bytes[..13], output) || bytes[HEAD + length..whole] != bytes[..4] {
         return Err(Broken::Damaged);
     }
     let time = bytes[4..12].try_into().map(u64::from_le_bytes).unwrap_or(0);

@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use stack_shim::launch::LogFiles;
-use stack_shim::log_record::{LONGEST_OUTPUT, Record, Stream, encode};
+use stack_shim::log_record::{MAX_OUTPUT, Record, Stream, encode};
 
 use crate::log_files::FileWriter;
 
@@ -30,7 +30,7 @@ enum Sink {
 impl LogWriter {
     /// Opens no file until the first write.
     pub fn new(files: Option<LogFiles>) -> Self {
-        let most = files.as_ref().and_then(|files| usize::try_from(files.max_bytes).ok()).unwrap_or(BATCH).min(BATCH);
+        let max = files.as_ref().and_then(|files| usize::try_from(files.max_bytes).ok()).unwrap_or(BATCH).min(BATCH);
         let sink = match files {
             None => Sink::Nowhere,
             Some(files) => match files.buffer_bytes {
@@ -38,7 +38,7 @@ impl LogWriter {
                 Some(limit) => Sink::Queue(Queue::new(files, limit)),
             },
         };
-        Self { sink, batch: Vec::new(), most }
+        Self { sink, batch: Vec::new(), most: max }
     }
 
     /// Writes the complete lines at the front of `pending`, or everything if the stream has ended. Overlong lines are
@@ -51,10 +51,10 @@ impl LogWriter {
         let mut taken = 0;
         loop {
             let rest = &pending[taken..];
-            let window = &rest[..rest.len().min(LONGEST_OUTPUT)];
+            let window = &rest[..rest.len().min(MAX_OUTPUT)];
             let length = match window.iter().position(|&byte| byte == b'\n') {
                 Some(end) => end + 1,
-                None if window.len() == LONGEST_OUTPUT || (ended && !window.is_empty()) => window.len(),
+                None if window.len() == MAX_OUTPUT || (ended && !window.is_empty()) => window.len(),
                 None => break,
             };
             encode(&Record { time, stream, output: &window[..length] }, &mut self.batch);
@@ -236,12 +236,12 @@ mod tests {
         let mut pending = b"one\ntwo\xff\nthr".to_vec();
         log.take(Stream::Stdout, &mut pending, false, 1);
         assert_eq!(pending, b"thr");
-        pending.extend(vec![b'x'; LONGEST_OUTPUT]);
+        pending.extend(vec![b'x'; MAX_OUTPUT]);
         log.take(Stream::Stdout, &mut pending, false, 2);
         log.take(Stream::Stdout, &mut pending, true, 3);
         let all = outputs(place.path());
         assert_eq!(all[..2], [b"one\n".to_vec(), b"two\xff\n".to_vec()]);
-        assert_eq!((all[2].len(), all[3].len()), (LONGEST_OUTPUT, 3));
+        assert_eq!((all[2].len(), all[3].len()), (MAX_OUTPUT, 3));
     }
 
     #[test]

@@ -6,15 +6,14 @@
 //!   process ends when the connection on stdin closes.
 //! - `stack-shim users DIRECTORY FIRST COUNT` probes user namespace support with these ids, in an empty directory.
 
-mod confinement;
+mod apparmor;
 mod connection;
 mod container;
 mod devices;
 mod exec;
-mod failing;
+mod failure;
 mod hooks;
 mod init;
-mod labelling;
 mod log_compression;
 mod log_files;
 mod log_writer;
@@ -23,6 +22,7 @@ mod oci_runtime;
 mod peer;
 mod process;
 mod run;
+mod selinux;
 mod supervisor;
 mod syscalls;
 mod users;

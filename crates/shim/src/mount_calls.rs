@@ -235,13 +235,13 @@ impl<'a> Layers<'a> {
         let context = FilesystemContext::open("overlay")?;
         // Before Linux 6.5, overlayfs parses all options at mount time, so even a bogus option is accepted here.
         if context.set("stack", c"no such option").is_ok() {
-            return self.overlay_by_old_call();
+            return self.overlay_by_legacy_mount();
         }
         context.set("source", c"overlay")?;
         for (index, lower) in self.lower.iter().enumerate() {
             match context.set("lowerdir+", &path_string(lower)?) {
                 // This option only exists since Linux 6.8.
-                Err(_) if index == 0 => return self.overlay_by_old_call(),
+                Err(_) if index == 0 => return self.overlay_by_legacy_mount(),
                 result => result?,
             }
         }
@@ -277,7 +277,7 @@ impl<'a> Layers<'a> {
 
     /// Mounts the overlay with the legacy mount(2). Its options must fit into one page, so layers are referenced by
     /// file descriptor.
-    fn overlay_by_old_call(self) -> io::Result<OwnedFd> {
+    fn overlay_by_legacy_mount(self) -> io::Result<OwnedFd> {
         let opened: Vec<std::fs::File> = self.lower.iter().map(std::fs::File::open).collect::<io::Result<_>>()?;
         let name = |file: &std::fs::File| format!("/proc/self/fd/{}", file.as_raw_fd());
         let lower = opened.iter().map(name).collect::<Vec<_>>().join(":");
@@ -359,7 +359,7 @@ mod tests {
             assert!(root.upper.join("written").is_file(), "{name}");
         };
         look(overlay, "new");
-        look(|root| Layers::of(root).overlay_by_old_call(), "old");
+        look(|root| Layers::of(root).overlay_by_legacy_mount(), "old");
     }
 
     #[test]
@@ -403,7 +403,7 @@ mod tests {
                 assert_eq!(fs::read_dir(&here).unwrap().count(), 0, "nothing stays mounted");
                 let by_old_call =
                     Layers { lower: &layers, written: None, mountpoint: &here, label: None, volatile: false }
-                        .overlay_by_old_call()
+                        .overlay_by_legacy_mount()
                         .unwrap();
                 move_mount(by_old_call.as_fd(), fs::File::open(&here).unwrap().as_fd()).unwrap();
                 assert_eq!(fs::read_to_string(here.join("sub/file")).unwrap(), "top");

@@ -19,7 +19,7 @@ use stack_shim::mount_calls::{
 use stack_shim::protocol::{Failure, FailureKind};
 use stack_shim::root_path::{self, Links, Make};
 
-use crate::failing::{During, failing, failure};
+use crate::failure::{During, failing, failure};
 use crate::peer::Peers;
 use crate::users::cannot_map;
 use crate::{devices, syscalls};
@@ -44,7 +44,7 @@ pub fn take_sources(
         .map(|mount| match &mount.source {
             // These do not come from the host; see `take_images`.
             MountSource::Filesystem { .. } | MountSource::Image { .. } => Ok(None),
-            MountSource::OfPeer { peer, path } => take_of_peer(peers.get(*peer)?, path).map(Some),
+            MountSource::OfPeer { peer, path } => clone_peer_mount(peers.get(*peer)?, path).map(Some),
             MountSource::Bind { path, subpath, recursive, mapped, .. } => {
                 take_bind(mount, path, subpath.as_deref(), *recursive, users.filter(|_| *mapped)).map(Some)
             }
@@ -103,7 +103,7 @@ pub fn stage(mount: &Mount, place: &Path) -> Result<(), Failure> {
 }
 
 /// Clones another container's mount at `path`, then returns to this namespace.
-fn take_of_peer(there: BorrowedFd<'_>, path: &str) -> Result<Source, Failure> {
+fn clone_peer_mount(there: BorrowedFd<'_>, path: &str) -> Result<Source, Failure> {
     let step = || format!("open {path} in the other container");
     let here = File::open("/proc/self/ns/mnt").during(step)?;
     setns(there, CloneFlags::CLONE_NEWNS).during(step)?;
@@ -121,13 +121,13 @@ fn take_of_peer(there: BorrowedFd<'_>, path: &str) -> Result<Source, Failure> {
 }
 
 /// Makes all mounts in this namespace private, so that new mounts do not propagate to the host.
-pub fn leave_peers() -> Result<(), Failure> {
+pub fn make_mounts_private() -> Result<(), Failure> {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
         .during(|| "make the mounts private".to_owned())
 }
 
 /// Makes all mounts in this namespace slaves of the host's, so that new mounts do not propagate to the host.
-pub fn follow_peers() -> Result<(), Failure> {
+pub fn make_mounts_slave() -> Result<(), Failure> {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
         .during(|| "stop mount propagation to the host".to_owned())
 }
@@ -164,7 +164,7 @@ pub fn mount_root(root: &Root) -> Result<OwnedFd, Failure> {
 }
 
 /// Mounts everything in the launch document under `root` except the terminal, and creates the devices and symlinks.
-pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source>>) -> Result<(), Failure> {
+pub fn populate_root(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source>>) -> Result<(), Failure> {
     // Use the exact modes, regardless of the engine's umask.
     umask(Mode::empty());
     // Create these before the mounts, so that they end up in the container and not in a host directory.

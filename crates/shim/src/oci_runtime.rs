@@ -22,14 +22,14 @@ use stack_shim::protocol::{Failure, FailureKind};
 use stack_shim::root_path::{self, Links};
 
 use crate::container::{self, Streams};
-use crate::failing::{During, failure};
+use crate::failure::{During, failure};
 use crate::{mounts, process};
 
 /// Longer runtime messages are truncated.
-const LONGEST_MESSAGE: usize = 2000;
+const MAX_MESSAGE: usize = 2000;
 
 /// A process created by a runtime.
-pub struct Made {
+pub struct RuntimeProcess {
     /// In the shim's pid namespace.
     pub pid: Pid,
     /// The PTY master, if it has a terminal.
@@ -37,9 +37,9 @@ pub struct Made {
 }
 
 /// Creates a container without starting its program.
-pub fn create(launch: &Launch, runtime: &OciRuntime, streams: Streams) -> Result<Made, Failure> {
+pub fn create(launch: &Launch, runtime: &OciRuntime, streams: Streams) -> Result<RuntimeProcess, Failure> {
     unshare(CloneFlags::CLONE_NEWNS).during(|| "create a mount namespace".to_owned())?;
-    mounts::follow_peers()?;
+    mounts::make_mounts_slave()?;
     let root = mounts::mount_root(&launch.root)?;
     mounts::mark(root.as_fd(), launch)?;
     prepare_sources(root.as_fd(), launch, runtime)?;
@@ -74,7 +74,7 @@ pub fn exec(
     process: &Process,
     root: BorrowedFd<'_>,
     streams: Streams,
-) -> Result<Made, Failure> {
+) -> Result<RuntimeProcess, Failure> {
     let mut document = document.clone();
     identify(&mut document, process, root)?;
     // Use unique file names, since execs may run concurrently.
@@ -201,7 +201,7 @@ impl Invocation {
     }
 
     /// Runs a command that creates a container process with these streams.
-    fn make(mut self, id: &str, streams: Streams) -> Result<Made, Failure> {
+    fn make(mut self, id: &str, streams: Streams) -> Result<RuntimeProcess, Failure> {
         // As a subreaper, the shim adopts the process when the runtime exits.
         nix::sys::prctl::set_child_subreaper(true).during(|| "become a subreaper for the container".to_owned())?;
         self.command.arg("--pid-file").arg(&self.pid_file).arg(id);
@@ -217,7 +217,7 @@ impl Invocation {
         let pid = text.trim().parse().map_err(io::Error::other).during(step)?;
         let terminal = self.console.as_ref().map(receive_terminal).transpose().during(step)?;
         drop(self.directory);
-        Ok(Made { pid: Pid::from_raw(pid), terminal })
+        Ok(RuntimeProcess { pid: Pid::from_raw(pid), terminal })
     }
 }
 
@@ -236,7 +236,7 @@ fn last_message(log: &str) -> Option<String> {
         let line: Value = serde_json::from_str(line).ok()?;
         let is_complaint = ["error", "fatal"].contains(&line["level"].as_str()?);
         let message = line["msg"].as_str().filter(|_| is_complaint)?;
-        Some(message.chars().take(LONGEST_MESSAGE).collect())
+        Some(message.chars().take(MAX_MESSAGE).collect())
     };
     log.lines().rev().find_map(complaint)
 }

@@ -7,7 +7,7 @@ use nix::sched::{CloneFlags, setns};
 use stack_shim::launch::{Joined, Peer};
 use stack_shim::protocol::{Failure, FailureKind};
 
-use crate::failing::{During, failure};
+use crate::failure::{During, failure};
 
 /// Opens a pidfd for the process.
 pub fn open(peer: Peer, step: impl Fn() -> String + Copy) -> Result<OwnedFd, Failure> {

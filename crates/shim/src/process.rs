@@ -12,9 +12,9 @@ use stack_shim::launch::Process;
 use stack_shim::protocol::{Failure, FailureKind};
 use stack_shim::{accounts, credentials, mount_calls};
 
-use crate::confinement::{self, Confiner};
-use crate::failing::{During, failing, failure};
-use crate::labelling::{self, LabelMoment, Labeller};
+use crate::apparmor::{self, Confiner};
+use crate::failure::{During, failing, failure};
+use crate::selinux::{self, LabelMoment, Labeller};
 use crate::syscalls;
 
 /// A process that is fully prepared except for dropping its privileges.
@@ -102,8 +102,8 @@ pub fn prepare(
         arguments: strings(&process.arguments)?,
         search,
         filter,
-        confiner: process.confinement.as_ref().map(|confinement| confinement::open(confinement, proc)).transpose()?,
-        labeller: process.label.as_deref().map(|label| labelling::open(label, moment, proc)).transpose()?,
+        confiner: process.confinement.as_ref().map(|confinement| apparmor::open(confinement, proc)).transpose()?,
+        labeller: process.label.as_deref().map(|label| selinux::open(label, moment, proc)).transpose()?,
         identity,
         known_capabilities: syscalls::known_capabilities(),
     })
@@ -232,22 +232,22 @@ pub fn execute(prepared: &Prepared) -> Failure {
     if let Err(error) = syscalls::close_on_exec_from(3) {
         return failure(FailureKind::Kernel, "close file descriptors", error.to_string());
     }
-    let mut refusal = Errno::ENOENT;
+    let mut rejection = Errno::ENOENT;
     if shown.contains('/') {
-        refusal = run(name, prepared);
+        rejection = run(name, prepared);
     } else {
         for directory in &prepared.search {
             let Ok(path) = mount_calls::c_string(format!("{directory}/{shown}")) else { continue };
             match run(&path, prepared) {
                 Errno::ENOENT | Errno::ENOTDIR => {}
                 // A later directory may have a usable program. If none does, report this error.
-                error => refusal = error,
+                error => rejection = error,
             }
         }
     }
     // Use runc's wording, which clients and users recognize.
     let step = format!("exec: \"{shown}\"");
-    match refusal {
+    match rejection {
         Errno::ENOENT if shown.contains('/') => failure(
             FailureKind::CommandNotFound,
             step,
@@ -266,7 +266,7 @@ pub fn execute(prepared: &Prepared) -> Failure {
         Errno::E2BIG => {
             failure(FailureKind::Setting, step, "the arguments and the environment are too long for the kernel")
         }
-        Errno::ENOMEM | Errno::EAGAIN => failure(FailureKind::HostExhausted, step, refusal.desc()),
+        Errno::ENOMEM | Errno::EAGAIN => failure(FailureKind::HostExhausted, step, rejection.desc()),
         other => failure(FailureKind::CommandNotExecutable, step, other.desc()),
     }
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::launch::{Cgroups, IdRange, Namespaces, OciRuntime, Process};
 
 /// Maximum frame size; a longer frame is a protocol error. The largest payload is an exec's environment.
-pub const LONGEST_FRAME: usize = 4 * 1024 * 1024;
+pub const MAX_FRAME: usize = 4 * 1024 * 1024;
 
 /// A request from the engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub enum Request {
 }
 
 /// Maximum file descriptors per frame.
-pub const MOST_DESCRIPTORS: usize = 4;
+pub const MAX_DESCRIPTORS: usize = 4;
 
 /// The streams that a connection attaches to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,14 +233,14 @@ pub enum ExecResponse {
 /// Encodes a frame.
 ///
 /// # Errors
-/// Fails if the value cannot be serialized or exceeds [`LONGEST_FRAME`].
+/// Fails if the value cannot be serialized or exceeds [`MAX_FRAME`].
 pub fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     let mut frame = vec![0; 4];
     serde_json::to_writer(&mut frame, value)?;
     let length = frame.len() - 4;
     let prefix = u32::try_from(length)
         .ok()
-        .filter(|_| length <= LONGEST_FRAME)
+        .filter(|_| length <= MAX_FRAME)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes is too long")))?;
     frame[..4].copy_from_slice(&prefix.to_be_bytes());
     Ok(frame)
@@ -249,10 +249,10 @@ pub fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
 /// Parses a frame's length prefix.
 ///
 /// # Errors
-/// Fails if the length exceeds [`LONGEST_FRAME`].
+/// Fails if the length exceeds [`MAX_FRAME`].
 pub fn announced_length(prefix: [u8; 4]) -> io::Result<usize> {
     let length = usize::try_from(u32::from_be_bytes(prefix)).unwrap_or(usize::MAX);
-    if length > LONGEST_FRAME {
+    if length > MAX_FRAME {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes is too long")));
     }
     Ok(length)

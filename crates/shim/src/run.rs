@@ -15,11 +15,11 @@ use stack_shim::launch::{LAUNCH_FILE, Launch, OciRuntime};
 use stack_shim::log_record::Stream;
 use stack_shim::protocol::{ExitRecord, Failure, FailureKind};
 
-use crate::container::{self, Streams, Told};
-use crate::failing::{During, failure};
+use crate::container::{self, SetupMessage, Streams};
+use crate::failure::{During, failure};
 use crate::log_writer::LogWriter;
 use crate::peer::Peers;
-use crate::supervisor::{Held, Program, Recorded, Supervisor, now, write_record};
+use crate::supervisor::{ExitRecording, HeldStreams, Program, Supervisor, now, write_record};
 use crate::users::Founder;
 use crate::{oci_runtime, syscalls};
 
@@ -44,7 +44,7 @@ pub fn run(directory: &Path, listener: OwnedFd) -> io::Result<()> {
     let listener = UnixListener::from(listener);
     listener.set_nonblocking(true)?;
     let recorded =
-        Recorded { attempt: launch.attempt, exit_file: launch.exit_file.clone(), oom: launch.cgroups.oom.clone() };
+        ExitRecording { attempt: launch.attempt, exit_file: launch.exit_file.clone(), oom: launch.cgroups.oom.clone() };
     match make(&launch) {
         Ok((waiting, pid, held)) => {
             let log = LogWriter::new(launch.log.clone());
@@ -100,7 +100,7 @@ enum Waiting {
 }
 
 impl Program for Waiting {
-    fn start(&mut self) -> Result<Option<(Pid, Held)>, Failure> {
+    fn start(&mut self) -> Result<Option<(Pid, HeldStreams)>, Failure> {
         let vanished = || {
             failure(FailureKind::Kernel, "start the container's first process", "it was killed before its program ran")
         };
@@ -109,20 +109,20 @@ impl Program for Waiting {
             Self::For(runtime) => return oci_runtime::start(runtime).map(|()| None),
         };
         nix::unistd::write(child.as_fd(), b"s").map_err(|_| vanished())?;
-        match container::hear(&child) {
+        match container::receive_status(&child) {
             Ok(None) => Ok(None),
-            Ok(Some((Told::Failed(failure), _))) => Err(failure),
-            Ok(Some((Told::Ready | Told::Born { .. }, _))) | Err(_) => Err(vanished()),
+            Ok(Some((SetupMessage::Failed(failure), _))) => Err(failure),
+            Ok(Some((SetupMessage::Ready | SetupMessage::Born { .. }, _))) | Err(_) => Err(vanished()),
         }
     }
 
-    fn is_forgotten(&self) -> bool {
+    fn is_abandonable(&self) -> bool {
         false
     }
 }
 
 /// A socket pair for a process's status messages before exec.
-pub fn told_pair() -> io::Result<(OwnedFd, OwnedFd)> {
+pub fn status_socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(nix::sys::socket::socketpair(
         nix::sys::socket::AddressFamily::Unix,
         nix::sys::socket::SockType::SeqPacket,
@@ -132,8 +132,8 @@ pub fn told_pair() -> io::Result<(OwnedFd, OwnedFd)> {
 }
 
 /// Creates the pipes of a process without a terminal. Returns its ends and the shim's.
-pub fn pipes(input: bool, output: bool) -> io::Result<(Streams, Held)> {
-    let mut held = Held::default();
+pub fn pipes(input: bool, output: bool) -> io::Result<(Streams, HeldStreams)> {
+    let mut held = HeldStreams::default();
     let mut streams = Streams { input: None, output: None };
     if input {
         let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
@@ -150,7 +150,7 @@ pub fn pipes(input: bool, output: bool) -> io::Result<(Streams, Held)> {
 }
 
 /// Creates the container through an external runtime.
-fn make_by(launch: &Launch, runtime: &OciRuntime) -> Result<(Waiting, Pid, Held), (Failure, Option<Pid>)> {
+fn make_by(launch: &Launch, runtime: &OciRuntime) -> Result<(Waiting, Pid, HeldStreams), (Failure, Option<Pid>)> {
     let step = || "start the container's first process".to_owned();
     let unborn = |failure: Failure| (failure, None);
     let terminal = launch.process.terminal;
@@ -164,13 +164,13 @@ fn make_by(launch: &Launch, runtime: &OciRuntime) -> Result<(Waiting, Pid, Held)
     Ok((Waiting::For(runtime.clone()), made.pid, held))
 }
 
-fn make(launch: &Launch) -> Result<(Waiting, Pid, Held), (Failure, Option<Pid>)> {
+fn make(launch: &Launch) -> Result<(Waiting, Pid, HeldStreams), (Failure, Option<Pid>)> {
     if let Some(runtime) = &launch.runtime {
         return make_by(launch, runtime);
     }
     let step = || "start the container's first process".to_owned();
     let unborn = |failure: Failure| (failure, None);
-    let (ours, theirs) = told_pair().during(step).map_err(unborn)?;
+    let (ours, theirs) = status_socket_pair().during(step).map_err(unborn)?;
     let terminal = launch.process.terminal;
     let (streams, mut held) = pipes(launch.stdin_open && !terminal, !terminal).during(step).map_err(unborn)?;
     let unified = launch
@@ -199,17 +199,17 @@ fn make(launch: &Launch) -> Result<(Waiting, Pid, Held), (Failure, Option<Pid>)>
     let born = syscalls::clone3(flags, unified.as_ref().map(AsFd::as_fd)).during(step).map_err(unborn)?;
     let Some(pid) = born else {
         drop((ours, held));
-        container::live(launch, &theirs, streams, peers, founder);
+        container::child_main(launch, &theirs, streams, peers, founder);
     };
     let pid = Pid::from_raw(pid);
     drop((theirs, streams, peers));
     if launch.joined.pid.is_some() {
         crate::peer::leave_pid_namespace().map_err(|failure| (failure, Some(pid)))?;
     }
-    let heard = container::hear(&ours);
+    let received = container::receive_status(&ours);
     drop(founder);
-    match heard {
-        Ok(Some((Told::Ready, terminal))) => {
+    match received {
+        Ok(Some((SetupMessage::Ready, terminal))) => {
             if let Some(terminal) = terminal {
                 held.set_terminal(terminal, launch.stdin_open, launch.terminal_size)
                     .during(step)
@@ -217,8 +217,8 @@ fn make(launch: &Launch) -> Result<(Waiting, Pid, Held), (Failure, Option<Pid>)>
             }
             Ok((Waiting::Here(Some(ours)), pid, held))
         }
-        Ok(Some((Told::Failed(failure), _))) => Err((failure, Some(pid))),
-        Ok(None | Some((Told::Born { .. }, _))) => {
+        Ok(Some((SetupMessage::Failed(failure), _))) => Err((failure, Some(pid))),
+        Ok(None | Some((SetupMessage::Born { .. }, _))) => {
             let reason = "it was killed during setup, possibly by the OOM killer: its memory limit may be too low";
             Err((failure(FailureKind::Kernel, step(), reason), Some(pid)))
         }

@@ -6,7 +6,7 @@ use std::io;
 /// Size of a packet header.
 pub const HEADER: usize = 5;
 /// Maximum payload size.
-pub const LONGEST_PACKET: usize = 64 * 1024;
+pub const MAX_PACKET: usize = 64 * 1024;
 
 /// The packet type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,9 +35,9 @@ impl Packet {
 /// Encodes a packet header.
 ///
 /// # Errors
-/// Fails if the length exceeds [`LONGEST_PACKET`].
+/// Fails if the length exceeds [`MAX_PACKET`].
 pub fn header(packet: Packet, length: usize) -> io::Result<[u8; HEADER]> {
-    let announced = u32::try_from(length).ok().filter(|_| length <= LONGEST_PACKET);
+    let announced = u32::try_from(length).ok().filter(|_| length <= MAX_PACKET);
     let [a, b, c, d] = announced.ok_or_else(|| too_long(length))?.to_be_bytes();
     Ok([packet.number(), a, b, c, d])
 }
@@ -45,7 +45,7 @@ pub fn header(packet: Packet, length: usize) -> io::Result<[u8; HEADER]> {
 /// Parses a header into the packet type and the payload length.
 ///
 /// # Errors
-/// Fails if the type is unknown or the length exceeds [`LONGEST_PACKET`].
+/// Fails if the type is unknown or the length exceeds [`MAX_PACKET`].
 pub fn read_header(bytes: [u8; HEADER]) -> io::Result<(Packet, usize)> {
     let [number, a, b, c, d] = bytes;
     let packet = match number {
@@ -58,7 +58,7 @@ pub fn read_header(bytes: [u8; HEADER]) -> io::Result<(Packet, usize)> {
         }
     };
     let length = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
-    if length > LONGEST_PACKET { Err(too_long(length)) } else { Ok((packet, length)) }
+    if length > MAX_PACKET { Err(too_long(length)) } else { Ok((packet, length)) }
 }
 
 fn too_long(length: usize) -> io::Error {
@@ -73,7 +73,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn headers_round_trip(length in 0..=LONGEST_PACKET) {
+        fn headers_round_trip(length in 0..=MAX_PACKET) {
             for packet in [Packet::Input, Packet::EndOfInput, Packet::Output, Packet::Error] {
                 prop_assert_eq!(read_header(header(packet, length).unwrap()).unwrap(), (packet, length));
             }
@@ -82,14 +82,14 @@ mod tests {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes: [u8; HEADER]) {
             if let Ok((_, length)) = read_header(bytes) {
-                prop_assert!(length <= LONGEST_PACKET);
+                prop_assert!(length <= MAX_PACKET);
             }
         }
     }
 
     #[test]
     fn oversized_packets_are_rejected() {
-        assert!(header(Packet::Input, LONGEST_PACKET + 1).is_err());
+        assert!(header(Packet::Input, MAX_PACKET + 1).is_err());
         assert!(read_header([1, 0xff, 0, 0, 0]).is_err());
         assert!(read_header([9, 0, 0, 0, 0]).is_err());
     }

@@ -17,14 +17,14 @@ use stack_shim::launch::OomCounter;
 use stack_shim::log_record::Stream;
 use stack_shim::protocol::{Attach, ExitRecord, Failure, Request, Response, State, TerminalSize};
 
-use crate::connection::{Connection, Incoming, Patience};
+use crate::connection::{Backpressure, Connection, Incoming};
 use crate::log_writer::LogWriter;
 use crate::syscalls;
 
 /// Maximum buffered input. Beyond it, the sender blocks.
 const INPUT_FULL: usize = 64 * 1024;
 /// How long to wait for the start request.
-const UNSTARTED: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Nanoseconds since the Unix epoch.
 pub fn now() -> u64 {
@@ -37,7 +37,7 @@ pub fn now() -> u64 {
 
 /// The shim's ends of a process's streams.
 #[derive(Default)]
-pub struct Held {
+pub struct HeldStreams {
     outputs: Vec<Output>,
     input: Option<Input>,
     terminal: Option<OwnedFd>,
@@ -55,21 +55,21 @@ struct Input {
     ended: bool,
 }
 
-fn without_blocking(fd: OwnedFd) -> io::Result<File> {
+fn nonblocking(fd: OwnedFd) -> io::Result<File> {
     fcntl(fd.as_fd(), FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     Ok(fd.into())
 }
 
-impl Held {
+impl HeldStreams {
     /// Adds an output stream.
     pub fn add_output(&mut self, fd: OwnedFd, stream: Stream) -> io::Result<()> {
-        self.outputs.push(Output { file: without_blocking(fd)?, stream, pending: Vec::new() });
+        self.outputs.push(Output { file: nonblocking(fd)?, stream, pending: Vec::new() });
         Ok(())
     }
 
     /// Sets the stdin pipe. The program sees no EOF while it is held.
     pub fn set_input(&mut self, fd: OwnedFd) -> io::Result<()> {
-        self.input = Some(Input { file: without_blocking(fd)?, pending: Vec::new(), ended: false });
+        self.input = Some(Input { file: nonblocking(fd)?, pending: Vec::new(), ended: false });
         Ok(())
     }
 
@@ -89,13 +89,13 @@ impl Held {
 /// A process that a shim supervises.
 pub trait Program {
     /// Starts the process. Returns its pid and streams if they were not known before.
-    fn start(&mut self) -> Result<Option<(Pid, Held)>, Failure>;
+    fn start(&mut self) -> Result<Option<(Pid, HeldStreams)>, Failure>;
     /// Whether to abandon the process if it is not started in time.
-    fn is_forgotten(&self) -> bool;
+    fn is_abandonable(&self) -> bool;
 }
 
 /// Where and how the exit is recorded.
-pub struct Recorded {
+pub struct ExitRecording {
     /// The container's start count.
     pub attempt: u64,
     /// Where the record goes.
@@ -114,12 +114,12 @@ pub struct Ended {
 /// A process and the clients connected to its shim.
 pub struct Supervisor<P> {
     program: P,
-    recorded: Recorded,
+    recorded: ExitRecording,
     listener: UnixListener,
     connections: Vec<Connection>,
     pid: Option<Pid>,
     asked_to_start: bool,
-    held: Held,
+    held: HeldStreams,
     log: LogWriter,
     started_at: Option<u64>,
     failure: Option<Failure>,
@@ -129,7 +129,7 @@ pub struct Supervisor<P> {
 
 /// The owner of a polled file descriptor.
 #[derive(Clone, Copy)]
-enum Whose {
+enum PollSource {
     Signals,
     Listener,
     Output(usize),
@@ -141,12 +141,12 @@ impl<P: Program> Supervisor<P> {
     /// `pid` and `held` belong to a process that already exists and is waiting to start.
     pub fn new(
         program: P,
-        recorded: Recorded,
+        recorded: ExitRecording,
         listener: UnixListener,
         log: LogWriter,
-        made: Option<(Pid, Held)>,
+        made: Option<(Pid, HeldStreams)>,
     ) -> Self {
-        let (pid, held) = made.map_or_else(|| (None, Held::default()), |(pid, held)| (Some(pid), held));
+        let (pid, held) = made.map_or_else(|| (None, HeldStreams::default()), |(pid, held)| (Some(pid), held));
         Self {
             program,
             recorded,
@@ -168,35 +168,35 @@ impl<P: Program> Supervisor<P> {
         let began = Instant::now();
         loop {
             let stalled = self.connections.iter().filter_map(Connection::stalled_until).min();
-            let forgotten = (!self.asked_to_start && self.program.is_forgotten()).then(|| began + UNSTARTED);
+            let forgotten = (!self.asked_to_start && self.program.is_abandonable()).then(|| began + START_TIMEOUT);
             let ready = self.wait(&signals, stalled.into_iter().chain(forgotten).min())?;
             if forgotten.is_some_and(|until| Instant::now() >= until) {
                 return Ok(Ended { code: 128, signal: None });
             }
             self.connections.retain(|connection| connection.stalled_until().is_none_or(|until| Instant::now() < until));
-            let is_ready = |index: usize, which: fn(usize) -> Whose| {
+            let is_ready = |index: usize, which: fn(usize) -> PollSource| {
                 ready.iter().any(|whose| match (*whose, which(index)) {
-                    (Whose::Output(one), Whose::Output(other)) | (Whose::Connection(one), Whose::Connection(other)) => {
-                        one == other
-                    }
+                    (PollSource::Output(one), PollSource::Output(other))
+                    | (PollSource::Connection(one), PollSource::Connection(other)) => one == other,
                     _ => false,
                 })
             };
-            let outputs: Vec<bool> = (0..self.held.outputs.len()).map(|index| is_ready(index, Whose::Output)).collect();
+            let outputs: Vec<bool> =
+                (0..self.held.outputs.len()).map(|index| is_ready(index, PollSource::Output)).collect();
             let connections: Vec<bool> =
-                (0..self.connections.len()).map(|index| is_ready(index, Whose::Connection)).collect();
+                (0..self.connections.len()).map(|index| is_ready(index, PollSource::Connection)).collect();
             self.serve_connections(&connections);
             self.read_outputs(&outputs);
-            if ready.iter().any(|whose| matches!(whose, Whose::Input)) {
+            if ready.iter().any(|whose| matches!(whose, PollSource::Input)) {
                 self.write_input();
             }
-            if ready.iter().any(|whose| matches!(whose, Whose::Listener)) {
+            if ready.iter().any(|whose| matches!(whose, PollSource::Listener)) {
                 self.accept();
             }
             if self.pid.is_none() && self.failure.is_some() {
                 return Ok(Ended { code: 128, signal: None });
             }
-            if ready.iter().any(|whose| matches!(whose, Whose::Signals)) {
+            if ready.iter().any(|whose| matches!(whose, PollSource::Signals)) {
                 while let Ok(Some(_)) = signals.read_signal() {}
                 if let Some(ended) = self.reap() {
                     return Ok(ended);
@@ -206,30 +206,30 @@ impl<P: Program> Supervisor<P> {
     }
 
     /// Polls for events.
-    fn wait(&self, signals: &SignalFd, until: Option<Instant>) -> io::Result<Vec<Whose>> {
+    fn wait(&self, signals: &SignalFd, until: Option<Instant>) -> io::Result<Vec<PollSource>> {
         let mut fds = vec![
             PollFd::new(signals.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
         ];
-        let mut whose = vec![Whose::Signals, Whose::Listener];
+        let mut whose = vec![PollSource::Signals, PollSource::Listener];
         // Backpressure: while any attached client is full, output stays in its pipe.
         if !self.connections.iter().any(Connection::is_full) {
             for (index, output) in self.held.outputs.iter().enumerate() {
                 fds.push(PollFd::new(output.file.as_fd(), PollFlags::POLLIN));
-                whose.push(Whose::Output(index));
+                whose.push(PollSource::Output(index));
             }
         }
         let input = self.held.input.as_ref();
         if let Some(input) = input.filter(|input| !input.pending.is_empty()) {
             fds.push(PollFd::new(input.file.as_fd(), PollFlags::POLLOUT));
-            whose.push(Whose::Input);
+            whose.push(PollSource::Input);
         }
         let takes_input = input.is_none_or(|input| input.pending.len() < INPUT_FULL);
         for (index, connection) in self.connections.iter().enumerate() {
             let interest = connection.interest(takes_input);
             if !interest.is_empty() {
                 fds.push(PollFd::new(connection.fd(), interest));
-                whose.push(Whose::Connection(index));
+                whose.push(PollSource::Connection(index));
             }
         }
         let timeout = until.map_or(PollTimeout::NONE, |until| {
@@ -306,13 +306,13 @@ impl<P: Program> Supervisor<P> {
         connections.retain_mut(|connection| {
             let is_ready = ready.get(index).copied().unwrap_or(false);
             index += 1;
-            !is_ready || (connection.flush() && self.converse(connection))
+            !is_ready || (connection.flush() && self.serve_connection(connection))
         });
         self.connections = connections;
     }
 
     /// Handles a connection's requests or input. Returns false if it is closed.
-    fn converse(&mut self, connection: &mut Connection) -> bool {
+    fn serve_connection(&mut self, connection: &mut Connection) -> bool {
         let has_room = self.held.input.as_ref().is_none_or(|input| input.pending.len() < INPUT_FULL);
         if connection.is_source() && !has_room {
             return true;
@@ -339,19 +339,19 @@ impl<P: Program> Supervisor<P> {
                     }
                 }
                 Ok(Some(Incoming::Request(Ok(Request::Wait)))) => connection.waits = true,
-                Ok(Some(Incoming::Request(Ok(Request::Attach(wanted))))) => {
-                    if !self.attach(connection, wanted, Patience::Short) {
+                Ok(Some(Incoming::Request(Ok(Request::Attach(requested))))) => {
+                    if !self.attach(connection, requested, Backpressure::Short) {
                         return false;
                     }
                 }
-                Ok(Some(Incoming::Request(Ok(Request::AttachPatiently(wanted))))) => {
-                    if !self.attach(connection, wanted, Patience::Endless) {
+                Ok(Some(Incoming::Request(Ok(Request::AttachPatiently(requested))))) => {
+                    if !self.attach(connection, requested, Backpressure::Endless) {
                         return false;
                     }
                 }
                 Ok(Some(Incoming::Request(Ok(Request::Keep)))) => {
                     self.kept = connection.take_descriptors();
-                    if !connection.answer(&Response::Done) {
+                    if !connection.respond(&Response::Done) {
                         return false;
                     }
                 }
@@ -362,10 +362,10 @@ impl<P: Program> Supervisor<P> {
                 }
                 Ok(Some(Incoming::Request(request))) => {
                     let response = match request {
-                        Ok(request) => self.answer(&request),
+                        Ok(request) => self.respond(&request),
                         Err(reason) => Response::BadRequest { reason },
                     };
-                    if !connection.answer(&response) {
+                    if !connection.respond(&response) {
                         return false;
                     }
                 }
@@ -373,12 +373,12 @@ impl<P: Program> Supervisor<P> {
         }
     }
 
-    fn attach(&self, connection: &mut Connection, wanted: Attach, patience: Patience) -> bool {
-        if !connection.answer(&Response::Attached { at: now() }) {
+    fn attach(&self, connection: &mut Connection, requested: Attach, backpressure: Backpressure) -> bool {
+        if !connection.respond(&Response::Attached { at: now() }) {
             return false;
         }
-        connection.attach(wanted, patience);
-        let under_way = self.held.outputs.iter().filter(|_| wanted.replay);
+        connection.attach(requested, backpressure);
+        let under_way = self.held.outputs.iter().filter(|_| requested.replay);
         under_way.into_iter().all(|output| connection.give(output.stream, &output.pending))
     }
 
@@ -390,7 +390,7 @@ impl<P: Program> Supervisor<P> {
         }
     }
 
-    fn answer(&mut self, request: &Request) -> Response {
+    fn respond(&mut self, request: &Request) -> Response {
         match request {
             // All but the first are handled earlier.
             Request::Describe
@@ -479,7 +479,7 @@ impl<P: Program> Supervisor<P> {
             attempt: self.recorded.attempt,
             code: failure.as_ref().map_or(ended.code, |failure| failure.kind.exit_code()),
             signal: ended.signal,
-            oom: self.recorded.oom.as_ref().is_some_and(ran_out_of_memory),
+            oom: self.recorded.oom.as_ref().is_some_and(was_oom_killed),
             started_at: self.started_at,
             finished_at: now(),
             failure,
@@ -492,10 +492,10 @@ impl<P: Program> Supervisor<P> {
         self.serve_connections(&all);
         for connection in self.connections.iter_mut().filter(|connection| connection.waits) {
             // A client that misses this reads the exit record instead.
-            let _ = connection.answer(&Response::State(State::Exited(record.clone())));
+            let _ = connection.respond(&Response::State(State::Exited(record.clone())));
         }
         for connection in &mut self.connections {
-            connection.say_farewell();
+            connection.flush_remaining();
         }
         let file = written?;
         // Fsync after notifying, since a busy disk can be slow. A power loss that drops the record has also killed the
@@ -511,14 +511,14 @@ fn is_readable(fd: BorrowedFd<'_>) -> bool {
     matches!(poll(&mut waited, PollTimeout::ZERO), Ok(count) if count > 0)
 }
 
-fn ran_out_of_memory(counter: &OomCounter) -> bool {
+fn was_oom_killed(counter: &OomCounter) -> bool {
     fs::read_to_string(&counter.path).is_ok_and(|text| {
         text.lines().any(|line| line.strip_prefix("oom_kill ").is_some_and(|count| count.trim() != "0"))
     })
 }
 
 /// Writes the exit record, replacing any existing one. The returned file is not fsynced yet.
-pub fn write_record(recorded: &Recorded, record: &ExitRecord) -> io::Result<File> {
+pub fn write_record(recorded: &ExitRecording, record: &ExitRecord) -> io::Result<File> {
     stack_durable::Replacement::new(&recorded.exit_file, stack_durable::PUBLIC)?
         .with(&serde_json::to_vec(record)?)?
         .rename()

@@ -21,7 +21,7 @@ use stack_shim::launch::{IdRange, Namespaces, Root, Users};
 use stack_shim::mount_calls::{clone_tree, map_owners, move_mount};
 use stack_shim::protocol::{Failure, FailureKind};
 
-use crate::failing::{During, failing, failure};
+use crate::failure::{During, failing, failure};
 use crate::peer::Peers;
 use crate::{peer, syscalls};
 
@@ -56,7 +56,7 @@ impl Founder {
         drop(theirs);
         let process = Pid::from_raw(pid);
         let made = (move || -> Result<Self, Failure> {
-            hear(&mut ours).map_err(refused)?;
+            receive_status(&mut ours).map_err(rejected)?;
             if users.shared.is_none() {
                 let IdRange { first, count } = users.ids;
                 for file in ["uid_map", "gid_map"] {
@@ -65,7 +65,7 @@ impl Founder {
                 }
             }
             ours.write_all(b"m").during(step)?;
-            hear(&mut ours).map_err(refused)?;
+            receive_status(&mut ours).map_err(rejected)?;
             let users = fs::File::open(format!("/proc/{pid}/ns/user")).during(step)?;
             let held = peer::open_process(pid).during(step)?;
             Ok(Self { process, namespaces, held, users, _conversation: ours })
@@ -110,7 +110,7 @@ impl Founder {
 }
 
 /// Converts the founder's error into a failure with a remedy.
-fn refused(error: io::Error) -> Failure {
+fn rejected(error: io::Error) -> Failure {
     let limit = "/proc/sys/user/max_user_namespaces";
     let reason = match error.raw_os_error() {
         Some(libc::ENOSPC) => format!("the host's namespace limit is reached: raise {limit}"),
@@ -121,7 +121,7 @@ fn refused(error: io::Error) -> Failure {
 }
 
 /// Reads the result of the founder's next step: success or an errno.
-fn hear(founder: &mut UnixStream) -> io::Result<()> {
+fn receive_status(founder: &mut UnixStream) -> io::Result<()> {
     let mut number = [0; 4];
     founder.read_exact(&mut number)?;
     match i32::from_ne_bytes(number) {
@@ -132,7 +132,7 @@ fn hear(founder: &mut UnixStream) -> io::Result<()> {
 
 /// The founder's entry point. After setup, it only keeps its namespaces alive until it is killed.
 fn found(users: &Users, namespaces: Namespaces, peers: &Peers, mut shim: UnixStream) -> ! {
-    let mut tell = |outcome: io::Result<()>| {
+    let mut send_status = |outcome: io::Result<()>| {
         let number = outcome.err().map_or(0, |error| error.raw_os_error().unwrap_or(libc::EIO));
         // If the shim is gone, this process dies with it.
         let _ = shim.write_all(&number.to_ne_bytes());
@@ -159,9 +159,9 @@ fn found(users: &Users, namespaces: Namespaces, peers: &Peers, mut shim: UnixStr
         flags.set(CloneFlags::CLONE_NEWUTS, namespaces.uts);
         Ok(unshare(flags)?)
     };
-    if tell(go_there()).is_ok() {
+    if send_status(go_there()).is_ok() {
         // The shim sends nothing more, so this blocks until we are killed or the shim exits.
-        let _ = tell(make_others());
+        let _ = send_status(make_others());
     }
     // SAFETY: exits immediately; no destructors need to run.
     unsafe { libc::_exit(0) }
@@ -187,7 +187,7 @@ pub fn make_as_root_of(ids: IdRange) -> Result<(), Failure> {
 }
 
 /// Chowns a standard stream's pipe to the container's root user.
-pub fn give_pipe(stream: BorrowedFd<'_>, ids: IdRange) {
+pub fn chown_pipe(stream: BorrowedFd<'_>, ids: IdRange) {
     let is_pipe = nix::sys::stat::fstat(stream).is_ok_and(|found| found.st_mode & libc::S_IFMT == libc::S_IFIFO);
     if is_pipe {
         // Best effort: the open stream works without the chown.
@@ -227,7 +227,7 @@ pub fn probe(directory: &Path, ids: IdRange) -> Result<(), Failure> {
     let users = Users { ids, shared: None, layers: Vec::new() };
     let founder = Founder::make(&users, namespaces, &Peers::default())?;
     unshare(CloneFlags::CLONE_NEWNS).during(step)?;
-    crate::mounts::leave_peers()?;
+    crate::mounts::make_mounts_private()?;
     let (lower, own) = (directory.join("lower"), directory.join("own"));
     let root = Root {
         lower: vec![lower.clone()],

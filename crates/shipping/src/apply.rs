@@ -33,12 +33,12 @@ pub(crate) struct Update<'a> {
 }
 
 /// A name in an open directory.
-pub(crate) struct Place {
+pub(crate) struct DirEntryRef {
     directory: File,
     path: PathBuf,
 }
 
-impl Place {
+impl DirEntryRef {
     pub fn of(root: &File, path: &str) -> io::Result<Self> {
         let (parent, name) = split(path);
         let directory = beneath::open(root, parent, OFlag::O_DIRECTORY)?;
@@ -64,7 +64,7 @@ impl Place {
 }
 
 pub(crate) fn make_directory(root: &File, path: &str, mode: u32) -> io::Result<()> {
-    let place = Place::of(root, path)?;
+    let place = DirEntryRef::of(root, path)?;
     let (uid, gid) = place.owner()?;
     if place.metadata()?.is_none() {
         fs::create_dir(&place.path)?;
@@ -77,7 +77,7 @@ pub(crate) fn make_directory(root: &File, path: &str, mode: u32) -> io::Result<(
 impl Update<'_> {
     pub fn apply(&self) -> io::Result<()> {
         for path in &self.scan.leftovers {
-            fs::remove_file(&Place::of(self.root, path)?.path).map_err(at(path))?;
+            fs::remove_file(&DirEntryRef::of(self.root, path)?.path).map_err(at(path))?;
         }
         for path in self.merge.remove.iter().rev() {
             self.remove(path).map_err(at(path))?;
@@ -95,7 +95,7 @@ impl Update<'_> {
         // Rename database markers last, because nothing is added to a directory that looks like a database.
         staged.sort_by_key(|(path, _)| is_database_marker(split(path).1));
         for (path, temporary) in staged {
-            let (from, to) = (Place::of(self.root, &temporary)?, Place::of(self.root, path)?);
+            let (from, to) = (DirEntryRef::of(self.root, &temporary)?, DirEntryRef::of(self.root, path)?);
             self.check_unchanged(path, &to).and_then(|()| fs::rename(&from.path, &to.path)).map_err(at(path))?;
         }
         for (path, mode) in &self.merge.chmod {
@@ -123,7 +123,7 @@ impl Update<'_> {
     }
 
     /// Fails if a container has written since the scan. The next attempt then reports a conflict.
-    fn check_unchanged(&self, path: &str, place: &Place) -> io::Result<()> {
+    fn check_unchanged(&self, path: &str, place: &DirEntryRef) -> io::Result<()> {
         match place.metadata()? {
             Some(metadata) if self.scan.stamps.get(path) != Some(&Stamp::of(&metadata)) => {
                 Err(io::Error::other("a container changed it during the update"))
@@ -133,7 +133,7 @@ impl Update<'_> {
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
-        let place = Place::of(self.root, path)?;
+        let place = DirEntryRef::of(self.root, path)?;
         if !matches!(self.scan.found.get(path), Some(Entry::Directory { .. })) {
             return self.check_unchanged(path, &place).and_then(|()| fs::remove_file(&place.path));
         }
@@ -146,12 +146,12 @@ impl Update<'_> {
 
     /// Returns whether the entry was staged under its temporary name.
     fn stage(&self, path: &str, temporary: &str, entry: &Entry) -> io::Result<bool> {
-        let place = Place::of(self.root, path)?;
+        let place = DirEntryRef::of(self.root, path)?;
         let (uid, gid) = place.owner()?;
         match entry {
             Entry::Directory { mode } => make_directory(self.root, path, *mode).map(|()| false),
             Entry::Symlink { target } => {
-                let link = Place::of(self.root, temporary)?;
+                let link = DirEntryRef::of(self.root, temporary)?;
                 symlink(target, &link.path).and_then(|()| lchown(&link.path, uid, gid)).map(|()| true)
             }
             Entry::File { mode, size, .. } => {
@@ -162,7 +162,7 @@ impl Update<'_> {
                     self.check_unchanged(path, &place)?;
                     beneath::open_file(self.root, path, true)?
                 } else {
-                    Place::of(self.root, temporary)?.create_file()?
+                    DirEntryRef::of(self.root, temporary)?.create_file()?
                 };
                 io::copy(&mut beneath::open_file(self.source, path, false)?, &mut file)?;
                 file.set_len(*size)?;

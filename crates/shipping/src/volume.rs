@@ -11,7 +11,7 @@ use stack_model::Digest;
 use stack_model::shipping::{Conflict, Entry, Listing, SINGLE_FILE};
 
 use crate::ancestors;
-use crate::apply::{Place, Update, make_directory};
+use crate::apply::{DirEntryRef, Update, make_directory};
 use crate::image::Unpacked;
 use crate::merge::{Keep, is_written, merge};
 use crate::scan::{DigestCache, Scan, Scanner, Stamp};
@@ -199,7 +199,7 @@ impl VolumeFiles {
         for Mountpoint { path, is_file } in mountpoints {
             let chain: Vec<&str> = std::iter::once(path.as_str()).chain(ancestors(path)).collect();
             for part in chain.into_iter().rev().skip(1) {
-                let place = Place::of(&root, part)?;
+                let place = DirEntryRef::of(&root, part)?;
                 match place.metadata()? {
                     Some(metadata) if metadata.is_dir() => continue,
                     // Only the runtime can resolve a symlink, inside the container.

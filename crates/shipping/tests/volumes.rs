@@ -287,8 +287,8 @@ proptest! {
                         prop_assert_eq!(after.get(path), Some(text));
                         prop_assert!(mount.volume.is_written().unwrap());
                     }
-                    let former = std::mem::replace(&mut shipped, files(&mount.client));
-                    for (path, text) in shipped.iter().filter(|(path, text)| former.get(*path) != Some(text)) {
+                    let previous = std::mem::replace(&mut shipped, files(&mount.client));
+                    for (path, text) in shipped.iter().filter(|(path, text)| previous.get(*path) != Some(text)) {
                         let is_named = conflicts.iter().any(|(at, _)| Path::new(path).starts_with(at));
                         prop_assert!(is_named || after.get(path) == Some(text), "{} is stale", path);
                     }

@@ -10,7 +10,7 @@ use axum::extract::State;
 use axum::{Extension, Json, Router};
 use futures::{StreamExt as _, TryStreamExt as _};
 use stack_agent::Loaded;
-use stack_agent::copies::{content, pin_name};
+use stack_agent::images::copies::{content, pin_name};
 use stack_api::backups::RestoredImagesView;
 use stack_api::routes::operations;
 use stack_api::{ErrorCode, routes};
@@ -94,20 +94,20 @@ impl ClusterImages {
         Ok((size, futures::stream::iter([Ok(head.into())]).chain(blobs.try_flatten()).boxed()))
     }
 
-    async fn open(&self, state: &stack_planner::State, wanted: Wanted) -> io::Result<ByteStream> {
-        if let Ok(file) = self.store.open_blob(&wanted.blob) {
+    async fn open(&self, state: &stack_planner::State, requested: Wanted) -> io::Result<ByteStream> {
+        if let Ok(file) = self.store.open_blob(&requested.blob) {
             return Ok(ReaderStream::with_capacity(tokio::fs::File::from_std(file), CHUNK_BYTES).boxed());
         }
-        let holders = images::holders(state, &wanted.image, &wanted.blob).unwrap_or_default();
+        let holders = images::holders(state, &requested.image, &requested.blob).unwrap_or_default();
         for node in holders.iter().filter(|node| state.is_up(**node)).filter_map(|node| state.nodes.get(node)) {
-            match self.loaded.sharing().read_from((node.id, node.address), &wanted, 0).await {
+            match self.loaded.sharing().read_from((node.id, node.address), &requested, 0).await {
                 Ok(stream) => return Ok(stream),
                 Err(error) => {
                     tracing::warn!(%error, node = node.name, "could not fetch an image from a host for a backup")
                 }
             }
         }
-        Err(io::Error::other(format!("no live host has the image {}", wanted.image)))
+        Err(io::Error::other(format!("no live host has the image {}", requested.image)))
     }
 
     /// Stores the blobs that the state's images need. Returns the number of manifests that this host has afterwards.

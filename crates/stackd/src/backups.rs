@@ -21,9 +21,9 @@ use crate::daemon::{Daemon, chain};
 
 const KEEP: usize = 7;
 /// Retry delay after a failed backup. The time is also rechecked this often, in case the clock is changed.
-const PAUSE: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Poll interval while the controller is not running yet.
-const START: Duration = Duration::from_secs(2);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Metrics for this host's scheduled backups.
 #[derive(Debug, Default)]
@@ -139,7 +139,7 @@ impl Daemon {
         let mut last = None;
         loop {
             let now = stack_api::clock::now();
-            let mut longest = PAUSE;
+            let mut longest = RETRY_DELAY;
             if let Some(due) = backups.schedule.last(now).filter(|due| last != Some(*due)) {
                 let Some(written) = self.stop.run_until_cancelled(self.write_backup(&backups, due)).await else {
                     return;
@@ -150,11 +150,11 @@ impl Daemon {
                 }
                 match written {
                     Ok(true) => last = Some(due),
-                    Ok(false) => longest = START,
+                    Ok(false) => longest = STARTUP_POLL_INTERVAL,
                     Err(reason) => tracing::error!(reason, "could not back up the cluster state; retrying"),
                 }
             }
-            let next = backups.schedule.next(now).map_or(PAUSE, |next| next.since(now).to_duration());
+            let next = backups.schedule.next(now).map_or(RETRY_DELAY, |next| next.since(now).to_duration());
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 () = tokio::time::sleep(next.min(longest)) => {}
@@ -171,7 +171,7 @@ impl Daemon {
         let Some(controller) = self.controller().await else { return };
         let (store, last) = (controller.store(), LastBackup { due, problem, succeeded: None });
         let (state, node) = (store.state(), store.node());
-        if state.controllers_know(READS_BACKUPS)
+        if state.controllers_support(READS_BACKUPS)
             && state.cluster_backups.get(&node) != Some(&last)
             && let Err(error) = store.propose(&Command::NoteClusterBackup { node, last }).await
         {

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 use serde::Deserialize;
-use stack_agent::encryption::Rotation;
-use stack_agent::images::ImageCollection;
-use stack_engine::container::{FEWEST_IDS, IdRange, LOWEST_ID, RuntimeProgram, Runtimes, UserNamespaces};
+use stack_agent::images::gc::ImageCollection;
+use stack_agent::network::encryption::Rotation;
+use stack_engine::container::{IdRange, LOWEST_ID, MIN_ID_COUNT, RuntimeProgram, Runtimes, UserNamespaces};
 use stack_engine::selinux::SelinuxMode;
 use stack_images::LayerForm;
 use stack_network::encryption::{Implementation, TunnelsConfig};
@@ -244,7 +244,7 @@ pub enum ConfigurationError {
     Port { path: PathBuf, port: u16 },
     #[error(
         "{}: `user_namespaces.first` is {first} and `user_namespaces.count` is {count}: expected the first id to \
-         be at least {LOWEST_ID} to exclude host users, at least {FEWEST_IDS} ids because images use ids up to \
+         be at least {LOWEST_ID} to exclude host users, at least {MIN_ID_COUNT} ids because images use ids up to \
          65534, and the last id to be below 4294967295",
         path.display()
     )]
@@ -355,7 +355,7 @@ impl Configuration {
         let by_default = file.user_namespaces.by_default.unwrap_or(usual.by_default);
         let users = UserNamespaces { by_default, ids: IdRange { first, count } };
         // `u32::MAX` is not a valid id.
-        if first < LOWEST_ID || count < FEWEST_IDS || first.checked_add(count).is_none() {
+        if first < LOWEST_ID || count < MIN_ID_COUNT || first.checked_add(count).is_none() {
             return Err(ConfigurationError::Ids { path: path.to_owned(), first, count });
         }
         let state_directory = arguments.state_dir.or(file.state_dir).unwrap_or_else(|| "/var/lib/stack".into());
@@ -474,7 +474,7 @@ mod tests {
         assert_eq!(read("", &[]).expect("settings").users, UserNamespaces::default());
         let users = read("[user_namespaces]\nby_default = true\nfirst = 300000", &[]).expect("settings").users;
         assert!(users.by_default);
-        assert_eq!(users.ids, IdRange { first: 300_000, count: FEWEST_IDS });
+        assert_eq!(users.ids, IdRange { first: 300_000, count: MIN_ID_COUNT });
         for wrong in ["first = 1000", "count = 1000", "first = 4294950000", "frist = 1000000"] {
             let error = read(&format!("[user_namespaces]\n{wrong}"), &[]).expect_err("refused").to_string();
             assert!(error.contains("first") && error.contains("stackd.toml"), "{error}");
@@ -486,8 +486,9 @@ mod tests {
     fn image_collection_follows_the_file() {
         let text = "[images]\ncollect_above_percent = 70\ncollect_unused_for = \"1h\"";
         let images = read(text, &[]).expect("settings").images;
-        let wanted = ImageCollection { above_percent: 70, down_to_percent: 70, unused_for: Duration::from_secs(3600) };
-        assert_eq!(images, wanted);
+        let requested =
+            ImageCollection { above_percent: 70, down_to_percent: 70, unused_for: Duration::from_secs(3600) };
+        assert_eq!(images, requested);
         assert_eq!(read("", &[]).expect("settings").images, ImageCollection::default());
         for wrong in ["collect_above_percent = 101", "collect_down_to_percent = 86"] {
             let error = read(&format!("[images]\n{wrong}"), &[]).expect_err("refused").to_string();

@@ -12,15 +12,15 @@ use std::time::Duration;
 
 use axum::Router;
 use prometheus_client::registry::Registry;
-use stack_agent::encryption::KeyRing;
-use stack_agent::engine_host::EngineHost;
-use stack_agent::files::Files;
-use stack_agent::guests::Guests;
-use stack_agent::ledger::{Ledger, SharedLedger};
-use stack_agent::metrics::AgentMetrics;
+use stack_agent::network::encryption::KeyRing;
+use stack_agent::network::standalone::Guests;
+use stack_agent::reconcile::ledger::{Ledger, SharedLedger};
+use stack_agent::reconcile::metrics::AgentMetrics;
 use stack_agent::reconcile::{Contact, Reconciler};
+use stack_agent::runtime::engine_host::EngineHost;
+use stack_agent::secrets::Files;
+use stack_agent::session::{Session, SessionConfig, Twin};
 use stack_agent::usage::Usage;
-use stack_agent::watch::{Session, SessionConfig, Twin};
 use stack_agent::{Builds, Host as _, HostNetworks, Loaded, Networks, Sharing};
 pub use stack_api::error::full_text as chain;
 use stack_api::session::Life;
@@ -32,7 +32,7 @@ use stack_controller::identity::{Credentials, NodeIdentity, renewal};
 use stack_controller::tuning::Tuning;
 use stack_docker_api::{DaemonInfo, DockerListener};
 use stack_engine::{ContainersConfig, Engine, EngineConfig};
-use stack_model::swarm::USUAL_SOCKETS;
+use stack_model::swarm::DEFAULT_SOCKETS;
 use stack_model::{Contents, Readiness, Timestamp};
 use stack_network::encryption::Tunnels;
 use stack_network::overlay::OverlayConfig;
@@ -44,19 +44,19 @@ use tokio_util::task::TaskTracker;
 
 use crate::backup_images::ClusterImages;
 use crate::configuration::Configuration;
-use crate::controlling::Served;
+use crate::controller_supervisor::Served;
 use crate::description;
 use crate::docker_cluster::SwarmHost;
 use crate::docker_link;
 use crate::drain::Drain;
 use crate::format;
-use crate::host_end;
 use crate::listen_address;
 use crate::member_tasks::MemberTasks;
 use crate::membership;
+use crate::registration::Registration;
 use crate::registry::ClusterCatalogue;
 use crate::sharing;
-use crate::standing::Standing;
+use crate::shutdown;
 use crate::switch::Switch;
 
 /// A fatal error, for the log.
@@ -68,7 +68,7 @@ pub enum Ending {
     /// It was asked to stop.
     Final,
     /// Its identity changed, so it restarts.
-    BeginAgain,
+    Restart,
 }
 
 /// The Docker API socket in the run directory.
@@ -77,7 +77,7 @@ const DOCKER_SOCKET: &str = "docker.sock";
 const READ_ONLY_SOCKET: &str = "docker-read-only.sock";
 
 /// Grace period for Docker client requests at shutdown. `node demote` triggers a shutdown itself.
-const LAST_ANSWERS: Duration = Duration::from_millis(500);
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 /// Timeout for background tasks to exit after cancellation.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -102,7 +102,7 @@ pub struct Daemon {
     /// The address on which it listens for other hosts as a member.
     pub listen_address: watch::Sender<SocketAddr>,
     /// Whether it has registered with the cluster yet.
-    pub standing: watch::Sender<Standing>,
+    pub standing: watch::Sender<Registration>,
     member: Mutex<Option<Member>>,
     /// Changes when the controller of this host starts or stops.
     pub controller_changes: watch::Sender<()>,
@@ -117,7 +117,7 @@ pub struct Daemon {
     /// Any component reports a fatal error here to stop the daemon.
     pub fatal: mpsc::Sender<String>,
     /// Notified when this host's identity changes, which restarts the daemon.
-    pub begin_again: Notify,
+    pub restart_daemon: Notify,
     /// The time of this start, or of the last leave. `stack cluster leave` waits for a new value.
     pub started_at: watch::Sender<Timestamp>,
 }
@@ -156,7 +156,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
             shim: configuration.shim.clone(),
             cgroup_parent: configuration.cgroup_parent.clone().map_or_else(|| "/stack".into(), Into::into),
             cdi_directories: configuration.cdi_directories.clone(),
-            shim_patience: ContainersConfig::SHIM_PATIENCE,
+            shim_timeout: ContainersConfig::SHIM_TIMEOUT,
             runtimes: configuration.runtimes.clone(),
             users: configuration.users,
             selinux: configuration.selinux,
@@ -184,7 +184,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
         backup_metrics: Default::default(),
         known: Mutex::new(None),
         listen_address,
-        standing: watch::Sender::new(Standing::Starting),
+        standing: watch::Sender::new(Registration::Starting),
         member: Mutex::new(None),
         controller_changes: watch::Sender::new(()),
         ledger: Mutex::new(None),
@@ -192,7 +192,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
         tasks: TaskTracker::new(),
         member_tasks: MemberTasks::default(),
         fatal,
-        begin_again: Notify::new(),
+        restart_daemon: Notify::new(),
         started_at: watch::Sender::new(stack_api::clock::now()),
     });
     daemon.serve_local_socket()?;
@@ -207,7 +207,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
         Some(identity) => {
             daemon.listen_address.send_replace(listen_address::load(&daemon.configuration)?);
             *daemon.known.lock().await = Some(Arc::new(identity.clone()));
-            daemon.take_place(identity).await?;
+            daemon.register_member(identity).await?;
         }
         None => daemon.settle(),
     }
@@ -225,13 +225,13 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     let outcome = tokio::select! {
         _ = terminate.recv() => Ok(Ending::Final),
         _ = interrupt.recv() => Ok(Ending::Final),
-        () = daemon.begin_again.notified() => Ok(Ending::BeginAgain),
+        () = daemon.restart_daemon.notified() => Ok(Ending::Restart),
         Some(reason) = failures.recv() => Err(reason.into()),
     };
-    let with_host = matches!(outcome, Ok(Ending::Final)) && host_end::is_under_way().await;
+    let with_host = matches!(outcome, Ok(Ending::Final)) && shutdown::is_under_way().await;
     if with_host {
         tracing::info!("the host is shutting down; stopping containers");
-        host_end::ask_for_time();
+        shutdown::ask_for_time();
     } else {
         tracing::info!("stackd is stopping; containers keep running");
     }
@@ -334,7 +334,7 @@ impl Daemon {
                 // Log and event streams may never end on their own, so end them at shutdown.
                 let ended = async {
                     stop.cancelled().await;
-                    tokio::time::sleep(LAST_ANSWERS).await;
+                    tokio::time::sleep(SHUTDOWN_GRACE).await;
                 };
                 let served = tokio::select! {
                     served = server.into_future() => served,
@@ -350,7 +350,7 @@ impl Daemon {
         }
         let run = &self.configuration.run_directory;
         let mut sockets = vec![run.join(DOCKER_SOCKET), run.join(READ_ONLY_SOCKET)];
-        sockets.extend(USUAL_SOCKETS.map(Into::into).into_iter().chain(self.configuration.docker_link.clone()));
+        sockets.extend(DEFAULT_SOCKETS.map(Into::into).into_iter().chain(self.configuration.docker_link.clone()));
         let engine = self.engine.clone();
         self.tasks.spawn_blocking(move || engine.renew_socket_mounts(&sockets));
         Ok(())
@@ -568,7 +568,7 @@ impl Daemon {
             self.member_tasks.spawn(async move { networks.run(host, stop).await });
         }
         self.member_tasks.spawn(keys.clone().run(networks.clone(), self.member_tasks.token()));
-        self.member_tasks.spawn(stack_agent::images::collect(
+        self.member_tasks.spawn(stack_agent::images::gc::collect(
             self.engine.clone(),
             ledger.clone(),
             self.configuration.state_directory.clone(),
@@ -622,7 +622,11 @@ impl Daemon {
         loaded.sharing().begin(&session);
         self.engine.images().share_with(Arc::new(loaded.sharing().clone()));
         let images = self.engine.images().clone();
-        self.member_tasks.spawn(stack_agent::copies::keep(images, Arc::clone(&session), self.member_tasks.token()));
+        self.member_tasks.spawn(stack_agent::images::copies::keep(
+            images,
+            Arc::clone(&session),
+            self.member_tasks.token(),
+        ));
         self.member_tasks.spawn(loaded.run(self.engine.clone(), self.member_tasks.token()));
         if let Some(member) = self.member.lock().await.as_mut() {
             member.session = Some(Arc::clone(&session));
@@ -683,7 +687,7 @@ impl Daemon {
         let containers = async {
             if with_host {
                 let ledger = self.ledger.lock().await.take();
-                stack_agent::host_end::end_with_host(&self.engine, ledger, host_end::LONGEST_GRACE).await;
+                stack_agent::runtime::shutdown::end_with_host(&self.engine, ledger, shutdown::MAX_GRACE).await;
             }
         };
         tokio::join!(controller, containers);

@@ -14,7 +14,7 @@ pub fn describe(configuration: &Configuration) -> NodeDescription {
     let text = |value: Option<&std::ffi::OsStr>| value.map(|value| value.to_string_lossy().into_owned());
     let own_name = text(name.as_ref().map(|name| name.nodename())).unwrap_or_default();
     let machine = text(name.as_ref().map(|name| name.machine())).unwrap_or_default();
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     NodeDescription {
         protocol: stack_model::node::PROTOCOL,
         hostname: configuration.hostname.clone().unwrap_or(own_name),
@@ -27,7 +27,7 @@ pub fn describe(configuration: &Configuration) -> NodeDescription {
         .to_owned(),
         kernel: text(name.as_ref().map(|name| name.release())).unwrap_or_default(),
         version: stack_program::VERSION.to_owned(),
-        cpu_millis: u64::try_from(processors).unwrap_or(1).saturating_mul(1000),
+        cpu_millis: u64::try_from(cpus).unwrap_or(1).saturating_mul(1000),
         memory_bytes: memory().unwrap_or(0),
         routes: Vec::new(),
         engine_labels: configuration.labels.clone(),

@@ -182,8 +182,8 @@ mod tests {
 
         let newer = serde_json::to_vec(&Mark { format: FORMAT + 1, release: "9.1.0+abc".to_owned() }).unwrap();
         fs::write(directory.join(MARK), &newer).unwrap();
-        let refused = open(directory).unwrap_err().to_string();
-        assert!(refused.contains("install 9.1.0+abc or a later release"), "{refused}");
+        let rejected = open(directory).unwrap_err().to_string();
+        assert!(rejected.contains("install 9.1.0+abc or a later release"), "{rejected}");
         assert_eq!(fs::read(directory.join(MARK)).unwrap(), newer);
     }
 

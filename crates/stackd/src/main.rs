@@ -3,7 +3,7 @@
 mod backup_images;
 mod backups;
 mod configuration;
-mod controlling;
+mod controller_supervisor;
 mod daemon;
 mod description;
 mod docker_cluster;
@@ -11,18 +11,18 @@ mod docker_link;
 mod drain;
 mod engine_id;
 mod format;
-mod host_end;
 mod listen_address;
 mod member_tasks;
 mod membership;
 mod memory;
 mod metrics;
 mod recovery;
+mod registration;
 mod registry;
 mod resolver;
 mod role;
 mod sharing;
-mod standing;
+mod shutdown;
 mod switch;
 
 use std::process::ExitCode;
@@ -34,7 +34,7 @@ use configuration::{Arguments, Configuration, LogFormat};
 use daemon::Ending;
 
 fn main() -> ExitCode {
-    stack_program::look_up_names_alone();
+    stack_program::use_builtin_nss();
     let configuration = match Configuration::read(Arguments::parse()) {
         Ok(configuration) => configuration,
         Err(error) => return fail(&error),
@@ -49,9 +49,9 @@ fn main() -> ExitCode {
     };
     match runtime.block_on(daemon::run(configuration)) {
         Ok(Ending::Final) => ExitCode::SUCCESS,
-        Ok(Ending::BeginAgain) => {
+        Ok(Ending::Restart) => {
             drop(runtime);
-            fail(&begin_again())
+            fail(&restart_daemon())
         }
         Err(error) => {
             tracing::error!(error = %daemon::chain(error.as_ref()), "stackd is exiting");
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
 }
 
 /// Re-executes this program. Returns only on failure.
-fn begin_again() -> std::io::Error {
+fn restart_daemon() -> std::io::Error {
     use std::os::unix::process::CommandExt as _;
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let mut arguments = std::env::args_os();

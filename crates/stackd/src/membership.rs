@@ -23,14 +23,14 @@ use crate::daemon::{Daemon, chain};
 use crate::description;
 use crate::listen_address::{self, with_default_port};
 use crate::recovery;
-use crate::standing::Standing;
+use crate::registration::Registration;
 
 /// How long a request waits while the daemon is starting.
-const START_PATIENCE: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a new member waits for Raft to elect a leader.
-const LEADER_PATIENCE: Duration = Duration::from_secs(20);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the first node of a cluster waits to become ready.
-const READY_PATIENCE: Duration = Duration::from_secs(20);
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The routes of the local socket: the common ones, a member's (its metrics), and a controller's if the host is one.
 pub fn routes(daemon: &Arc<Daemon>, member: Router, controller: Option<Router>) -> Router {
@@ -58,11 +58,11 @@ pub fn without_controller(daemon: &Arc<Daemon>) -> Router {
 /// Fallback for a host that is not a controller or whose controller is down. During startup the host's role is not
 /// known yet, so local requests wait for it.
 async fn not_a_controller(State(daemon): State<Arc<Daemon>>, request: Request) -> Response {
-    if *daemon.standing.borrow() == Standing::Starting && request.extensions().get() == Some(&Peer::LocalSocket) {
+    if *daemon.standing.borrow() == Registration::Starting && request.extensions().get() == Some(&Peer::LocalSocket) {
         let mut standing = daemon.standing.subscribe();
-        let settled = standing.wait_for(|standing| *standing != Standing::Starting);
-        if matches!(tokio::time::timeout(START_PATIENCE, settled).await, Ok(Ok(_))) {
-            return daemon.local.answer(request).await;
+        let settled = standing.wait_for(|standing| *standing != Registration::Starting);
+        if matches!(tokio::time::timeout(START_TIMEOUT, settled).await, Ok(Ok(_))) {
+            return daemon.local.respond(request).await;
         }
     }
     why_no_controller(&daemon).await.into_response()
@@ -71,14 +71,14 @@ async fn not_a_controller(State(daemon): State<Arc<Daemon>>, request: Request) -
 async fn why_no_controller(daemon: &Daemon) -> Failure {
     let standing = daemon.standing.borrow().clone();
     match standing {
-        Standing::Starting => {
+        Registration::Starting => {
             return Failure::new(ErrorCode::Unavailable, "stackd is starting on this host")
                 .with_hint("try again in a moment; its log shows the progress");
         }
-        Standing::Refused(reason) => {
+        Registration::Refused(reason) => {
             return Failure::new(ErrorCode::NotController, format!("the cluster rejects this host: {reason}"));
         }
-        Standing::Settled => {}
+        Registration::Settled => {}
     }
     if let Some(reason) = daemon.controller_failure().await {
         return Failure::new(ErrorCode::NotController, format!("the controller of this host is not running: {reason}"))
@@ -197,11 +197,11 @@ pub async fn begin_as_first(
 
 pub async fn join(daemon: &Arc<Daemon>, request: JoinClusterRequest) -> Result<MemberView, Failure> {
     let _one_at_a_time = daemon.membership.lock().await;
-    let former = daemon.identity().await;
+    let previous = daemon.identity().await;
     // A member that joins again keeps its listener.
     let present = Some(*daemon.listen_address.borrow()).filter(|present| *present != daemon.configuration.listen);
     let (listen, address) =
-        addresses(daemon, if former.is_some() { present } else { request.listen }, request.advertise)?;
+        addresses(daemon, if previous.is_some() { present } else { request.listen }, request.advertise)?;
     let target = JoinTarget {
         token: request.token,
         controllers: request.controllers,
@@ -209,18 +209,18 @@ pub async fn join(daemon: &Arc<Daemon>, request: JoinClusterRequest) -> Result<M
         description: description::describe(&daemon.configuration),
     };
     let directory = &daemon.configuration.state_directory;
-    if let Some(former) = former {
+    if let Some(previous) = previous {
         if let Some(session) = daemon.session().await
             && session.all_networks().await.is_ok()
         {
-            let message = format!("this host is already in cluster {}", former.cluster_id);
+            let message = format!("this host is already in cluster {}", previous.cluster_id);
             return Err(
                 Failure::new(ErrorCode::Conflict, message).with_hint("`stack cluster leave` ends its membership")
             );
         }
         // A member of the same cluster, which was recovered or restored without this host.
-        if let Some(identity) = join_again(directory, &former, &target).await.map_err(join_failure)? {
-            daemon.begin_again.notify_one();
+        if let Some(identity) = join_again(directory, &previous, &target).await.map_err(join_failure)? {
+            daemon.restart_daemon.notify_one();
             return Ok(member_view(&identity));
         }
     }
@@ -255,7 +255,7 @@ fn join_failure(error: JoinClusterError) -> Failure {
 /// Waits for the first leader, so that a newly created or joined cluster can serve requests immediately. A timeout does
 /// not fail the membership.
 async fn wait_for_leader(daemon: &Daemon) {
-    let until = Instant::now() + LEADER_PATIENCE;
+    let until = Instant::now() + LEADER_TIMEOUT;
     while !daemon.has_leader().await && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -264,7 +264,7 @@ async fn wait_for_leader(daemon: &Daemon) {
 /// Waits until the only node is ready, so that a new cluster accepts images immediately. A timeout does not fail the
 /// membership.
 async fn wait_until_ready(daemon: &Daemon) {
-    let until = Instant::now() + READY_PATIENCE;
+    let until = Instant::now() + READY_TIMEOUT;
     while !daemon.is_ready().await && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

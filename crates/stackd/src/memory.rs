@@ -15,9 +15,9 @@ const ARENAS: i32 = 2;
 
 /// Pure. The free memory at the last trim, or less if some has been reused since. This much is not resident.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Given(usize);
+struct Trimmed(usize);
 
-impl Given {
+impl Trimmed {
     /// Whether enough memory has been freed since then to trim again.
     fn is_due(&mut self, free: usize) -> bool {
         self.0 = self.0.min(free);
@@ -39,7 +39,7 @@ pub fn share_arenas() {
 /// Periodically returns free memory to the OS, until `stop`.
 #[cfg(target_env = "gnu")]
 pub async fn give_back(stop: CancellationToken) {
-    let mut given = Given::default();
+    let mut given = Trimmed::default();
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn memory_is_trimmed_once_after_each_peak() {
-        let mut given = Given::default();
+        let mut given = Trimmed::default();
         let seen = [1, 5, 60, 60, 61, 20, 22, 60, 60].map(|megabytes| given.is_due(megabytes << 20));
         assert_eq!(seen, [false, false, true, false, false, false, false, true, false]);
     }

@@ -17,11 +17,11 @@ const END: &str = "# EOF\n";
 
 /// The metrics route. The caller must add authorization.
 pub fn route(registry: Arc<Registry>, controller: Option<Arc<Controller>>) -> Router {
-    let answer = move || {
+    let response = move || {
         let (registry, controller) = (Arc::clone(&registry), controller.clone());
         async move { render(&registry, controller.as_deref()) }
     };
-    handle(routes::operations::METRICS, answer).into_router()
+    handle(routes::operations::METRICS, response).into_router()
 }
 
 fn render(registry: &Registry, controller: Option<&Controller>) -> Result<Response, Failure> {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::{Json, State};
-use stack_agent::translate::TASK_LABEL;
+use stack_agent::runtime::translate::TASK_LABEL;
 use stack_api::recovery::{LeaveRequest, LostController, RecoveryView, RestoreRequest};
 use stack_api::routes::operations;
 use stack_api::views::MemberView;
@@ -13,7 +13,7 @@ use stack_api::{ErrorCode, error::full_text};
 use stack_controller::Store;
 use stack_controller::controller::{Controller, FirstHost};
 use stack_controller::identity::NodeIdentity;
-use stack_controller::recovery::{forget_membership, go_on_alone, restore as restore_state, state_of};
+use stack_controller::recovery::{forget_membership, recover_alone, restore as restore_state, state_of};
 use stack_controller::service::Failure;
 use stack_engine::RemoveOptions;
 use stack_engine::container::Container;
@@ -63,8 +63,8 @@ async fn lost(store: &Store) -> Vec<LostController> {
     let others = state.controllers.keys().filter(|id| **id != store.node()).filter_map(|id| state.nodes.get(id));
     let asked = others.map(|node| async move {
         let connected = tokio::net::TcpStream::connect(node.address);
-        let answers = matches!(tokio::time::timeout(Duration::from_secs(1), connected).await, Ok(Ok(_)));
-        LostController { name: node.name.clone(), address: node.address, answers }
+        let responses = matches!(tokio::time::timeout(Duration::from_secs(1), connected).await, Ok(Ok(_)));
+        LostController { name: node.name.clone(), address: node.address, answers: responses }
     });
     futures::future::join_all(asked).await
 }
@@ -94,9 +94,9 @@ async fn recover(State(daemon): State<Arc<Daemon>>) -> Result<Json<MemberView>, 
     tracing::warn!("this controller continues alone: the others are removed from the cluster");
     daemon.set_controller(None, Some("the cluster is being recovered".to_owned())).await;
     controller.shutdown().await;
-    let recovered = go_on_alone(&daemon.configuration.state_directory, &identity, address).await;
+    let recovered = recover_alone(&daemon.configuration.state_directory, &identity, address).await;
     // Restart with the new state, or with the previous one on failure.
-    daemon.begin_again.notify_one();
+    daemon.restart_daemon.notify_one();
     Ok(Json(member_view(&recovered.map_err(|error| internal(&error))?)))
 }
 
@@ -184,7 +184,7 @@ async fn end_membership(daemon: &Arc<Daemon>, identity: &NodeIdentity, is_known:
         daemon.become_standalone().await;
     } else {
         tracing::warn!("the membership did not end cleanly: restarting the daemon");
-        daemon.begin_again.notify_one();
+        daemon.restart_daemon.notify_one();
     }
     forgotten.map_err(|error| internal(&error))?;
     tracing::info!(cluster = identity.cluster_id, "this host left its cluster; its volumes and images are kept");

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use stack_agent::Loaded;
-use stack_agent::copies::{content, pin_name};
+use stack_agent::images::copies::{content, pin_name};
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion};
 use stack_api::{ClientError, ErrorCode};
 use stack_controller::identity::{Credentials, Peer, authority, server_names};
@@ -41,8 +41,8 @@ pub struct ClusterCatalogue {
     loaded: Loaded,
 }
 
-fn unexpected(answer: &RegistryAnswer) -> CatalogueError {
-    CatalogueError::Unavailable(format!("unexpected response from the cluster: {answer:?}"))
+fn unexpected(response: &RegistryAnswer) -> CatalogueError {
+    CatalogueError::Unavailable(format!("unexpected response from the cluster: {response:?}"))
 }
 
 fn found(manifest: KnownManifest) -> Found {
@@ -76,7 +76,7 @@ impl ClusterCatalogue {
         for name in names_of_path(path) {
             match self.ask(question(name)).await? {
                 RegistryAnswer::Missing => {}
-                answer => return Ok(Some(answer)),
+                response => return Ok(Some(response)),
             }
         }
         Ok(None)
@@ -111,11 +111,8 @@ impl ClusterCatalogue {
 }
 
 /// Truncates a stream.
-fn limited(
-    stream: BoxStream<'static, std::io::Result<Bytes>>,
-    most: u64,
-) -> BoxStream<'static, std::io::Result<Bytes>> {
-    let state = (stream, most);
+fn limited(stream: BoxStream<'static, std::io::Result<Bytes>>, max: u64) -> BoxStream<'static, std::io::Result<Bytes>> {
+    let state = (stream, max);
     futures::stream::unfold(state, |(mut stream, left)| async move {
         if left == 0 {
             return None;
@@ -146,7 +143,7 @@ impl Catalogue for ClusterCatalogue {
 
     fn repositories<'a>(&'a self, page: &'a Page) -> BoxFuture<'a, Result<Vec<String>, CatalogueError>> {
         async move {
-            match self.ask(RegistryQuestion::Repositories { after: page.after.clone(), most: page.most }).await? {
+            match self.ask(RegistryQuestion::Repositories { after: page.after.clone(), max: page.most }).await? {
                 RegistryAnswer::Names { names } => Ok(names),
                 other => Err(unexpected(&other)),
             }
@@ -160,8 +157,8 @@ impl Catalogue for ClusterCatalogue {
         page: &'a Page,
     ) -> BoxFuture<'a, Result<Option<Vec<String>>, CatalogueError>> {
         async move {
-            let (after, most) = (page.after.clone(), page.most);
-            let question = |repository| RegistryQuestion::Tags { repository, after: after.clone(), most };
+            let (after, max) = (page.after.clone(), page.most);
+            let question = |repository| RegistryQuestion::Tags { repository, after: after.clone(), most: max };
             match self.first(repository, question).await? {
                 None => Ok(None),
                 Some(RegistryAnswer::Names { names }) => Ok(Some(names)),
@@ -224,10 +221,10 @@ impl Catalogue for ClusterCatalogue {
         mirrored: bool,
     ) -> BoxFuture<'a, Result<(), CatalogueError>> {
         async move {
-            let refused = || CatalogueError::Refused(format!("`{repository}` is not a valid image name"));
+            let rejected = || CatalogueError::Refused(format!("`{repository}` is not a valid image name"));
             let repository = match mirrored {
                 true => mirrored_name(repository),
-                false => names_of_path(repository).into_iter().next().ok_or_else(refused)?,
+                false => names_of_path(repository).into_iter().next().ok_or_else(rejected)?,
             };
             let Found { digest, summary } = manifest;
             self.complete(digest, summary).await?;
@@ -273,8 +270,8 @@ impl Catalogue for ClusterCatalogue {
                 let (bytes, image, host) = self.locate(digest, &passed).await?.ok_or_else(missing)?;
                 let host = host.ok_or_else(missing)?;
                 let Range { start, end } = range.clone().unwrap_or(0..bytes);
-                let wanted = Wanted { image, blob: digest.clone() };
-                match self.loaded.sharing().read_from(host, &wanted, start).await {
+                let requested = Wanted { image, blob: digest.clone() };
+                match self.loaded.sharing().read_from(host, &requested, start).await {
                     Ok(stream) => return Ok(limited(stream, end.saturating_sub(start))),
                     Err(error) => {
                         tracing::warn!(%error, node = %host.0, %digest, "could not fetch registry content from a host");

@@ -22,21 +22,21 @@ impl ImageResolver for EngineResolver {
         reference: &'call str,
         credential: Option<&'call RegistryCredential>,
     ) -> BoxFuture<'call, Result<Digest, ResolveImageError>> {
-        let refuse = move |error: &(dyn std::error::Error + 'static)| ResolveImageError {
+        let reject = move |error: &(dyn std::error::Error + 'static)| ResolveImageError {
             reference: reference.to_owned(),
             reason: chain(error),
             login_failed: false,
         };
         async move {
-            let parsed: Reference = reference.parse().map_err(|error| refuse(&error))?;
-            let credentials = credential.map(stack_agent::engine_host::credentials);
+            let parsed: Reference = reference.parse().map_err(|error| reject(&error))?;
+            let credentials = credential.map(stack_agent::runtime::engine_host::credentials);
             let digest = self.0.images().resolve(&parsed, credentials.as_ref()).await.map_err(|error| {
                 let login_failed =
                     matches!(error, PullError::Unauthorized { with_credentials: true, .. } | PullError::Helper { .. })
                         || matches!(error, PullError::Denied { .. }) && credential.is_some();
-                ResolveImageError { login_failed, ..refuse(&error) }
+                ResolveImageError { login_failed, ..reject(&error) }
             })?;
-            digest.as_str().parse().map_err(|error| refuse(&error))
+            digest.as_str().parse().map_err(|error| reject(&error))
         }
         .boxed()
     }
@@ -49,7 +49,7 @@ impl ImageResolver for EngineResolver {
     ) -> BoxFuture<'call, Result<Vec<Signature>, String>> {
         async move {
             let parsed: Reference = reference.parse().map_err(|error| chain(&error))?;
-            let credentials = credential.map(stack_agent::engine_host::credentials);
+            let credentials = credential.map(stack_agent::runtime::engine_host::credentials);
             let found = self.0.images().signatures(&parsed, image, credentials.as_ref()).await;
             found.map_err(|error| chain(&error))
         }

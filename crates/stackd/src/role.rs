@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stack_agent::watch::Session;
+use stack_agent::session::Session;
 use stack_api::session::Seat;
 use stack_controller::controller::remove_leftovers;
 use stack_controller::identity::{Credentials, authority};
@@ -23,14 +23,14 @@ impl Daemon {
             // Clean up after a crash during a demotion.
             self.drop_replicated_state();
         }
-        let mut told = String::new();
+        let mut reported = String::new();
         loop {
             session.other_seat(own).await;
             match self.take_role(&session, &credentials, own).await.map_err(|error| chain(error.as_ref())) {
-                Ok(true) => return self.begin_again.notify_one(),
-                Err(reason) if reason != told => {
+                Ok(true) => return self.restart_daemon.notify_one(),
+                Err(reason) if reason != reported => {
                     tracing::info!(reason, "this host cannot assume its new role yet");
-                    told = reason;
+                    reported = reason;
                 }
                 Ok(false) | Err(_) => {}
             }
@@ -42,15 +42,15 @@ impl Daemon {
     async fn take_role(&self, session: &Session, credentials: &Credentials, own: Seat) -> Result<bool, Failure> {
         let _one_at_a_time = self.membership.lock().await;
         let (key, request) = authority::new_key()?;
-        let answer = session.ask_for_role(request).await?;
-        if answer.seat == own {
+        let response = session.ask_for_role(request).await?;
+        if response.seat == own {
             return Ok(false);
         }
         credentials.change(&self.configuration.state_directory, |identity| {
-            (identity.role, identity.raft_id) = (answer.role, answer.seat.raft_id);
-            (identity.certificate, identity.key) = (answer.certificate, key.to_string());
+            (identity.role, identity.raft_id) = (response.role, response.seat.raft_id);
+            (identity.certificate, identity.key) = (response.certificate, key.to_string());
         })?;
-        tracing::info!(role = answer.role.as_str(), "this host has a new role: restarting the daemon");
+        tracing::info!(role = response.role.as_str(), "this host has a new role: restarting the daemon");
         if let Some(controller) = self.controller().await {
             self.set_controller(None, Some("this host is changing its role".to_owned())).await;
             controller.shutdown().await;

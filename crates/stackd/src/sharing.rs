@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::extract::Request;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-use stack_agent::sharing::{Asker, OpenHost};
+use stack_agent::images::sharing::{Asker, OpenHost};
 use stack_controller::identity::{Credentials, CredentialsError, Peer};
 use stack_controller::mesh::Mesh;
 
@@ -22,14 +22,14 @@ pub fn open_hosts(is_on: bool, credentials: &Credentials) -> Result<Option<OpenH
                 Some(body) => (http::Method::POST, reqwest::Body::wrap_stream(body)),
                 None => (http::Method::GET, "".into()),
             };
-            let answer = mesh.stream(host, method, &path, http::HeaderMap::new(), body).await;
-            let answer = answer.map_err(io::Error::other)?;
-            if !answer.status().is_success() {
-                let status = answer.status();
-                let reason = answer.json::<stack_api::ErrorBody>().await.map(|body| body.message);
+            let response = mesh.stream(host, method, &path, http::HeaderMap::new(), body).await;
+            let response = response.map_err(io::Error::other)?;
+            if !response.status().is_success() {
+                let status = response.status();
+                let reason = response.json::<stack_api::ErrorBody>().await.map(|body| body.message);
                 return Err(io::Error::other(reason.unwrap_or_else(|_| format!("it responded with {status}"))));
             }
-            Ok(answer.bytes_stream().map_err(io::Error::other).boxed())
+            Ok(response.bytes_stream().map_err(io::Error::other).boxed())
         }
         .boxed()
     });
@@ -37,7 +37,7 @@ pub fn open_hosts(is_on: bool, credentials: &Credentials) -> Result<Option<OpenH
 }
 
 /// Attaches the requesting node's identity to the request.
-pub async fn name_asker(mut request: Request) -> Request {
+pub async fn attach_peer_identity(mut request: Request) -> Request {
     if let Some((node, _)) = request.extensions().get::<Peer>().and_then(Peer::node) {
         request.extensions_mut().insert(Asker(node));
     }

@@ -21,16 +21,16 @@ impl Switch {
     /// A router that dispatches each request to the current routes.
     pub fn router(&self) -> Router {
         let switch = self.clone();
-        let answer = move |request: Request| {
+        let response = move |request: Request| {
             let switch = switch.clone();
-            async move { switch.answer(request).await }
+            async move { switch.respond(request).await }
         };
         // Use a fallback instead of a wildcard route, whose extra path parameter would break the inner handlers.
-        Router::new().fallback(any(answer))
+        Router::new().fallback(any(response))
     }
 
     /// Handles a request with the current routes.
-    pub async fn answer(&self, request: Request) -> Response {
+    pub async fn respond(&self, request: Request) -> Response {
         let router = self.0.read().unwrap_or_else(PoisonError::into_inner).clone();
         match router.oneshot(request).await {
             Ok(response) => response,

@@ -21,19 +21,19 @@ const RUNS: usize = 15;
 /// Returns the median time, the best time and the peak memory over several runs.
 fn measure(mut work: impl FnMut() -> bool) -> (Duration, Duration, usize) {
     let mut times = Vec::with_capacity(RUNS);
-    let mut most = 0;
+    let mut max = 0;
     for _ in 0..RUNS {
         let start = Instant::now();
         let (done, peak) = memory::peak(&mut work);
         times.push(start.elapsed());
-        most = most.max(peak);
+        max = max.max(peak);
         if !done {
             eprintln!("the work was not done");
             std::process::exit(1);
         }
     }
     times.sort();
-    (times[RUNS / 2], times[0], most)
+    (times[RUNS / 2], times[0], max)
 }
 
 fn source<'a>(files: &'a [SourceFile<'a>], reader: &'a dyn Files) -> Source<'a> {
@@ -73,11 +73,11 @@ fn main() {
         })
         .collect();
     hostile.sort_by_key(|(_, (median, ..))| std::cmp::Reverse(*median));
-    let most = hostile.iter().map(|(_, (.., peak))| *peak).max().unwrap_or_default();
+    let max = hostile.iter().map(|(_, (.., peak))| *peak).max().unwrap_or_default();
     println!(
         "| {} hostile files, the most memory of any | - | {:.1} | 256 MiB |",
         hostile.len(),
-        most as f64 / f64::from(1 << 20)
+        max as f64 / f64::from(1 << 20)
     );
     for (what, figures) in hostile.iter().take(5) {
         row(&format!("hostile, of the slowest: {what}"), *figures, "1 s");

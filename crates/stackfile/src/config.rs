@@ -286,9 +286,9 @@ fn canonical_into(
 }
 
 /// Keeps the named services and their dependencies.
-fn select(root: &mut Node, wanted: &[String]) {
+fn select(root: &mut Node, requested: &[String]) {
     let mut kept: BTreeSet<String> = BTreeSet::new();
-    let mut open: Vec<String> = wanted.to_vec();
+    let mut open: Vec<String> = requested.to_vec();
     while let Some(name) = open.pop() {
         if !kept.insert(name.clone()) {
             continue;

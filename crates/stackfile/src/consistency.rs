@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::code::Code;
-use crate::diagnostic::{Journal, Path, Place, Problem, did_you_mean};
+use crate::diagnostic::{Journal, Path, Position, Problem, did_you_mean};
 use crate::schema::check::{as_boolean, as_integer};
 use crate::short::volume;
 use crate::tree::{Entry, Mapping, Node, Value};
@@ -17,7 +17,7 @@ pub(crate) fn check(root: &Node, disabled: &BTreeSet<String>, journal: &mut Jour
             .map(|mapping| mapping.keys().cloned().collect())
             .unwrap_or_default()
     };
-    let known = Known {
+    let known = Definitions {
         services: keys("services"),
         disabled,
         networks: keys("networks"),
@@ -27,7 +27,7 @@ pub(crate) fn check(root: &Node, disabled: &BTreeSet<String>, journal: &mut Jour
         models: keys("models"),
     };
     let path = Path::Key(&Path::Root, "services");
-    let mut containers: BTreeMap<String, Place> = BTreeMap::new();
+    let mut containers: BTreeMap<String, Position> = BTreeMap::new();
     for (name, entry) in root.get("services").and_then(Node::as_mapping).into_iter().flatten() {
         let path = path.key(name);
         let nothing = Mapping::new();
@@ -48,14 +48,14 @@ pub(crate) fn check(root: &Node, disabled: &BTreeSet<String>, journal: &mut Jour
     for (section, noun) in [("configs", "config"), ("secrets", "secret")] {
         let path = Path::Key(&Path::Root, section);
         for (key, entry) in root.get(section).and_then(Node::as_mapping).into_iter().flatten() {
-            one_origin(entry, noun, &path.key(key), journal);
+            check_single_source(entry, noun, &path.key(key), journal);
         }
     }
     cycles(root, journal);
 }
 
 /// Checks that a config or secret has exactly one source.
-fn one_origin(entry: &Entry, noun: &str, path: &Path<'_>, journal: &mut Journal) {
+fn check_single_source(entry: &Entry, noun: &str, path: &Path<'_>, journal: &mut Journal) {
     let Some(mapping) = entry.node.as_mapping() else { return };
     let origins: &[&str] =
         if noun == "config" { &["file", "environment", "content"] } else { &["file", "environment", "driver"] };
@@ -89,7 +89,7 @@ fn one_origin(entry: &Entry, noun: &str, path: &Path<'_>, journal: &mut Journal)
     }
 }
 
-struct Known<'a> {
+struct Definitions<'a> {
     services: BTreeSet<String>,
     disabled: &'a BTreeSet<String>,
     networks: BTreeSet<String>,
@@ -103,7 +103,7 @@ fn value<'a>(service: &'a Mapping, key: &str) -> Option<&'a Node> {
     service.get(key).map(|entry| &entry.node).filter(|node| !node.is_null())
 }
 
-fn has_image(service: &Mapping, place: Place, path: &Path<'_>, journal: &mut Journal) {
+fn has_image(service: &Mapping, place: Position, path: &Path<'_>, journal: &mut Journal) {
     if ["image", "build", "provider"].iter().all(|key| value(service, key).is_none()) {
         journal.push(
             Problem::new(Code::NothingToRun, place, path, format!("`{path}` has no image"))
@@ -118,7 +118,7 @@ fn undefined(node: &Node, noun: &str, name: &str, known: &BTreeSet<String>, path
 
 fn undefined_at(
     node: &Node,
-    place: Place,
+    place: Position,
     noun: &str,
     name: &str,
     known: &BTreeSet<String>,
@@ -143,7 +143,7 @@ fn undefined_at(
     });
 }
 
-fn references(service: &Mapping, known: &Known<'_>, path: &Path<'_>, journal: &mut Journal) {
+fn references(service: &Mapping, known: &Definitions<'_>, path: &Path<'_>, journal: &mut Journal) {
     let networks = path.key("networks");
     for (name, entry) in value(service, "networks").and_then(Node::as_mapping).into_iter().flatten() {
         if name != "default" && !known.networks.contains(name) {
@@ -202,28 +202,28 @@ fn references(service: &Mapping, known: &Known<'_>, path: &Path<'_>, journal: &m
 }
 
 /// A dependency on another service.
-struct Need {
+struct Dependency {
     name: String,
     /// Where the dependency is declared.
-    place: Place,
+    place: Position,
     optional: bool,
     /// The name comes from a variable, so messages must not quote it.
     interpolated: bool,
 }
 
-fn needs(service: &Mapping) -> Vec<Need> {
+fn needs(service: &Mapping) -> Vec<Dependency> {
     let mut needs = Vec::new();
     for (name, entry) in value(service, "depends_on").and_then(Node::as_mapping).into_iter().flatten() {
         let optional = entry.node.get("required").and_then(as_boolean) == Some(false);
         let interpolated = entry.node.interpolated;
-        needs.push(Need { name: name.clone(), place: entry.key_place, optional, interpolated });
+        needs.push(Dependency { name: name.clone(), place: entry.key_place, optional, interpolated });
     }
     for key in ["network_mode", "ipc", "pid", "uts", "cgroup"] {
         if let Some(node) = value(service, key)
             && let Some(name) = node.as_text().and_then(|text| text.strip_prefix("service:"))
         {
             let (place, interpolated) = (node.place, node.interpolated);
-            needs.push(Need { name: name.to_owned(), place, optional: false, interpolated });
+            needs.push(Dependency { name: name.to_owned(), place, optional: false, interpolated });
         }
     }
     for key in ["volumes_from", "links"] {
@@ -231,15 +231,15 @@ fn needs(service: &Mapping) -> Vec<Need> {
             if let Some(text) = item.as_text().filter(|text| !text.starts_with("container:")) {
                 let name = text.split(':').next().unwrap_or_default();
                 let (place, interpolated) = (item.place, item.interpolated);
-                needs.push(Need { name: name.to_owned(), place, optional: false, interpolated });
+                needs.push(Dependency { name: name.to_owned(), place, optional: false, interpolated });
             }
         }
     }
     needs
 }
 
-fn dependencies(service: &Mapping, known: &Known<'_>, path: &Path<'_>, journal: &mut Journal) {
-    for Need { name, place, optional, interpolated } in needs(service) {
+fn dependencies(service: &Mapping, known: &Definitions<'_>, path: &Path<'_>, journal: &mut Journal) {
+    for Dependency { name, place, optional, interpolated } in needs(service) {
         if optional || known.services.contains(&name) {
             continue;
         }
@@ -272,7 +272,7 @@ fn dependencies(service: &Mapping, known: &Known<'_>, path: &Path<'_>, journal: 
 
 /// Rejects two mounts with the same target, which would shadow each other.
 fn mounts(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
-    let mut taken: BTreeMap<String, Place> = BTreeMap::new();
+    let mut taken: BTreeMap<String, Position> = BTreeMap::new();
     for key in ["volumes", "tmpfs"] {
         let list = path.key(key);
         for (index, item) in value(service, key).and_then(Node::as_sequence).unwrap_or_default().iter().enumerate() {
@@ -360,7 +360,12 @@ fn network_mode(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
     }
 }
 
-fn container_name(service: &Mapping, path: &Path<'_>, containers: &mut BTreeMap<String, Place>, journal: &mut Journal) {
+fn container_name(
+    service: &Mapping,
+    path: &Path<'_>,
+    containers: &mut BTreeMap<String, Position>,
+    journal: &mut Journal,
+) {
     let Some(node) = value(service, "container_name") else { return };
     let Some(name) = node.as_text() else { return };
     if let Some(first) = containers.insert(name.to_owned(), node.place) {
@@ -379,7 +384,7 @@ fn container_name(service: &Mapping, path: &Path<'_>, containers: &mut BTreeMap<
 /// Reports each dependency cycle once.
 fn cycles(root: &Node, journal: &mut Journal) {
     let services = root.get("services").and_then(Node::as_mapping);
-    let edges: BTreeMap<&str, Vec<(String, Place)>> = services
+    let edges: BTreeMap<&str, Vec<(String, Position)>> = services
         .into_iter()
         .flatten()
         .filter_map(|(name, entry)| {
@@ -407,7 +412,7 @@ fn cycles(root: &Node, journal: &mut Journal) {
             if on_path.contains(target.as_str()) {
                 report_cycle(&stack, target, *place, journal);
                 found += 1;
-                if found == MOST_CYCLES {
+                if found == MAX_CYCLES {
                     return;
                 }
             } else if let Some((known, _)) = edges.get_key_value(target.as_str()) {
@@ -418,9 +423,9 @@ fn cycles(root: &Node, journal: &mut Journal) {
 }
 
 /// The maximum number of cycles reported. Further ones are probably variants of the same cycle.
-const MOST_CYCLES: usize = 10;
+const MAX_CYCLES: usize = 10;
 
-fn report_cycle(stack: &[(&str, usize)], target: &str, place: Place, journal: &mut Journal) {
+fn report_cycle(stack: &[(&str, usize)], target: &str, place: Position, journal: &mut Journal) {
     let from = stack.iter().position(|(name, _)| *name == target).unwrap_or(0);
     let mut names: Vec<&str> = stack[from..].iter().map(|(name, _)| *name).collect();
     if names.len() > 10 {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::code::Code;
 
 /// The maximum number of errors kept, and likewise of warnings. A broken file can have one on each of a million lines.
-const MOST_DIAGNOSTICS: usize = 200;
+const MAX_DIAGNOSTICS: usize = 200;
 
 /// Whether a diagnostic prevents a deploy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -73,7 +73,7 @@ impl fmt::Display for Diagnostic {
 
 /// A span within one line of a source file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Place {
+pub(crate) struct Position {
     /// Index of the file in the [`Journal`], plus 1; 0 means no location.
     pub file: u32,
     /// 1-based.
@@ -118,7 +118,7 @@ impl fmt::Display for Path<'_> {
 /// A diagnostic under construction.
 pub(crate) struct Problem {
     code: Code,
-    place: Place,
+    place: Position,
     path: String,
     message: String,
     hint: Option<String>,
@@ -126,7 +126,7 @@ pub(crate) struct Problem {
 
 impl Problem {
     /// The severity is derived from the code.
-    pub fn new(code: Code, place: Place, path: &Path<'_>, message: impl Into<String>) -> Self {
+    pub fn new(code: Code, place: Position, path: &Path<'_>, message: impl Into<String>) -> Self {
         Self { code, place, path: path.to_string(), message: message.into(), hint: None }
     }
 
@@ -153,9 +153,9 @@ pub(crate) struct Journal {
     pub ports: usize,
     files: Vec<SourceText>,
     problems: Vec<Problem>,
-    seen: BTreeSet<(Code, Place, String)>,
+    seen: BTreeSet<(Code, Position, String)>,
     /// Spans that failed to parse, for which further diagnostics are suppressed.
-    settled: BTreeSet<Place>,
+    settled: BTreeSet<Position>,
     errors: usize,
     warnings: usize,
     dropped: usize,
@@ -183,7 +183,7 @@ impl Journal {
     }
 
     /// Suppresses further diagnostics for a span, since they would only be follow-up errors.
-    pub fn settle(&mut self, place: Place) {
+    pub fn settle(&mut self, place: Position) {
         self.settled.insert(place);
     }
 
@@ -203,12 +203,12 @@ impl Journal {
         let kept = match severity {
             Severity::Error => {
                 self.errors += 1;
-                self.errors <= MOST_DIAGNOSTICS
+                self.errors <= MAX_DIAGNOSTICS
             }
             // Count warnings separately so that they cannot crowd out errors.
             Severity::Warning => {
                 self.warnings += 1;
-                self.warnings <= MOST_DIAGNOSTICS
+                self.warnings <= MAX_DIAGNOSTICS
             }
         };
         if !kept {
@@ -219,13 +219,13 @@ impl Journal {
     }
 
     /// Whether `text` appears literally at a span, rather than coming from a variable.
-    pub fn is_written(&self, place: Place, text: &str) -> bool {
+    pub fn is_written(&self, place: Position, text: &str) -> bool {
         self.locate(place).is_some_and(|location| location.line_text.contains(text))
     }
 
     /// Whether the limit is reached and further problems are only counted, so hints need not be computed.
     pub fn is_full(&self) -> bool {
-        self.errors >= MOST_DIAGNOSTICS
+        self.errors >= MAX_DIAGNOSTICS
     }
 
     /// Whether any diagnostic prevents a deploy.
@@ -233,7 +233,7 @@ impl Journal {
         self.errors > 0
     }
 
-    fn locate(&self, place: Place) -> Option<Location> {
+    fn locate(&self, place: Position) -> Option<Location> {
         let source = self.source(place.file)?;
         let line_text = if source.shown {
             let index = usize::try_from(place.line).ok()?.saturating_sub(1);
@@ -284,22 +284,22 @@ impl Journal {
 }
 
 /// The maximum number of candidates compared. A file with more names is unlikely to be hand-written.
-const MOST_CANDIDATES: usize = 500;
+const MAX_CANDIDATES: usize = 500;
 
 /// The closest candidate to `written`, if it is close enough to be a typo.
 #[must_use]
 pub fn did_you_mean<'a>(written: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let written = written.to_ascii_lowercase();
-    let most = match written.chars().count() {
+    let max = match written.chars().count() {
         0..=3 => 1,
         4..=6 => 2,
         _ => 3,
     };
     candidates
         .into_iter()
-        .take(MOST_CANDIDATES)
-        .map(|candidate| (distance(&written, &candidate.to_ascii_lowercase(), most), candidate))
-        .filter(|(steps, _)| *steps <= most)
+        .take(MAX_CANDIDATES)
+        .map(|candidate| (distance(&written, &candidate.to_ascii_lowercase(), max), candidate))
+        .filter(|(steps, _)| *steps <= max)
         .min()
         .map(|(_, candidate)| candidate)
 }

@@ -4,7 +4,7 @@
 //! every file (docker/cli, `cli/compose/schema` and `cli/compose/loader`).
 
 use crate::code::Code;
-use crate::diagnostic::{Diagnostic, Journal, Path, Place, Problem};
+use crate::diagnostic::{Diagnostic, Journal, Path, Position, Problem};
 use crate::source::SourceFile;
 use crate::tree::{Node, read};
 
@@ -19,8 +19,8 @@ pub fn docker_stack(files: &[SourceFile<'_>]) -> Vec<Diagnostic> {
     for file in files {
         let number = journal.add_file(file.name, file.text, true);
         // Discard parse diagnostics here; the main parse reports them.
-        let mut said_elsewhere = Journal::default();
-        let Some(documents) = read::read(file.text, number, &mut said_elsewhere) else { continue };
+        let mut discarded = Journal::default();
+        let Some(documents) = read::read(file.text, number, &mut discarded) else { continue };
         let Some((version, place)) = documents.first().and_then(version) else { continue };
         let path = Path::Root.key("version");
         if !is_known(&version) {
@@ -52,7 +52,7 @@ pub fn docker_stack(files: &[SourceFile<'_>]) -> Vec<Diagnostic> {
 }
 
 /// The version as written, and its location.
-fn version(document: &Node) -> Option<(String, Place)> {
+fn version(document: &Node) -> Option<(String, Position)> {
     let node = document.get("version")?;
     let text = node.scalar_text()?;
     Some((text, node.place))

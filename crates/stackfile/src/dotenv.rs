@@ -206,8 +206,10 @@ impl Reader<'_> {
     }
 
     fn expand(&self, raw: &str, name: &str, line: u32) -> Result<String, DotenvError> {
-        let lookup = |wanted: &str| {
-            (self.outside)(wanted).or_else(|| self.result.values.get(wanted).cloned()).or_else(|| (self.before)(wanted))
+        let lookup = |requested: &str| {
+            (self.outside)(requested)
+                .or_else(|| self.result.values.get(requested).cloned())
+                .or_else(|| (self.before)(requested))
         };
         template::substitute(raw, &lookup, &mut Vec::new()).map_err(|source| DotenvError::Template {
             line,

@@ -23,7 +23,7 @@ pub(crate) fn read_files(
     let services =
         root.as_mapping_mut().and_then(|top| top.get_mut("services")).and_then(|entry| entry.node.as_mapping_mut());
     let path = Path::Key(&Path::Root, "services");
-    let read = Reading { room: Cell::new(MOST_BYTES), directory, reader, environment };
+    let read = Reading { room: Cell::new(MAX_BYTES), directory, reader, environment };
     for (name, entry) in services.into_iter().flatten() {
         let path = path.key(name);
         let Some(service) = entry.node.as_mapping_mut() else { continue };
@@ -33,7 +33,7 @@ pub(crate) fn read_files(
 }
 
 /// The maximum total size of all services' files, in bytes.
-const MOST_BYTES: usize = 16 << 20;
+const MAX_BYTES: usize = 16 << 20;
 
 struct Reading<'a> {
     /// The remaining byte budget.
@@ -48,7 +48,7 @@ impl Reading<'_> {
         let text = self.reader.read(&paths::join(self.directory, name))?;
         let Some(room) = self.room.get().checked_sub(text.len()) else {
             return Err(FileError::Other(format!(
-                "the environment and label files of this stack exceed {MOST_BYTES} bytes in total"
+                "the environment and label files of this stack exceed {MAX_BYTES} bytes in total"
             )));
         };
         self.room.set(room);

@@ -1,18 +1,18 @@
 //! Pure. Interpolates variables in a file, before the type check. Keys are not interpolated.
 
 use crate::code::Code;
-use crate::diagnostic::{Journal, Path, Place, Problem};
+use crate::diagnostic::{Journal, Path, Position, Problem};
 use crate::template::{self, TemplateError};
 use crate::tree::{Node, Value};
 
 /// Interpolates every string in the tree.
 pub(crate) fn interpolate(node: &mut Node, lookup: &dyn Fn(&str) -> Option<String>, journal: &mut Journal) {
-    let mut room = MOST_BYTES;
+    let mut room = MAX_BYTES;
     walk(node, lookup, &Path::Root, &mut room, journal);
 }
 
 /// The maximum total size of interpolated values in one file, in bytes.
-const MOST_BYTES: usize = 32 << 20;
+const MAX_BYTES: usize = 32 << 20;
 
 fn walk(
     node: &mut Node,
@@ -41,7 +41,7 @@ fn walk(
                         Code::TooLarge,
                         node.place,
                         path,
-                        format!("the variables in this file expand to more than {MOST_BYTES} bytes"),
+                        format!("the variables in this file expand to more than {MAX_BYTES} bytes"),
                     ));
                 }
                 Ok(result) => {
@@ -60,7 +60,7 @@ fn walk(
     }
 }
 
-fn report_unset(name: &str, place: Place, path: &Path<'_>, journal: &mut Journal) {
+fn report_unset(name: &str, place: Position, path: &Path<'_>, journal: &mut Journal) {
     let key = match path {
         Path::Key(_, key) => key.to_ascii_uppercase(),
         _ => String::new(),
@@ -89,7 +89,7 @@ fn report_unset(name: &str, place: Place, path: &Path<'_>, journal: &mut Journal
     }
 }
 
-fn report(error: &TemplateError, place: Place, path: &Path<'_>, journal: &mut Journal) {
+fn report(error: &TemplateError, place: Position, path: &Path<'_>, journal: &mut Journal) {
     journal.push(match error {
         TemplateError::Invalid { .. } => Problem::new(Code::BadTemplate, place, path, error.to_string())
             .hint("write `${NAME}` or `${NAME:-default}`; a literal dollar sign is `$$`"),

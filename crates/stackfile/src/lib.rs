@@ -147,7 +147,7 @@ fn load_project(
         directory: source.directory,
         interpolate,
         journal,
-        spent: load::Spent::default(),
+        spent: load::Usage::default(),
     };
     let mut root = loader.load(&texts, None, &variables, &parents)?;
     if root.as_mapping().is_none_or(indexmap::IndexMap::is_empty) && !journal.has_errors() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::canonical;
 use crate::code::Code;
-use crate::diagnostic::{Journal, Path, Place, Problem, did_you_mean};
+use crate::diagnostic::{Journal, Path, Position, Problem, did_you_mean};
 use crate::dotenv;
 use crate::interpolate::interpolate;
 use crate::merge::{merge, merge_service, strip_directives, unique_lists};
@@ -15,15 +15,15 @@ use crate::source::{Environment, FileError, Files};
 use crate::tree::{Directive, Mapping, Node, Value, read};
 
 /// The maximum nesting depth of included or extended files.
-const MOST_NESTED_FILES: usize = 16;
+const MAX_NESTED_FILES: usize = 16;
 /// The maximum number of files read for one stack.
-const MOST_FILES: usize = 2_000;
+const MAX_FILES: usize = 2_000;
 /// The maximum total size of the files read for one stack, in bytes.
-const MOST_BYTES: usize = 16 << 20;
+const MAX_BYTES: usize = 16 << 20;
 /// The maximum length of an `extends` chain.
-const MOST_EXTENSIONS: usize = 64;
+const MAX_EXTENSIONS: usize = 64;
 /// The maximum number of values that `extends` may copy.
-const MOST_COPIES: usize = 500_000;
+const MAX_COPIES: usize = 500_000;
 
 /// The context for loading files.
 pub(crate) struct Loader<'a> {
@@ -34,12 +34,12 @@ pub(crate) struct Loader<'a> {
     pub interpolate: bool,
     pub journal: &'a mut Journal,
     /// The resources used so far by `extends` and `include`.
-    pub spent: Spent,
+    pub spent: Usage,
 }
 
 /// Resource usage, tracked so that a small file cannot cause unbounded work.
 #[derive(Default)]
-pub(crate) struct Spent {
+pub(crate) struct Usage {
     files: usize,
     bytes: usize,
     copies: usize,
@@ -150,13 +150,13 @@ impl Loader<'_> {
             ));
         }
         self.spent.files += 1;
-        if self.spent.files > MOST_FILES {
-            return Err(FileError::Other(format!("more than {MOST_FILES} files are referenced")));
+        if self.spent.files > MAX_FILES {
+            return Err(FileError::Other(format!("more than {MAX_FILES} files are referenced")));
         }
         let text = self.reader.read(&paths::join(self.directory, path))?;
         self.spent.bytes += text.len();
-        if self.spent.bytes > MOST_BYTES {
-            return Err(FileError::Other(format!("the files of this stack exceed {MOST_BYTES} bytes in total")));
+        if self.spent.bytes > MAX_BYTES {
+            return Err(FileError::Other(format!("the files of this stack exceed {MAX_BYTES} bytes in total")));
         }
         Ok(text)
     }
@@ -205,25 +205,25 @@ impl Loader<'_> {
             return;
         };
         let (other, place) = other;
-        if self.spent.copies > MOST_COPIES {
+        if self.spent.copies > MAX_COPIES {
             self.journal.push(
                 Problem::new(
                     Code::TooLarge,
                     place,
                     &path.key("extends"),
-                    format!("the services of this stack expand to more than {MOST_COPIES} values"),
+                    format!("the services of this stack expand to more than {MAX_COPIES} values"),
                 )
                 .hint("a service that many others extend should be small"),
             );
             return;
         }
-        if chain.len() >= MOST_EXTENSIONS {
+        if chain.len() >= MAX_EXTENSIONS {
             self.journal.push(
                 Problem::new(
                     Code::ExtendsCycle,
                     place,
                     &path.key("extends"),
-                    format!("the `extends` chain is longer than {MOST_EXTENSIONS} services"),
+                    format!("the `extends` chain is longer than {MAX_EXTENSIONS} services"),
                 )
                 .hint("move the common keys to one service, and extend that"),
             );
@@ -280,7 +280,7 @@ impl Loader<'_> {
         &mut self,
         file: &str,
         service: &str,
-        places: (Place, Place),
+        places: (Position, Position),
         path: &Path<'_>,
         variables: &Variables<'_>,
         chain: &mut Vec<(String, String)>,
@@ -318,7 +318,7 @@ impl Loader<'_> {
         base
     }
 
-    fn report_cycle(&mut self, chain: &[(String, String)], other: &str, place: Place, path: &Path<'_>) {
+    fn report_cycle(&mut self, chain: &[(String, String)], other: &str, place: Position, path: &Path<'_>) {
         let mut names: Vec<&str> = chain.iter().map(|(_, name)| name.as_str()).collect();
         names.push(other);
         self.journal.push(
@@ -332,7 +332,7 @@ impl Loader<'_> {
         );
     }
 
-    fn report_unknown_base(&mut self, document: &Node, service: &str, file: &str, place: Place, path: &Path<'_>) {
+    fn report_unknown_base(&mut self, document: &Node, service: &str, file: &str, place: Position, path: &Path<'_>) {
         // Do not quote a name that came from a variable.
         let written = self.journal.is_written(place, service);
         let shown = if written { format!("`{}`", crate::tree::shortened(service)) } else { "of that name".to_owned() };
@@ -377,7 +377,7 @@ impl Loader<'_> {
                 );
                 continue;
             };
-            if parents.contains(&first) || parents.len() > MOST_NESTED_FILES {
+            if parents.contains(&first) || parents.len() > MAX_NESTED_FILES {
                 self.journal.push(
                     Problem::new(
                         Code::IncludeCycle,
@@ -430,7 +430,7 @@ impl Loader<'_> {
         &mut self,
         files: &[String],
         project: &str,
-        place: Place,
+        place: Position,
         path: &Path<'_>,
         variables: &Variables<'_>,
     ) -> BTreeMap<String, String> {
@@ -460,7 +460,7 @@ impl Loader<'_> {
 
     /// Adds an included file's definitions. Two included files may define the same name only if the definitions are
     /// equal.
-    fn import(&mut self, merged: &mut Node, included: Node, place: Place, path: &Path<'_>) {
+    fn import(&mut self, merged: &mut Node, included: Node, place: Position, path: &Path<'_>) {
         let Value::Mapping(included) = included.value else { return };
         let Some(target) = merged.as_mapping_mut() else { return };
         for (section, entry) in included {
@@ -510,7 +510,7 @@ impl Loader<'_> {
 /// Reports an error in an environment file at its line, without showing the line.
 pub(crate) fn report_environment_file(journal: &mut Journal, file: &str, text: &str, error: &dotenv::DotenvError) {
     let number = journal.add_file(file, text, false);
-    let place = Place { file: number, line: error.line(), column: 1, length: 1 };
+    let place = Position { file: number, line: error.line(), column: 1, length: 1 };
     let mut message = error.to_string();
     let mut source = std::error::Error::source(error);
     while let Some(cause) = source {

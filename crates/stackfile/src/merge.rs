@@ -46,7 +46,7 @@ fn merge_at(base: Node, change: Node, path: &Path<'_>) -> Node {
         }
         (Value::Sequence(mut items), Value::Sequence(more)) => {
             if matches!(segments(path).as_slice(), ["services", _, "ports"]) {
-                give_way(&mut items, &more);
+                remove_overridden_ports(&mut items, &more);
             }
             items.extend(more);
             Node { directive, ..Node::sequence(unique_items(items, path), base.place) }
@@ -192,7 +192,7 @@ fn identity(path: &Path<'_>) -> Option<Identity> {
 
 /// Removes an earlier file's ports that a later file publishes for another target, because a host port can have only
 /// one.
-fn give_way(earlier: &mut Vec<Node>, later: &[Node]) {
+fn remove_overridden_ports(earlier: &mut Vec<Node>, later: &[Node]) {
     let published = |port: &Node| {
         let text = |key: &str| port.get(key).and_then(Node::scalar_text).unwrap_or_default();
         let published = text("published");

@@ -3,7 +3,7 @@
 use stack_model::StackName;
 
 use crate::code::Code;
-use crate::diagnostic::{Journal, Path, Place, Problem};
+use crate::diagnostic::{Journal, Path, Position, Problem};
 use crate::source::{Environment, Source};
 use crate::tree::Node;
 
@@ -46,28 +46,28 @@ pub(crate) fn stack_name(
     let path = Path::Root.key("name");
     let written = root.get("name");
     let (text, place, origin) = if let Some(name) = source.name {
-        (name.to_owned(), Place::default(), "given on the command line")
+        (name.to_owned(), Position::default(), "given on the command line")
     } else if let Some(name) = environment.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty()) {
-        (name.to_owned(), Place::default(), "from the variable COMPOSE_PROJECT_NAME")
+        (name.to_owned(), Position::default(), "from the variable COMPOSE_PROJECT_NAME")
     } else if let Some(node) = written.filter(|node| node.as_text().is_some_and(|text| !text.is_empty())) {
         (node.as_text().unwrap_or_default().to_owned(), node.place, "")
     } else {
         let name = normalized(source.directory);
         if name.is_empty() {
             journal.push(
-                Problem::new(Code::StackName, Place::default(), &path, "the stack has no name")
+                Problem::new(Code::StackName, Position::default(), &path, "the stack has no name")
                     .hint("add `name:` to the stack file, or give a name on the command line"),
             );
             return None;
         }
-        (name, Place::default(), "from the directory name")
+        (name, Position::default(), "from the directory name")
     };
     match text.parse() {
         Ok(name) => Some(name),
         Err(error) => {
             let reason = error.reason;
             let shown = match written {
-                Some(node) if place != Place::default() => node.quoted(),
+                Some(node) if place != Position::default() => node.quoted(),
                 _ => format!("`{}`", crate::tree::shortened(&text)),
             };
             let origin = if origin.is_empty() { String::new() } else { format!(" ({origin})") };
@@ -78,7 +78,7 @@ pub(crate) fn stack_name(
                 format!("{shown}{origin} is not a valid stack name: {reason}"),
             );
             let better = normalized(&text);
-            let secret = place != Place::default() && written.is_some_and(|node| node.interpolated);
+            let secret = place != Position::default() && written.is_some_and(|node| node.interpolated);
             journal.push(if better.is_empty() || better == text || secret {
                 problem.hint("use lower-case letters, digits, `-` and `_`")
             } else {

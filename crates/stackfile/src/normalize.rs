@@ -23,12 +23,12 @@ pub(crate) fn normalize(root: &mut Node, project: &str, environment: &Environmen
     }
     if uses_default {
         if !top.contains_key("networks") || top.get("networks").is_some_and(|entry| entry.node.is_null()) {
-            insert(top, "networks", Node::mapping(Mapping::new(), crate::diagnostic::Place::default()));
+            insert(top, "networks", Node::mapping(Mapping::new(), crate::diagnostic::Position::default()));
         }
         if let Some(networks) = top.get_mut("networks").and_then(|entry| entry.node.as_mapping_mut())
             && !networks.contains_key("default")
         {
-            insert(networks, "default", Node::null(crate::diagnostic::Place::default()));
+            insert(networks, "default", Node::null(crate::diagnostic::Position::default()));
         }
     }
     for section in ["networks", "volumes", "configs", "secrets"] {
@@ -133,7 +133,7 @@ fn dependencies(service: &mut Mapping) {
 }
 
 /// Attaches a service without networks to the default one. Returns whether the service uses the default network.
-fn default_network(service: &mut Mapping, place: crate::diagnostic::Place) -> bool {
+fn default_network(service: &mut Mapping, place: crate::diagnostic::Position) -> bool {
     if service.contains_key("network_mode") || service.contains_key("provider") {
         return false;
     }

@@ -11,7 +11,7 @@ use stack_model::spec::MountSource;
 use stack_model::{Content, StackSpec};
 
 use crate::code::Code;
-use crate::diagnostic::{Journal, Path, Place, Problem};
+use crate::diagnostic::{Journal, Path, Position, Problem};
 use crate::paths;
 use crate::schema::check::as_boolean;
 use crate::source::{Files, Found, FoundFile};
@@ -37,13 +37,13 @@ struct Usage {
     mounted: MountedPath,
     found: Found,
     /// The span of the first mount.
-    place: Place,
+    place: Position,
 }
 
 impl Usage {
     fn as_config(&self) -> Option<&FoundFile> {
         let Found::File(file) = &self.found else { return None };
-        let is_small = usize::try_from(file.bytes).is_ok_and(|bytes| bytes <= Content::LARGEST);
+        let is_small = usize::try_from(file.bytes).is_ok_and(|bytes| bytes <= Content::MAX_BYTES);
         (is_small && !self.mounted.writable).then_some(file)
     }
 
@@ -212,7 +212,7 @@ fn may_be_created(item: &Node) -> bool {
     item.get("bind").and_then(|bind| bind.get("create_host_path")).and_then(as_boolean) != Some(false)
 }
 
-fn mapping(fields: &[(&str, &str)], place: Place) -> Mapping {
+fn mapping(fields: &[(&str, &str)], place: Position) -> Mapping {
     let mut mapping = Mapping::new();
     for (key, value) in fields {
         insert(&mut mapping, key, Node::text(*value, place));

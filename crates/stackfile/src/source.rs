@@ -23,7 +23,7 @@ pub trait Files {
     fn read(&self, path: &str) -> Result<String, FileError>;
 
     /// Reads a possibly binary file, for a secret or config. It is enough to read one byte more than
-    /// [`stack_model::Content::LARGEST`].
+    /// [`stack_model::Content::MAX_BYTES`].
     ///
     /// # Errors
     /// Fails if the file is missing or unreadable.

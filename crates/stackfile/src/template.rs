@@ -3,9 +3,9 @@
 //! Variable values are not expanded again.
 
 /// The maximum nesting depth of references within defaults.
-const MOST_DEPTH: usize = 32;
+const MAX_DEPTH: usize = 32;
 /// The maximum size of an expanded string in bytes, because chained variables can double it at every step.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 
 /// An interpolation error. The fields hold only text from the file, never variable values.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -26,10 +26,10 @@ pub enum TemplateError {
         message: String,
     },
     /// References are nested more than 32 deep.
-    #[error("variable references are nested more than {MOST_DEPTH} deep")]
+    #[error("variable references are nested more than {MAX_DEPTH} deep")]
     TooDeep,
     /// The result is longer than 1 MiB.
-    #[error("the variables expand to more than {MOST_BYTES} bytes")]
+    #[error("the variables expand to more than {MAX_BYTES} bytes")]
     TooLong,
 }
 
@@ -49,7 +49,7 @@ fn evaluate(
     unset: &mut Vec<String>,
     depth: usize,
 ) -> Result<String, TemplateError> {
-    if depth > MOST_DEPTH {
+    if depth > MAX_DEPTH {
         return Err(TemplateError::TooDeep);
     }
     let mut result = String::with_capacity(text.len());
@@ -83,7 +83,7 @@ fn evaluate(
             }
             rest = &after[name.len()..];
         }
-        if result.len() > MOST_BYTES {
+        if result.len() > MAX_BYTES {
             return Err(TemplateError::TooLong);
         }
     }
@@ -153,7 +153,7 @@ pub(crate) fn references<'a>(text: &'a str, visit: &mut dyn FnMut(Reference<'a>)
 }
 
 fn visit_references<'a>(text: &'a str, depth: usize, visit: &mut dyn FnMut(Reference<'a>)) {
-    if depth > MOST_DEPTH {
+    if depth > MAX_DEPTH {
         return;
     }
     let mut rest = text;

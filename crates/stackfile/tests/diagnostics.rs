@@ -376,10 +376,10 @@ fn told(text: &str, reader: &dyn Files) -> (String, BTreeSet<Code>) {
 fn every_diagnostic_reads_well() {
     let reader = further_files();
     for (name, text) in CASES {
-        let (told, _) = told(text, &reader);
-        assert!(!told.is_empty(), "{name} says nothing");
-        assert!(!told.contains("hunter2"), "{name} quotes a secret: {told}");
-        insta::assert_snapshot!(*name, told, text);
+        let (reported, _) = told(text, &reader);
+        assert!(!reported.is_empty(), "{name} says nothing");
+        assert!(!reported.contains("hunter2"), "{name} quotes a secret: {reported}");
+        insta::assert_snapshot!(*name, reported, text);
     }
 }
 
@@ -415,7 +415,7 @@ fn a_flood_of_problems_is_cut_off() {
     for number in 0..1000 {
         text.push_str(&format!("  s{number}: {{imag: x}}\n"));
     }
-    let (told, codes) = told(&text, &further_files());
+    let (reported, codes) = told(&text, &further_files());
     assert!(codes.contains(&Code::TooManyProblems));
-    assert!(told.lines().count() < 2000);
+    assert!(reported.lines().count() < 2000);
 }

@@ -375,10 +375,10 @@ fn a_network_is_encrypted_by_our_key_or_by_dockers_option() {
     let encrypted = |key: &str| spec["networks"][key]["encrypted"].clone();
     let all: Vec<_> = ["one", "two", "three", "four", "five", "six"].map(encrypted).into();
     assert_eq!(serde_json::Value::from(all), serde_json::json!([true, false, true, true, true, null]));
-    let refused = project(
+    let rejected = project(
         "services: {a: {image: 'a:1', networks: [one, two]}}\nname: x\nnetworks:\n  one: {x-stack-encrypted: true, driver_opts: {encrypted: 'false'}}\n  two: {driver_opts: {encrypted: maybe}}\n",
     );
-    let text = refused.parse().unwrap_err();
+    let text = rejected.parse().unwrap_err();
     assert!(text.contains("networks.one.driver_opts.encrypted"), "{text}");
     assert!(text.contains("keep one of the two"), "{text}");
     assert!(text.contains("networks.two.driver_opts.encrypted"), "{text}");
@@ -483,9 +483,9 @@ fn a_small_read_only_file_is_a_config_and_a_socket_is_refused() {
 #[test]
 fn a_warning_about_data_differs_from_a_note() {
     let text = "version: '3'\nservices: {db: {image: 'db:1', volumes: ['data:/data'], deploy: {replicas: 2}}}\nvolumes: {data: }";
-    let said = render_all(&parse_beside(text, "/srv/shop").unwrap().warnings);
-    assert!(said.starts_with("note[E0905]") && said.contains("DATA WARNING[E0909]"), "{said}");
-    assert!(said.ends_with("1 warning, 1 note\n"), "{said}");
+    let output = render_all(&parse_beside(text, "/srv/shop").unwrap().warnings);
+    assert!(output.starts_with("note[E0905]") && output.contains("DATA WARNING[E0909]"), "{output}");
+    assert!(output.ends_with("1 warning, 1 note\n"), "{output}");
 }
 
 #[test]

@@ -255,7 +255,7 @@ proptest! {
     fn the_canonical_form_parses_to_itself(file in file()) {
         for options in [bare(), CanonicalOptions { check_consistency: false, resolve_environment: false, ..CanonicalOptions::default() }] {
             let (json, yaml) = canonical_json(&[&yaml(&file)], &options).unwrap();
-            let (again, yaml_again) = canonical_json(&[&yaml], &options).unwrap_or_else(|told| panic!("{yaml}\n{told}"));
+            let (again, yaml_again) = canonical_json(&[&yaml], &options).unwrap_or_else(|reported| panic!("{yaml}\n{reported}"));
             prop_assert_eq!(&again, &json, "{}", yaml);
             prop_assert_eq!(yaml_again, yaml);
         }
@@ -277,7 +277,7 @@ proptest! {
         let file = json!({"services": {"web": {"image": "nginx:1", "labels": {"x": text}}}}).to_string();
         match canonical_json(&[&file], &bare()) {
             Ok((json, _)) => prop_assert!(!json.to_string().contains("Hunter2")),
-            Err(told) => prop_assert!(!told.contains("Hunter2")),
+            Err(reported) => prop_assert!(!reported.contains("Hunter2")),
         }
     }
 }

@@ -46,18 +46,18 @@ fn the_corpus_is_large_enough() {
 
 #[test]
 fn what_is_said_about_each() {
-    let mut told = String::new();
+    let mut reported = String::new();
     for (name, text) in files() {
         let (verdict, diagnostics) = match parsed(&name, &text) {
             Ok(parsed) => ("accepted", parsed.warnings),
             Err(diagnostics) => ("refused", diagnostics),
         };
-        let _ = writeln!(told, "{name}: {verdict}");
+        let _ = writeln!(reported, "{name}: {verdict}");
         for diagnostic in diagnostics {
-            let _ = writeln!(told, "  {} {}: {}", diagnostic.code, diagnostic.path, diagnostic.message);
+            let _ = writeln!(reported, "  {} {}: {}", diagnostic.code, diagnostic.path, diagnostic.message);
         }
     }
-    insta::assert_snapshot!(told);
+    insta::assert_snapshot!(reported);
 }
 
 #[test]

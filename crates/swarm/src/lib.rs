@@ -5,9 +5,9 @@
 //! the same as for the REST API.
 
 mod documents;
+mod error;
 mod host;
 mod networks;
-mod refused;
 mod routes;
 
 use std::ops::Deref;
@@ -21,15 +21,15 @@ use stack_api::routes::{self as api, Route};
 use stack_controller::service::{Actor, Context, Snapshot};
 use stack_docker_api::{Cluster, ClusterError, ClusterEvents, ClusterNetwork, NewClusterNetwork, Part};
 
+use self::error::{SwarmError, cluster_error};
 pub use self::host::{Host, Membership, ServiceHandle};
-use self::refused::{Refused, cluster_error};
-use self::routes::{Answers, Departed, Journal};
+use self::routes::{Departed, Journal, ResponseCache};
 
 /// The cluster of a host, for its Docker API. Cheap to clone.
 #[derive(Clone)]
 pub struct Swarm {
     host: Arc<dyn Host>,
-    answers: Answers,
+    answers: ResponseCache,
     departed: Departed,
     journal: Journal,
 }
@@ -68,7 +68,7 @@ impl Swarm {
     /// Must be called within a Tokio runtime: it follows the state for `/events`.
     pub fn new(host: Arc<dyn Host>) -> Self {
         let journal = Journal::follow(host.states());
-        Self { host, answers: Answers::default(), departed: Departed::default(), journal }
+        Self { host, answers: ResponseCache::default(), departed: Departed::default(), journal }
     }
 
     async fn authorize(&self, actor: Actor, route: Route, consistency: Consistency) -> Result<Request, ClusterError> {
@@ -128,7 +128,7 @@ impl Cluster for Swarm {
     }
 
     fn wait_for_network_users<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool> {
-        routes::leaving::wait_for_network(self, name).boxed()
+        routes::removal::wait_for_network(self, name).boxed()
     }
 
     fn was_removed_with_stack(&self, network_id: &str) -> bool {

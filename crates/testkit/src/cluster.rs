@@ -1,4 +1,4 @@
-//! A cluster without agents, for planner tests. Hosts follow their assignments instantly on [`Cluster::hosts_obey`],
+//! A cluster without agents, for planner tests. Hosts follow their assignments instantly on [`Cluster::follow_assignments`],
 //! and time advances only on request.
 
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ pub struct Cluster {
     pub state: State,
     /// The leader's clock.
     pub now: Timestamp,
-    drawn: u128,
+    generated: u128,
 }
 
 /// The `number`th node's id.
@@ -45,7 +45,7 @@ impl Cluster {
     /// Panics if the planner rejects an entry.
     #[must_use]
     pub fn of_nodes(count: u64) -> Self {
-        let mut cluster = Self { state: State::default(), now: Timestamp(1_000_000), drawn: 0 };
+        let mut cluster = Self { state: State::default(), now: Timestamp(1_000_000), generated: 0 };
         let secret = || Secret("secret".to_owned());
         cluster.must(Command::Initialize {
             identity: ClusterIdentity {
@@ -152,10 +152,10 @@ impl Cluster {
     /// Computes the leader's plan without committing it.
     #[must_use]
     pub fn plan(&self) -> Plan {
-        let mut drawn = self.drawn;
+        let mut generated = self.generated;
         let mut draw = || {
-            drawn += 1;
-            drawn
+            generated += 1;
+            generated
         };
         plan(&self.state, self.now, &mut Ids(&mut draw))
     }
@@ -166,7 +166,7 @@ impl Cluster {
     /// Panics if the plan does not apply to the state it was computed from.
     pub fn turn(&mut self) -> Plan {
         let decided = self.plan();
-        self.drawn += u128::try_from(decided.changes.len()).unwrap_or(u128::MAX);
+        self.generated += u128::try_from(decided.changes.len()).unwrap_or(u128::MAX);
         if !decided.is_empty() {
             let applied = self.must(Command::Commit { plan: decided.clone() });
             assert_eq!(applied.skipped, 0, "a fresh plan fits: {:?}", decided.changes);
@@ -190,7 +190,7 @@ impl Cluster {
 
     /// Every ready node acknowledges draining tasks, follows its assignment and reports the result: tasks that should
     /// run are ready, and the others have stopped. Returns whether the state changed.
-    pub fn hosts_obey(&mut self) -> bool {
+    pub fn follow_assignments(&mut self) -> bool {
         let revision = self.state.revision;
         let nodes: Vec<NodeId> = self.state.nodes.keys().copied().collect();
         let mut any = false;
@@ -235,7 +235,7 @@ impl Cluster {
     pub fn settle(&mut self) -> Plan {
         for _ in 0..ROUNDS {
             let rest = self.decide();
-            if !self.hosts_obey() {
+            if !self.follow_assignments() {
                 return rest;
             }
         }
@@ -267,7 +267,7 @@ impl Cluster {
     }
 
     /// Reports that a task has reached a phase.
-    pub fn say_phase(&mut self, task: TaskId, phase: Phase, message: &str) {
+    pub fn report_phase(&mut self, task: TaskId, phase: Phase, message: &str) {
         self.say(task, |status| {
             status.phase = phase;
             status.ready = false;

@@ -34,9 +34,9 @@ pub struct Workload {
 pub async fn conformance<H: Host>(host: &H, workload: &Workload) {
     assert!(host.observe().await.containers.is_empty(), "the suite needs an empty host");
     serves_until_it_is_stopped(host, &workload.serves).await;
-    tells_how_a_container_ended(host, workload).await;
-    keeps_tasks_apart(host, &workload.serves).await;
-    says_why_a_step_failed(host, workload).await;
+    reports_exit_status(host, workload).await;
+    isolates_tasks(host, &workload.serves).await;
+    reports_step_failures(host, workload).await;
     assert!(host.observe().await.containers.is_empty(), "the suite leaves an empty host");
 }
 
@@ -130,7 +130,7 @@ async fn serves_until_it_is_stopped<H: Host>(host: &H, spec: &TaskSpec) {
     host.execute(&stop).await.expect("stopping what is gone does no harm");
 }
 
-async fn tells_how_a_container_ended<H: Host>(host: &H, workload: &Workload) {
+async fn reports_exit_status<H: Host>(host: &H, workload: &Workload) {
     let task = TaskId::from_bits(0xC0F0_0002);
     let id = made(host, task, &workload.ends).await;
     let start = Step::Start { task, container: id.clone(), restart: None, hooks: Vec::new() };
@@ -147,7 +147,7 @@ async fn tells_how_a_container_ended<H: Host>(host: &H, workload: &Workload) {
     removed(host, task, &id).await;
 }
 
-async fn keeps_tasks_apart<H: Host>(host: &H, spec: &TaskSpec) {
+async fn isolates_tasks<H: Host>(host: &H, spec: &TaskSpec) {
     let (one, other) = (TaskId::from_bits(0xC0F0_0003), TaskId::from_bits(0xC0F0_0004));
     let (one_id, other_id) = (made(host, one, spec).await, made(host, other, spec).await);
     assert_ne!(one_id, other_id, "each task has a container of its own");
@@ -167,7 +167,7 @@ async fn keeps_tasks_apart<H: Host>(host: &H, spec: &TaskSpec) {
     removed(host, other, &other_id).await;
 }
 
-async fn says_why_a_step_failed<H: Host>(host: &H, workload: &Workload) {
+async fn reports_step_failures<H: Host>(host: &H, workload: &Workload) {
     let task = TaskId::from_bits(0xC0F0_0005);
     let start = Step::Start { task, container: "no-such-container".to_owned(), restart: None, hooks: Vec::new() };
     let failure = host.execute(&start).await.expect_err("what is not there cannot be started");

@@ -24,8 +24,8 @@ impl Dice {
     }
 
     /// A number in `least..=most`.
-    pub const fn between(&mut self, least: u64, most: u64) -> u64 {
-        least + self.below(most.saturating_sub(least).saturating_add(1))
+    pub const fn between(&mut self, min: u64, max: u64) -> u64 {
+        min + self.below(max.saturating_sub(min).saturating_add(1))
     }
 
     /// Returns true with the given probability in percent.

@@ -44,7 +44,7 @@ impl Behaviour {
 
 /// Faults injected into the host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Trouble {
+pub struct Faults {
     /// Every image pull fails.
     pub registry_is_down: bool,
     /// Creating anything fails.
@@ -98,7 +98,7 @@ pub struct FakeHost {
     /// See [`Inventory::removed`].
     pub removed: BTreeSet<String>,
     pub standbys: BTreeMap<String, FakeStandby>,
-    pub trouble: Trouble,
+    pub problem: Faults,
 }
 
 impl Container {
@@ -111,7 +111,7 @@ impl Container {
         stack_agent::ObservedVolumes {
             written: written.filter_map(|key| spec.volumes.get(key)?.name.clone()).collect(),
             anonymous: does("keep").then(|| "/data".to_owned()).into_iter().collect(),
-            heir: does("keep").then(|| stack_agent::plan::slot_name(&self.assigned)),
+            heir: does("keep").then(|| stack_agent::reconcile::plan::slot_name(&self.assigned)),
         }
     }
 }
@@ -193,7 +193,7 @@ impl FakeHost {
 
     /// The minimum duration of a step. For a stop, it depends on the container's behaviour.
     #[must_use]
-    pub fn least_time(&self, step: &Step) -> Milliseconds {
+    pub fn min_time(&self, step: &Step) -> Milliseconds {
         match step {
             Step::Pull { assigned, .. } if self.images.contains(&assigned.spec.container.image.reference) => {
                 Milliseconds(1)
@@ -219,17 +219,17 @@ impl FakeHost {
                 if Behaviour::of(assigned) == Behaviour::Unpullable {
                     return later(format!("cannot pull `{image}`: the registry answers 503"));
                 }
-                if self.trouble.registry_is_down && !self.images.contains(image) {
+                if self.problem.registry_is_down && !self.images.contains(image) {
                     return later(format!("cannot pull `{image}`: the registry does not answer"));
                 }
                 self.images.insert(image.clone());
             }
             Step::Create { task, assigned } => {
                 let image = &assigned.spec.container.image.reference;
-                if Behaviour::of(assigned) == Behaviour::Reject || self.trouble.rejects_everything {
+                if Behaviour::of(assigned) == Behaviour::Reject || self.problem.rejects_everything {
                     return never(format!("image `{image}` is for another processor"));
                 }
-                if self.trouble.disk_is_full {
+                if self.problem.disk_is_full {
                     return later("no space left on the device".to_owned());
                 }
                 if !self.images.contains(image) {

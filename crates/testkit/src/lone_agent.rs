@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use stack_agent::memory::Memory;
-use stack_agent::plan::Circumstances;
+use stack_agent::reconcile::plan::PlanInputs;
+use stack_agent::reconcile::restart_state::Memory;
 use stack_agent::{Pass, Step, pass};
 use stack_model::{
     AssignedTask, Assignment, DesiredState, Health, Milliseconds, NodeId, Slot, TaskId, TaskSpec, TaskStatus, Timestamp,
@@ -120,7 +120,7 @@ impl LoneAgent {
         self.pulled.retain(|task| self.want.tasks.contains_key(task));
         let have = self.host.observe();
         let busy = BTreeSet::new();
-        let circumstances = Circumstances {
+        let circumstances = PlanInputs {
             memory: &self.memory,
             busy: &busy,
             pulled: &self.pulled,

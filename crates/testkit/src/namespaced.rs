@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 /// Generous, because operations that normally take a second can be this slow on a test machine.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The longest pause between two attempts of [`NamespacedCluster::wait`].
 const MAX_BACKOFF: Duration = Duration::from_millis(600);
@@ -252,14 +252,14 @@ impl NamespacedCluster {
     /// # Panics
     /// Panics on timeout, with the last error and the daemons' logs.
     pub fn wait<T, E: Debug>(&self, what: &str, mut look: impl FnMut() -> Result<T, E>) -> T {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         // Back off: most attempts spawn a client, which takes CPU from the clusters under test.
         let mut backoff = Duration::from_millis(50);
         loop {
             match look() {
                 Ok(found) => return found,
                 Err(seen) if Instant::now() > until => {
-                    panic!("no {what} after {PATIENCE:?}; last seen: {seen:?}\n{}", self.logs())
+                    panic!("no {what} after {TIMEOUT:?}; last seen: {seen:?}\n{}", self.logs())
                 }
                 Err(_) => std::thread::sleep(backoff),
             }
@@ -295,8 +295,8 @@ impl Drop for NamespacedCluster {
         let which = self.which();
         if std::thread::panicking() && std::env::var_os("STACK_KEEP").is_some() {
             self.directory.disable_cleanup(true);
-            let said = format!("the cluster is kept until: stack dev down {}\n", which.join(" "));
-            _ = std::io::Write::write_all(&mut std::io::stderr(), said.as_bytes());
+            let message = format!("the cluster is kept until: stack dev down {}\n", which.join(" "));
+            _ = std::io::Write::write_all(&mut std::io::stderr(), message.as_bytes());
             return;
         }
         let mut arguments = vec!["dev", "down"];
@@ -330,10 +330,10 @@ pub fn get(address: impl std::net::ToSocketAddrs, path: &str) -> std::io::Result
     let mut connection = std::net::TcpStream::connect_timeout(&address, Duration::from_secs(5))?;
     connection.set_read_timeout(Some(Duration::from_secs(10)))?;
     write!(connection, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer)?;
-    match answer.split_once("\r\n\r\n") {
+    let mut response = String::new();
+    connection.read_to_string(&mut response)?;
+    match response.split_once("\r\n\r\n") {
         Some((head, body)) if head.contains(" 200 ") => Ok(body.to_owned()),
-        _ => Err(std::io::Error::other(answer)),
+        _ => Err(std::io::Error::other(response)),
     }
 }

@@ -99,12 +99,12 @@ impl Registry {
     /// Uploads a blob and returns its digest.
     pub fn put_blob(&self, repository: &str, content: &[u8]) -> Result<String, RegistryError> {
         let digest = digest(content);
-        let answer = self.request("POST", &format!("/v2/{repository}/blobs/uploads/"), "", b"", "202")?;
-        let location = answer
+        let response = self.request("POST", &format!("/v2/{repository}/blobs/uploads/"), "", b"", "202")?;
+        let location = response
             .lines()
             .find_map(|line| line.split_once(": ").filter(|(name, _)| name.eq_ignore_ascii_case("location")))
             .map(|(_, value)| value.trim())
-            .ok_or_else(|| RegistryError::Refused { request: "POST".to_owned(), answer: answer.clone() })?;
+            .ok_or_else(|| RegistryError::Refused { request: "POST".to_owned(), answer: response.clone() })?;
         let path = location.strip_prefix(&format!("http://{}", self.address)).unwrap_or(location);
         let separator = if path.contains('?') { '&' } else { '?' };
         let path = format!("{path}{separator}digest={digest}");
@@ -186,7 +186,7 @@ impl Registry {
             if self.child.try_wait().map_err(failed("look after the registry"))?.is_some() {
                 return Ok(false);
             }
-            if self.exchange("GET", "/v2/", "", b"").is_ok_and(|answer| answer.starts_with("HTTP/1.1 200")) {
+            if self.exchange("GET", "/v2/", "", b"").is_ok_and(|response| response.starts_with("HTTP/1.1 200")) {
                 return Ok(true);
             }
             if Instant::now() > deadline {
@@ -203,13 +203,16 @@ impl Registry {
         path: &str,
         headers: &str,
         body: &[u8],
-        wanted: &str,
+        desired: &str,
     ) -> Result<String, RegistryError> {
-        let answer = self.exchange(method, path, headers, body).map_err(failed("talk to the registry"))?;
-        if answer.split(' ').nth(1) == Some(wanted) {
-            return Ok(answer);
+        let response = self.exchange(method, path, headers, body).map_err(failed("talk to the registry"))?;
+        if response.split(' ').nth(1) == Some(desired) {
+            return Ok(response);
         }
-        Err(RegistryError::Refused { request: format!("{method} {path}"), answer: answer.chars().take(500).collect() })
+        Err(RegistryError::Refused {
+            request: format!("{method} {path}"),
+            answer: response.chars().take(500).collect(),
+        })
     }
 
     fn exchange(&self, method: &str, path: &str, headers: &str, body: &[u8]) -> io::Result<String> {
@@ -223,9 +226,9 @@ impl Registry {
             body.len()
         )?;
         stream.write_all(body)?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer)?;
-        Ok(String::from_utf8_lossy(&answer).into_owned())
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response)?;
+        Ok(String::from_utf8_lossy(&response).into_owned())
     }
 
     /// Stops the registry, so that connections are refused. Its content is kept until drop.

@@ -8,7 +8,7 @@ use gotatun::device::{Device, DeviceBuilder, Peer};
 use gotatun::udp::socket::UdpSocketFactory;
 use gotatun::x25519;
 use stack_tunnel::PublicKey;
-use stack_tunnel::protocol::{LONGEST_LINE, PeerState, Request, Response, Settings, State};
+use stack_tunnel::protocol::{MAX_LINE, PeerState, Request, Response, Settings, State};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
@@ -57,7 +57,7 @@ impl Tunnel {
     /// Serves one control connection. Returns whether a stop was requested.
     async fn talk(&mut self, stream: UnixStream) -> io::Result<bool> {
         let (reader, mut writer) = stream.into_split();
-        let mut reader = BufReader::new(reader).take(LONGEST_LINE);
+        let mut reader = BufReader::new(reader).take(MAX_LINE);
         let mut line = String::new();
         while reader.read_line(&mut line).await? > 0 {
             let (response, stop) = match serde_json::from_str(&line) {
@@ -68,7 +68,7 @@ impl Tunnel {
                 Err(_) => (Response::Failed { reason: "invalid request".to_owned() }, false),
             };
             line = String::new();
-            reader.set_limit(LONGEST_LINE);
+            reader.set_limit(MAX_LINE);
             let mut answer = serde_json::to_vec(&response).map_err(io::Error::other)?;
             answer.push(b'\n');
             writer.write_all(&answer).await?;

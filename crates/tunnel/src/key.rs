@@ -154,8 +154,8 @@ mod tests {
         assert_eq!(public.to_string().parse(), Ok(public));
         for wrong in ["", "AAAA", "dwdtCnMYpX08FsFyUbJmRd9ML4frwJkqsXf7pR25LC", "not base64 at all"] {
             assert_eq!(wrong.parse::<PublicKey>(), Err(KeyError), "{wrong}");
-            let refused = serde_json::from_value::<PrivateKey>(wrong.into()).unwrap_err().to_string();
-            assert!(wrong.is_empty() || !refused.contains(wrong), "{refused}");
+            let rejected = serde_json::from_value::<PrivateKey>(wrong.into()).unwrap_err().to_string();
+            assert!(wrong.is_empty() || !rejected.contains(wrong), "{rejected}");
         }
     }
 

@@ -47,7 +47,7 @@ fn run(interface: &str) -> Outcome {
     runtime.block_on(async {
         let (mtu, mtu_heard) = watch::channel(MTU);
         let tun = tun::Tun::make(interface, mtu_heard)?;
-        become_nobody()?;
+        drop_to_nobody()?;
         device::serve(tokio::net::UnixListener::from_std(listener)?, tun, mtu).await?;
         Ok(())
     })
@@ -62,7 +62,7 @@ fn take_standard_input() -> std::io::Result<OwnedFd> {
 
 /// Drops privileges after setup, to contain bugs in packet parsing. The process also becomes non-dumpable, so other
 /// processes of `nobody` cannot inspect it.
-fn become_nobody() -> nix::Result<()> {
+fn drop_to_nobody() -> nix::Result<()> {
     nix::sys::prctl::set_no_new_privs()?;
     nix::unistd::setgroups(&[])?;
     nix::unistd::setresgid(NOBODY.into(), NOBODY.into(), NOBODY.into())?;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::key::{PrivateKey, PublicKey};
 
 /// Maximum line length in bytes, enough for about 20,000 peers.
-pub const LONGEST_LINE: u64 = 4 * 1024 * 1024;
+pub const MAX_LINE: u64 = 4 * 1024 * 1024;
 
 /// A request to the tunnel process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 
 /// Retry interval while the device is down.
-const DOWN: Duration = Duration::from_millis(50);
+const DOWN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// From linux/if_tun.h: IP packets, no packet information header, exclusive creation.
 const FLAGS: u16 = 0x0001 | 0x1000 | 0x8000;
@@ -60,7 +60,7 @@ impl IpSend for Tun {
             let mut ready = self.device.writable().await?;
             match ready.try_io(|device| device.get_ref().write(&bytes)) {
                 // Drop a packet that the kernel rejects (e.g. while the device is down), as any link would.
-                Ok(Err(error)) if is_of_the_packet(&error) => return Ok(()),
+                Ok(Err(error)) if is_packet_error(&error) => return Ok(()),
                 Ok(written) => return written.map(drop),
                 Err(_would_block) => {}
             }
@@ -69,7 +69,7 @@ impl IpSend for Tun {
 }
 
 /// Whether the error only affects one packet, leaving the device usable.
-fn is_of_the_packet(error: &io::Error) -> bool {
+fn is_packet_error(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::EINVAL | libc::ENOBUFS | libc::ENOMEM))
 }
 
@@ -84,7 +84,7 @@ impl IpRecv for Tun {
             let length = match ready.try_io(|device| device.get_ref().read(&mut packet)) {
                 // While the device is down there is nothing to read.
                 Ok(Err(error)) if error.raw_os_error() == Some(libc::EIO) => {
-                    tokio::time::sleep(DOWN).await;
+                    tokio::time::sleep(DOWN_RETRY_INTERVAL).await;
                     continue;
                 }
                 Ok(length) => length?,

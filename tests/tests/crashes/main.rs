@@ -23,21 +23,21 @@ use std::path::Path;
 use std::time::Duration;
 
 use scenarios::{GROUPS, Group, Host, Scenario};
-use world::Seen;
+use world::HostSnapshot;
 
 /// How long a host may take to converge after a crash.
-const SETTLING: Duration = Duration::from_secs(20);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of running a scenario without a crash.
-struct Played {
-    before: Seen,
+struct Baseline {
+    before: HostSnapshot,
     /// The acceptable states after the change.
-    after: Vec<Seen>,
+    after: Vec<HostSnapshot>,
     /// The crash points it passes, with their counts.
     points: BTreeMap<String, usize>,
 }
 
-fn play(host: &mut Host, scenario: &Scenario) -> Played {
+fn play(host: &mut Host, scenario: &Scenario) -> Baseline {
     (scenario.before)(host).unwrap();
     let before = host.world.at_rest();
     host.world.note_points();
@@ -52,20 +52,20 @@ fn play(host: &mut Host, scenario: &Scenario) -> Played {
         after.push(host.world.at_rest());
     }
     host.clear();
-    if let Err(seen) = host.world.becomes(&[&host.clean.clone()], SETTLING) {
+    if let Err(seen) = host.world.becomes(&[&host.clean.clone()], SETTLE_TIMEOUT) {
         panic!("`{}` leaves without any crash: {}", scenario.name, seen.against(&host.clean));
     }
-    Played { before, after, points }
+    Baseline { before, after, points }
 }
 
 /// Kills the daemon at one point in a scenario. Returns the problems found afterwards.
-fn crash(host: &mut Host, scenario: &Scenario, played: &Played, point: &str, times: usize) -> Vec<String> {
+fn crash(host: &mut Host, scenario: &Scenario, played: &Baseline, point: &str, times: usize) -> Vec<String> {
     let mut wrong = Vec::new();
     (scenario.before)(host).unwrap();
     host.world.at_rest();
     host.world.arm(point, times);
     let is_acknowledged = (scenario.act)(host).is_ok();
-    if !host.world.has_crashed(SETTLING) {
+    if !host.world.has_crashed(SETTLE_TIMEOUT) {
         wrong.push("was not come by again".to_owned());
     } else {
         host.world.start();
@@ -74,30 +74,30 @@ fn crash(host: &mut Host, scenario: &Scenario, played: &Played, point: &str, tim
         wrong.push("another container does not go on".to_owned());
     }
     let ignored = scenario.ignored;
-    let mut allowed: Vec<Seen> = played.after.clone();
+    let mut allowed: Vec<HostSnapshot> = played.after.clone();
     if !is_acknowledged {
         allowed.push(played.before.clone());
     }
-    let closest = |seen: &Seen| {
+    let closest = |seen: &HostSnapshot| {
         let differences = allowed.iter().map(|one| seen.without(ignored).against(&one.without(ignored)));
         differences.min_by_key(|difference| difference.0.len()).unwrap()
     };
-    let deadline = std::time::Instant::now() + SETTLING;
+    let deadline = std::time::Instant::now() + SETTLE_TIMEOUT;
     loop {
         let difference = closest(&host.world.see());
         if difference.0.is_empty() {
             break;
         }
         if std::time::Instant::now() >= deadline {
-            let heard = if is_acknowledged { "after it was acknowledged, " } else { "" };
-            wrong.push(format!("{heard}neither whole nor gone: {difference}"));
+            let received = if is_acknowledged { "after it was acknowledged, " } else { "" };
+            wrong.push(format!("{received}neither whole nor gone: {difference}"));
             break;
         }
         std::thread::sleep(Duration::from_millis(20));
     }
     host.clear();
     let clean = host.clean.clone();
-    if let Err(seen) = host.world.becomes(&[&clean], SETTLING) {
+    if let Err(seen) = host.world.becomes(&[&clean], SETTLE_TIMEOUT) {
         wrong.push(format!("left when all is removed: {}", seen.against(&clean)));
         // Reset the baseline, so that later cases are judged independently.
         host.clean = seen;
@@ -108,11 +108,11 @@ fn crash(host: &mut Host, scenario: &Scenario, played: &Played, point: &str, tim
 fn crash_everywhere(name: &str) {
     let Group { scenarios, .. } = GROUPS.iter().find(|group| group.name == name).unwrap();
     let mut missed: BTreeSet<String> = points().into_iter().filter(|point| group_of(point) == Some(name)).collect();
-    let wanted = std::env::var("CRASH_SCENARIO").ok();
+    let expected = std::env::var("CRASH_SCENARIO").ok();
     let mut failures = Vec::new();
     let mut count = 0;
     let mut host = Host::make(name);
-    for scenario in scenarios.iter().filter(|one| wanted.as_ref().is_none_or(|wanted| wanted == one.name)) {
+    for scenario in scenarios.iter().filter(|one| expected.as_ref().is_none_or(|expected| expected == one.name)) {
         let played = play(&mut host, scenario);
         missed.retain(|point| !played.points.contains_key(point));
         for (point, &times) in &played.points {
@@ -127,7 +127,7 @@ fn crash_everywhere(name: &str) {
         }
     }
     assert!(failures.is_empty(), "{} of {count} crashes:\n{}", failures.len(), failures.join("\n"));
-    assert!(wanted.is_some() || missed.is_empty(), "no scenario of `{name}` reaches {missed:?}: add one");
+    assert!(expected.is_some() || missed.is_empty(), "no scenario of `{name}` reaches {missed:?}: add one");
     eprintln!("{count} crashes of {name}");
 }
 

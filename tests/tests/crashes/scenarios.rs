@@ -4,10 +4,10 @@ use serde_json::{Value, json};
 use stack_testkit::registry::Registry;
 use stack_testkit::root::busybox_tar;
 
-use super::world::{Gone, Seen, World};
+use super::world::{DaemonGone, HostSnapshot, World};
 
 /// An operation on a host.
-pub type Step = fn(&Host) -> Result<(), Gone>;
+pub type Step = fn(&Host) -> Result<(), DaemonGone>;
 
 /// One change to a host.
 pub struct Scenario {
@@ -297,19 +297,19 @@ pub struct Host {
     /// A container that no scenario touches.
     bystander: i64,
     /// The baseline snapshot.
-    pub clean: Seen,
+    pub clean: HostSnapshot,
 }
 
 impl Host {
     pub fn make(name: &str) -> Self {
         let world = World::make(name);
         let registry = Registry::start().unwrap();
-        let mut host = Self { world, registry, bystander: 0, clean: Seen::default() };
+        let mut host = Self { world, registry, bystander: 0, clean: HostSnapshot::default() };
         host.set_up().expect("nobody kills the daemon yet");
         host
     }
 
-    fn set_up(&mut self) -> Result<(), Gone> {
+    fn set_up(&mut self) -> Result<(), DaemonGone> {
         let mut small = tar::Builder::new(Vec::new());
         let mut header = tar::Header::new_gnu();
         header.set_size(5);
@@ -345,8 +345,8 @@ impl Host {
     /// Removes everything that a scenario created.
     pub fn clear(&self) {
         let names = |path: &str, list: &str, key: &str| -> Vec<String> {
-            let answer = self.world.get(path);
-            let all = if list.is_empty() { &answer } else { &answer[list] };
+            let response = self.world.get(path);
+            let all = if list.is_empty() { &response } else { &response[list] };
             all.as_array().unwrap().iter().map(|one| one[key].as_str().unwrap().to_owned()).collect()
         };
         for container in self.world.get("/containers/json?all=1").as_array().unwrap() {
@@ -371,15 +371,15 @@ impl Host {
         }
     }
 
-    pub fn post(&self, path: &str, body: &Value) -> Result<(), Gone> {
+    pub fn post(&self, path: &str, body: &Value) -> Result<(), DaemonGone> {
         self.world.post(path, body).map(drop)
     }
 
-    pub fn request(&self, method: &str, path: &str) -> Result<(), Gone> {
+    pub fn request(&self, method: &str, path: &str) -> Result<(), DaemonGone> {
         self.world.request(method, path, None).map(drop)
     }
 
-    pub fn create(&self, name: &str, mut config: Value) -> Result<(), Gone> {
+    pub fn create(&self, name: &str, mut config: Value) -> Result<(), DaemonGone> {
         config["Image"] = json!(format!("{}:base", self.repository()));
         if config["Cmd"].is_null() {
             config["Cmd"] = json!(["sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.1; done"]);
@@ -387,27 +387,27 @@ impl Host {
         self.post(&format!("/containers/create?name={name}"), &config)
     }
 
-    pub fn start(&self, name: &str) -> Result<(), Gone> {
+    pub fn start(&self, name: &str) -> Result<(), DaemonGone> {
         self.post(&format!("/containers/{name}/start"), &Value::Null)
     }
 
-    pub fn run(&self, name: &str, config: Value) -> Result<(), Gone> {
+    pub fn run(&self, name: &str, config: Value) -> Result<(), DaemonGone> {
         self.create(name, config)?;
         self.start(name)
     }
 
     /// Kills a container and waits for it to exit.
-    fn kill(&self, name: &str) -> Result<(), Gone> {
+    fn kill(&self, name: &str) -> Result<(), DaemonGone> {
         self.post(&format!("/containers/{name}/kill"), &Value::Null)?;
         let path = format!("/containers/{name}/wait");
         match self.world.ask("POST", &path, None) {
             // It may have been auto-removed on exit.
             Ok(_) => Ok(()),
-            Err(error) => Err(Gone(error.to_string())),
+            Err(error) => Err(DaemonGone(error.to_string())),
         }
     }
 
-    fn build(&self) -> Result<(), Gone> {
+    fn build(&self) -> Result<(), DaemonGone> {
         let dockerfile =
             format!("FROM {}:base\nCOPY file /file\nRUN cat /file >/made\nCOPY file /made\n", self.repository());
         let mut archive = tar::Builder::new(Vec::new());
@@ -421,7 +421,7 @@ impl Host {
         self.world.request("POST", "/build?t=built", Some(("application/x-tar", &archive))).map(drop)
     }
 
-    fn copy_in(&self) -> Result<(), Gone> {
+    fn copy_in(&self) -> Result<(), DaemonGone> {
         let mut archive = tar::Builder::new(Vec::new());
         for number in 0..20 {
             let mut header = tar::Header::new_gnu();

@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 
 use super::play;
 use super::scenarios::{GROUPS, Host, Scenario};
-use super::world::{Gone, PATIENCE};
+use super::world::{DaemonGone, TIMEOUT};
 
 /// The scenarios in which a container has a shim at some point.
-const MEANT: [&str; 12] = [
+const SHIM_SCENARIOS: [&str; 12] = [
     "start",
     "start again",
     "stop",
@@ -40,8 +40,8 @@ fn inspect(host: &Host) -> Option<Value> {
     // It may have been renamed, so take any container except the bystander.
     let all = host.world.get("/containers/json?all=1");
     let id = all.as_array().unwrap().iter().find(|one| one["Names"][0] != "/bystander")?["Id"].as_str()?.to_owned();
-    let (status, answer) = host.world.ask("GET", &format!("/containers/{id}/json"), None).unwrap();
-    (status == 200).then(|| serde_json::from_slice(&answer).unwrap())
+    let (status, response) = host.world.ask("GET", &format!("/containers/{id}/json"), None).unwrap();
+    (status == 200).then(|| serde_json::from_slice(&response).unwrap())
 }
 
 /// Kills the subject's shims of one kind and returns their number.
@@ -56,7 +56,7 @@ fn kill_shims(host: &Host, id: &str, kind: &str) -> usize {
 
 /// Waits until a condition holds.
 fn until(what: &str, mut condition: impl FnMut() -> bool) -> Result<(), String> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         if Instant::now() >= deadline {
             return Err(format!("never came: {what}"));
@@ -107,10 +107,10 @@ fn goes_on(host: &mut Host) -> Result<(), String> {
             wrong = host.start(&id).map_err(|error| format!("cannot be started again: {error:?}"));
         }
     }
-    host.world.may_refuse.store(false, Ordering::Relaxed);
+    host.world.may_reject.store(false, Ordering::Relaxed);
     host.clear();
     let clean = host.clean.clone();
-    if let Err(seen) = host.world.becomes(&[&clean], PATIENCE) {
+    if let Err(seen) = host.world.becomes(&[&clean], TIMEOUT) {
         wrong = wrong.and(Err(format!("left when all is removed: {}", seen.against(&clean))));
         // Reset the baseline, so that later cases are judged independently.
         host.clean = seen;
@@ -129,9 +129,9 @@ fn killed_at(host: &mut Host, scenario: &Scenario, point: &str, kind: &str) -> R
     host.world.at_rest();
     let id = inspect(host).unwrap()["Id"].as_str().unwrap().to_owned();
     host.world.hold(point, 1);
-    host.world.may_refuse.store(true, Ordering::Relaxed);
+    host.world.may_reject.store(true, Ordering::Relaxed);
     let shared = &*host;
-    let (killed, answer) = std::thread::scope(|scope| {
+    let (killed, response) = std::thread::scope(|scope| {
         let act = scope.spawn(|| (scenario.act)(shared));
         // Some points are reached shortly after the response.
         let mut answered = None;
@@ -142,8 +142,8 @@ fn killed_at(host: &mut Host, scenario: &Scenario, point: &str, kind: &str) -> R
         let is_held = shared.world.is_held();
         let any = kill_shims(shared, &id, kind) > 0;
         shared.world.release();
-        let answer: Result<(), Gone> = act.join().unwrap();
-        (held.map(|()| Killed { held: is_held, any }), answer)
+        let response: Result<(), DaemonGone> = act.join().unwrap();
+        (held.map(|()| Killed { held: is_held, any }), response)
     });
     let outcome = killed.and_then(|killed| {
         settles(host, &id)?;
@@ -162,7 +162,7 @@ fn killed_at(host: &mut Host, scenario: &Scenario, point: &str, kind: &str) -> R
         }
         Ok(killed)
     });
-    let outcome = outcome.map_err(|error| format!("{error} (answered {answer:?})"));
+    let outcome = outcome.map_err(|error| format!("{error} (answered {response:?})"));
     let more = goes_on(host);
     outcome.and_then(|killed| more.map(|()| killed))
 }
@@ -171,7 +171,7 @@ fn killed_at(host: &mut Host, scenario: &Scenario, point: &str, kind: &str) -> R
 pub fn killed_at_every_step() {
     let mut host = Host::make("shims");
     let (mut failures, mut count, mut points_held, mut points_all) = (Vec::new(), 0, 0, 0);
-    for name in MEANT {
+    for name in SHIM_SCENARIOS {
         let scenario = scenario(name);
         let points: Vec<String> = play(&mut host, scenario).points.into_keys().collect();
         for point in points {
@@ -198,14 +198,14 @@ pub fn killed_at_every_step() {
 /// Kills the shim at arbitrary times during a start, while it sets up namespaces and mounts that the daemon cannot see.
 pub fn killed_at_any_moment() {
     let mut host = Host::make("moments");
-    let (mut failures, mut refused, mut acknowledged) = (Vec::new(), 0, 0);
+    let (mut failures, mut rejected, mut acknowledged) = (Vec::new(), 0, 0);
     for step in 0..40_u64 {
         host.create("subject", json!({"HostConfig": {"NetworkMode": "shared"}, "Volumes": {"/anonymous": {}}}))
             .unwrap();
         let id = inspect(&host).unwrap()["Id"].as_str().unwrap().to_owned();
-        host.world.may_refuse.store(true, Ordering::Relaxed);
+        host.world.may_reject.store(true, Ordering::Relaxed);
         let shared = &host;
-        let answer = std::thread::scope(|scope| {
+        let response = std::thread::scope(|scope| {
             let act = scope.spawn(|| shared.start("subject"));
             let there = until("there is a shim", || !shared.world.shims(&id, "run").is_empty());
             std::thread::sleep(Duration::from_micros(step * 500));
@@ -214,16 +214,16 @@ pub fn killed_at_any_moment() {
         });
         let outcome = settles(&mut host, &id).and_then(|()| {
             let found = inspect(&host).unwrap();
-            match answer? {
+            match response? {
                 Ok(()) => {
                     acknowledged += 1;
                     says_why(&found)
                 }
-                Err(Gone(text)) if text.contains("shim") => {
-                    refused += 1;
+                Err(DaemonGone(text)) if text.contains("shim") => {
+                    rejected += 1;
                     Ok(())
                 }
-                Err(Gone(text)) => Err(format!("the refusal does not say why: {text}")),
+                Err(DaemonGone(text)) => Err(format!("the refusal does not say why: {text}")),
             }
         });
         if let Err(error) = outcome.and(goes_on(&mut host)) {
@@ -231,7 +231,7 @@ pub fn killed_at_any_moment() {
         }
     }
     assert!(failures.is_empty(), "{} of 40:\n{}", failures.len(), failures.join("\n"));
-    eprintln!("{refused} starts were refused, {acknowledged} containers ended");
+    eprintln!("{rejected} starts were refused, {acknowledged} containers ended");
 }
 
 /// Checks that the restart policy applies to such an exit.

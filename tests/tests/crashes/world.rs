@@ -18,7 +18,7 @@ use serde_json::Value;
 use stack_testkit::namespaced::programs;
 
 /// The timeout for every wait, generous enough for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a host must stay unchanged to count as settled.
 const REST: Duration = Duration::from_millis(120);
 /// The name prefix of bridges.
@@ -26,7 +26,7 @@ const PREFIX: &str = "crash";
 
 /// The daemon died before responding. Holds the error that showed it.
 #[derive(Debug)]
-pub struct Gone(#[allow(dead_code, reason = "told where nobody killed it")] pub String);
+pub struct DaemonGone(#[allow(dead_code, reason = "told where nobody killed it")] pub String);
 
 /// One host.
 pub struct World {
@@ -38,7 +38,7 @@ pub struct World {
     /// The containers' parent cgroup in each hierarchy.
     groups: Vec<PathBuf>,
     /// Whether requests may fail, because the test kills processes that the daemon depends on.
-    pub may_refuse: AtomicBool,
+    pub may_reject: AtomicBool,
 }
 
 impl World {
@@ -69,8 +69,8 @@ impl World {
         let settings = settings(place.path());
         let settings = format!("{settings}cgroup_parent = \"/{group}\"\n\n[network]\nprefix = \"{PREFIX}\"\n");
         fs::write(place.path().join("stackd.toml"), settings).unwrap();
-        let may_refuse = AtomicBool::new(false);
-        let mut world = Self { place, group, clock, daemon: None, groups: Vec::new(), may_refuse };
+        let may_reject = AtomicBool::new(false);
+        let mut world = Self { place, group, clock, daemon: None, groups: Vec::new(), may_reject };
         world.start();
         world
     }
@@ -105,7 +105,7 @@ impl World {
             .spawn()
             .unwrap();
         self.daemon = Some(child);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !matches!(self.ask("GET", "/_ping", None), Ok((200, _))) {
             let ended = self.daemon.as_mut().unwrap().try_wait().unwrap();
             assert!(ended.is_none(), "the daemon has ended: {ended:?}\n{}", self.log());
@@ -193,8 +193,8 @@ impl World {
     }
 
     /// Whether the daemon crashed at the armed point.
-    pub fn has_crashed(&mut self, patience: Duration) -> bool {
-        let deadline = Instant::now() + patience;
+    pub fn has_crashed(&mut self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         let ended = loop {
             match self.daemon.as_mut().unwrap().try_wait().unwrap() {
                 Some(status) => break Some(status),
@@ -209,7 +209,7 @@ impl World {
     /// Sends a request to the daemon's Docker socket and returns the status and body.
     pub fn ask(&self, method: &str, path: &str, body: Option<(&str, &[u8])>) -> io::Result<(u16, Vec<u8>)> {
         let mut stream = UnixStream::connect(self.path().join("run/docker.sock"))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         let (kind, bytes) = body.unwrap_or(("application/json", b""));
         let head = format!(
             "{method} {path} HTTP/1.1\r\nHost: docker\r\nConnection: close\r\nX-Registry-Auth: e30=\r\n\
@@ -218,32 +218,32 @@ impl World {
         );
         stream.write_all(head.as_bytes())?;
         stream.write_all(bytes)?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer)?;
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response)?;
         let cut = || io::Error::from(io::ErrorKind::UnexpectedEof);
-        let end = answer.windows(4).position(|window| window == b"\r\n\r\n").ok_or_else(cut)?;
-        let head = String::from_utf8_lossy(&answer[..end]).to_lowercase();
+        let end = response.windows(4).position(|window| window == b"\r\n\r\n").ok_or_else(cut)?;
+        let head = String::from_utf8_lossy(&response[..end]).to_lowercase();
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).ok_or_else(cut)?;
-        let rest = &answer[end + 4..];
+        let rest = &response[end + 4..];
         let body =
             if head.contains("transfer-encoding: chunked") { chunks(rest).ok_or_else(cut)? } else { rest.into() };
         Ok((status, body))
     }
 
     /// Sends a request that must succeed unless the daemon dies.
-    pub fn request(&self, method: &str, path: &str, body: Option<(&str, &[u8])>) -> Result<Value, Gone> {
-        let (status, answer) =
-            self.ask(method, path, body).map_err(|error| Gone(format!("{method} {path}: {error}")))?;
-        let text = String::from_utf8_lossy(&answer);
+    pub fn request(&self, method: &str, path: &str, body: Option<(&str, &[u8])>) -> Result<Value, DaemonGone> {
+        let (status, response) =
+            self.ask(method, path, body).map_err(|error| DaemonGone(format!("{method} {path}: {error}")))?;
+        let text = String::from_utf8_lossy(&response);
         let is_fine = (200..400).contains(&status) && !text.contains("errorDetail");
-        if !is_fine && self.may_refuse.load(Ordering::Relaxed) {
-            return Err(Gone(format!("{method} {path}: {status} {text}")));
+        if !is_fine && self.may_reject.load(Ordering::Relaxed) {
+            return Err(DaemonGone(format!("{method} {path}: {status} {text}")));
         }
         assert!(is_fine, "{method} {path}: {status} {text}\n{}", self.log());
-        Ok(serde_json::from_slice(&answer).unwrap_or(Value::Null))
+        Ok(serde_json::from_slice(&response).unwrap_or(Value::Null))
     }
 
-    pub fn post(&self, path: &str, body: &Value) -> Result<Value, Gone> {
+    pub fn post(&self, path: &str, body: &Value) -> Result<Value, DaemonGone> {
         let text = body.to_string();
         let body = (!body.is_null()).then_some(("application/json", text.as_bytes()));
         self.request("POST", path, body)
@@ -266,8 +266,8 @@ impl World {
     }
 
     /// Takes a snapshot once the host has settled.
-    pub fn at_rest(&mut self) -> Seen {
-        let deadline = Instant::now() + PATIENCE;
+    pub fn at_rest(&mut self) -> HostSnapshot {
+        let deadline = Instant::now() + TIMEOUT;
         let mut before = self.see();
         loop {
             std::thread::sleep(REST);
@@ -281,8 +281,8 @@ impl World {
     }
 
     /// Waits until the host matches one of these snapshots.
-    pub fn becomes(&mut self, expected: &[&Seen], patience: Duration) -> Result<(), Seen> {
-        let deadline = Instant::now() + patience;
+    pub fn becomes(&mut self, expected: &[&HostSnapshot], timeout: Duration) -> Result<(), HostSnapshot> {
+        let deadline = Instant::now() + timeout;
         loop {
             let now = self.see();
             if expected.iter().any(|seen| **seen == now) {
@@ -296,8 +296,8 @@ impl World {
     }
 
     /// Takes a snapshot of the host, from the daemon's API, the kernel and the disk.
-    pub fn see(&mut self) -> Seen {
-        let mut seen = Seen::default();
+    pub fn see(&mut self) -> HostSnapshot {
+        let mut seen = HostSnapshot::default();
         self.see_answers(&mut seen);
         self.see_files(&mut seen);
         let mounts = fs::read_to_string("/proc/thread-self/mountinfo").unwrap();
@@ -335,11 +335,11 @@ impl World {
         seen
     }
 
-    fn see_answers(&self, seen: &mut Seen) {
+    fn see_answers(&self, seen: &mut HostSnapshot) {
         for container in self.get("/containers/json?all=1").as_array().unwrap() {
             let id = container["Id"].as_str().unwrap();
-            let Ok((200, answer)) = self.ask("GET", &format!("/containers/{id}/json"), None) else { continue };
-            let found: Value = serde_json::from_slice(&answer).unwrap();
+            let Ok((200, response)) = self.ask("GET", &format!("/containers/{id}/json"), None) else { continue };
+            let found: Value = serde_json::from_slice(&response).unwrap();
             let networks: Vec<&String> =
                 found["NetworkSettings"]["Networks"].as_object().map(|all| all.keys().collect()).unwrap_or_default();
             seen.add(format!(
@@ -358,7 +358,7 @@ impl World {
         }
     }
 
-    fn see_files(&self, seen: &mut Seen) {
+    fn see_files(&self, seen: &mut HostSnapshot) {
         let mut left = vec![self.path().join("state"), self.path().join("run")];
         while let Some(directory) = left.pop() {
             for entry in fs::read_dir(&directory).into_iter().flatten().filter_map(Result::ok) {
@@ -417,11 +417,11 @@ impl Drop for World {
 
 /// A snapshot of a host: one line per object, with a count. Generated names are omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Seen(BTreeMap<String, u32>);
+pub struct HostSnapshot(BTreeMap<String, u32>);
 
-impl Seen {
+impl HostSnapshot {
     fn add(&mut self, line: String) {
-        *self.0.entry(without_drawn(&line)).or_default() += 1;
+        *self.0.entry(without_generated_ids(&line)).or_default() += 1;
     }
 
     /// Whether nothing is left from the last run of a stopped container.
@@ -464,7 +464,7 @@ impl fmt::Display for Difference {
 }
 
 /// Masks addresses and ids of twelve or more digits, which differ on every run.
-fn without_drawn(line: &str) -> String {
+fn without_generated_ids(line: &str) -> String {
     let mut plain = String::new();
     let is_part = |character: char| character.is_ascii_hexdigit() || character == '.';
     let mut rest = line;

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::sync::mpsc;
 
-use stack_testkit::namespaced::{NamespacedCluster, PATIENCE, text};
+use stack_testkit::namespaced::{NamespacedCluster, TIMEOUT, text};
 
 use crate::clock::Clock;
 use crate::cluster;
@@ -113,7 +113,7 @@ fn bucket_works_with_a_write_only_key_that_no_service_has() {
         format!("{{schedule: '@daily', to: 's3://bucket/shop', endpoint: 'http://{address}', credentials: key}}");
     deploy(&cluster, &format!("volumes: {{rows: {{x-stack-backup: {backup}}}}}\nsecrets: {{key: {{file: key}}}}\n"));
     back_up(&cluster, &clock, 0);
-    let upload = uploads.recv_timeout(PATIENCE).unwrap();
+    let upload = uploads.recv_timeout(TIMEOUT).unwrap();
     assert!(upload.starts_with("PUT /bucket/shop/shop_rows-") && upload.contains("Credential=writer"), "{upload}");
     cluster.down();
 }
@@ -210,8 +210,8 @@ fn a_destroyed_host_returns_with_its_rows_and_images_from_encrypted_backups() {
         let file = database("one", &format!("volumes: {{rows: {{x-stack-backup: {backup}}}}}\n"));
         cluster.stack(&["deploy", &cluster.file("shop.yml", &file)])
     };
-    let refused = text(&deploy(&Path::new(&identity).join("below-a-file"), "true"));
-    assert!(refused.contains("cannot back up volume `rows`"), "{refused}");
+    let rejected = text(&deploy(&Path::new(&identity).join("below-a-file"), "true"));
+    assert!(rejected.contains("cannot back up volume `rows`"), "{rejected}");
     assert!(deploy(&backups, "cp /data/rows /data/dump").status.success());
     write(&cluster, "precious");
     cluster.stack_ok(&["backup", "run", "shop_rows"]);

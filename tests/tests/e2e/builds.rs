@@ -10,8 +10,8 @@ use stack_testkit::registry::Registry;
 use stack_testkit::root::busybox_tar;
 
 use crate::cluster;
+use crate::failures::gateway;
 use crate::forwarder::Forwarder;
-use crate::troubles::gateway;
 
 /// The files of an application that serves a page.
 struct Project<'a> {
@@ -143,15 +143,15 @@ fn another_host_builds_with_images_of_the_cluster() {
     );
     cluster.stack_ok(&["node", "drain", "node1"]);
     let first = project.run(&["deploy"], true);
-    let former = builder(&first);
+    let previous = builder(&first);
     let page = || cluster.wait("the page", || get((cluster.host("node1").address, 8080), "/index.html"));
     let made = page();
 
-    cluster.stack_ok(&["node", "drain", former]);
+    cluster.stack_ok(&["node", "drain", previous]);
     cluster.wait_ready("shop/web", 1);
     project.write("page/index.html", "two\n");
     let changed = project.run(&["deploy"], true);
-    assert_ne!(builder(&changed), former);
+    assert_ne!(builder(&changed), previous);
     assert!(changed.contains("base: nothing has changed"), "{changed}");
     assert_eq!(page(), made.replace("one", "two"), "the same image of `base`");
     cluster.down();
@@ -202,12 +202,12 @@ fn each_host_gets_the_image_of_its_platform() {
     assert!(again.contains("is up to date") && again.contains("web: nothing has changed"), "{again}");
 
     // The other host gets the base images for both platforms from this one.
-    let former = builder(&first);
-    cluster.stack_ok(&["node", "drain", former]);
+    let previous = builder(&first);
+    cluster.stack_ok(&["node", "drain", previous]);
     project.write("page/index.html", "two\n");
     let changed = project.run(&["deploy"], true);
-    assert!(builder(&changed) != former && changed.contains("base: nothing has changed"), "{changed}");
-    cluster.stack_ok(&["node", "activate", former]);
+    assert!(builder(&changed) != previous && changed.contains("base: nothing has changed"), "{changed}");
+    cluster.stack_ok(&["node", "activate", previous]);
     project.serves("two\namd64\n");
     cluster.down();
 }
@@ -313,8 +313,8 @@ fn steps_use_ssh_agents_and_keys_of_the_client() {
     // The user's default agent, which is not running.
     project.write("app.yml", &stack_file.replace("context: .,", "context: ., ssh: default, no_cache: true,"));
     let file = project.directory.join("app.yml").display().to_string();
-    let refused = cluster.command(&["build", &file]).env_remove("SSH_AUTH_SOCK").output().expect("run");
-    assert!(!refused.status.success() && text(&refused).contains("SSH_AUTH_SOCK is not set"), "{}", text(&refused));
+    let rejected = cluster.command(&["build", &file]).env_remove("SSH_AUTH_SOCK").output().expect("run");
+    assert!(!rejected.status.success() && text(&rejected).contains("SSH_AUTH_SOCK is not set"), "{}", text(&rejected));
     cluster.down();
 }
 

@@ -71,9 +71,9 @@ fn cluster_is_created_and_joined_manually() {
     assert_eq!(roles.iter().filter(|role| **role == "controller").count(), 2, "{nodes:#}");
 
     // Networks inherit the cluster's default unless they override it.
-    for (name, said, encrypted) in [("sealed", None, true), ("open", Some("--encrypted=false"), false)] {
+    for (name, output, encrypted) in [("sealed", None, true), ("open", Some("--encrypted=false"), false)] {
         let mut create = vec!["network", "create", name];
-        create.extend(said);
+        create.extend(output);
         on_ok(&cluster, "node1", &create);
         let network = json(&on_ok(&cluster, "node1", &["network", "inspect", name]));
         assert_eq!(network["encrypted"], encrypted, "{network:#}");
@@ -86,10 +86,10 @@ fn cluster_is_created_and_joined_manually() {
     on_ok(&cluster, "node1", &["node", "rm", "--force", "node2"]);
     wipe(&cluster, "node2");
     let file = cluster.file("old", &old);
-    let refused = on(&cluster, "node2", &["cluster", "join", "--token-file", &file, &address("node1")]);
-    assert_eq!(refused.status.code(), Some(1), "{}", text(&refused));
-    assert!(text(&refused).contains("has been rotated"), "{}", text(&refused));
-    assert!(!text(&refused).contains(old.trim()), "a token is no text for logs");
+    let rejected = on(&cluster, "node2", &["cluster", "join", "--token-file", &file, &address("node1")]);
+    assert_eq!(rejected.status.code(), Some(1), "{}", text(&rejected));
+    assert!(text(&rejected).contains("has been rotated"), "{}", text(&rejected));
+    assert!(!text(&rejected).contains(old.trim()), "a token is no text for logs");
     let file = cluster.file("new", &new);
     on_ok(&cluster, "node2", &["cluster", "join", "--token-file", &file, &address("node1")]);
     cluster.down();
@@ -201,8 +201,8 @@ services:
     );
     cluster.stack_ok(&["deploy", &file]);
     cluster.wait("all lines", || {
-        let said = cluster.stack_ok(&["logs", "talk"]);
-        if said.matches("late 3").count() == 2 { Ok(()) } else { Err(said) }
+        let message = cluster.stack_ok(&["logs", "talk"]);
+        if message.matches("late 3").count() == 2 { Ok(()) } else { Err(message) }
     });
     let all = cluster.stack_ok(&["logs", "talk", "--format", "json"]);
     let times: Vec<u64> = all.lines().map(|line| json(line)["time_nanoseconds"].as_u64().expect("a time")).collect();
@@ -270,17 +270,18 @@ services:
     cluster.stack_ok(&["deploy", &file]);
     let long = format!("{}7", "0".repeat(39_999));
     cluster.wait("all lines", || {
-        let said = cluster.stack_ok(&["logs", "talk", "--no-prefix"]);
-        let mut lines: Vec<&str> = said.lines().collect();
+        let output = cluster.stack_ok(&["logs", "talk", "--no-prefix"]);
+        let mut lines: Vec<&str> = output.lines().collect();
         lines.sort_unstable();
         if lines == [long.as_str(), "said"] { Ok(()) } else { Err(format!("{} lines", lines.len())) }
     });
     let records = cluster.stack_ok(&["logs", "talk", "--format", "json"]);
     assert_eq!(records.lines().filter(|line| json(line)["partial"] == true).count(), 2, "it is kept in three records");
     cluster.wait("it is told that nobody takes it", || {
-        let told = cluster.stack(&["doctor"]);
-        let told = String::from_utf8_lossy(&told.stdout).into_owned() + &String::from_utf8_lossy(&told.stderr);
-        if told.contains("log forwarding is failing: dial unix://") { Ok(()) } else { Err(told) }
+        let reported = cluster.stack(&["doctor"]);
+        let reported =
+            String::from_utf8_lossy(&reported.stdout).into_owned() + &String::from_utf8_lossy(&reported.stderr);
+        if reported.contains("log forwarding is failing: dial unix://") { Ok(()) } else { Err(reported) }
     });
     let listener = std::os::unix::net::UnixListener::bind(&socket).expect("a socket");
     let (stream, _) = listener.accept().expect("a sender");
@@ -296,10 +297,10 @@ services:
         "wrong.yml",
         "name: wrong\nservices:\n  app:\n    image: busybox:test\n    command: [sleep, \"1000\"]\n    logging: {driver: syslog, options: {colour: red}}\n",
     );
-    let refused = cluster.stack(&["deploy", &file]);
-    let told = String::from_utf8_lossy(&refused.stderr).into_owned() + &String::from_utf8_lossy(&refused.stdout);
-    assert_eq!(refused.status.code(), Some(4), "{told}");
-    assert!(told.contains("unknown log opt 'colour' for syslog log driver"), "{told}");
+    let rejected = cluster.stack(&["deploy", &file]);
+    let reported = String::from_utf8_lossy(&rejected.stderr).into_owned() + &String::from_utf8_lossy(&rejected.stdout);
+    assert_eq!(rejected.status.code(), Some(4), "{reported}");
+    assert!(reported.contains("unknown log opt 'colour' for syslog log driver"), "{reported}");
     cluster.down();
 }
 
@@ -328,18 +329,18 @@ services:
     let before = cluster.wait_ready("first/web", 2);
     cluster.stack_ok(&["deploy", &file("two"), "--detach"]);
     let ids = |tasks: &[Value]| tasks.iter().map(|task| task["id"].to_string()).collect::<Vec<_>>();
-    let (old, mut most) = (ids(&before), 0);
+    let (old, mut max) = (ids(&before), 0);
     cluster.wait("both to be replaced", || {
         let rows = cluster.json(&["ps"]);
         let rows: Vec<Value> = rows.as_array().cloned().unwrap_or_default();
         let ready: Vec<Value> = rows.iter().filter(|row| row["ready"] == true).cloned().collect();
         assert!(ready.len() >= 2, "fewer than wanted: {rows:#?}\n{}", cluster.logs());
-        most = most.max(ready.len());
+        max = max.max(ready.len());
         let left = ids(&ready).iter().filter(|id| old.contains(id)).count();
         if left == 0 && ready.len() == 2 { Ok(()) } else { Err(ready) }
     });
-    let said = cluster.stack_ok(&["logs", "first"]);
-    assert!(said.contains("two"), "{said}");
-    assert!(most <= 3, "one at a time: {most} were ready at once");
+    let output = cluster.stack_ok(&["logs", "first"]);
+    assert!(output.contains("two"), "{output}");
+    assert!(max <= 3, "one at a time: {max} were ready at once");
     cluster.down();
 }

@@ -44,9 +44,9 @@ pub fn inside(task: &Value, command: &[&str]) -> Result<String, String> {
 
 /// Resolves a name from inside a task.
 pub fn addresses(task: &Value, name: &str) -> Result<BTreeSet<IpAddr>, String> {
-    let said = inside(task, &["/bin/busybox", "nslookup", name])?;
-    let answer = said.split_once("\n\n").map_or("", |(_server, answer)| answer);
-    Ok(answer
+    let output = inside(task, &["/bin/busybox", "nslookup", name])?;
+    let response = output.split_once("\n\n").map_or("", |(_server, response)| response);
+    Ok(response
         .lines()
         .filter_map(|line| line.strip_prefix("Address"))
         .filter_map(|line| line.split_whitespace().find_map(|word| word.parse().ok()))

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, PATIENCE, text};
+use stack_testkit::namespaced::{NamespacedCluster, TIMEOUT, text};
 
 use crate::{cluster, disk, web};
 
@@ -31,7 +31,7 @@ fn every_acknowledged_write_survives_the_leader() {
     let first = leader(&cluster);
     let mut acknowledged: BTreeSet<String> = BTreeSet::new();
     let mut after_death = 0;
-    let until = std::time::Instant::now() + PATIENCE;
+    let until = std::time::Instant::now() + TIMEOUT;
     for number in 0.. {
         if number == 10 {
             let daemon = cluster.host(&first).pid.expect("the daemon runs");
@@ -119,11 +119,12 @@ fn full_disk_stops_only_the_controller_and_it_rejoins_when_space_is_freed() {
     };
     cluster.wait("refusal that says why", || {
         let output = ask(&["node", "ls"]);
-        let said = text(&output);
-        if said.contains("the controller of this host is not running") && said.contains("No space left on device") {
+        let message = text(&output);
+        if message.contains("the controller of this host is not running") && message.contains("No space left on device")
+        {
             Ok(())
         } else {
-            Err(said)
+            Err(message)
         }
     });
     assert_eq!(cluster.host("node2").pid, daemon, "{}", cluster.logs());
@@ -171,8 +172,8 @@ fn five_controllers_tolerate_two_failures_and_wait_for_a_quorum() {
     let rest: Vec<String> =
         cluster.hosts().into_iter().map(|host| host.name).filter(|name| *name != leads && name != other).collect();
     end(&rest[2]);
-    let refused = label("two");
-    assert_eq!(refused.status.code(), Some(5), "{}", text(&refused));
+    let rejected = label("two");
+    assert_eq!(rejected.status.code(), Some(5), "{}", text(&rejected));
     cluster.dev(&["restart", &rest[2], "--daemon"]);
     written("three-again");
     for name in [leads.as_str(), other] {
@@ -227,7 +228,7 @@ fn no_command_fails_while_a_controller_restarts_with_longer_timeouts() {
         log.split_once("restarting Raft with longer timeouts")
             .is_some_and(|(_, later)| later.contains("is running again"))
     };
-    let until = std::time::Instant::now() + PATIENCE;
+    let until = std::time::Instant::now() + TIMEOUT;
     let is_over = || has_restarted() || std::time::Instant::now() > until;
     std::thread::scope(|scope| {
         // A daemon that is suspended most of the time responds like a distant one, without needing netem.

@@ -278,8 +278,8 @@ secrets: {{bucket: {{file: ./bucket.txt}}}}
          backup_bucket = 's3://backups/shop'\nbackup_credentials = {credentials:?}\nbackup_endpoint = {endpoint:?}\n"
     );
     let configuration = cluster.host_directory("node1").join("stackd.toml");
-    let former = std::fs::read_to_string(&configuration).expect("the settings");
-    std::fs::write(&configuration, settings + &former).expect("written");
+    let previous = std::fs::read_to_string(&configuration).expect("the settings");
+    std::fs::write(&configuration, settings + &previous).expect("written");
     cluster.dev(&["restart", "node1", "--daemon"]);
     cluster.wait("a backup of the cluster", || {
         let list = ["-fsS", "--aws-sigv4", "aws:amz:us-east-1:s3", "-u", "key:secret"];
@@ -288,7 +288,7 @@ secrets: {{bucket: {{file: ./bucket.txt}}}}
         if found.contains("shop/cluster-") { Ok(()) } else { Err(found) }
     });
 
-    std::fs::write(&configuration, former).expect("written");
+    std::fs::write(&configuration, previous).expect("written");
     std::fs::remove_dir_all(cluster.scratch().join("web")).expect("removed");
     std::fs::remove_file(stack_file).expect("removed");
     cluster.dev(&["kill", "node2"]);

@@ -41,8 +41,8 @@ fn doctor_reports_traffic_blocked_by_a_firewall() {
     assert_eq!((code, failures(&view)), (Some(0), vec![]), "{view:#}");
     // Three hosts give six paths, plus two more between the controller and each other host.
     assert_eq!(view["paths"].as_array().map(Vec::len), Some(6 + 4));
-    let said = cluster.stack_ok(&["doctor"]);
-    assert!(said.contains("all 10 are fine"), "{said}");
+    let message = cluster.stack_ok(&["doctor"]);
+    assert!(message.contains("all 10 are fine"), "{message}");
 
     // One host blocks all overlay traffic, and another lets only small packets through.
     nft(&cluster, "node2", "add table inet fw");
@@ -53,23 +53,23 @@ fn doctor_reports_traffic_blocked_by_a_firewall() {
     nft(&cluster, "node3", "add rule inet fw in udp dport 4792 udp length > 1400 drop");
     let (code, view) = examine();
     let found = failures(&view);
-    let wanted = [
+    let expected = [
         "node1 to node2: networks",
         "node1 to node3: networks",
         "node2 to node3: networks",
         "node3 to node2: networks",
     ];
-    assert_eq!((code, found.as_slice()), (Some(1), wanted.map(str::to_owned).as_slice()), "{view:#}");
+    assert_eq!((code, found.as_slice()), (Some(1), expected.map(str::to_owned).as_slice()), "{view:#}");
     let output = cluster.stack(&["doctor"]);
     assert_eq!(output.status.code(), Some(1));
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    let message = String::from_utf8_lossy(&output.stdout).into_owned();
     let address = |host: &str| cluster.host(host).address.to_string();
-    assert!(said.contains(&format!("open UDP port 4792 on node2 for node1 ({})", address("node1"))), "{said}");
+    assert!(message.contains(&format!("open UDP port 4792 on node2 for node1 ({})", address("node1"))), "{message}");
     assert!(
-        said.contains("packets of 1400 bytes arrive at UDP port 4792, but larger ones up to 1500 do not"),
-        "{said}"
+        message.contains("packets of 1400 bytes arrive at UDP port 4792, but larger ones up to 1500 do not"),
+        "{message}"
     );
-    assert!(said.contains("at most 1350"), "{said}");
+    assert!(message.contains("at most 1350"), "{message}");
 
     // One host that cannot reach a controller, and one that no controller can reach.
     nft(&cluster, "node2", "delete table inet fw");

@@ -135,7 +135,7 @@ fn all_ask(cluster: &NamespacedCluster, clients: &[Value], all: &BTreeSet<IpAddr
     for client in clients {
         for address in all {
             cluster.wait("an answer", || match asked(client, SocketAddr::new(*address, 8080)) {
-                Ok(answer) if answer.contains(SECRET) => Ok(()),
+                Ok(response) if response.contains(SECRET) => Ok(()),
                 other => Err(format!("{} at {address}: {other:?}", client["node"])),
             });
         }
@@ -155,8 +155,8 @@ fn encrypted_network_sends_no_plaintext_between_hosts() {
     let (clients, all) = deployed(&cluster, false, 2);
     let plain = captured(host, || all_ask(&cluster, &clients, &all));
     assert!(has(&plain, SECRET), "{} bytes were captured", plain.len());
-    let refused = cluster.stack(&["deploy", &cluster.file("vault.yml", &file(true))]);
-    assert!(!refused.status.success(), "a network that is in use does not change: {}", text(&refused));
+    let rejected = cluster.stack(&["deploy", &cluster.file("vault.yml", &file(true))]);
+    assert!(!rejected.status.success(), "a network that is in use does not change: {}", text(&rejected));
     cluster.stack_ok(&["rm", "vault"]);
 
     let (clients, all) = deployed(&cluster, true, 2);
@@ -172,8 +172,8 @@ fn encrypted_network_sends_no_plaintext_between_hosts() {
     cluster.dev(&["kill", "node2", "--daemon"]);
     let address = all.first().expect("an address");
     for client in &clients {
-        let answer = asked(client, SocketAddr::new(*address, 8080));
-        assert!(answer.as_ref().is_ok_and(|answer| answer.contains(SECRET)), "{answer:?}");
+        let response = asked(client, SocketAddr::new(*address, 8080));
+        assert!(response.as_ref().is_ok_and(|response| response.contains(SECRET)), "{response:?}");
     }
     cluster.dev(&["restart", "node2", "--daemon"]);
     cluster.wait_ready("vault/web", 2);
@@ -209,9 +209,9 @@ fn talk(address: SocketAddr, stop: &AtomicBool, done: &AtomicUsize) -> Result<()
     while !stop.load(Ordering::Relaxed) {
         let line = number.to_be_bytes();
         stream.write_all(&line).map_err(|error| failed("write", error))?;
-        let mut answer = [0; 8];
-        stream.read_exact(&mut answer).map_err(|error| failed("read", error))?;
-        if answer != line {
+        let mut response = [0; 8];
+        stream.read_exact(&mut response).map_err(|error| failed("read", error))?;
+        if response != line {
             return Err(format!("{address}: another answer than {number}"));
         }
         number += 1;

@@ -63,8 +63,8 @@ fn secret_is_visible_only_to_the_tasks_that_use_it() {
     let secret = cluster.file("password.txt", "correct-horse-battery");
     let shared = cluster.file("shared.txt", "by-hand-7391");
     let stack = cluster.file("files.yml", &file("password.txt"));
-    let refused = cluster.stack(&["deploy", &stack]);
-    let story = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let rejected = cluster.stack(&["deploy", &stack]);
+    let story = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(story.contains("stack secret create"), "{story}");
     cluster.stack_ok(&["secret", "create", "shared", &shared]);
     cluster.stack_ok(&["deploy", &stack]);

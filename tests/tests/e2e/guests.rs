@@ -38,11 +38,11 @@ fn ask(pid: &str, url: &str) -> Result<String, String> {
     let address = match name.parse::<IpAddr>() {
         Ok(address) => address,
         Err(_) => {
-            let said = within(pid, &["nslookup", name])?;
-            let answer = said.split_once("\n\n").map_or("", |(_server, answer)| answer);
-            let mut lines = answer.lines().filter_map(|line| line.strip_prefix("Address"));
+            let output = within(pid, &["nslookup", name])?;
+            let response = output.split_once("\n\n").map_or("", |(_server, response)| response);
+            let mut lines = response.lines().filter_map(|line| line.strip_prefix("Address"));
             let found = lines.find_map(|line| line.split_whitespace().find_map(|word| word.parse().ok()));
-            found.ok_or_else(|| format!("no address: {said}"))?
+            found.ok_or_else(|| format!("no address: {output}"))?
         }
     };
     within(pid, &["wget", "-q", "-O", "-", &format!("http://{address}:8080/")])
@@ -100,11 +100,11 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
     let cluster = cluster(3, 1, &[]);
     let create = ["network", "create", "-d", "overlay", "--attachable", "--subnet", "10.77.0.0/24"];
     // Only a controller can create it.
-    let refused = fails(&cluster, "node2", &[&create[..], &["shared"]].concat());
-    assert!(refused.contains("Worker nodes can't be used to view or modify cluster state"), "{refused}");
+    let rejected = fails(&cluster, "node2", &[&create[..], &["shared"]].concat());
+    assert!(rejected.contains("Worker nodes can't be used to view or modify cluster state"), "{rejected}");
     fine(&cluster, "node1", &[&create[..], &["shared"]].concat());
-    let refused = fails(&cluster, "node1", &[&create[..], &["shared"]].concat());
-    assert!(refused.contains("network with name shared already exists"), "{refused}");
+    let rejected = fails(&cluster, "node1", &[&create[..], &["shared"]].concat());
+    assert!(rejected.contains("network with name shared already exists"), "{rejected}");
     let path = cluster.file("shop.yml", FILE);
     cluster.stack_ok(&["deploy", &path]);
     cluster.wait_ready("shop/web", 2);
@@ -122,7 +122,7 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
 
     let one = serve(&cluster, "node1", "one", &["--network-alias", "first"]);
     let two = serve(&cluster, "node2", "two", &["--ip", "10.77.0.200"]);
-    for (host, from, url, said) in [
+    for (host, from, url, output) in [
         ("node1", "one", "http://two:8080/", "two"),
         ("node2", "two", "http://one:8080/", "one"),
         ("node2", "two", "http://first:8080/", "one"),
@@ -132,14 +132,14 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
         ("node2", "two", "http://web.shop:8080/", "from-the-stack"),
     ] {
         cluster.wait(&format!("{from} to reach {url}"), || match page(&cluster, host, from, url) {
-            Ok(answer) if answer == said => Ok(()),
+            Ok(response) if response == output => Ok(()),
             other => Err(format!("{other:?}")),
         });
     }
     // A task can resolve them too.
     let pid = asks[0]["pid"].as_i64().expect("it runs").to_string();
     cluster.wait("a task to reach a container", || match ask(&pid, "http://two:8080/") {
-        Ok(answer) if answer == "two" => Ok(()),
+        Ok(response) if response == "two" => Ok(()),
         other => Err(format!("{other:?}")),
     });
     let found = guests(&cluster);
@@ -151,24 +151,24 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
     assert!(document[0]["Peers"].as_array().is_some_and(|peers| peers.len() >= 2), "{document:#}");
     let format = "{{(index .NetworkSettings.Networks \"shared\").IPAddress}}";
     assert_eq!(fine(&cluster, "node2", &["inspect", "--format", format, "two"]).trim(), "10.77.0.200");
-    let refused = fails(&cluster, "node1", &["network", "rm", "shared"]);
-    assert!(refused.contains("network"), "{refused}");
-    let refused = fails(
+    let rejected = fails(&cluster, "node1", &["network", "rm", "shared"]);
+    assert!(rejected.contains("network"), "{rejected}");
+    let rejected = fails(
         &cluster,
         "node3",
         &["run", "--rm", "--network", "shared", "--ip", "10.77.0.200", "busybox:test", "true"],
     );
-    assert!(refused.contains("Address already in use"), "{refused}");
+    assert!(rejected.contains("Address already in use"), "{rejected}");
     // A network that is not attachable.
     cluster.stack_ok(&["network", "create", "closed"]);
-    let refused = fails(&cluster, "node2", &["run", "--rm", "--network", "closed", "busybox:test", "true"]);
-    assert!(refused.contains("Could not attach to network closed"), "{refused}");
-    assert!(refused.contains("not manually attachable"), "{refused}");
+    let rejected = fails(&cluster, "node2", &["run", "--rm", "--network", "closed", "busybox:test", "true"]);
+    assert!(rejected.contains("Could not attach to network closed"), "{rejected}");
+    assert!(rejected.contains("not manually attachable"), "{rejected}");
 
     // Restarting a host's daemon loses nothing.
     cluster.dev(&["restart", "node2", "--daemon"]);
     cluster.wait("the host to answer again", || match page(&cluster, "node2", "two", "http://one:8080/") {
-        Ok(answer) if answer == "one" => Ok(()),
+        Ok(response) if response == "one" => Ok(()),
         other => Err(format!("{other:?}")),
     });
     assert_eq!(page(&cluster, "node1", "one", "http://two:8080/").as_deref(), Ok("two"));
@@ -182,12 +182,12 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
     });
     fine(&cluster, "node2", &["network", "connect", "--alias", "again", "shared", "two"]);
     cluster.wait("the container by its new alias", || match page(&cluster, "node1", "one", "http://again:8080/") {
-        Ok(answer) if answer == "two" => Ok(()),
+        Ok(response) if response == "two" => Ok(()),
         other => Err(format!("{other:?}")),
     });
     fine(&cluster, "node2", &["rename", "two", "zwei"]);
     cluster.wait("the container by its new name", || match page(&cluster, "node1", "one", "http://zwei:8080/") {
-        Ok(answer) if answer == "two" => Ok(()),
+        Ok(response) if response == "two" => Ok(()),
         other => Err(format!("{other:?}")),
     });
 

@@ -212,8 +212,8 @@ fn starting_daemon_never_claims_to_be_outside_its_cluster() {
         let restart = scope.spawn(|| cluster.dev(&["restart", "node1", "--daemon"]));
         while !restart.is_finished() {
             let mut command = cluster.command(&["node", "ls"]);
-            let said = text(&command.env("STACK_SOCKET", &socket).output().expect("stack runs"));
-            assert!(!said.contains("not in a cluster"), "{said}");
+            let output = text(&command.env("STACK_SOCKET", &socket).output().expect("stack runs"));
+            assert!(!output.contains("not in a cluster"), "{output}");
         }
     });
     cluster.down();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use stack_api::session::{AssignmentQuery, AssignmentResponse};
 use stack_api::{Client, ClientError, Endpoint, ErrorCode, Identity, routes};
-use stack_controller::identity::{Authority, Subject, authority::new_key};
+use stack_controller::identity::{CertificateAuthority, Subject, authority::new_key};
 use stack_model::{NodeId, NodeRole};
 use stack_testkit::namespaced::{NamespacedCluster, programs, text};
 
@@ -93,7 +93,7 @@ fn expired(cluster: &NamespacedCluster, host: &str) -> Identity {
         }
     }
     let key = format!("-----BEGIN PRIVATE KEY-----{}-----END PRIVATE KEY-----\n", key.expect("the authority's key"));
-    let authority = Authority::load(&own.ca_certificate, &key, cluster_id).expect("the authority");
+    let authority = CertificateAuthority::load(&own.ca_certificate, &key, cluster_id).expect("the authority");
     let (key, request) = new_key().expect("a key");
     let subject = Subject::Node { id: node, role: NodeRole::Worker };
     let then = time::OffsetDateTime::now_utc() - time::Duration::hours(2);
@@ -150,18 +150,18 @@ fn unauthorized_clients_and_nodes_are_denied_and_logged() {
     };
     match ask(&own) {
         Err(ClientError::Refused(body)) => assert_eq!(body.code, ErrorCode::Forbidden, "{body:?}"),
-        answer => panic!("not refused: {answer:?}"),
+        response => panic!("not refused: {response:?}"),
     }
     logged(&cluster, "assignment");
 
     // A node may not deploy.
     let client = Client::new(Endpoint::Controllers(vec![address]), Some(&own)).expect("a client");
-    let answer = runtime.block_on(client.invoke::<Value>(routes::STACKS, &[], Duration::from_secs(30)));
-    assert!(matches!(&answer, Err(ClientError::Refused(body)) if body.code == ErrorCode::Forbidden), "{answer:?}");
+    let response = runtime.block_on(client.invoke::<Value>(routes::STACKS, &[], Duration::from_secs(30)));
+    assert!(matches!(&response, Err(ClientError::Refused(body)) if body.code == ErrorCode::Forbidden), "{response:?}");
 
     // Nor may it read metrics.
-    let answer = runtime.block_on(client.stream(routes::METRICS, &[], None::<&()>)).err();
-    assert!(matches!(&answer, Some(ClientError::Refused(body)) if body.code == ErrorCode::Forbidden), "{answer:?}");
+    let response = runtime.block_on(client.stream(routes::METRICS, &[], None::<&()>)).err();
+    assert!(matches!(&response, Some(ClientError::Refused(body)) if body.code == ErrorCode::Forbidden), "{response:?}");
 
     // Neither may a client without a certificate.
     let url = format!("https://{controller}/metrics");
@@ -169,24 +169,24 @@ fn unauthorized_clients_and_nodes_are_denied_and_logged() {
         .args(["--insecure", "--silent", "--show-error", "--max-time", "60", "--write-out", " %{http_code}", &url])
         .output()
         .expect("curl runs");
-    let answer = text(&output);
-    assert!(answer.contains("certificate is required") && answer.contains(" 401"), "{answer}");
+    let response = text(&output);
+    assert!(response.contains("certificate is required") && response.contains(" 401"), "{response}");
 
     // A certificate from another cluster's CA fails the handshake.
     let foreign = crate::cluster(1, 1, &[]);
     let (_, theirs) = identity(&foreign, "node1");
     let (_, ours) = identity(&cluster, "node2");
     let mixed = Identity { ca_certificate: ours.ca_certificate, ..theirs };
-    let answer = ask(&mixed);
-    assert!(matches!(&answer, Err(ClientError::Unreachable { .. })), "{answer:?}");
+    let response = ask(&mixed);
+    assert!(matches!(&response, Err(ClientError::Unreachable { .. })), "{response:?}");
     logged(&cluster, "handshake");
     foreign.down();
 
     // An expired certificate from this cluster's CA is accepted only for renewal.
-    let answer = ask(&expired(&cluster, "node2"));
+    let response = ask(&expired(&cluster, "node2"));
     assert!(
-        matches!(&answer, Err(ClientError::Refused(body)) if body.code == ErrorCode::Unauthenticated),
-        "{answer:?}"
+        matches!(&response, Err(ClientError::Refused(body)) if body.code == ErrorCode::Unauthenticated),
+        "{response:?}"
     );
     logged(&cluster, "has ended");
     drop(lone);
@@ -224,8 +224,8 @@ fn every_host_serves_metrics_to_operators() {
         // The same on the host itself, for any user with access to its socket.
         let socket = Endpoint::Socket(cluster.host(host).stackd_socket);
         let local = Client::new(socket, None).expect("a client");
-        let answer = runtime.block_on(local.stream(routes::METRICS, &[], None::<&()>));
-        assert!(answer.is_ok(), "{host}: {:?}", answer.err());
+        let response = runtime.block_on(local.stream(routes::METRICS, &[], None::<&()>));
+        assert!(response.is_ok(), "{host}: {:?}", response.err());
     }
     cluster.down();
 }
@@ -243,10 +243,10 @@ fn host_with_a_cloned_disk_is_rejected_and_reported() {
     std::fs::remove_dir_all(&copy).expect("removed");
     let copied = Command::new("cp").arg("--archive").args([&original, &copy]).status().expect("cp runs");
     assert!(copied.success());
-    let readiness = |wanted: &str| {
-        cluster.wait(wanted, || {
+    let readiness = |expected: &str| {
+        cluster.wait(expected, || {
             let nodes = cluster.json(&["node", "ls"]);
-            let is_so = |node: &Value| node["name"] == "node3" && node["readiness"] == wanted;
+            let is_so = |node: &Value| node["name"] == "node3" && node["readiness"] == expected;
             if nodes.as_array().is_some_and(|nodes| nodes.iter().any(is_so)) { Ok(()) } else { Err(nodes) }
         });
     };
@@ -258,17 +258,17 @@ fn host_with_a_cloned_disk_is_rejected_and_reported() {
     let socket = cluster.host("node4").stackd_socket;
     cluster.wait("refusal that says why", || {
         let mut command = cluster.command(&["node", "ls"]);
-        let said = text(&command.env("STACK_SOCKET", &socket).output().expect("stack runs"));
-        if said.contains("the cluster rejects this host") && said.contains("a copy of its disk") {
+        let message = text(&command.env("STACK_SOCKET", &socket).output().expect("stack runs"));
+        if message.contains("the cluster rejects this host") && message.contains("a copy of its disk") {
             Ok(())
         } else {
-            Err(said)
+            Err(message)
         }
     });
     cluster.wait("finding", || {
         let output = cluster.stack(&["doctor"]);
-        let said = text(&output);
-        if said.contains("has a copy of this host's disk") { Ok(()) } else { Err(said) }
+        let message = text(&output);
+        if message.contains("has a copy of this host's disk") { Ok(()) } else { Err(message) }
     });
     // Its tasks run elsewhere, without duplicates.
     let tasks = cluster.wait_ready("shop/web", 4);
@@ -297,9 +297,9 @@ fn removed_host_retries_with_backoff() {
     // Its backoff grows until two consecutive rejections are seconds apart.
     cluster.wait("a pause of two seconds", || {
         let log = log("node1");
-        let refused: Vec<f64> =
+        let rejected: Vec<f64> =
             log.lines().filter(|line| line.contains("not a member")).filter_map(second_of_the_day).collect();
-        if refused.windows(2).any(|pair| pair[1] - pair[0] >= 2.0) { Ok(()) } else { Err(refused.len()) }
+        if rejected.windows(2).any(|pair| pair[1] - pair[0] >= 2.0) { Ok(()) } else { Err(rejected.len()) }
     });
     cluster.down();
 }

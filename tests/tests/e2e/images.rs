@@ -8,8 +8,8 @@ use stack_testkit::registry::Registry;
 use stack_testkit::root::{busybox_tar, busybox_tar_file};
 
 use crate::cluster;
+use crate::failures::gateway;
 use crate::forwarder::Forwarder;
-use crate::troubles::gateway;
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
@@ -111,8 +111,8 @@ fn deploy(cluster: &NamespacedCluster, image: &str) -> (bool, String) {
 }
 
 fn assert_deploy(cluster: &NamespacedCluster, image: &str, succeeds: bool, part: &str) {
-    let (success, said) = deploy(cluster, image);
-    assert!(success == succeeds && said.contains(part), "{image}, expected `{part}`: {said}");
+    let (success, output) = deploy(cluster, image);
+    assert!(success == succeeds && output.contains(part), "{image}, expected `{part}`: {output}");
 }
 
 #[test]

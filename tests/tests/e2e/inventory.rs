@@ -101,9 +101,9 @@ secrets: {key: {file: ./key}}
     ];
     let edits = ["shop_db", "blog_web"]
         .map(|name| docker(&cluster, "node1", &["service", "update", "-d", "--env-add", "A=1", name]));
-    for refused in would_end_them.map(|arguments| on(&cluster, "node1", arguments)).iter().chain(&edits) {
-        let names_it = text(refused).contains("is newer than the restored backup");
-        assert!(!refused.status.success() && names_it, "{}", text(refused));
+    for rejected in would_end_them.map(|arguments| on(&cluster, "node1", arguments)).iter().chain(&edits) {
+        let names_it = text(rejected).contains("is newer than the restored backup");
+        assert!(!rejected.status.success() && names_it, "{}", text(rejected));
     }
     assert_eq!(tasks(), before);
     assert_eq!(rows(&cluster), "precious");
@@ -152,8 +152,8 @@ fn a_task_finds_its_volume_or_waits() {
         .wait("no container", || Some(()).filter(|()| docker(&["ps", "-aq"]).stdout.is_empty()).ok_or("one is left"));
     assert!(docker(&["volume", "prune", "-af"]).status.success());
     assert!(text(&docker(&["volume", "rm", "shop_rows"])).contains("in use by a deployed service"));
-    let refused = text(&cluster.stack(&["node", "rm", "node2"]));
-    assert!(refused.contains("only copy of these volumes: shop_rows"), "{refused}");
+    let rejected = text(&cluster.stack(&["node", "rm", "node2"]));
+    assert!(rejected.contains("only copy of these volumes: shop_rows"), "{rejected}");
     let per_replica = cluster.file("shop.yml", &database("one", "volumes: {rows: {x-stack-per-replica: true}}\n"));
     assert!(text(&cluster.stack(&["deploy", &per_replica])).contains("its data is in shop_rows"));
     let file = cluster.file("shop.yml", &database("one", VOLUME));

@@ -53,9 +53,9 @@ fn services_start_in_dependency_order_and_run_their_hooks() {
     let output = cluster.stack(&["deploy", &broken, "--timeout", "8s"]);
     assert!(!output.status.success());
     cluster.wait("the failure", || {
-        let told = cluster.stack_ok(&["ps", "shop", "--format", "json"]);
-        let is_told = told.contains("`post_start`: `sh -c exit 7` ended with exit code 7");
-        if is_told { Ok(()) } else { Err(told) }
+        let reported = cluster.stack_ok(&["ps", "shop", "--format", "json"]);
+        let is_told = reported.contains("`post_start`: `sh -c exit 7` ended with exit code 7");
+        if is_told { Ok(()) } else { Err(reported) }
     });
     assert_eq!(hooks(&cluster).as_deref(), Ok("started\nstopping\n"), "the old one was told before its end");
     cluster.stack_ok(&["rm", "shop"]);

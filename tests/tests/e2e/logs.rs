@@ -5,7 +5,7 @@ use std::process::{Child, Stdio};
 use std::sync::mpsc;
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, PATIENCE, text};
+use stack_testkit::namespaced::{NamespacedCluster, TIMEOUT, text};
 
 use crate::cluster;
 
@@ -36,8 +36,8 @@ fn through(cluster: &NamespacedCluster, host: &str) {
 
 fn wait_for_ends(cluster: &NamespacedCluster, count: usize) {
     cluster.wait("everything to be said", || {
-        let said = cluster.stack_ok(&["logs", "talk", "-n", "1"]);
-        if said.matches("the end").count() == count { Ok(()) } else { Err(said) }
+        let output = cluster.stack_ok(&["logs", "talk", "-n", "1"]);
+        if output.matches("the end").count() == count { Ok(()) } else { Err(output) }
     });
 }
 
@@ -50,17 +50,17 @@ fn a_long_log_arrives_whole_through_every_controller() {
     wait_for_ends(&cluster, 1);
     for host in ["node1", "node2", "node3"] {
         through(&cluster, host);
-        let said = cluster.stack_ok(&["--context", host, "logs", "talk/app", "--no-prefix"]);
-        let numbers = said.lines().filter_map(|line| line.split(' ').next()?.parse::<u32>().ok());
-        assert!(numbers.eq(1..=lines), "{} lines through {host}", said.lines().count());
+        let output = cluster.stack_ok(&["--context", host, "logs", "talk/app", "--no-prefix"]);
+        let numbers = output.lines().filter_map(|line| line.split(' ').next()?.parse::<u32>().ok());
+        assert!(numbers.eq(1..=lines), "{} lines through {host}", output.lines().count());
     }
     cluster.down();
 }
 
 /// A `stack logs` process whose output is never read.
-struct StandsStill(Child);
+struct StalledReader(Child);
 
-impl Drop for StandsStill {
+impl Drop for StalledReader {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -74,18 +74,18 @@ fn stalled_readers_do_not_affect_others() {
     let file = cluster.file("talk.yml", &talker(lines, 1000, replicas));
     cluster.stack_ok(&["deploy", &file]);
     wait_for_ends(&cluster, 20);
-    let still: Vec<StandsStill> = (0..4)
+    let still: Vec<StalledReader> = (0..4)
         .map(|number| {
             let follow = if number % 2 == 0 { &["logs", "talk"][..] } else { &["logs", "talk", "-f"] };
             let child = cluster.command(follow).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("runs");
-            StandsStill(child)
+            StalledReader(child)
         })
         .collect();
     for host in ["node1", "node2", "node3"] {
         through(&cluster, host);
-        let said = cluster.stack_ok(&["--context", host, "logs", "talk"]);
-        assert_eq!(said.matches("| the end").count(), 20);
-        assert_eq!(said.lines().count(), 20 * 3001, "through {host}");
+        let output = cluster.stack_ok(&["--context", host, "logs", "talk"]);
+        assert_eq!(output.matches("| the end").count(), 20);
+        assert_eq!(output.lines().count(), 20 * 3001, "through {host}");
         assert!(cluster.stack_ok(&["--context", host, "image", "ls"]).contains("busybox"));
     }
     drop(still);
@@ -121,17 +121,17 @@ services:
 "#,
     );
     cluster.stack_ok(&["deploy", &file]);
-    let mut follower = StandsStill(
+    let mut follower = StalledReader(
         cluster.command(&["logs", "again/app", "-f", "--no-prefix"]).stdout(Stdio::piped()).spawn().expect("runs"),
     );
     let lines = lines_of(&mut follower.0);
-    let mut seen = vec![lines.recv_timeout(PATIENCE).expect("the first line")];
+    let mut seen = vec![lines.recv_timeout(TIMEOUT).expect("the first line")];
     for restarts in 1..=2 {
         let task = cluster.wait_ready("again/app", 1).remove(0);
         assert_eq!(task["restarts"], restarts - 1, "{task:#}");
         let pid = i32::try_from(task["pid"].as_i64().expect("it runs")).expect("a pid");
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL).expect("killed");
-        seen.push(lines.recv_timeout(PATIENCE).expect("a line of the next container"));
+        seen.push(lines.recv_timeout(TIMEOUT).expect("a line of the next container"));
         cluster.wait("it to be ready again", || {
             let tasks = cluster.tasks("again/app");
             if tasks[0]["ready"] == true && tasks[0]["restarts"] == restarts { Ok(()) } else { Err(tasks) }
@@ -161,8 +161,8 @@ fn cluster_is_readable_without_a_quorum() {
     let note = "the controllers have no quorum: node2, node3 cannot be reached; showing the last known state";
     // A leader's lease remains valid briefly after it loses the quorum.
     cluster.wait("the majority to be missed", || {
-        let told = text(&on_left(&["ls"]));
-        if told.contains(note) { Ok(()) } else { Err(told) }
+        let reported = text(&on_left(&["ls"]));
+        if reported.contains(note) { Ok(()) } else { Err(reported) }
     });
     for arguments in [
         &["ps"][..],
@@ -179,11 +179,11 @@ fn cluster_is_readable_without_a_quorum() {
         let code = if arguments == ["doctor"] { 1 } else { 0 };
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", text(&output));
         assert!(!output.stdout.is_empty(), "{arguments:?}: {}", text(&output));
-        let told = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(told.matches(note).count(), 1, "{arguments:?}: {told}");
+        let reported = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(reported.matches(note).count(), 1, "{arguments:?}: {reported}");
     }
-    let refused = on_left(&["scale", "talk/app=1", "--detach"]);
-    assert_eq!(refused.status.code(), Some(5), "{}", text(&refused));
+    let rejected = on_left(&["scale", "talk/app=1", "--detach"]);
+    assert_eq!(rejected.status.code(), Some(5), "{}", text(&rejected));
     cluster.down();
 }
 

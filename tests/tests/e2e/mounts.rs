@@ -43,8 +43,8 @@ impl Project {
 
     fn wait_for(&self, arguments: &[&str], part: &str) {
         self.0.wait(part, || {
-            let said = text(&self.0.stack(arguments));
-            if said.contains(part) { Ok(()) } else { Err(said) }
+            let output = text(&self.0.stack(arguments));
+            if output.contains(part) { Ok(()) } else { Err(output) }
         });
     }
 }
@@ -69,8 +69,8 @@ fn shipped_files_are_updated_around_the_data_of_the_container() {
     );
     let plan = project.run("plan");
     assert!(["mount ~/keys", "    edited", "config b.sh"].iter().all(|line| plan.contains(line)), "{plan}");
-    let said = project.run("deploy");
-    assert!(!said.to_lowercase().contains("warning") && !said.contains("note"), "{said}");
+    let output = project.run("deploy");
+    assert!(!output.to_lowercase().contains("warning") && !output.contains("note"), "{output}");
     assert!(project.run("plan").contains("no change"));
     assert_eq!(project.sh("web", "/a.sh; /app/b.sh; /hooks/c.sh; /app/d.sh"), "ran".repeat(4));
     assert_eq!(project.sh("user", "cat /keys/id; /keys/hooks/c.sh"), "1ran");
@@ -83,10 +83,10 @@ fn shipped_files_are_updated_around_the_data_of_the_container() {
         fs::remove_file(project.0.scratch().join(file)).unwrap();
     }
     for command in ["plan", "deploy"] {
-        let said = project.run(command);
+        let output = project.run(command);
         assert!(
-            said.contains("DATA WARNING: conflict: ./app/edited") && said.matches("conflict:").count() == 1,
-            "{said}"
+            output.contains("DATA WARNING: conflict: ./app/edited") && output.matches("conflict:").count() == 1,
+            "{output}"
         );
     }
     let read = "cat /app/plain /app/edited /app/own /state /db/row; stat -c ' %u' /app/plain";
@@ -103,8 +103,8 @@ fn shipped_files_are_updated_around_the_data_of_the_container() {
     fs::remove_file(project.0.scratch().join("b.sh")).unwrap();
     assert!(text(&project.0.stack(&["deploy"])).contains("an empty directory in place of the file /app/b.sh"));
     project.stack_file("services: {web: {<<: *base, volumes: ['./db:/db']}}\nvolumes: {db: }");
-    let refused = project.0.stack(&["deploy"]);
-    assert!(!refused.status.success() && text(&refused).contains("is in volume shop_db"), "{}", text(&refused));
+    let rejected = project.0.stack(&["deploy"]);
+    assert!(!rejected.status.success() && text(&rejected).contains("is in volume shop_db"), "{}", text(&rejected));
     project.stack_file("services: {web: {<<: *base, volumes: ['./renamed:/db']}}");
     assert!(project.run("plan").contains("DATA WARNING: `web` no longer sees its data at /db"));
     project.0.down();
@@ -183,8 +183,8 @@ configs: {data-seed: {file: data/seed}}";
     shell.envs(stack.get_envs().filter_map(|(name, value)| Some((name, value?)))).current_dir(project.0.scratch());
     let copied = shell.args(["-c", &remedy.replacen("stack", "\"$0\"", 1)]).arg(stack.get_program()).output().unwrap();
     assert!(copied.status.success(), "{}", text(&copied));
-    let said = project.run("deploy");
-    assert!(said.find("has data in a tmpfs at /data").unwrap() < said.find("is at revision").unwrap(), "{said}");
+    let output = project.run("deploy");
+    assert!(output.find("has data in a tmpfs at /data").unwrap() < output.find("is at revision").unwrap(), "{output}");
     assert_eq!(project.sh("db", "cat /data/row; echo y >>/data/row"), "x");
     project.wait_for(&["volume", "ls"], "shop_data");
     project.stack_file(earlier);

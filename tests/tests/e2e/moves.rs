@@ -71,8 +71,8 @@ fn a_volume_moves_with_its_task_whatever_is_killed() {
     let others: Vec<&str> = ["node1", "node2", "node3"].into_iter().filter(|node| *node != first).collect();
 
     // Without failures.
-    let refused = cluster.stack(&["volume", "move", "shop_rows", "--to", &first]);
-    assert!(text(&refused).contains("already"), "{}", text(&refused));
+    let rejected = cluster.stack(&["volume", "move", "shop_rows", "--to", &first]);
+    assert!(text(&rejected).contains("already"), "{}", text(&rejected));
     cluster.stack_ok(&["volume", "move", "shop_rows", "--to", others[0]]);
     assert_eq!(wait_for_rest(&cluster, &large), others[0]);
     let starts = std::fs::read_to_string(data(&cluster, others[0]).join("starts")).expect("starts");

@@ -87,14 +87,14 @@ fn services_reach_each_other_on_every_host_but_not_across_networks() {
         for address in virtual_addresses.first().expect("the address") {
             let mut hosts = BTreeSet::new();
             cluster.wait("every task to answer", || {
-                let answer = asked(client, SocketAddr::new(*address, 8080));
-                let answer = answer.map_err(|error| format!("{address}: {error}"))?;
-                hosts.insert(answer);
+                let response = asked(client, SocketAddr::new(*address, 8080));
+                let response = response.map_err(|error| format!("{address}: {error}"))?;
+                hosts.insert(response);
                 if hosts.len() == 3 { Ok(()) } else { Err(format!("{hosts:?}")) }
             });
         }
-        let answer = inside(client, &["/bin/busybox", "wget", "-q", "-O", "-", "http://web:8080/"]);
-        assert!(answer.as_ref().is_ok_and(|answer| answer.starts_with("one node")), "{answer:?}");
+        let response = inside(client, &["/bin/busybox", "wget", "-q", "-O", "-", "http://web:8080/"]);
+        assert!(response.as_ref().is_ok_and(|response| response.starts_with("one node")), "{response:?}");
         // A service on another network is neither resolvable nor reachable.
         assert!(addresses(client, "hidden").is_err(), "{:?}", addresses(client, "hidden"));
         let hidden_address = addresses(&hidden[0], "tasks.hidden").expect("its own name");
@@ -113,8 +113,8 @@ fn services_reach_each_other_on_every_host_but_not_across_networks() {
     let left = cluster.wait_ready("net/web", 1);
     let node = left[0]["node"].as_str().expect("a node").to_owned();
     for host in cluster.hosts() {
-        let answer = cluster.wait("an answer", || get((host.address, 8080), "/"));
-        assert_eq!(answer.trim(), format!("one {node}"));
+        let response = cluster.wait("an answer", || get((host.address, 8080), "/"));
+        assert_eq!(response.trim(), format!("one {node}"));
     }
     // With zero replicas the name still resolves, and connections are refused immediately.
     cluster.stack_ok(&["scale", "net/web=0"]);
@@ -144,9 +144,9 @@ networks:
     };
     let server = cluster.file("server.yml", &stack("one", "server", r#"httpd, "-f", "-p", "8080", "-h", /www"#));
     let client = cluster.file("client.yml", &stack("two", "client", r#"sleep, "100000""#));
-    let refused = cluster.stack(&["deploy", &server]);
-    assert!(!refused.status.success());
-    assert!(text(&refused).contains("stack network create"), "{}", text(&refused));
+    let rejected = cluster.stack(&["deploy", &server]);
+    assert!(!rejected.status.success());
+    assert!(text(&rejected).contains("stack network create"), "{}", text(&rejected));
 
     cluster.stack_ok(&["network", "create", "shared", "--subnet", "192.168.77.0/24", "--label", "team=web"]);
     cluster.stack_ok(&["deploy", &server]);
@@ -166,8 +166,8 @@ networks:
     let services = network["services"].as_array().expect("services");
     assert!(services.iter().any(|service| service["addresses"][0] == virtual_address.as_str()), "{network:#}");
 
-    let refused = cluster.stack(&["network", "rm", "shared"]);
-    assert!(!refused.status.success(), "{}", text(&refused));
+    let rejected = cluster.stack(&["network", "rm", "shared"]);
+    assert!(!rejected.status.success(), "{}", text(&rejected));
     cluster.stack_ok(&["rm", "one"]);
     cluster.stack_ok(&["rm", "two"]);
     cluster.stack_ok(&["network", "rm", "shared"]);
@@ -297,18 +297,18 @@ fn ask_name(name: &str) -> Result<Vec<Ipv4Addr>, String> {
     let socket = UdpSocket::bind("0.0.0.0:0").map_err(failed)?;
     socket.connect("127.0.0.11:53").map_err(failed)?;
     socket.set_read_timeout(Some(Duration::from_secs(1))).map_err(failed)?;
-    let mut answer = [0; 512];
+    let mut response = [0; 512];
     for _ in 0..60 {
         socket.send(&query).map_err(failed)?;
-        match socket.recv(&mut answer) {
-            Ok(length) if answer[3] & 0x0f == 0 => {
+        match socket.recv(&mut response) {
+            Ok(length) if response[3] & 0x0f == 0 => {
                 // Each of our answer records is a name pointer, type, class, TTL, a length of 4 and the address.
-                let records = answer.get(query.len()..length).unwrap_or_default().chunks_exact(16);
+                let records = response.get(query.len()..length).unwrap_or_default().chunks_exact(16);
                 let found =
-                    records.take(usize::from(answer[7])).map(|one| Ipv4Addr::new(one[12], one[13], one[14], one[15]));
+                    records.take(usize::from(response[7])).map(|one| Ipv4Addr::new(one[12], one[13], one[14], one[15]));
                 return Ok(found.collect());
             }
-            Ok(_) => return Err(format!("the answer has the code {}", answer[3] & 0x0f)),
+            Ok(_) => return Err(format!("the answer has the code {}", response[3] & 0x0f)),
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(failed(error)),
         }
@@ -406,10 +406,10 @@ fn who(address: SocketAddr) -> Result<IpAddr, String> {
     let mut connection = TcpStream::connect_timeout(&address, Duration::from_secs(5)).map_err(failed)?;
     connection.set_read_timeout(Some(Duration::from_secs(10))).map_err(failed)?;
     connection.write_all(b"GET /cgi-bin/who HTTP/1.0\r\n\r\n").map_err(failed)?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).map_err(failed)?;
-    let last = answer.lines().last().unwrap_or_default().trim_matches(['[', ']']);
-    last.parse().map(|seen: IpAddr| seen.to_canonical()).map_err(|_| format!("{address}: {answer}"))
+    let mut response = String::new();
+    connection.read_to_string(&mut response).map_err(failed)?;
+    let last = response.lines().last().unwrap_or_default().trim_matches(['[', ']']);
+    last.parse().map(|seen: IpAddr| seen.to_canonical()).map_err(|_| format!("{address}: {response}"))
 }
 
 #[test]
@@ -481,7 +481,7 @@ services:
     }
     // Session affinity: one client always reaches one task, from inside and outside.
     let stays = |ask: &(dyn Fn() -> Result<String, String> + Sync)| {
-        (0..20).map(|_| ask()).collect::<Result<BTreeSet<String>, String>>().map(|answers| answers.len())
+        (0..20).map(|_| ask()).collect::<Result<BTreeSet<String>, String>>().map(|responses| responses.len())
     };
     for client in &clients {
         let asked = within_thread(client, || {
@@ -631,7 +631,7 @@ fn inside_network(task: &Value, command: &[&str]) {
 }
 
 /// Replies to each UDP packet with `text` from inside a task, until the task's network is gone.
-fn answer_datagrams(task: &Value, text: &'static str) {
+fn serve_udp(task: &Value, text: &'static str) {
     let socket = within_thread(task, || UdpSocket::bind("0.0.0.0:9000")).expect("a port of the task's own");
     std::thread::spawn(move || {
         let mut buffer = [0; 64];
@@ -673,14 +673,14 @@ services:
         .collect();
     // They send continuously, like syslog or VoIP clients, even before the port is published and while no task is
     // serving.
-    let answers = |text: &str| {
+    let responses = |text: &str| {
         for socket in &sockets {
             cluster.wait("an answer", || {
                 let mut buffer = [0; 64];
                 socket.send(b"?").map_err(|error| error.to_string())?;
                 let length = socket.recv(&mut buffer).map_err(|error| error.to_string())?;
-                let answer = String::from_utf8_lossy(buffer.get(..length).unwrap_or_default()).into_owned();
-                if answer == text { Ok(()) } else { Err(answer) }
+                let response = String::from_utf8_lossy(buffer.get(..length).unwrap_or_default()).into_owned();
+                if response == text { Ok(()) } else { Err(response) }
             });
         }
     };
@@ -696,8 +696,8 @@ services:
     for version in ["one", "two"] {
         cluster.stack_ok(&["deploy", &file(version)]);
         let tasks = cluster.wait_ready("datagrams/echo", 1);
-        answer_datagrams(&tasks[0], version);
-        answers(version);
+        serve_udp(&tasks[0], version);
+        responses(version);
     }
     drop(going_on);
     cluster.down();

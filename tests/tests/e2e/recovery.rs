@@ -35,16 +35,16 @@ fn surviving_controller_recovers_and_the_others_rejoin_as_new() {
     let file = cluster.file("shop.yml", &web(3, "one"));
     cluster.stack_ok(&["deploy", &file]);
     let before = cluster.wait_ready("shop/web", 3);
-    let refused = on(&cluster, "node3", &["cluster", "recover", "--yes"]);
-    assert!(text(&refused).contains("nothing to recover"), "{}", text(&refused));
+    let rejected = on(&cluster, "node3", &["cluster", "recover", "--yes"]);
+    assert!(text(&rejected).contains("nothing to recover"), "{}", text(&rejected));
 
     cluster.dev(&["kill", "node1"]);
     cluster.dev(&["kill", "node2"]);
-    let said = cluster.wait("recovery", || {
+    let message = cluster.wait("recovery", || {
         let output = on(&cluster, "node3", &["cluster", "recover", "--yes"]);
         if output.status.success() { Ok(text(&output)) } else { Err(text(&output)) }
     });
-    assert!(said.contains("node1") && said.contains("silent") && said.contains("1 stacks"), "{said}");
+    assert!(message.contains("node1") && message.contains("silent") && message.contains("1 stacks"), "{message}");
     on_ok(&cluster, "node3", &["node", "label", "node3", "after=yes"]);
     // The survivor keeps its own containers.
     let survivor =
@@ -59,8 +59,12 @@ fn surviving_controller_recovers_and_the_others_rejoin_as_new() {
     }
     for host in ["node1", "node2"] {
         cluster.wait("refusal", || {
-            let said = text(&on(&cluster, host, &["node", "ls"]));
-            if said.contains("recovered without") && said.contains("stack cluster join") { Ok(()) } else { Err(said) }
+            let message = text(&on(&cluster, host, &["node", "ls"]));
+            if message.contains("recovered without") && message.contains("stack cluster join") {
+                Ok(())
+            } else {
+                Err(message)
+            }
         });
     }
     let token = on_ok(&cluster, "node3", &["cluster", "token", "controller", "--quiet"]);
@@ -105,8 +109,8 @@ fn backup_restores_a_cluster_on_another_host_without_stopping_containers() {
     cluster.dev(&["kill", "node1"]);
     on_ok(&cluster, "node3", &["cluster", "leave", "--force"]);
     let wrong = cluster.file("wrong", "incorrect");
-    let refused = on(&cluster, "node3", &["cluster", "restore", &backup, "--passphrase-file", &wrong]);
-    assert!(text(&refused).contains("a different key or passphrase"), "{}", text(&refused));
+    let rejected = on(&cluster, "node3", &["cluster", "restore", &backup, "--passphrase-file", &wrong]);
+    assert!(text(&rejected).contains("a different key or passphrase"), "{}", text(&rejected));
     on_ok(&cluster, "node3", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]);
     let token = on_ok(&cluster, "node3", &["cluster", "token", "worker", "--quiet"]);
     let file = cluster.file("token", &token);

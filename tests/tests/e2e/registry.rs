@@ -216,13 +216,13 @@ fn a_service_runs_only_with_a_signature_by_a_key_of_the_cluster() {
     cluster.stack_ok(&["image", "trust", "add", "release", "--key", &public, "--image", "docker.io/team/*"]);
 
     let file = cluster.file("app.yml", &service("shop", "team/app:1", ""));
-    let refused = |reason: &str| {
+    let rejected = |reason: &str| {
         let output = cluster.stack(&["deploy", &file]);
         let printed = text(&output);
         assert!(output.status.code() == Some(1) && printed.contains(reason), "{printed}");
         assert!(printed.contains("requires a signature by release"), "{printed}");
     };
-    refused("it is unsigned");
+    rejected("it is unsigned");
 
     let token = format!("ci:{}", cluster.stack_ok(&["image", "token", "create", "ci"]).trim());
     let authority = cluster.file("ca.crt", &cluster.stack_ok(&["image", "token", "certificate"]));
@@ -250,7 +250,7 @@ fn a_service_runs_only_with_a_signature_by_a_key_of_the_cluster() {
         send("PUT", &format!("{base}/manifests/{tag}.sig"), kind, manifest.as_bytes());
     };
     sign(&other);
-    refused("by other keys");
+    rejected("by other keys");
     sign(&key);
     cluster.stack_ok(&["deploy", &file]);
     cluster.wait_ready("shop/app", 1);

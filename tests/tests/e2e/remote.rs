@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
-use stack_testkit::namespaced::{PATIENCE, programs, text};
+use stack_testkit::namespaced::{TIMEOUT, programs, text};
 
 /// Test hosts in network namespaces, and a namespace for the client.
 struct Lab {
@@ -85,7 +85,7 @@ impl Lab {
             .spawn()
             .expect("unshare runs");
         self.hosts.push(child);
-        let until = std::time::Instant::now() + PATIENCE;
+        let until = std::time::Instant::now() + TIMEOUT;
         while !self
             .in_lab("ssh")
             .args([&format!("root@198.18.0.{number}"), "true"])

@@ -94,19 +94,23 @@ fn stack_is_spread_heals_in_place_and_gets_a_rolling_update() {
     assert_eq!(plan["changed"], true);
     let hosts = cluster.hosts();
     let stop = Arc::new(AtomicBool::new(false));
-    let most_away = Arc::new(AtomicUsize::new(0));
+    let max_unavailable = Arc::new(AtomicUsize::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
                 let ready = cluster.tasks("shop/web").iter().filter(|task| task["ready"] == true).count();
-                most_away.fetch_max(3_usize.saturating_sub(ready), Ordering::Relaxed);
+                max_unavailable.fetch_max(3_usize.saturating_sub(ready), Ordering::Relaxed);
             }
         });
         let output = cluster.stack(&["deploy", &changed]);
         stop.store(true, Ordering::Relaxed);
         assert!(output.status.success(), "{}\n{}", text(&output), cluster.logs());
     });
-    assert!(most_away.load(Ordering::Relaxed) <= 1, "{} replicas were away at once", most_away.load(Ordering::Relaxed));
+    assert!(
+        max_unavailable.load(Ordering::Relaxed) <= 1,
+        "{} replicas were away at once",
+        max_unavailable.load(Ordering::Relaxed)
+    );
     for host in &hosts {
         let answer = cluster.wait("answer of the new version", || match get((host.address, 8080), "/") {
             Ok(answer) if answer.starts_with("two") => Ok(answer),

@@ -6,8 +6,8 @@ use stack_testkit::registry::Registry;
 use stack_testkit::root::busybox_tar;
 
 use crate::commands::{on_ok, wipe};
+use crate::failures::gateway;
 use crate::forwarder::Forwarder;
-use crate::troubles::gateway;
 
 /// The layers of an image of about `megabytes`: busybox, plus seven with an incompressible file.
 fn layers(megabytes: usize) -> Vec<Vec<u8>> {

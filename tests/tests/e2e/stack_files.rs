@@ -204,8 +204,8 @@ fn real_world_stack_files_run_with_their_companion_files() {
         }
         files = later;
     }
-    for (name, said) in BESIDE.iter().filter(|(name, _)| !name.ends_with("env") && !name.starts_with(".env")) {
-        assert!(output.contains(said.trim_end()), "{name} did not come along: {output}");
+    for (name, message) in BESIDE.iter().filter(|(name, _)| !name.ends_with("env") && !name.starts_with(".env")) {
+        assert!(output.contains(message.trim_end()), "{name} did not come along: {output}");
     }
     assert!(output.contains("the key of django"), "{output}");
     cluster.down();

@@ -88,8 +88,8 @@ fn a_task_continues_from_its_standby_copy_and_the_old_host_keeps_its_data() {
     cluster.dev(&["restart", &first, "--daemon"]);
     let written = wait_for_rows(&cluster, &first, 0);
     assert_eq!(wait_for_standby(&cluster, "shop_log", now()), standby);
-    let refused = text(&cluster.stack(&["volume", "promote", "shop_rows"]));
-    assert!(refused.contains(&format!("stack volume move shop_rows --to {standby}")), "{refused}");
+    let rejected = text(&cluster.stack(&["volume", "promote", "shop_rows"]));
+    assert!(rejected.contains(&format!("stack volume move shop_rows --to {standby}")), "{rejected}");
 
     cluster.dev(&["partition", &first]);
     assert!(promote(&cluster, "shop_rows").contains("may be lost"));

@@ -6,8 +6,8 @@ use stack_testkit::namespaced::{NamespacedCluster, text};
 use stack_testkit::registry::Registry;
 
 use crate::cluster;
+use crate::failures::gateway;
 use crate::forwarder::Forwarder;
-use crate::troubles::gateway;
 
 fn nodes(cluster: &NamespacedCluster, service: &str) -> Vec<String> {
     let running = |task: &&Value| task["ready"] == true;
@@ -111,13 +111,13 @@ volumes: {{rows: }}
     assert!(drained.contains("shop/db stays on the node: no other host has its volume shop_rows"), "{drained}");
     cluster.stack_ok(&["node", "activate", &home]);
     assert_eq!(nodes(&cluster, "shop/db"), [home.as_str()]);
-    let refused = cluster.stack(&["volume", "forget", "shop_rows"]);
-    assert!(text(&refused).contains("in use by `shop/db`"), "{}", text(&refused));
+    let rejected = cluster.stack(&["volume", "forget", "shop_rows"]);
+    assert!(text(&rejected).contains("in use by `shop/db`"), "{}", text(&rejected));
     cluster.dev(&["kill", &home]);
     cluster.wait("the reason", || {
-        let told = cluster.stack_ok(&["ps", "shop"]);
-        let is_told = told.contains(&format!("volume `shop_rows` is on {home}, which is down"));
-        if is_told { Ok(()) } else { Err(told) }
+        let reported = cluster.stack_ok(&["ps", "shop"]);
+        let is_told = reported.contains(&format!("volume `shop_rows` is on {home}, which is down"));
+        if is_told { Ok(()) } else { Err(reported) }
     });
     assert_eq!(nodes(&cluster, "shop/db"), [""; 0]);
     cluster.stack_ok(&["volume", "forget", "shop_rows"]);

@@ -47,8 +47,8 @@ fn volumes_are_seen_and_removed_on_every_host() {
     let unknown = cluster.stack(&["volume", "inspect", "shop_rowz"]);
     assert_eq!(unknown.status.code(), Some(6), "{}", text(&unknown));
 
-    let refused = cluster.stack(&["volume", "rm", "shop_rows"]);
-    assert!(text(&refused).contains("in use by `shop/db`"), "{}", text(&refused));
+    let rejected = cluster.stack(&["volume", "rm", "shop_rows"]);
+    assert!(text(&rejected).contains("in use by `shop/db`"), "{}", text(&rejected));
     assert!(cluster.stack_ok(&["volume", "prune", "--yes"]).is_empty(), "a stack uses it");
     assert!(data(&cluster, &home, "shop_rows").join("starts").exists());
 
@@ -185,8 +185,8 @@ fn a_backup_brings_the_task_of_a_lost_host_back() {
     let file = cluster.scratch().join("rows.tar");
     let path = file.to_str().expect("UTF-8");
     cluster.stack_ok(&["volume", "backup", "shop_rows", path]);
-    let refused = cluster.stack(&["volume", "restore", "shop_rows", path]);
-    assert!(text(&refused).contains("in use by `shop/db`"), "{}", text(&refused));
+    let rejected = cluster.stack(&["volume", "restore", "shop_rows", path]);
+    assert!(text(&rejected).contains("in use by `shop/db`"), "{}", text(&rejected));
 
     // On its own host, while its task is stopped.
     std::fs::write(data(&cluster, &home, "shop_rows").join("row"), "lost").expect("written");
@@ -194,8 +194,8 @@ fn a_backup_brings_the_task_of_a_lost_host_back() {
     let cut = cluster.scratch().join("cut.tar");
     let whole = std::fs::read(&file).expect("the archive");
     std::fs::write(&cut, &whole[..whole.len() / 2]).expect("written");
-    let refused = cluster.stack(&["volume", "restore", "shop_rows", cut.to_str().expect("UTF-8")]);
-    assert!(text(&refused).contains("nothing was changed"), "{}", text(&refused));
+    let rejected = cluster.stack(&["volume", "restore", "shop_rows", cut.to_str().expect("UTF-8")]);
+    assert!(text(&rejected).contains("nothing was changed"), "{}", text(&rejected));
     let row = |host: &str| std::fs::read_to_string(data(&cluster, host, "shop_rows").join("row"));
     assert_eq!(row(&home).expect("the row"), "lost");
     cluster.stack_ok(&["volume", "restore", "shop_rows", path]);
@@ -206,8 +206,8 @@ fn a_backup_brings_the_task_of_a_lost_host_back() {
     // Its host is lost.
     cluster.dev(&["kill", &home]);
     cluster.wait("the loss", || {
-        let refused = text(&cluster.stack(&["volume", "restore", "shop_rows", path]));
-        if refused.contains("which is down") { Ok(()) } else { Err(refused) }
+        let rejected = text(&cluster.stack(&["volume", "restore", "shop_rows", path]));
+        if rejected.contains("which is down") { Ok(()) } else { Err(rejected) }
     });
     let other = ["node1", "node2", "node3"].into_iter().find(|node| *node != home).expect("another host");
     cluster.stack_ok(&["volume", "restore", "shop_rows", path, "--node", other]);
@@ -259,8 +259,8 @@ fn each_replica_finds_its_own_volume_again() {
     cluster.wait_ready("shop/ring", 3);
     cluster.stack_ok(&["node", "rm", "--force", "node3"]);
     cluster.wait("a host without a cluster", || {
-        let said = text(&crate::commands::on(&cluster, "node3", &["node", "ls"]));
-        if said.contains("this host is not in a cluster") { Ok(()) } else { Err(said) }
+        let output = text(&crate::commands::on(&cluster, "node3", &["node", "ls"]));
+        if output.contains("this host is not in a cluster") { Ok(()) } else { Err(output) }
     });
     let token = cluster.stack_ok(&["cluster", "token", "worker", "--quiet"]);
     let file = cluster.file("token", &token);
@@ -277,8 +277,8 @@ fn a_host_with_the_only_copy_of_a_volume_is_not_removed_by_accident() {
     cluster.wait_ready("shop/db", 1);
     cluster.stack_ok(&["node", "activate", "node1"]);
     cluster.stack_ok(&["scale", "shop/db=0"]);
-    let refused = cluster.stack(&["node", "rm", "node2"]);
-    assert!(text(&refused).contains("only copy of these volumes: shop_rows"), "{}", text(&refused));
+    let rejected = cluster.stack(&["node", "rm", "node2"]);
+    assert!(text(&rejected).contains("only copy of these volumes: shop_rows"), "{}", text(&rejected));
 
     cluster.stack_ok(&["volume", "move", "shop_rows"]);
     cluster.stack_ok(&["node", "rm", "node2"]);

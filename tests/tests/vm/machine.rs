@@ -75,7 +75,7 @@ pub struct Line {
 pub struct Console {
     pub lines: Vec<Line>,
     /// Why reading stopped, if not because the machine powered off.
-    pub trouble: Option<String>,
+    pub problem: Option<String>,
 }
 
 /// Kills qemu when the test ends.
@@ -207,7 +207,7 @@ impl Machine {
             });
         }
         drop(sender);
-        let mut console = Console { lines: Vec::new(), trouble: None };
+        let mut console = Console { lines: Vec::new(), problem: None };
         let began = Instant::now();
         loop {
             let left = DEADLINE.saturating_sub(began.elapsed()).min(SILENCE);
@@ -225,7 +225,7 @@ impl Machine {
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
                     let after = began.elapsed().as_secs();
-                    console.trouble = Some(format!("the guest did not end, or said nothing for long, after {after} s"));
+                    console.problem = Some(format!("the guest did not end, or said nothing for long, after {after} s"));
                     break;
                 }
             }

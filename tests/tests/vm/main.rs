@@ -12,7 +12,7 @@ use machine::{Console, Machine, Purpose};
 /// The line that the guest prints when it has finished.
 const END: &str = "# all phases done";
 /// Maximum time that a shutting-down host may wait for its containers. systemd would allow 90 s.
-const LONGEST_SHUTDOWN: Duration = Duration::from_secs(60);
+const MAX_SHUTDOWN: Duration = Duration::from_secs(60);
 
 #[test]
 fn systemd_starts_the_daemon_and_cgroup_v2_enforces_limits() {
@@ -24,7 +24,7 @@ fn a_host_with_systemd_and_version_2_control_groups() {
     let console = run(Purpose::Host);
     let asked = console.heard("# asked to reboot").expect("the guest reboots");
     let took = console.heard("reboot: Restarting system").expect("the kernel says so") - asked;
-    assert!(took < LONGEST_SHUTDOWN, "the host was held up by containers: it went down after {took:?}");
+    assert!(took < MAX_SHUTDOWN, "the host was held up by containers: it went down after {took:?}");
 }
 
 #[test]
@@ -39,18 +39,18 @@ fn a_host_that_enforces_a_policy_of_selinux() {
 
 fn run(purpose: Purpose) -> Console {
     let console = Machine::make(purpose).run();
-    let said = |start: &str| -> Vec<&str> {
+    let output = |start: &str| -> Vec<&str> {
         console.lines.iter().map(|line| line.text.as_str()).filter(|line| line.starts_with(start)).collect()
     };
-    let failed = said("not ok");
-    let ended = said(END).len() == 1;
+    let failed = output("not ok");
+    let ended = output(END).len() == 1;
     // The whole console output has already been printed.
     assert!(
-        failed.is_empty() && ended && console.trouble.is_none(),
+        failed.is_empty() && ended && console.problem.is_none(),
         "{} checks passed, these failed:\n{}\n{}",
-        said("ok").len(),
+        output("ok").len(),
         failed.join("\n"),
-        console.trouble.as_deref().unwrap_or(if ended { "" } else { "the guest did not come to its end" }),
+        console.problem.as_deref().unwrap_or(if ended { "" } else { "the guest did not come to its end" }),
     );
     console
 }

@@ -10,7 +10,9 @@ use super::Ended;
 /// The size of a frame header in bytes.
 const HEADER: usize = 5;
 /// The maximum payload size. The largest payload is a request with a service's secrets and configs.
-pub const LONGEST: usize = 16 * 1024 * 1024;
+pub const MAX_PAYLOAD: usize = 16 * 1024 * 1024;
+#[deprecated = "renamed to `MAX_PAYLOAD`"]
+pub const LONGEST: usize = MAX_PAYLOAD;
 /// Stream data is split into chunks of at most this size.
 pub const PIECE: usize = 64 * 1024;
 
@@ -50,7 +52,7 @@ pub enum Frame {
 pub enum FrameError {
     #[error("unknown frame kind {kind}")]
     Kind { kind: u8 },
-    #[error("a frame of {length} bytes is too long: the limit is {LONGEST}")]
+    #[error("a frame of {length} bytes is too long: the limit is {MAX_PAYLOAD}")]
     Long { length: usize },
     /// The payload length is invalid for the frame's kind.
     #[error("a frame of kind {kind} has an invalid length of {length} bytes")]
@@ -79,7 +81,7 @@ impl Frame {
         }
     }
 
-    /// Encodes the frame. The caller must split payloads longer than [`LONGEST`].
+    /// Encodes the frame. The caller must split payloads longer than [`MAX_PAYLOAD`].
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut size = [0; 4];
@@ -144,7 +146,7 @@ impl Frames {
     pub fn take(&mut self) -> Result<Option<Frame>, FrameError> {
         let Some(&[kind, a, b, c, d]) = self.0.first_chunk::<HEADER>() else { return Ok(None) };
         let length = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
-        if length > LONGEST {
+        if length > MAX_PAYLOAD {
             return Err(FrameError::Long { length });
         }
         if self.0.len() < HEADER + length {
@@ -246,13 +248,13 @@ mod tests {
 
     #[test]
     fn malformed_frames_are_rejected() {
-        let refused = |bytes: &[u8]| {
+        let rejected = |bytes: &[u8]| {
             let mut frames = Frames::default();
             frames.push(bytes);
             frames.take().unwrap_err()
         };
-        assert_eq!(refused(&[1, 0xff, 0, 0, 0]), FrameError::Long { length: 0xff00_0000 });
-        assert_eq!(refused(&[9, 0, 0, 0, 0]), FrameError::Kind { kind: 9 });
-        assert_eq!(refused(&[3, 0, 0, 0, 1, 7]), FrameError::Content { kind: 3, length: 1 });
+        assert_eq!(rejected(&[1, 0xff, 0, 0, 0]), FrameError::Long { length: 0xff00_0000 });
+        assert_eq!(rejected(&[9, 0, 0, 0, 0]), FrameError::Kind { kind: 9 });
+        assert_eq!(rejected(&[3, 0, 0, 0, 1, 7]), FrameError::Content { kind: 3, length: 1 });
     }
 }

@@ -8,7 +8,7 @@ use reqwest::header::{ETAG, HeaderValue, IF_MATCH, RANGE};
 use reqwest::{Response, StatusCode};
 use rusty_s3::S3Action as _;
 
-use super::{ATTEMPTS, Bucket, BucketError, SIGNED, reason};
+use super::{ATTEMPTS, Bucket, BucketError, URL_LIFETIME, reason};
 use crate::ByteStream;
 
 const ACTION: &str = "read a backup";
@@ -30,7 +30,7 @@ fn transport(error: reqwest::Error) -> BucketError {
 impl Download {
     async fn request(&mut self) -> Result<Response, BucketError> {
         let Bucket { client, bucket, credentials, .. } = &self.bucket;
-        let mut request = client.get(bucket.get_object(Some(credentials), &self.object).sign(SIGNED));
+        let mut request = client.get(bucket.get_object(Some(credentials), &self.object).sign(URL_LIFETIME));
         let mut expected = StatusCode::OK;
         if self.offset > 0 {
             (request, expected) =

@@ -7,7 +7,7 @@ use stack_oci::Digest;
 use stack_oci::document::{Descriptor, Manifest, OCI_MANIFEST};
 
 use super::listing::{Listing, Steps};
-use super::{CachePlace, CacheTarget, Imported, LISTING};
+use super::{CacheLocation, CacheTarget, Imported, LISTING};
 use crate::client::Client;
 
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ impl Written<'_> {
     }
 
     async fn put(&self, target: &CacheTarget) -> Result<(Digest, u64), String> {
-        let told = |error: &dyn std::error::Error| stack_faults::full_text(error);
+        let reported = |error: &dyn std::error::Error| stack_faults::full_text(error);
         let listing = Listing::new(self.steps, (!target.is_whole).then_some(&self.result));
         let mut lease = self.images.lease_layers(listing.layers());
         // Steps from an imported cache may have no layers on this host.
@@ -52,21 +52,21 @@ impl Written<'_> {
         let digest = Digest::of(&manifest);
         lease.add(&digest);
         for document in [&text, &manifest] {
-            self.images.put_blob(document).map_err(|error| told(&error))?;
+            self.images.put_blob(document).map_err(|error| reported(&error))?;
         }
         let mut blobs: BTreeSet<Digest> = listing.layers().iter().map(|layer| layer.blob.clone()).collect();
         blobs.insert(config);
         match &target.place {
-            CachePlace::Registry(reference) => {
+            CacheLocation::Registry(reference) => {
                 let credentials = self.client.credentials(reference.registry()).await;
                 let document = (OCI_MANIFEST, manifest.as_slice());
                 let pushed = self.images.push_manifest(reference, credentials.as_ref(), &blobs, document).await;
-                pushed.map_err(|error| told(&error))?;
+                pushed.map_err(|error| reported(&error))?;
             }
-            CachePlace::Client { store, .. } => {
+            CacheLocation::Client { store, .. } => {
                 for blob in blobs.iter().chain([&digest]) {
-                    let file = self.images.open_blob(blob).map_err(|error| told(&error))?;
-                    self.client.write_content(store, blob, file).await.map_err(|error| told(&error))?;
+                    let file = self.images.open_blob(blob).map_err(|error| reported(&error))?;
+                    self.client.write_content(store, blob, file).await.map_err(|error| reported(&error))?;
                 }
             }
         }

@@ -7,28 +7,33 @@ use stack_images::{ImageStore, StepLayer};
 use stack_oci::document::{Document, MANIFEST_LIMIT, Manifest, parse_document};
 use stack_oci::{Digest, Reference};
 
-use super::listing::{Known, Listing, Steps};
-use super::{CachePlace, LISTING};
+use super::listing::{KnownStep, Listing, Steps};
+use super::{CacheLocation, LISTING};
 use crate::client::Client;
 use crate::error::BuildError;
 
 /// Maximum size of a listing.
 const LISTING_LIMIT: u64 = 16 << 20;
 /// Maximum number of images in an index whose inline caches are read.
-const IMAGES: usize = 16;
+const MAX_IMAGES: usize = 16;
 
 /// The caches that a build may read.
 #[derive(Default)]
 pub struct Imported {
-    caches: Vec<(CachePlace, Steps)>,
+    caches: Vec<(CacheLocation, Steps)>,
 }
 
 impl Imported {
     /// Imports a cache.
-    pub async fn read(&mut self, images: &ImageStore, client: &dyn Client, place: &CachePlace) -> Result<(), String> {
+    pub async fn read(
+        &mut self,
+        images: &ImageStore,
+        client: &dyn Client,
+        place: &CacheLocation,
+    ) -> Result<(), String> {
         let listings = match place {
-            CachePlace::Registry(reference) => of_registry(images, client, reference).await?,
-            CachePlace::Client { store, digest } => {
+            CacheLocation::Registry(reference) => of_registry(images, client, reference).await?,
+            CacheLocation::Client { store, digest } => {
                 let digest = digest.as_ref().ok_or("it has no manifest")?;
                 let text = document(client, store, digest, MANIFEST_LIMIT).await?;
                 let manifest = manifest(digest, &text)?;
@@ -47,7 +52,7 @@ impl Imported {
     }
 
     /// Finds the result for a key, preferring one that has layers.
-    pub fn find(&self, key: &Digest) -> Option<&Known> {
+    pub fn find(&self, key: &Digest) -> Option<&KnownStep> {
         let all = || self.caches.iter().filter_map(|(_, steps)| steps.get(key));
         all().find(|known| known.layers.is_some()).or_else(|| all().next())
     }
@@ -64,7 +69,7 @@ impl Imported {
         for (place, steps) in &self.caches {
             // Another cache may hold a different run of the same step.
             let known = steps.get(key).filter(|known| known.id == *id);
-            let Some(Known { description, layers: Some(layers), .. }) = known else { continue };
+            let Some(KnownStep { description, layers: Some(layers), .. }) = known else { continue };
             match bring(images, client, place, layers, (pin, description)).await {
                 Ok(image) => return Ok(Some(image)),
                 Err(reason) => problem = Some(format!("{place}: {reason}")),
@@ -97,14 +102,14 @@ impl Imported {
     }
 }
 
-fn told(error: &dyn std::error::Error) -> String {
+fn error_text(error: &dyn std::error::Error) -> String {
     stack_faults::full_text(error)
 }
 
 async fn bring(
     images: &ImageStore,
     client: &dyn Client,
-    place: &CachePlace,
+    place: &CacheLocation,
     layers: &[StepLayer],
     (pin, description): (&str, &str),
 ) -> Result<Digest, String> {
@@ -114,7 +119,7 @@ async fn bring(
     let restore = move || {
         let configuration = &bare_configuration;
         let new = NewStep { pin: &pin, description: &description, parts: &[], configuration };
-        let image = images.restore_step(&new, &layers).map_err(|error| told(&error))?;
+        let image = images.restore_step(&new, &layers).map_err(|error| error_text(&error))?;
         drop(lease);
         Ok(image.digest)
     };
@@ -125,23 +130,23 @@ async fn bring(
 pub async fn fetch(
     images: &ImageStore,
     client: &dyn Client,
-    place: &CachePlace,
+    place: &CacheLocation,
     layers: &[StepLayer],
 ) -> Result<stack_images::content::Lease, String> {
     match place {
-        CachePlace::Registry(reference) => {
+        CacheLocation::Registry(reference) => {
             let credentials = client.credentials(reference.registry()).await;
             let fetched = images.fetch_step_layers(reference, credentials.as_ref(), layers).await;
-            fetched.map_err(|error| told(&error))
+            fetched.map_err(|error| error_text(&error))
         }
-        CachePlace::Client { store, .. } => {
+        CacheLocation::Client { store, .. } => {
             let lease = images.lease_layers(layers);
             let blobs: BTreeSet<&Digest> = layers.iter().map(|layer| &layer.blob).collect();
             for blob in blobs.into_iter().filter(|blob| images.blob_bytes(blob).is_none()) {
-                let mut writer = images.write_blob().map_err(|error| told(&error))?;
-                client.read_content(store, blob, &mut writer).await.map_err(|error| told(&error))?;
+                let mut writer = images.write_blob().map_err(|error| error_text(&error))?;
+                client.read_content(store, blob, &mut writer).await.map_err(|error| error_text(&error))?;
                 let (images, blob) = (images.clone(), blob.clone());
-                let commit = move || images.commit_blob(writer, &blob).map_err(|error| told(&error));
+                let commit = move || images.commit_blob(writer, &blob).map_err(|error| error_text(&error));
                 tokio::task::spawn_blocking(commit).await.map_err(|_| BuildError::Interrupted.to_string())??;
             }
             Ok(lease)
@@ -151,8 +156,8 @@ pub async fn fetch(
 
 /// Reads a document from a cache directory on the client.
 pub async fn document(client: &dyn Client, store: &str, digest: &Digest, limit: u64) -> Result<Vec<u8>, String> {
-    let mut text = Limited { text: Vec::new(), limit };
-    client.read_content(store, digest, &mut text).await.map_err(|error| told(&error))?;
+    let mut text = LimitedBuffer { text: Vec::new(), limit };
+    client.read_content(store, digest, &mut text).await.map_err(|error| error_text(&error))?;
     if Digest::of(&text.text) != *digest {
         return Err(format!("the document {digest} is corrupt"));
     }
@@ -160,12 +165,12 @@ pub async fn document(client: &dyn Client, store: &str, digest: &Digest, limit: 
 }
 
 /// A size-limited buffer.
-struct Limited {
+struct LimitedBuffer {
     text: Vec<u8>,
     limit: u64,
 }
 
-impl std::io::Write for Limited {
+impl std::io::Write for LimitedBuffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         if (self.text.len() + bytes.len()) as u64 > self.limit {
             return Err(std::io::Error::other(format!("the document is larger than {} bytes", self.limit)));
@@ -180,7 +185,7 @@ impl std::io::Write for Limited {
 }
 
 fn manifest(digest: &Digest, text: &[u8]) -> Result<Manifest, String> {
-    match parse_document(digest, text).map_err(|error| told(&error))? {
+    match parse_document(digest, text).map_err(|error| error_text(&error))? {
         Document::Manifest(manifest) => Ok(manifest),
         Document::Index(_) => Err("it was written by a different builder".to_owned()),
     }
@@ -198,19 +203,19 @@ async fn of_registry(images: &ImageStore, client: &dyn Client, reference: &Refer
     let (digest, text) = match images.manifest(reference, credentials).await {
         Ok(found) => found,
         Err(error) => {
-            let image = images.get(&reference.to_string()).map_err(|_| told(&error))?;
+            let image = images.get(&reference.to_string()).map_err(|_| error_text(&error))?;
             return Ok(listing("", &image.raw_config)?.into_iter().collect());
         }
     };
     let mut manifests = Vec::new();
-    match parse_document(&digest, &text).map_err(|error| told(&error))? {
+    match parse_document(&digest, &text).map_err(|error| error_text(&error))? {
         Document::Manifest(manifest) => manifests.push(manifest),
         Document::Index(index) => {
             let is_image = |platform: &stack_oci::Platform| platform.architecture != "unknown";
             let found = index.manifests.iter().filter(|one| one.platform.as_ref().is_some_and(is_image));
-            for one in found.take(IMAGES) {
+            for one in found.take(MAX_IMAGES) {
                 let own = reference.pinned(&one.digest);
-                let (digest, text) = images.manifest(&own, credentials).await.map_err(|error| told(&error))?;
+                let (digest, text) = images.manifest(&own, credentials).await.map_err(|error| error_text(&error))?;
                 manifests.push(manifest(&digest, &text)?);
             }
         }
@@ -218,7 +223,7 @@ async fn of_registry(images: &ImageStore, client: &dyn Client, reference: &Refer
     let mut listings = Vec::new();
     for Manifest { config, .. } in manifests {
         let text = images.document(reference, config.digest.as_str(), credentials).await;
-        listings.extend(listing(&config.media_type, &text.map_err(|error| told(&error))?)?);
+        listings.extend(listing(&config.media_type, &text.map_err(|error| error_text(&error))?)?);
     }
     Ok(listings)
 }

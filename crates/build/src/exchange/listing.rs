@@ -39,7 +39,7 @@ struct Entry {
 
 /// The result of a step, with its layers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Known {
+pub struct KnownStep {
     /// The manifest digest of its image.
     pub image: Digest,
     /// Represents this result in the keys of later steps.
@@ -51,12 +51,12 @@ pub struct Known {
 }
 
 /// Results by step key.
-pub type Steps = BTreeMap<Digest, Known>;
+pub type Steps = BTreeMap<Digest, KnownStep>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ListingError {
     #[error("the cache is corrupt: {0}")]
-    Form(#[from] serde_json::Error),
+    Malformed(#[from] serde_json::Error),
     #[error("the cache was written by a newer release (version {0})")]
     Version(u32),
     /// Its keys may map to incorrect results.
@@ -69,7 +69,7 @@ pub enum ListingError {
 impl Listing {
     /// Builds a listing of `steps`. `wanted` selects the layers to include; `None` includes all.
     #[must_use]
-    pub fn new(steps: &Steps, wanted: Option<&BTreeSet<Digest>>) -> Self {
+    pub fn new(steps: &Steps, requested: Option<&BTreeSet<Digest>>) -> Self {
         let mut layers: Vec<StepLayer> = Vec::new();
         let mut numbers: BTreeMap<StepLayer, usize> = BTreeMap::new();
         let mut number = |layer: &StepLayer| {
@@ -78,8 +78,9 @@ impl Listing {
                 layers.len() - 1
             })
         };
-        let has_all =
-            |own: &&Vec<StepLayer>| wanted.is_none_or(|wanted| own.iter().all(|layer| wanted.contains(&layer.blob)));
+        let has_all = |own: &&Vec<StepLayer>| {
+            requested.is_none_or(|requested| own.iter().all(|layer| requested.contains(&layer.blob)))
+        };
         let steps = steps.iter().map(|(key, known)| Entry {
             key: key.clone(),
             image: known.image.clone(),
@@ -136,8 +137,12 @@ impl Listing {
                 let layer = |number: usize| layers.get(number).cloned().ok_or(ListingError::Layer);
                 numbers.into_iter().map(layer).collect::<Result<Vec<_>, _>>()
             });
-            let known =
-                Known { image: entry.image, id: entry.id, description: entry.description, layers: own.transpose()? };
+            let known = KnownStep {
+                image: entry.image,
+                id: entry.id,
+                description: entry.description,
+                layers: own.transpose()?,
+            };
             Ok((entry.key, known))
         };
         steps.into_iter().map(step).collect()
@@ -153,10 +158,10 @@ mod tests {
         StepLayer { blob: digest.clone(), diff_id: digest, size: 1, media_type: "tar".to_owned() }
     }
 
-    fn step(name: &str, layers: &[&str]) -> (Digest, Known) {
+    fn step(name: &str, layers: &[&str]) -> (Digest, KnownStep) {
         let layers = Some(layers.iter().map(|name| layer(name)).collect());
         let image = Digest::of(format!("image {name}").as_bytes());
-        (Digest::of(name.as_bytes()), Known { id: image.clone(), image, description: name.to_owned(), layers })
+        (Digest::of(name.as_bytes()), KnownStep { id: image.clone(), image, description: name.to_owned(), layers })
     }
 
     #[test]
@@ -172,9 +177,9 @@ mod tests {
     fn steps_outside_the_result_have_no_layers() {
         let steps: Steps = [step("build", &["base", "tools"]), step("result", &["base", "copied"])].into();
         let result = ["base", "copied"].map(|name| layer(name).blob).into();
-        let least = Listing::new(&steps, Some(&result));
-        assert_eq!(least.layers().len(), 2);
-        let read = least.steps().unwrap();
+        let min = Listing::new(&steps, Some(&result));
+        assert_eq!(min.layers().len(), 2);
+        let read = min.steps().unwrap();
         assert_eq!(read[&Digest::of(b"build")].layers, None);
         assert_eq!(read[&Digest::of(b"build")].image, steps[&Digest::of(b"build")].image);
         assert!(read[&Digest::of(b"result")].layers.is_some());

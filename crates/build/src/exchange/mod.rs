@@ -13,15 +13,15 @@ use stack_oci::{Digest, Reference};
 
 pub use export::{CacheError, Written};
 pub use import::{Imported, document, fetch};
-pub use listing::{INLINE, Known, Listing, Steps};
-pub use options::{AskedTarget, CacheOption, CacheOptions};
+pub use listing::{INLINE, KnownStep, Listing, Steps};
+pub use options::{CacheOption, CacheOptions, RequestedTarget};
 
 /// The media type of a listing.
 const LISTING: &str = "application/vnd.stack.build-cache.v1+json";
 
 /// The location of a cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CachePlace {
+pub enum CacheLocation {
     /// A repository in a registry.
     Registry(Reference),
     /// A directory on the client.
@@ -33,7 +33,7 @@ pub enum CachePlace {
     },
 }
 
-impl std::fmt::Display for CachePlace {
+impl std::fmt::Display for CacheLocation {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Registry(reference) => formatter.write_str(&reference.familiar()),
@@ -45,7 +45,7 @@ impl std::fmt::Display for CachePlace {
 /// A cache to export.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CacheTarget {
-    pub place: CachePlace,
+    pub place: CacheLocation,
     /// Whether to export the layers of all steps instead of only those of the final image.
     pub is_whole: bool,
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use stack_oci::Reference;
 
-use super::{CachePlace, CacheTarget};
+use super::{CacheLocation, CacheTarget};
 use crate::Caches;
 
 /// A single `--cache-from` or `--cache-to` value.
@@ -18,7 +18,7 @@ pub struct CacheOption {
 
 /// A cache to export.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AskedTarget {
+pub struct RequestedTarget {
     pub target: CacheTarget,
     /// Whether the build succeeds even if the export fails.
     pub is_optional: bool,
@@ -28,9 +28,9 @@ pub struct AskedTarget {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CacheOptions {
     /// Caches to import.
-    pub from: Vec<CachePlace>,
+    pub from: Vec<CacheLocation>,
     /// Caches to export.
-    pub to: Vec<AskedTarget>,
+    pub to: Vec<RequestedTarget>,
     /// Whether to embed an inline cache in the image.
     pub inline: bool,
     /// Warnings about ignored options.
@@ -54,10 +54,10 @@ impl CacheOption {
         self.attributes.get(name).map(String::as_str).unwrap_or_default()
     }
 
-    fn registry(&self) -> Result<CachePlace, String> {
+    fn registry(&self) -> Result<CacheLocation, String> {
         let name = self.get("ref");
         let wrong = |error| format!("the cache `ref={name}` is not a valid image name: {error}");
-        name.parse::<Reference>().map(CachePlace::Registry).map_err(wrong)
+        name.parse::<Reference>().map(CacheLocation::Registry).map_err(wrong)
     }
 }
 
@@ -80,7 +80,7 @@ impl CacheOptions {
                 "registry" => all.from.push(option.registry()?),
                 "local" => {
                     let store = format!("local:{}", option.get("src"));
-                    all.from.push(CachePlace::Client { store, digest: option.get("digest").parse().ok() });
+                    all.from.push(CacheLocation::Client { store, digest: option.get("digest").parse().ok() });
                 }
                 kind => all.unused.push(unknown_type("--cache-from", kind)),
             }
@@ -92,7 +92,7 @@ impl CacheOptions {
                     continue;
                 }
                 "registry" => option.registry()?,
-                "local" => CachePlace::Client { store: format!("local:{}", option.get("dest")), digest: None },
+                "local" => CacheLocation::Client { store: format!("local:{}", option.get("dest")), digest: None },
                 kind => {
                     all.unused.push(unknown_type("--cache-to", kind));
                     continue;
@@ -109,7 +109,7 @@ impl CacheOptions {
                 );
             }
             let is_optional = matches!(option.get("ignore-error"), "true" | "1");
-            all.to.push(AskedTarget { target: CacheTarget { place, is_whole }, is_optional });
+            all.to.push(RequestedTarget { target: CacheTarget { place, is_whole }, is_optional });
         }
         Ok(all)
     }
@@ -133,10 +133,10 @@ mod tests {
     fn options_select_cache_locations() {
         let to = ["type=inline", "type=local,dest=/cache,mode=max,ignore-error=true"];
         let all = read(&["example.org/app:cache", "type=gha"], &to).unwrap();
-        assert_eq!(all.from, [CachePlace::Registry("example.org/app:cache".parse().unwrap())]);
+        assert_eq!(all.from, [CacheLocation::Registry("example.org/app:cache".parse().unwrap())]);
         assert!(all.inline);
-        let place = CachePlace::Client { store: "local:/cache".to_owned(), digest: None };
-        assert_eq!(all.to, [AskedTarget { target: CacheTarget { place, is_whole: true }, is_optional: true }]);
+        let place = CacheLocation::Client { store: "local:/cache".to_owned(), digest: None };
+        assert_eq!(all.to, [RequestedTarget { target: CacheTarget { place, is_whole: true }, is_optional: true }]);
         assert_eq!(all.unused, ["`--cache-from type=gha` has no effect: use `type=registry`"]);
     }
 

@@ -13,7 +13,7 @@ use super::wire::Name;
 /// The tree mode of a submodule.
 const LINK: u32 = 0o160_000;
 /// Maximum directory depth.
-const MOST_DEEP: usize = 256;
+const MAX_NESTING: usize = 256;
 
 /// A submodule.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct Module {
 }
 
 /// Selects what to check out.
-pub struct Wanted {
+pub struct Checkout {
     pub name: Name,
     /// Check out only this subdirectory.
     pub directory: Option<String>,
@@ -88,8 +88,8 @@ fn entries(pack: &mut Pack, tree: &Id) -> io::Result<Vec<Entry>> {
 }
 
 /// Checks out a commit, or one of its subdirectories, into an empty directory. Returns its submodules.
-pub fn write(pack: &mut Pack, wanted: &Wanted, to: &Path) -> io::Result<Vec<Module>> {
-    let mut commit = id(&wanted.name.commit)?;
+pub fn write(pack: &mut Pack, requested: &Checkout, to: &Path) -> io::Result<Vec<Module>> {
+    let mut commit = id(&requested.name.commit)?;
     let mut object = pack.get(&commit)?;
     let header = |content: &[u8], name: &str| {
         let first = content.split(|byte| *byte == b'\n').next().unwrap_or_default();
@@ -104,7 +104,8 @@ pub fn write(pack: &mut Pack, wanted: &Wanted, to: &Path) -> io::Result<Vec<Modu
     let root = id(&tree.ok_or_else(|| damaged("the object is not a commit"))?)?;
     let mut tree = root;
     let mut above = PathBuf::new();
-    for name in wanted.directory.as_deref().unwrap_or_default().split('/').filter(|name| !matches!(*name, "" | ".")) {
+    for name in requested.directory.as_deref().unwrap_or_default().split('/').filter(|name| !matches!(*name, "" | "."))
+    {
         let found =
             entries(pack, &tree)?.into_iter().find(|entry| entry.name == name.as_bytes() && entry.mode == 0o40000);
         tree = found.ok_or_else(|| damaged(format!("the repository has no directory `{name}`")))?.id;
@@ -115,8 +116,8 @@ pub fn write(pack: &mut Pack, wanted: &Wanted, to: &Path) -> io::Result<Vec<Modu
     let is_link = |one: &&Tracked| one.mode == LINK;
     let links: Vec<_> = tracked.iter().filter(is_link).map(|one| (one.path.clone(), hexadecimal(&one.id))).collect();
     // A subdirectory checkout gets no `.git` directory.
-    if let Some(remote) = wanted.remote.as_deref().filter(|_| above.as_os_str().is_empty()) {
-        let Name { name, hash, .. } = &wanted.name;
+    if let Some(remote) = requested.remote.as_deref().filter(|_| above.as_os_str().is_empty()) {
+        let Name { name, hash, .. } = &requested.name;
         let hash = id(hash)?;
         let is_plain = name.starts_with("refs/") && !name.contains(char::is_control);
         let is_shallow =
@@ -148,7 +149,7 @@ fn put(
     tracked: &mut Vec<Tracked>,
     depth: usize,
 ) -> io::Result<()> {
-    if depth > MOST_DEEP {
+    if depth > MAX_NESTING {
         return Err(damaged("directories are nested too deeply"));
     }
     for Entry { mode, name, id } in entries(pack, tree)? {

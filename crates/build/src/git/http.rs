@@ -22,10 +22,10 @@ impl<'a> HttpServer<'a> {
         if let Some(token) = token {
             headers.push(("authorization", authorization(token)));
         }
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let address = format!("{}/info/refs?service=git-upload-pack", remote.trim_end_matches('/'));
-        let reached = images.ask(&address, Ask { headers: &headers, body: None }, &mut answer).await?;
-        wire::check_capabilities(&answer)?;
+        let reached = images.ask(&address, Ask { headers: &headers, body: None }, &mut response).await?;
+        wire::check_capabilities(&response)?;
         // The server may have redirected.
         let base = reached.split("/info/refs").next().unwrap_or_default();
         let address = format!("{base}/git-upload-pack");

@@ -6,7 +6,7 @@ use ring::hmac::{HMAC_SHA1_FOR_LEGACY_USE_ONLY, Key, verify};
 
 /// The result of checking a host key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum HostKeyStatus {
     /// The list has this key for the server.
     Known,
     /// The list does not have the server.
@@ -18,8 +18,8 @@ pub enum Verdict {
 }
 
 /// Checks the base64 `key` of a server, given as `host` or `[host]:port`.
-pub fn look(list: &str, server: &str, key: &str) -> Verdict {
-    let mut verdict = Verdict::New;
+pub fn check_host_key(list: &str, server: &str, key: &str) -> HostKeyStatus {
+    let mut verdict = HostKeyStatus::New;
     for line in list.lines().filter(|line| !line.starts_with('#')) {
         let mut fields = line.split_whitespace().peekable();
         let marker = fields.next_if(|field| field.starts_with('@'));
@@ -28,9 +28,9 @@ pub fn look(list: &str, server: &str, key: &str) -> Verdict {
             continue;
         }
         match (marker, listed == key) {
-            (None, true) if verdict != Verdict::Revoked => verdict = Verdict::Known,
-            (None, false) if verdict == Verdict::New => verdict = Verdict::Other,
-            (Some("@revoked"), true) => verdict = Verdict::Revoked,
+            (None, true) if verdict != HostKeyStatus::Revoked => verdict = HostKeyStatus::Known,
+            (None, false) if verdict == HostKeyStatus::New => verdict = HostKeyStatus::Other,
+            (Some("@revoked"), true) => verdict = HostKeyStatus::Revoked,
             // Host certificates are never requested.
             _ => {}
         }
@@ -96,21 +96,21 @@ mod tests {
     #[test]
     fn keys_are_compared() {
         for (server, key, expected) in [
-            ("one", "AAAA", Verdict::Known),
-            ("one", "BBBB", Verdict::Known),
-            ("one", "CCCC", Verdict::Other),
-            ("[one]:2222", "CCCC", Verdict::Known),
-            ("[two]:2222", "CCCC", Verdict::New),
-            ("a.example.org", "DDDD", Verdict::Known),
-            ("a.example.org", "AAAA", Verdict::Other),
-            ("bad.example.org", "AAAA", Verdict::New),
-            ("example.com", "EEEE", Verdict::Known),
-            ("example.com", "AAAA", Verdict::Other),
-            ("old", "FFFF", Verdict::Revoked),
-            ("new", "FFFF", Verdict::Revoked),
-            ("new", "GGGG", Verdict::New),
+            ("one", "AAAA", HostKeyStatus::Known),
+            ("one", "BBBB", HostKeyStatus::Known),
+            ("one", "CCCC", HostKeyStatus::Other),
+            ("[one]:2222", "CCCC", HostKeyStatus::Known),
+            ("[two]:2222", "CCCC", HostKeyStatus::New),
+            ("a.example.org", "DDDD", HostKeyStatus::Known),
+            ("a.example.org", "AAAA", HostKeyStatus::Other),
+            ("bad.example.org", "AAAA", HostKeyStatus::New),
+            ("example.com", "EEEE", HostKeyStatus::Known),
+            ("example.com", "AAAA", HostKeyStatus::Other),
+            ("old", "FFFF", HostKeyStatus::Revoked),
+            ("new", "FFFF", HostKeyStatus::Revoked),
+            ("new", "GGGG", HostKeyStatus::New),
         ] {
-            assert_eq!(look(LIST, server, key), expected, "{server} {key}");
+            assert_eq!(check_host_key(LIST, server, key), expected, "{server} {key}");
         }
     }
 }

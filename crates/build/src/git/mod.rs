@@ -22,7 +22,7 @@ use stack_images::ImageStore;
 use stack_images::registry::FetchError;
 
 use self::address::{absolute, is_same_server, public};
-use self::files::{Module, Wanted};
+use self::files::{Checkout, Module};
 use self::http::HttpServer;
 use self::pack::Pack;
 use self::ssh::{SshError, SshServer};
@@ -31,7 +31,7 @@ use crate::client::Client;
 use crate::error::BuildError;
 
 /// Maximum nesting depth of submodules.
-const MOST_NESTED: usize = 8;
+const MAX_NESTED: usize = 8;
 
 #[derive(Debug, thiserror::Error)]
 pub enum GitError {
@@ -63,7 +63,7 @@ pub enum GitError {
     },
     #[error("cannot check out the repository")]
     Files(#[from] std::io::Error),
-    #[error("submodules are nested more than {MOST_NESTED} levels deep")]
+    #[error("submodules are nested more than {MAX_NESTED} levels deep")]
     Nested,
 }
 
@@ -114,9 +114,9 @@ impl<'a> Server<'a> {
     async fn names(&mut self) -> Result<Vec<Name>, GitError> {
         match self {
             Self::Http(server) => {
-                let mut answer = Vec::new();
-                server.ask(&wire::ls_refs(), &mut answer).await?;
-                Ok(wire::names(&answer)?)
+                let mut response = Vec::new();
+                server.ask(&wire::ls_refs(), &mut response).await?;
+                Ok(wire::names(&response)?)
             }
             Self::Ssh(server) => server.names().await,
         }
@@ -154,7 +154,7 @@ fn one<'a>(
     depth: usize,
 ) -> BoxFuture<'a, Result<(), GitError>> {
     Box::pin(async move {
-        if depth > MOST_NESTED {
+        if depth > MAX_NESTED {
             return Err(GitError::Nested);
         }
         // Submodules may be on third-party servers, which must not get the token.
@@ -200,13 +200,13 @@ async fn commit(
     drop(server);
     sent.flush()?;
     let remote = source.keep_git_directory.then(|| public(&source.remote));
-    let (to, wanted) = (to.to_owned(), Wanted { name, directory: source.directory.clone(), remote });
+    let (to, requested) = (to.to_owned(), Checkout { name, directory: source.directory.clone(), remote });
     let write = move || {
         let mut packed = tempfile::NamedTempFile::new_in(to.parent().unwrap_or(&to))?;
         wire::pack(std::io::BufReader::new(sent.reopen()?), |piece| packed.write_all(piece))?;
         packed.flush()?;
         drop(sent);
-        Ok(files::write(&mut Pack::open(packed.path())?, &wanted, &to)?)
+        Ok(files::write(&mut Pack::open(packed.path())?, &requested, &to)?)
     };
     tokio::task::spawn_blocking(write).await.map_err(|_| GitError::Empty)?
 }

@@ -10,11 +10,11 @@ use flate2::bufread::ZlibDecoder;
 use sha1::{Digest as _, Sha1};
 
 /// Maximum object size. Each object is held in memory while it is written.
-const MOST_BYTES: usize = 1 << 30;
+const MAX_BYTES: usize = 1 << 30;
 /// Size of the delta base cache.
 const CACHE_BYTES: usize = 256 << 20;
 /// Maximum delta chain length.
-const MOST_DELTAS: usize = 4096;
+const MAX_DELTAS: usize = 4096;
 
 /// The hash of an object.
 pub type Id = [u8; 20];
@@ -117,7 +117,7 @@ impl Pack {
             size |= usize::from(next & 127).checked_shl(shift).unwrap_or(usize::MAX);
             (more, shift) = (next & 128 != 0, shift + 7);
         }
-        if size > MOST_BYTES {
+        if size > MAX_BYTES {
             return Err(damaged("a file is larger than 1 GiB"));
         }
         let base = match first >> 4 & 7 {
@@ -150,7 +150,7 @@ impl Pack {
 
     /// Reads the object at an offset. `None` if it is a delta whose base is not known yet.
     fn object(&mut self, mut at: u64) -> io::Result<Option<Object>> {
-        let wanted = at;
+        let requested = at;
         let mut changes = Vec::new();
         let mut object = loop {
             if let Some(found) = self.cache.get(&at) {
@@ -169,12 +169,13 @@ impl Pack {
                 (None, None) => return Err(damaged("unknown object type")),
             }
             changes.push(content);
-            if changes.len() > MOST_DELTAS {
+            if changes.len() > MAX_DELTAS {
                 return Err(damaged("the delta chain is too long"));
             }
         };
-        for change in changes.iter().rev() {
-            let content = changed(&object.content, change).ok_or_else(|| damaged("a delta does not match its base"))?;
+        for delta in changes.iter().rev() {
+            let content =
+                apply_delta(&object.content, delta).ok_or_else(|| damaged("a delta does not match its base"))?;
             object.content = Arc::new(content);
         }
         if self.cached_bytes > CACHE_BYTES {
@@ -182,7 +183,7 @@ impl Pack {
             self.cached_bytes = 0;
         }
         self.cached_bytes += object.content.len();
-        self.cache.insert(wanted, object.clone());
+        self.cache.insert(requested, object.clone());
         Ok(Some(object))
     }
 
@@ -214,11 +215,11 @@ fn inflate(file: &mut impl BufRead, size: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Reads a little-endian base-128 varint.
-fn number(change: &mut &[u8]) -> Option<usize> {
+fn number(delta: &mut &[u8]) -> Option<usize> {
     let (mut number, mut shift) = (0_usize, 0);
     loop {
-        let (first, rest) = change.split_first()?;
-        *change = rest;
+        let (first, rest) = delta.split_first()?;
+        *delta = rest;
         number |= usize::from(first & 127).checked_shl(shift)?;
         if first & 128 == 0 {
             return Some(number);
@@ -228,26 +229,26 @@ fn number(change: &mut &[u8]) -> Option<usize> {
 }
 
 /// Applies a delta.
-fn changed(base: &[u8], mut change: &[u8]) -> Option<Vec<u8>> {
-    let (before, after) = (number(&mut change)?, number(&mut change)?);
-    if before != base.len() || after > MOST_BYTES {
+fn apply_delta(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
+    let (before, after) = (number(&mut delta)?, number(&mut delta)?);
+    if before != base.len() || after > MAX_BYTES {
         return None;
     }
     let mut content = Vec::new();
-    while let Some((first, rest)) = change.split_first() {
-        change = rest;
+    while let Some((first, rest)) = delta.split_first() {
+        delta = rest;
         if first & 128 == 0 {
-            let (new, rest) = change.split_at_checked(usize::from(*first)).filter(|(new, _)| !new.is_empty())?;
+            let (new, rest) = delta.split_at_checked(usize::from(*first)).filter(|(new, _)| !new.is_empty())?;
             content.extend_from_slice(new);
-            change = rest;
+            delta = rest;
         } else {
             let mut part = |bits: std::ops::Range<u32>| {
                 let mut value = 0_usize;
                 for (index, bit) in bits.enumerate() {
                     if first >> bit & 1 == 1 {
-                        let (next, rest) = change.split_first()?;
+                        let (next, rest) = delta.split_first()?;
                         value |= usize::from(*next) << (8 * index);
-                        change = rest;
+                        delta = rest;
                     }
                 }
                 Some(value)
@@ -270,11 +271,11 @@ mod tests {
     #[test]
     fn deltas_copy_and_insert() {
         // A 5-byte base becomes 6 bytes: copy 3 from offset 1, then insert 3.
-        let change = [5, 6, 0b1001_0001, 1, 3, 3, b'x', b'y', b'z'];
-        assert_eq!(changed(b"abcde", &change).unwrap(), b"bcdxyz");
-        assert_eq!(changed(b"abcd", &change), None);
-        assert_eq!(changed(b"abcde", &change[..8]), None);
-        assert_eq!(changed(b"abcde", &[5, 9, 0b1001_0001, 4, 9]), None);
-        assert_eq!(changed(b"abcde", &[]), None);
+        let delta = [5, 6, 0b1001_0001, 1, 3, 3, b'x', b'y', b'z'];
+        assert_eq!(apply_delta(b"abcde", &delta).unwrap(), b"bcdxyz");
+        assert_eq!(apply_delta(b"abcd", &delta), None);
+        assert_eq!(apply_delta(b"abcde", &delta[..8]), None);
+        assert_eq!(apply_delta(b"abcde", &[5, 9, 0b1001_0001, 4, 9]), None);
+        assert_eq!(apply_delta(b"abcde", &[]), None);
     }
 }

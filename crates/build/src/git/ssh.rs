@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::address::SshAddress;
-use super::known_hosts::{Verdict, look};
+use super::known_hosts::{HostKeyStatus, check_host_key};
 use super::wire::{self, Name, WireError};
 use super::{Access, GitError};
 use crate::client::Agent;
@@ -24,13 +24,13 @@ use crate::client::Agent;
 /// The id of the SSH agent used for repositories.
 const AGENT: &str = "default";
 /// Timeout for connecting and for receiving the host key.
-const REACHED: Duration = Duration::from_secs(20);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for authentication. The agent may prompt its user.
-const ACCEPTED: Duration = Duration::from_secs(120);
+const AUTH_TIMEOUT: Duration = Duration::from_secs(120);
 /// Idle timeout for the server.
-const SILENT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a failed command's error message, in bytes.
-const MESSAGE: usize = 4 << 10;
+const MAX_MESSAGE_BYTES: usize = 4 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum SshError {
@@ -47,8 +47,8 @@ pub enum SshError {
     Refused { server: String, user: String, keys: usize },
     #[error("cannot reach the SSH server {0}")]
     Unreachable(String, #[source] io::Error),
-    #[error("the SSH server {server} did not respond for {} seconds", patience.as_secs())]
-    Silent { server: String, patience: Duration },
+    #[error("the SSH server {server} did not respond for {} seconds", timeout.as_secs())]
+    Silent { server: String, timeout: Duration },
     #[error("cannot read {}", .0.display())]
     KnownHosts(PathBuf, #[source] io::Error),
     /// The host key does not match the known one.
@@ -90,7 +90,7 @@ impl From<russh::Error> for SshError {
 }
 
 /// Verifies the host key against known_hosts.
-struct Checked {
+struct HostKeyVerifier {
     server: String,
     list: PathBuf,
     /// The contents of known_hosts.
@@ -99,7 +99,7 @@ struct Checked {
     new: Arc<Mutex<Option<String>>>,
 }
 
-impl client::Handler for Checked {
+impl client::Handler for HostKeyVerifier {
     type Error = SshError;
 
     async fn check_server_key(&mut self, sent: &PublicKeyOrCertificate) -> Result<bool, SshError> {
@@ -107,11 +107,11 @@ impl client::Handler for Checked {
         let text = key.to_openssh().map_err(russh::Error::from)?;
         let shown = format!("{} {}", key.algorithm(), key.fingerprint(HashAlg::Sha256));
         let (server, list) = (self.server.clone(), self.list.clone());
-        match look(&self.known, &server, text.split(' ').nth(1).unwrap_or_default()) {
-            Verdict::Known => {}
-            Verdict::New => *self.new.lock().unwrap_or_else(PoisonError::into_inner) = Some(shown),
-            Verdict::Other => return Err(SshError::Changed { server, key: shown, list }),
-            Verdict::Revoked => return Err(SshError::Revoked { server, key: shown, list }),
+        match check_host_key(&self.known, &server, text.split(' ').nth(1).unwrap_or_default()) {
+            HostKeyStatus::Known => {}
+            HostKeyStatus::New => *self.new.lock().unwrap_or_else(PoisonError::into_inner) = Some(shown),
+            HostKeyStatus::Other => return Err(SshError::Changed { server, key: shown, list }),
+            HostKeyStatus::Revoked => return Err(SshError::Revoked { server, key: shown, list }),
         }
         Ok(true)
     }
@@ -129,7 +129,7 @@ fn read_list(path: &Path) -> Result<String, SshError> {
 pub struct SshServer {
     server: String,
     /// Keeps the connection open.
-    _session: Handle<Checked>,
+    _session: Handle<HostKeyVerifier>,
     channel: Channel<Msg>,
     /// Unconsumed output of the command.
     received: BytesMut,
@@ -146,27 +146,27 @@ impl SshServer {
             Some(client) if client.has_agent(AGENT).await? => client,
             _ => return Err(SshError::NoAgent(server).into()),
         };
-        let silent = |patience| SshError::Silent { server: server.clone(), patience };
+        let silent = |patience| SshError::Silent { server: server.clone(), timeout: patience };
         let new = Arc::default();
-        let checked = Checked {
+        let checked = HostKeyVerifier {
             server: server.clone(),
             list: access.known_hosts.to_owned(),
             known: read_list(access.known_hosts)?,
             new: Arc::clone(&new),
         };
-        let connected = timeout(REACHED, TcpStream::connect((address.host.as_str(), address.port))).await;
-        let stream = connected.map_err(|_| silent(REACHED))?;
+        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((address.host.as_str(), address.port))).await;
+        let stream = connected.map_err(|_| silent(CONNECT_TIMEOUT))?;
         let stream = stream.map_err(|error| SshError::Unreachable(server.clone(), error))?;
         let session = client::connect_stream(Arc::new(client::Config::default()), stream, checked);
-        let mut session = timeout(REACHED, session).await.map_err(|_| silent(REACHED))??;
+        let mut session = timeout(CONNECT_TIMEOUT, session).await.map_err(|_| silent(CONNECT_TIMEOUT))??;
         let key = new.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(key) = key {
             let list = access.known_hosts.display();
             access.note(format!("warning: {list} has no entry for {server}. Its host key is {key}"));
         }
         let agent = client.agent(AGENT).await?;
-        timeout(ACCEPTED, authenticate(&mut session, agent, address)).await.map_err(|_| silent(ACCEPTED))??;
-        let started = timeout(SILENT, start(&session, address)).await.map_err(|_| silent(SILENT))?;
+        timeout(AUTH_TIMEOUT, authenticate(&mut session, agent, address)).await.map_err(|_| silent(AUTH_TIMEOUT))??;
+        let started = timeout(IDLE_TIMEOUT, start(&session, address)).await.map_err(|_| silent(IDLE_TIMEOUT))?;
         let channel = started.map_err(SshError::from)?.ok_or_else(|| SshError::NoCommand(server.clone()))?;
         let mut opened =
             Self { server, _session: session, channel, received: BytesMut::new(), message: Vec::new(), old: None };
@@ -183,10 +183,10 @@ impl SshServer {
         if let Some(names) = &self.old {
             return Ok(names.clone());
         }
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         self.send(wire::ls_refs()).await?;
-        self.part(&mut answer).await?;
-        Ok(wire::names(&answer)?)
+        self.part(&mut response).await?;
+        Ok(wire::names(&response)?)
     }
 
     /// Fetches an object and writes it in the version 2 response format.
@@ -200,8 +200,8 @@ impl SshServer {
         // Skip the shallow boundary section.
         self.part(&mut io::sink()).await?;
         self.send(done).await?;
-        let answer = self.line().await?;
-        wire::line(&mut &*answer)?;
+        let response = self.line().await?;
+        wire::line(&mut &*response)?;
         to.write_all(wire::PACK_FOLLOWS)?;
         self.part(to).await
     }
@@ -229,11 +229,11 @@ impl SshServer {
             {
                 return Ok(self.received.split_to(length).freeze());
             }
-            let silent = |_| SshError::Silent { server: self.server.clone(), patience: SILENT };
-            match timeout(SILENT, self.channel.wait()).await.map_err(silent)? {
+            let silent = |_| SshError::Silent { server: self.server.clone(), timeout: IDLE_TIMEOUT };
+            match timeout(IDLE_TIMEOUT, self.channel.wait()).await.map_err(silent)? {
                 Some(ChannelMsg::Data { data }) => self.received.extend_from_slice(&data),
                 Some(ChannelMsg::ExtendedData { data, .. }) => {
-                    let room = MESSAGE.saturating_sub(self.message.len());
+                    let room = MAX_MESSAGE_BYTES.saturating_sub(self.message.len());
                     self.message.extend(data.iter().take(room));
                 }
                 Some(ChannelMsg::Close) | None => {
@@ -251,7 +251,7 @@ impl SshServer {
 }
 
 /// Starts `git-upload-pack`. `None` if the server refuses to run it.
-async fn start(session: &Handle<Checked>, address: &SshAddress) -> Result<Option<Channel<Msg>>, russh::Error> {
+async fn start(session: &Handle<HostKeyVerifier>, address: &SshAddress) -> Result<Option<Channel<Msg>>, russh::Error> {
     let mut channel = session.channel_open_session().await?;
     channel.set_env(false, "GIT_PROTOCOL", "version=2").await?;
     channel.exec(true, address.command()).await?;
@@ -265,7 +265,11 @@ async fn start(session: &Handle<Checked>, address: &SshAddress) -> Result<Option
 }
 
 /// Tries each of the agent's keys, as `ssh` does.
-async fn authenticate(session: &mut Handle<Checked>, agent: Agent, address: &SshAddress) -> Result<(), SshError> {
+async fn authenticate(
+    session: &mut Handle<HostKeyVerifier>,
+    agent: Agent,
+    address: &SshAddress,
+) -> Result<(), SshError> {
     let mut agent = AgentClient::connect(agent);
     let identities = agent.request_identities().await.map_err(SshError::Agent)?;
     if identities.is_empty() {
@@ -297,6 +301,6 @@ async fn authenticate(session: &mut Handle<Checked>, agent: Agent, address: &Ssh
             Err(AgentAuthError::Key(error)) => failure = Some(error),
         }
     }
-    let refused = || SshError::Refused { server: address.server(), user: user.to_owned(), keys };
-    Err(failure.map_or_else(refused, SshError::Agent))
+    let rejected = || SshError::Refused { server: address.server(), user: user.to_owned(), keys };
+    Err(failure.map_or_else(rejected, SshError::Agent))
 }

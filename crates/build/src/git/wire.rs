@@ -55,14 +55,14 @@ pub fn length(rest: &[u8]) -> Result<Option<usize>, WireError> {
 }
 
 /// Whether an SSH server's first response uses protocol version 2.
-pub fn has_version_2(mut answer: &[u8]) -> Result<bool, WireError> {
-    Ok(matches!(line(&mut answer)?, Some(Line::Text(text)) if text.trim_ascii_end() == b"version 2"))
+pub fn has_version_2(mut response: &[u8]) -> Result<bool, WireError> {
+    Ok(matches!(line(&mut response)?, Some(Line::Text(text)) if text.trim_ascii_end() == b"version 2"))
 }
 
 /// Checks the server's capabilities.
-pub fn check_capabilities(mut answer: &[u8]) -> Result<(), WireError> {
+pub fn check_capabilities(mut response: &[u8]) -> Result<(), WireError> {
     let mut is_git = false;
-    while let Some(found) = line(&mut answer)? {
+    while let Some(found) = line(&mut response)? {
         let Line::Text(text) = found else { continue };
         match text.trim_ascii_end() {
             b"version 2" => return Ok(()),
@@ -122,9 +122,9 @@ pub struct Name {
 }
 
 /// Parses the response to `ls-refs`.
-pub fn names(mut answer: &[u8]) -> Result<Vec<Name>, WireError> {
+pub fn names(mut response: &[u8]) -> Result<Vec<Name>, WireError> {
     let mut names = Vec::new();
-    while let Some(Line::Text(text)) = line(&mut answer)? {
+    while let Some(Line::Text(text)) = line(&mut response)? {
         let text = String::from_utf8_lossy(text);
         let mut parts = text.trim_end().split(' ');
         let (hash, name) = (parts.next().unwrap_or_default(), parts.next().ok_or(WireError::Malformed)?);
@@ -135,9 +135,9 @@ pub fn names(mut answer: &[u8]) -> Result<Vec<Name>, WireError> {
 }
 
 /// Parses the ref advertisement of a server without version 2.
-pub fn advertised(mut answer: &[u8]) -> Result<Vec<Name>, WireError> {
+pub fn advertised(mut response: &[u8]) -> Result<Vec<Name>, WireError> {
     let mut names: Vec<Name> = Vec::new();
-    while let Some(Line::Text(text)) = line(&mut answer)? {
+    while let Some(Line::Text(text)) = line(&mut response)? {
         // Capabilities follow the first ref.
         let text = String::from_utf8_lossy(text.split(|byte| *byte == 0).next().unwrap_or_default());
         let (hash, name) = text.trim_end().split_once(' ').ok_or(WireError::Malformed)?;
@@ -158,25 +158,25 @@ pub fn advertised(mut answer: &[u8]) -> Result<Vec<Name>, WireError> {
 }
 
 /// Resolves a branch, tag or hash. Branches take precedence. A hash has no ref name.
-pub fn resolve(names: &[Name], wanted: Option<&str>) -> Option<Name> {
+pub fn resolve(names: &[Name], requested: Option<&str>) -> Option<Name> {
     let find = |name: &str| names.iter().find(|found| found.name == name).cloned();
-    let Some(wanted) = wanted else { return find("HEAD") };
+    let Some(requested) = requested else { return find("HEAD") };
     let places = ["refs/heads/", "refs/tags/", "refs/", ""];
-    let is_hash = wanted.len() == 40 && wanted.bytes().all(|byte| byte.is_ascii_hexdigit());
-    places.iter().find_map(|place| find(&format!("{place}{wanted}"))).or_else(|| {
-        let hash = is_hash.then(|| wanted.to_ascii_lowercase())?;
+    let is_hash = requested.len() == 40 && requested.bytes().all(|byte| byte.is_ascii_hexdigit());
+    places.iter().find_map(|place| find(&format!("{place}{requested}"))).or_else(|| {
+        let hash = is_hash.then(|| requested.to_ascii_lowercase())?;
         Some(Name { name: String::new(), commit: hash.clone(), hash })
     })
 }
 
 /// Extracts the pack from a `fetch` response, chunk by chunk.
-pub fn pack(mut answer: impl Read, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+pub fn pack(mut response: impl Read, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
     let (mut is_pack, mut buffer) = (false, Vec::new());
     loop {
         buffer.clear();
-        answer.by_ref().take(4).read_to_end(&mut buffer)?;
+        response.by_ref().take(4).read_to_end(&mut buffer)?;
         let length = std::str::from_utf8(&buffer).ok().and_then(|text| u64::from_str_radix(text, 16).ok());
-        answer.by_ref().take(length.unwrap_or_default().saturating_sub(4)).read_to_end(&mut buffer)?;
+        response.by_ref().take(length.unwrap_or_default().saturating_sub(4)).read_to_end(&mut buffer)?;
         let text = match line(&mut buffer.as_slice()).map_err(io::Error::other)? {
             None if is_pack => return Ok(()),
             None => return Err(io::Error::other(WireError::Malformed)),
@@ -207,22 +207,22 @@ mod tests {
         );
         let (a, b) = ("a".repeat(40), "b".repeat(40));
         let text = |text: String| format!("{:04x}{text}", text.len() + 4);
-        let answer = [
+        let response = [
             text(format!("{a} HEAD symref-target:refs/heads/main\n")),
             text(format!("{a} refs/heads/main\n")),
             text(format!("{a} refs/tags/v1 peeled:{b}\n")),
             "0000".to_owned(),
         ]
         .concat();
-        let found = names(answer.as_bytes()).unwrap();
-        for (wanted, commit) in [
+        let found = names(response.as_bytes()).unwrap();
+        for (requested, commit) in [
             (None, Some(&a)),
             (Some("main"), Some(&a)),
             (Some("v1"), Some(&b)),
             (Some("refs/tags/v1"), Some(&b)),
             (Some("x"), None),
         ] {
-            assert_eq!(resolve(&found, wanted).map(|found| found.commit).as_ref(), commit, "{wanted:?}");
+            assert_eq!(resolve(&found, requested).map(|found| found.commit).as_ref(), commit, "{requested:?}");
         }
         assert_eq!(resolve(&found, Some("v1")).unwrap().hash, a);
         assert_eq!(resolve(&found, Some(&b.to_uppercase())).unwrap().commit, b);
@@ -246,8 +246,8 @@ mod tests {
         }
         assert_eq!(names(b"000dERR a b c"), Err(WireError::Refused("a b c".to_owned())));
         let mut whole: Vec<u8> = Vec::new();
-        let answer = b"000dpackfile\n0007\x01ab0007\x02no0006\x01c0000";
-        pack(&answer[..], |piece| {
+        let response = b"000dpackfile\n0007\x01ab0007\x02no0006\x01c0000";
+        pack(&response[..], |piece| {
             whole.extend(piece);
             Ok(())
         })

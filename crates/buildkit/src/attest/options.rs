@@ -33,8 +33,8 @@ impl Attestations {
     pub fn add(&mut self, name: &str, value: &str) -> Result<(), Status> {
         let pairs = value.split(',').filter_map(|pair| pair.split_once('='));
         let options: Vec<(&str, &str)> = pairs.map(|(name, value)| (name.trim(), value.trim())).collect();
-        let find = |wanted: &str| options.iter().find(|(name, _)| *name == wanted).map(|(_, value)| *value);
-        let is_set = |wanted| matches!(find(wanted), Some("true" | "1"));
+        let find = |requested: &str| options.iter().find(|(name, _)| *name == requested).map(|(_, value)| *value);
+        let is_set = |requested| matches!(find(requested), Some("true" | "1"));
         if is_set("disabled") {
             return Ok(());
         }

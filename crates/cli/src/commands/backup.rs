@@ -17,7 +17,7 @@ use stack_backup::{Address, BackupName, Bucket, ByteStream, Key, Place};
 use crate::arguments::{BackupChoice, BackupCommand, BackupSource};
 use crate::commands::cluster_backup::key;
 use crate::commands::transfers::Transfers;
-use crate::commands::volume_data::tell_restored;
+use crate::commands::volume_data::print_restored;
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::{SLOW, Session};
@@ -154,23 +154,23 @@ pub async fn run(session: &Session, command: BackupCommand) -> Result<ExitCode, 
         }
         BackupCommand::Run { volume } => {
             let _: LastBackupView = session.client()?.invoke(routes::RUN_BACKUP, &[&volume], BACKUP_TIMEOUT).await?;
-            output::story(&format!("{volume} is backed up; `stack backup ls {volume}` lists its backups"));
+            output::progress(&format!("{volume} is backed up; `stack backup ls {volume}` lists its backups"));
         }
         BackupCommand::Verify(choice) => {
             let (name, content) = open(session, &choice).await?;
             let verified: VerifiedBackupView =
                 upload(&session.client()?, (routes::VERIFY_BACKUP, &[]), None::<&()>, (&name, content)).await?;
             let digest = if verified.has_digest { "its digest matches" } else { "it has no digest" };
-            output::story(&format!("{name} is complete: {} entries, {digest}", verified.entries));
+            output::progress(&format!("{name} is complete: {} entries, {digest}", verified.entries));
         }
         BackupCommand::Restore { choice, node } => {
             let (name, content) = open(session, &choice).await?;
-            output::story(&format!("restoring {name}"));
+            output::progress(&format!("restoring {name}"));
             let (route, query) =
                 ((routes::RESTORE_VOLUME, &[choice.volume.as_str()][..]), RestoreQuery { node, stop: true });
             let restored: RestoredVolumeView =
                 upload(&session.client()?, route, Some(&query), (&name, content)).await?;
-            tell_restored(&choice.volume, &restored);
+            print_restored(&choice.volume, &restored);
         }
     }
     Ok(ExitCode::Done)

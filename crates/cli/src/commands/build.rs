@@ -20,11 +20,11 @@ use crate::stack_files::{self, with_home};
 
 /// `stack build`.
 pub async fn build(session: &Session, mut arguments: BuildArguments) -> Result<ExitCode, Failure> {
-    let (files, wanted) = divided(std::mem::take(&mut arguments.files.files));
+    let (files, requested) = split_arguments(std::mem::take(&mut arguments.files.files));
     arguments.files.files = files;
     let read = stack_files::read(&arguments.files)?;
     let mut builds = read.builds;
-    if let Some(unknown) = wanted.iter().find(|name| builds.iter().all(|build| build.service.as_str() != *name)) {
+    if let Some(unknown) = requested.iter().find(|name| builds.iter().all(|build| build.service.as_str() != *name)) {
         let reason = match read.request.spec.services.keys().any(|service| service.as_str() == unknown) {
             true => "has no `build`",
             false => "is not in the stack file",
@@ -47,26 +47,26 @@ pub async fn build(session: &Session, mut arguments: BuildArguments) -> Result<E
     }
     let client = session.client()?;
     let only_needed = |mut builds: Vec<Build>| {
-        let needed = needed(&builds, &wanted);
+        let needed = needed(&builds, &requested);
         builds.retain(|build| needed.contains(build.service.as_str()));
         builds
     };
     let mut host = Host::choose(&client, &read.request.spec, &only_needed(builds.clone())).await?;
     let builds = only_needed(host.in_order(builds)?);
     for build in &builds {
-        host.build(build, is_anew(build)).await?;
+        host.build(build, forces_rebuild(build)).await?;
         output::data(&build.image);
     }
     Ok(ExitCode::Done)
 }
 
 /// Pure. Whether to rebuild even if the cluster already has the image.
-fn is_anew(build: &Build) -> bool {
+fn forces_rebuild(build: &Build) -> bool {
     build.no_cache || build.pull || !build.no_cache_stages.is_empty()
 }
 
 /// Pure. Splits arguments into stack files and service names. A service name has no `/` and no stack file extension.
-fn divided(words: Vec<PathBuf>) -> (Vec<PathBuf>, Vec<String>) {
+fn split_arguments(words: Vec<PathBuf>) -> (Vec<PathBuf>, Vec<String>) {
     let (mut files, mut services) = (Vec::new(), Vec::new());
     for word in words {
         match word.to_str() {
@@ -83,10 +83,10 @@ fn is_stack_file(path: &Path) -> bool {
 }
 
 /// Pure. The named services (or all), plus the services whose images their builds depend on.
-fn needed(builds: &[Build], wanted: &[String]) -> BTreeSet<String> {
-    let mut needed: BTreeSet<String> = match wanted {
+fn needed(builds: &[Build], requested: &[String]) -> BTreeSet<String> {
+    let mut needed: BTreeSet<String> = match requested {
         [] => builds.iter().map(|build| build.service.to_string()).collect(),
-        wanted => wanted.iter().cloned().collect(),
+        requested => requested.iter().cloned().collect(),
     };
     // Builds are sorted after their dependencies.
     for build in builds.iter().rev() {
@@ -123,7 +123,7 @@ pub async fn for_deploy(
     }
     let mut host = Host::choose(client, spec, &builds).await?;
     for build in &host.in_order(builds)? {
-        host.build(build, choice == Choice::All || build.always || is_anew(build)).await?;
+        host.build(build, choice == Choice::All || build.always || forces_rebuild(build)).await?;
         if let Some(service) = spec.services.get_mut(&build.service) {
             service.container.pull_policy = PullPolicy::Missing;
         }
@@ -138,7 +138,7 @@ pub async fn chosen(client: &Client, builds: &[Build], choice: Choice) -> Result
         let is_wanted = match choice {
             Choice::None => false,
             Choice::All => true,
-            Choice::Missing => !build.is_named || build.always || !is_elsewhere(client, build).await?,
+            Choice::Missing => !build.is_named || build.always || !is_available(client, build).await?,
         };
         if !is_wanted {
             continue;
@@ -199,7 +199,7 @@ pub fn show_in_plan(plan: &mut PlanView, changed: &BTreeMap<ServiceName, String>
 
 /// Whether the image is available without building: from a registry, or from the cluster if there is no local
 /// Dockerfile.
-async fn is_elsewhere(client: &Client, build: &Build) -> Result<bool, Failure> {
+async fn is_available(client: &Client, build: &Build) -> Result<bool, Failure> {
     let has_dockerfile = match &build.dockerfile {
         Dockerfile::File(path) => with_home(path).is_file(),
         Dockerfile::Inline(_) => true,
@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn arguments_are_split_into_stack_files_and_services() {
         let words = ["app.yml", "web", "./other", "-", "b.YAML", "my.service"].map(PathBuf::from).to_vec();
-        let (files, services) = divided(words);
+        let (files, services) = split_arguments(words);
         assert_eq!(files, ["app.yml", "./other", "-", "b.YAML"].map(PathBuf::from));
         assert_eq!(services, ["web", "my.service"]);
     }

@@ -36,7 +36,7 @@ const ATTEMPTS: usize = 3;
 const AGENT_FAILURE: u8 = 5;
 
 /// A context directory and its ignore patterns.
-type Place = (PathBuf, Vec<u8>);
+type ContextDirectory = (PathBuf, Vec<u8>);
 
 /// The host that runs the builds.
 pub struct Host<'a> {
@@ -44,16 +44,16 @@ pub struct Host<'a> {
     node: NodeView,
     /// The image of each service. Built images are pinned by digest, so they need no registry lookup.
     images: BTreeMap<ServiceName, String>,
-    lists: BTreeMap<Place, FileList>,
+    lists: BTreeMap<ContextDirectory, FileList>,
     /// Context directories already uploaded to the host.
-    sent: BTreeSet<Place>,
+    sent: BTreeSet<ContextDirectory>,
 }
 
 /// The inputs of a build.
 struct Prepared {
     request: BuildImageRequest,
     /// Context directories by name. The main context comes first.
-    places: Vec<(String, Place)>,
+    places: Vec<(String, ContextDirectory)>,
     /// The image, if the cluster already has it from an identical build.
     image: Option<Digest>,
 }
@@ -64,8 +64,8 @@ impl<'a> Host<'a> {
         let nodes = nodes_for(client, &[]).await?;
         let platforms: Vec<&[String]> = builds.iter().map(|build| build.platforms.as_slice()).collect();
         let Some(node) = best(nodes, spec.name.as_str(), &platforms) else {
-            let wanted: BTreeSet<&str> = platforms.iter().copied().flatten().map(String::as_str).collect();
-            let text = format!("no host can build for {}", wanted.into_iter().collect::<Vec<_>>().join(", "));
+            let requested: BTreeSet<&str> = platforms.iter().copied().flatten().map(String::as_str).collect();
+            let text = format!("no host can build for {}", requested.into_iter().collect::<Vec<_>>().join(", "));
             return Err(Failure::new(ExitCode::Failed, text).with_hint("a host builds images for its own platform"));
         };
         let image =
@@ -92,7 +92,7 @@ impl<'a> Host<'a> {
     pub async fn build(&mut self, build: &Build, anew: bool) -> Result<(), Failure> {
         let Prepared { mut request, places, image } = self.prepare(build).await?;
         if let Some(image) = image.filter(|_| !anew) {
-            output::story(&format!("{}: nothing has changed since {} was built", build.service, build.image));
+            output::progress(&format!("{}: nothing has changed since {} was built", build.service, build.image));
             self.pin(build, &image);
             return Ok(());
         }
@@ -125,35 +125,35 @@ impl<'a> Host<'a> {
         while let Some(line) = lines.next().await {
             match line? {
                 BuildLine::Image(image) => {
-                    output::story(&format!("{service}: built {}", build.image));
+                    output::progress(&format!("{service}: built {}", build.image));
                     return Ok(image.digest);
                 }
                 BuildLine::Error(error) => {
                     for line in transcript.last_lines() {
-                        output::story(&line);
+                        output::progress(&line);
                     }
                     let failure = Failure::new(ExitCode::Failed, transcript.failure(&error.message));
                     return Err(Failure { hint: error.hint, ..failure });
                 }
                 BuildLine::Agent(message) => {
-                    let answer = agents.ask(&message.agent, message.connection, &message.message.0).await;
-                    let answer = answer.unwrap_or_else(|error| {
-                        output::story(&format!(
+                    let response = agents.ask(&message.agent, message.connection, &message.message.0).await;
+                    let response = response.unwrap_or_else(|error| {
+                        output::progress(&format!(
                             "{service}: the SSH agent `{}` is not responding: {error}",
                             message.agent
                         ));
                         vec![AGENT_FAILURE]
                     });
-                    let answer = AgentAnswer { id: message.id, message: Content(answer) };
-                    let told =
-                        self.client.call(routes::NODE_BUILD_AGENT, &[&id], None::<&()>, Some(&answer), QUICK).await;
-                    match told {
+                    let response = AgentAnswer { id: message.id, message: Content(response) };
+                    let reported =
+                        self.client.call(routes::NODE_BUILD_AGENT, &[&id], None::<&()>, Some(&response), QUICK).await;
+                    match reported {
                         // The step may have finished in the meantime.
                         Err(error) if error.refused().is_some_and(|body| body.code == ErrorCode::Conflict) => {}
-                        told => told?,
+                        reported => reported?,
                     }
                 }
-                line => transcript.hear(line).iter().for_each(|line| output::story(line)),
+                line => transcript.handle_event(line).iter().for_each(|line| output::progress(line)),
             }
         }
         Err(Failure::new(
@@ -277,17 +277,17 @@ impl<'a> Host<'a> {
     /// Looks up images in the cluster's registry by name.
     async fn kept(&self, names: impl Iterator<Item = &String>) -> Result<BTreeMap<String, KeptImageView>, Failure> {
         let request = KeptImagesRequest { references: names.cloned().collect() };
-        let answer = self.client.call(routes::KEPT_IMAGES, &[], None::<&()>, Some(&request), QUICK).await;
-        let kept: Vec<KeptImageView> = match answer {
+        let response = self.client.call(routes::KEPT_IMAGES, &[], None::<&()>, Some(&request), QUICK).await;
+        let kept: Vec<KeptImageView> = match response {
             // Older controllers lack this route, so everything is built.
             Err(error) if is_unknown(&error) => Vec::new(),
-            answer => answer?,
+            response => response?,
         };
         Ok(kept.into_iter().map(|image| (image.reference.clone(), image)).collect())
     }
 
     /// Lists the files of a context directory.
-    fn list(&mut self, build: &Build, place: &Place) -> Result<&FileList, Failure> {
+    fn list(&mut self, build: &Build, place: &ContextDirectory) -> Result<&FileList, Failure> {
         if !self.lists.contains_key(place) {
             let (directory, patterns) = place;
             let ignore = Ignore::parse(patterns).map_err(|error| {
@@ -295,7 +295,7 @@ impl<'a> Host<'a> {
             })?;
             let list = FileList::new(directory, Some(&ignore), self.node.description.protocol >= LISTS_HARD_LINKS)?;
             if !list.left_out.is_empty() {
-                output::story(&format!("{}: excluded from the build: {}", build.service, list.left_out.join(", ")));
+                output::progress(&format!("{}: excluded from the build: {}", build.service, list.left_out.join(", ")));
             }
             self.lists.insert(place.clone(), list);
         }
@@ -303,7 +303,7 @@ impl<'a> Host<'a> {
     }
 
     /// Uploads the context files that the host is missing.
-    async fn send(&mut self, build: &Build, place: Place) -> Result<Digest, Failure> {
+    async fn send(&mut self, build: &Build, place: ContextDirectory) -> Result<Digest, Failure> {
         let (client, node, is_sent) = (self.client, self.node.clone(), self.sent.contains(&place));
         let (service, id) = (build.service.as_str(), node.id.to_string());
         let mut changed = Vec::new();
@@ -314,9 +314,9 @@ impl<'a> Host<'a> {
             }
             let lines = ReaderStream::new(tokio::fs::File::from_std(list.lines()?));
             let lines = reqwest::Body::wrap_stream(lines);
-            let answer = client.upload(routes::NODE_BUILD_CONTEXT, &[&id], None::<&()>, lines).await;
-            let BuildContextView { context, missing } = answer.map_err(older)?;
-            output::story(&format!(
+            let response = client.upload(routes::NODE_BUILD_CONTEXT, &[&id], None::<&()>, lines).await;
+            let BuildContextView { context, missing } = response.map_err(older)?;
+            output::progress(&format!(
                 "{service}: building on {}, which lacks {} of {} files",
                 node.name,
                 missing.len(),
@@ -324,10 +324,10 @@ impl<'a> Host<'a> {
             ));
             if !missing.is_empty() {
                 let contents = reqwest::Body::wrap_stream(list.contents(missing.into_iter().collect())?);
-                let answer: BuildFilesView =
+                let response: BuildFilesView =
                     client.upload(routes::NODE_BUILD_FILES, &[&id], None::<&()>, contents).await?;
-                if !answer.changed.is_empty() {
-                    changed = list.paths(&answer.changed.into_iter().collect())?;
+                if !response.changed.is_empty() {
+                    changed = list.paths(&response.changed.into_iter().collect())?;
                     self.lists.remove(&place);
                     continue;
                 }
@@ -416,7 +416,7 @@ fn image_of(request: &BuildImageRequest, kept: &BTreeMap<String, KeptImageView>)
 /// Pure. Picks the build host for a stack. The choice rarely changes when hosts join or leave.
 fn best(nodes: Vec<NodeView>, stack: &str, platforms: &[&[String]]) -> Option<NodeView> {
     let suits = |node: &NodeView| {
-        platforms.iter().all(|wanted| wanted.is_empty() || wanted.iter().any(|platform| fits(node, platform)))
+        platforms.iter().all(|requested| requested.is_empty() || requested.iter().any(|platform| fits(node, platform)))
     };
     let rank = |node: &NodeView| {
         (node.availability != Availability::Active, Digest::of(format!("{stack} {}", node.id).as_bytes()))

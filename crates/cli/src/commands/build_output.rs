@@ -7,7 +7,7 @@ use stack_api::builds::BuildLine;
 /// Number of trailing lines of a failed step to repeat if other output followed them.
 const LAST_LINES: usize = 20;
 /// Maximum line length in bytes. Longer lines are split.
-const LONGEST: usize = 16 << 10;
+const MAX_LINE_LENGTH: usize = 16 << 10;
 
 /// The steps of a build.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl Step {
     fn write(&mut self, text: &str) -> Vec<String> {
         self.open.push_str(text);
         let mut lines = Vec::new();
-        while let Some(end) = self.open.find('\n').or((self.open.len() > LONGEST).then_some(self.open.len())) {
+        while let Some(end) = self.open.find('\n').or((self.open.len() > MAX_LINE_LENGTH).then_some(self.open.len())) {
             let rest = self.open.split_off((end + 1).min(self.open.len()));
             let line = std::mem::replace(&mut self.open, rest);
             let line = line.trim_end_matches(['\n', '\r']);
@@ -58,7 +58,7 @@ impl<'a> Transcript<'a> {
     }
 
     /// Handles a build event and returns the lines to print.
-    pub fn hear(&mut self, line: BuildLine) -> Vec<String> {
+    pub fn handle_event(&mut self, line: BuildLine) -> Vec<String> {
         let service = self.service;
         match line {
             BuildLine::Pull { reference } => vec![format!("{service}: pulling {reference}")],
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn lines_name_their_step_when_it_changes() {
         let mut transcript = Transcript::new("web", "Dockerfile");
-        let heard = [
+        let received = [
             step(1, "[1/3] FROM a"),
             BuildLine::Cached { number: 1 },
             BuildLine::Done { number: 1 },
@@ -151,7 +151,7 @@ mod tests {
             BuildLine::Done { number: 2 },
             BuildLine::Done { number: 3 },
         ];
-        let lines: Vec<String> = heard.into_iter().flat_map(|line| transcript.hear(line)).collect();
+        let lines: Vec<String> = received.into_iter().flat_map(|line| transcript.handle_event(line)).collect();
         let expected = [
             "web: [1/3] FROM a (cached)",
             "web: [2/3] RUN x",
@@ -171,11 +171,11 @@ mod tests {
     fn a_failure_shows_its_location_and_last_lines() {
         let mut transcript = Transcript::new("web", "docker/Dockerfile");
         for line in [step(1, "[1/2] RUN x"), step(2, "[2/2] RUN y"), output(1, "reason\n")] {
-            transcript.hear(line);
+            transcript.handle_event(line);
         }
-        transcript.hear(BuildLine::Failed { number: 1, line: 7 });
+        transcript.handle_event(BuildLine::Failed { number: 1, line: 7 });
         assert_eq!(transcript.last_lines(), Vec::<String>::new());
-        transcript.hear(output(2, "more\n"));
+        transcript.handle_event(output(2, "more\n"));
         assert_eq!(transcript.last_lines(), ["web: [1/2] RUN x", "web:   reason"]);
         assert_eq!(transcript.failure("exit code 2"), "web: docker/Dockerfile:7: exit code 2");
     }

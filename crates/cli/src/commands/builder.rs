@@ -68,6 +68,6 @@ fn show(caches: Vec<(NodeView, Vec<BuildCacheView>)>, format: Format) -> Result<
         let in_use = if cached.in_use { "yes" } else { "no" };
         vec![node.clone(), output::bytes(cached.bytes), in_use.to_owned(), cached.description.clone()]
     })?;
-    output::story(&format!("{} total", output::bytes(rows.iter().map(|row| row.cached.bytes).sum())));
+    output::progress(&format!("{} total", output::bytes(rows.iter().map(|row| row.cached.bytes).sum())));
     Ok(ExitCode::Done)
 }

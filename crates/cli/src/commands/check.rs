@@ -5,10 +5,10 @@ use stack_stackfile::{docker_stack, parse, sarif};
 use crate::arguments::{CheckArguments, CheckFormat};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
-use crate::stack_files::{Gathered, refused, tell};
+use crate::stack_files::{Inputs, refused, tell};
 
 pub fn check(arguments: &CheckArguments) -> Result<ExitCode, Failure> {
-    let gathered = Gathered::read(&arguments.files)?;
+    let gathered = Inputs::read(&arguments.files)?;
     let mut parsed = gathered.with(&arguments.files, parse);
     if arguments.docker_stack {
         let more = gathered.with(&arguments.files, |source, _| docker_stack(source.files));
@@ -37,7 +37,7 @@ pub fn check(arguments: &CheckArguments) -> Result<ExitCode, Failure> {
         Ok(parsed) => {
             let count = parsed.spec.services.len();
             let noun = if count == 1 { "service" } else { "services" };
-            output::story(&format!("stack {}: {count} {noun}, no error", parsed.spec.name));
+            output::progress(&format!("stack {}: {count} {noun}, no error", parsed.spec.name));
             Ok(ExitCode::Done)
         }
         Err(diagnostics) => Err(refused(&diagnostics)),

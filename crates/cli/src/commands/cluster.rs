@@ -143,7 +143,7 @@ fn create(
     })?;
     session.contexts.write(&name, &context)?;
     session.contexts.set_current(Some(&name))?;
-    output::story(&format!("switched to the new cluster, context {name}"));
+    output::progress(&format!("switched to the new cluster, context {name}"));
     output::hint("`stack node add ssh://HOST --role controller` adds hosts");
     Ok(())
 }
@@ -165,7 +165,7 @@ fn print_member(member: &MemberView, format: Format) -> Result<(), Failure> {
     match format {
         Format::Json => output::json(member),
         Format::Table => {
-            output::story(&format!(
+            output::progress(&format!(
                 "this host is node {} of cluster {}, a {}",
                 member.node.short(),
                 member.cluster_id,

@@ -26,11 +26,11 @@ use crate::prompt;
 use crate::request::{QUICK, Session};
 
 /// Timeout for transferring the state, which can be large.
-const STATE: Duration = Duration::from_secs(300);
+const STATE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for a daemon restart.
-const RESTART: Duration = Duration::from_secs(60);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// The tasks of a leaving host may use their full stop grace period.
-const LEAVING: Duration = Duration::from_secs(180);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(180);
 
 const WITHOUT_PROMPT: &str = "use --passphrase-file to read it from a file";
 
@@ -81,7 +81,7 @@ pub async fn backup(
         let stream = client.stream(routes::CLUSTER_BACKUP_WITH_IMAGES, &[], None::<&()>).await?;
         ("the cluster and its images".to_owned(), stream.map_err(std::io::Error::other).boxed())
     } else {
-        let backup: ClusterBackup = client.invoke(routes::CLUSTER_BACKUP, &[], STATE).await?;
+        let backup: ClusterBackup = client.invoke(routes::CLUSTER_BACKUP, &[], STATE_TIMEOUT).await?;
         let content = serde_json::to_vec(&backup).map_err(std::io::Error::other)?;
         (format!("cluster {}", backup.cluster_id), futures::stream::iter([Ok(content.into())]).boxed())
     };
@@ -95,7 +95,7 @@ pub async fn backup(
         destination = destination.write(chunk).await.map_err(|error| volume_data::failed("write", file, &error))?;
     }
     destination.finish().map_err(|error| volume_data::failed("write", file, &error))?;
-    output::story(&format!("backup of {what}: {}", output::bytes(size)));
+    output::progress(&format!("backup of {what}: {}", output::bytes(size)));
     let lacks = if images { "no volumes" } else { "no volumes, and without `--images` no images" };
     output::hint(&format!("it contains {lacks}: use `stack volume backup` to back up volumes"));
     Ok(())
@@ -120,7 +120,7 @@ async fn read(file: Option<&Path>, source: &BackupSource) -> Result<(String, Byt
                 backup::newest(&found, "a cluster")?.name.clone()
             }
         };
-        output::story(&format!("reading {name}"));
+        output::progress(&format!("reading {name}"));
         return place.read(&name).await.map(|content| (name, content)).map_err(|error| failed(&error));
     }
     let path = file.unwrap_or(Path::new("-"));
@@ -155,15 +155,15 @@ pub async fn restore_images(client: &Client, Opened { name, blobs, .. }: Opened)
     let blobs = blobs.ok_or_else(|| Failure::new(ExitCode::Failed, format!("{name} was made without `--images`")))?;
     let restored: RestoredImagesView =
         backup::upload(client, (routes::RESTORE_IMAGES, &[]), None::<&()>, (&name, blobs)).await?;
-    output::story(&format!("images restored: {}", restored.manifests));
+    output::progress(&format!("images restored: {}", restored.manifests));
     Ok(())
 }
 
 pub async fn restore(session: &Session, opened: Opened, advertise: Option<SocketAddr>) -> Result<MemberView, Failure> {
     let (client, made) = (session.local()?, output::ago(opened.backup.created_at, output::now()));
     let request = RestoreRequest { advertise, backup: opened.backup };
-    let member = client.call(routes::RESTORE, &[], None::<&()>, Some(&request), STATE).await?;
-    output::story(&format!("restored the state from {made} ago"));
+    let member = client.call(routes::RESTORE, &[], None::<&()>, Some(&request), STATE_TIMEOUT).await?;
+    output::progress(&format!("restored the state from {made} ago"));
     if opened.blobs.is_some() {
         let restored = restore_images(&client, Opened { backup: request.backup, ..opened }).await;
         restored
@@ -184,11 +184,11 @@ pub async fn recover(session: &Session, yes: bool) -> Result<(), Failure> {
         return Err(Failure::new(ExitCode::Failed, "the controllers have quorum: there is nothing to recover"));
     }
     let age = output::ago(view.last_change, output::now());
-    output::story(&format!("this host has the state from {age} ago, with {} stacks", view.stacks));
+    output::progress(&format!("this host has the state from {age} ago, with {} stacks", view.stacks));
     let rows = view.lost.iter().map(|lost| {
         vec![lost.name.clone(), lost.address.to_string(), if lost.answers { "answers" } else { "silent" }.to_owned()]
     });
-    output::story(&output::table(&["LOST CONTROLLER", "ADDRESS", "NOW"], rows));
+    output::progress(&output::table(&["LOST CONTROLLER", "ADDRESS", "NOW"], rows));
     if !yes {
         let question = "Continue without these controllers? They cannot rejoin with their current state.";
         if !prompt::is_confirmed(question, "`stack cluster recover --yes` skips the confirmation")? {
@@ -196,9 +196,9 @@ pub async fn recover(session: &Session, yes: bool) -> Result<(), Failure> {
         }
     }
     let before = started(&client).await?;
-    let _: MemberView = client.invoke(routes::RECOVER, &[], STATE).await?;
+    let _: MemberView = client.invoke(routes::RECOVER, &[], STATE_TIMEOUT).await?;
     wait_for_restart(&client, before, |local| local.has_leader).await?;
-    output::story("the cluster accepts changes again, with this host as its only controller");
+    output::progress("the cluster accepts changes again, with this host as its only controller");
     output::hint("use `stack cluster token controller` to add more controllers");
     Ok(())
 }
@@ -207,22 +207,22 @@ pub async fn leave(session: &Session, force: bool) -> Result<(), Failure> {
     let client = session.local()?;
     let before = started(&client).await?;
     let _: serde::de::IgnoredAny =
-        client.call(routes::CLUSTER_LEAVE, &[], None::<&()>, Some(&LeaveRequest { force }), LEAVING).await?;
+        client.call(routes::CLUSTER_LEAVE, &[], None::<&()>, Some(&LeaveRequest { force }), LEAVE_TIMEOUT).await?;
     wait_for_restart(&client, before, |local| local.member.is_none()).await?;
-    output::story("this host is no longer in a cluster; its volumes and images are kept");
+    output::progress("this host is no longer in a cluster; its volumes and images are kept");
     Ok(())
 }
 
 pub async fn confirm_upgrade(session: &Session) -> Result<ExitCode, Failure> {
-    let hosts: Vec<ConfirmedView> = session.client()?.invoke(routes::CONFIRM_UPGRADE, &[], STATE).await?;
+    let hosts: Vec<ConfirmedView> = session.client()?.invoke(routes::CONFIRM_UPGRADE, &[], STATE_TIMEOUT).await?;
     let mut code = ExitCode::Done;
     for host in hosts {
         match (host.removed, host.problem) {
-            (Some(true), _) => output::story(&format!("{}: removed the records of the previous release", host.node)),
-            (Some(false), _) => output::story(&format!("{}: nothing to remove", host.node)),
+            (Some(true), _) => output::progress(&format!("{}: removed the records of the previous release", host.node)),
+            (Some(false), _) => output::progress(&format!("{}: nothing to remove", host.node)),
             (None, problem) => {
                 code = ExitCode::Failed;
-                output::story(&format!("{}: {}", host.node, problem.unwrap_or_default()));
+                output::progress(&format!("{}: {}", host.node, problem.unwrap_or_default()));
             }
         }
     }
@@ -240,7 +240,7 @@ pub async fn wait_for_restart(
     before: Timestamp,
     is_done: impl Fn(&LocalView) -> bool,
 ) -> Result<(), Failure> {
-    let until = Instant::now() + RESTART;
+    let until = Instant::now() + RESTART_TIMEOUT;
     loop {
         let local: Result<LocalView, _> = client.invoke(routes::LOCAL, &[], QUICK).await;
         match local {

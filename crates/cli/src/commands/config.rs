@@ -14,11 +14,11 @@ use crate::arguments::{ConfigArguments, ConfigFormat};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::{SLOW, Session};
-use crate::stack_files::{Gathered, refused, tell};
+use crate::stack_files::{Inputs, refused, tell};
 
 pub async fn config(session: &Session, arguments: &ConfigArguments) -> Result<ExitCode, Failure> {
     let part = &arguments.part;
-    let gathered = Gathered::read(&arguments.files)?;
+    let gathered = Inputs::read(&arguments.files)?;
     if part.environment {
         let lines = gathered.environment().iter().map(|(name, value)| format!("{name}={value}"));
         return print(&lines.collect::<Vec<_>>().join("\n"), arguments);
@@ -92,12 +92,13 @@ fn pretty(value: &serde_json::Value) -> Result<String, Failure> {
 /// `services` is a comma-separated list; `*` selects all.
 fn hashes(understood: &Canonical, services: &str) -> Result<String, Failure> {
     let hashes = understood.hashes();
-    let wanted: Vec<&str> = services.split(',').map(str::trim).filter(|name| !name.is_empty()).collect();
-    if let Some(unknown) = wanted.iter().find(|name| **name != "*" && hashes.iter().all(|(known, _)| known != *name)) {
+    let requested: Vec<&str> = services.split(',').map(str::trim).filter(|name| !name.is_empty()).collect();
+    if let Some(unknown) = requested.iter().find(|name| **name != "*" && hashes.iter().all(|(known, _)| known != *name))
+    {
         return Err(Failure::new(ExitCode::NotFound, format!("there is no service `{unknown}` in the stack file"))
             .with_hint("`stack config --services` shows them; one with `profiles:` needs `--profile`"));
     }
-    let chosen = hashes.iter().filter(|(name, _)| wanted.contains(name) || wanted.contains(&"*"));
+    let chosen = hashes.iter().filter(|(name, _)| requested.contains(name) || requested.contains(&"*"));
     Ok(chosen.map(|(name, hash)| format!("{name} {hash}")).collect::<Vec<_>>().join("\n"))
 }
 

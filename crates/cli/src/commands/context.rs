@@ -43,7 +43,7 @@ pub async fn run(session: &Session, command: ContextCommand) -> Result<ExitCode,
             // Reject an unusable context now rather than at the first command.
             context.client()?;
             contexts.write(&name, &context)?;
-            output::story(&format!("context {name} points to {}", context.address()));
+            output::progress(&format!("context {name} points to {}", context.address()));
         }
         ContextCommand::Export { operator } => {
             let context = new_operator(&session.client()?, &operator).await?;
@@ -58,20 +58,20 @@ pub async fn run(session: &Session, command: ContextCommand) -> Result<ExitCode,
                 .map_err(|error| Failure::new(ExitCode::Failed, format!("{}: {error}", file.display())))?;
             context.client()?;
             contexts.write(&name, &context)?;
-            output::story(&format!("context {name} points to {}", context.address()));
+            output::progress(&format!("context {name} points to {}", context.address()));
         }
         ContextCommand::Use { name } => {
             contexts.set_current(name.as_deref())?;
             match name {
-                Some(name) => output::story(&format!("switched to context {name}")),
-                None => output::story("switched to the local daemon"),
+                Some(name) => output::progress(&format!("switched to context {name}")),
+                None => output::progress("switched to the local daemon"),
             }
         }
         ContextCommand::Rm { name } => {
             if !contexts.remove(&name)? {
                 return Err(Failure::new(ExitCode::NotFound, format!("there is no context `{name}`")));
             }
-            output::story(&format!("removed context {name}"));
+            output::progress(&format!("removed context {name}"));
         }
     }
     Ok(ExitCode::Done)

@@ -10,14 +10,14 @@ use stack_api::{Client, ClientError, routes};
 use tokio::sync::mpsc;
 
 use crate::arguments::CopyArguments;
-use crate::commands::names::{Choice, Known};
+use crate::commands::names::{Choice, NameResolver};
 use crate::failure::{ExitCode, Failure, chain};
 use crate::request::{QUICK, Session};
 
 /// Maximum size of an archive chunk.
-const PIECE: usize = 128 * 1024;
+const CHUNK_SIZE: usize = 128 * 1024;
 /// Maximum number of queued chunks.
-const AHEAD: usize = 8;
+const QUEUED_CHUNKS: usize = 8;
 
 /// One side of a copy.
 #[derive(Debug, PartialEq, Eq)]
@@ -52,14 +52,14 @@ impl Source {
 
 /// Pure. The final path of the copy. `found` is `Some(is_directory)` if the destination exists.
 fn place(source: &Source, destination: &str, found: Option<bool>) -> Result<String, Failure> {
-    let refuse = |message: String| Err(Failure::new(ExitCode::Failed, message));
+    let reject = |message: String| Err(Failure::new(ExitCode::Failed, message));
     let has_slash = destination.ends_with('/');
     match found {
         Some(true) if source.contents => Ok(destination.to_owned()),
         Some(true) => Ok(format!("{}/{}", destination.trim_end_matches('/'), source.name)),
-        Some(false) if source.is_directory => refuse(format!("`{destination}` is not a directory, but the source is")),
-        Some(false) if has_slash => refuse(format!("`{destination}` is not a directory")),
-        None if has_slash && !source.is_directory => refuse(format!("there is no directory `{destination}`")),
+        Some(false) if source.is_directory => reject(format!("`{destination}` is not a directory, but the source is")),
+        Some(false) if has_slash => reject(format!("`{destination}` is not a directory")),
+        None if has_slash && !source.is_directory => reject(format!("there is no directory `{destination}`")),
         Some(false) | None => Ok(destination.to_owned()),
     }
 }
@@ -77,8 +77,8 @@ pub async fn copy(session: &Session, arguments: CopyArguments) -> Result<ExitCod
     if path.is_empty() {
         return Err(usage(&format!("`{task}:` has no path")));
     }
-    let found = Known::of(&session.reader()?).await?.task(task, Choice::Any)?.id.to_string();
-    let there = There { client: session.client()?, task: found };
+    let found = NameResolver::of(&session.reader()?).await?.task(task, Choice::Any)?.id.to_string();
+    let there = Remote { client: session.client()?, task: found };
     if is_from {
         there.download(path, &arguments.destination, &arguments).await?;
     } else {
@@ -88,7 +88,7 @@ pub async fn copy(session: &Session, arguments: CopyArguments) -> Result<ExitCod
 }
 
 /// The task's side.
-struct There {
+struct Remote {
     client: Client,
     task: String,
 }
@@ -97,8 +97,8 @@ fn failed(action: &str, path: &Path, error: &io::Error) -> Failure {
     Failure::new(ExitCode::Failed, format!("cannot {action} {}: {error}", path.display()))
 }
 
-impl There {
-    async fn look(&self, path: &str) -> Result<PathView, ClientError> {
+impl Remote {
+    async fn stat(&self, path: &str) -> Result<PathView, ClientError> {
         let query = PathQuery { path: path.to_owned() };
         self.client.call(routes::TASK_PATH, &[&self.task], Some(&query), None::<&()>, QUICK).await
     }
@@ -123,10 +123,10 @@ impl There {
             return receive(archive, |mut archive| io::copy(&mut archive, &mut io::stdout().lock()).map(drop)).await;
         }
         let mut from = path.to_owned();
-        let mut found = self.look(&from).await?;
+        let mut found = self.stat(&from).await?;
         if let Some(target) = found.link_target.take().filter(|_| arguments.follow_link) {
             from = target;
-            found = self.look(&from).await?;
+            found = self.stat(&from).await?;
         }
         let source = Source::new(path, found.is_directory());
         let there = fs::metadata(to).ok().map(|found| found.is_dir());
@@ -152,8 +152,8 @@ impl There {
     }
 
     async fn upload(&self, from: &str, path: &str, arguments: &CopyArguments) -> Result<(), Failure> {
-        let (pieces, receiver) = mpsc::channel(AHEAD);
-        let pieces = Pieces(pieces);
+        let (pieces, receiver) = mpsc::channel(QUEUED_CHUNKS);
+        let pieces = ChunkWriter(pieces);
         let mut directory = path.to_owned();
         let writing = if from == "-" {
             if io::stdin().is_terminal() {
@@ -170,10 +170,10 @@ impl There {
             }
             let source = Source::new(from, found.is_dir());
             let mut to = path.to_owned();
-            let mut there = self.look_if_there(&to).await?;
+            let mut there = self.stat_if_exists(&to).await?;
             if let Some(target) = there.as_mut().and_then(|there| there.link_target.take()) {
                 to = target;
-                there = self.look_if_there(&to).await?;
+                there = self.stat_if_exists(&to).await?;
             }
             let there = there.map(|there| there.is_directory());
             let mut target = place(&source, &to, there)?;
@@ -200,8 +200,8 @@ impl There {
         }
     }
 
-    async fn look_if_there(&self, path: &str) -> Result<Option<PathView>, Failure> {
-        match self.look(path).await {
+    async fn stat_if_exists(&self, path: &str) -> Result<Option<PathView>, Failure> {
+        match self.stat(path).await {
             Ok(found) => Ok(Some(found)),
             Err(error) if error.refused().is_some_and(|body| body.code == stack_api::ErrorCode::NotFound) => Ok(None),
             Err(error) => Err(error.into()),
@@ -214,7 +214,7 @@ async fn receive(
     mut archive: impl Stream<Item = Result<impl Into<Vec<u8>>, ClientError>> + Unpin,
     read: impl FnOnce(Archive) -> io::Result<()> + Send + 'static,
 ) -> Result<(), Failure> {
-    let (sender, pieces) = mpsc::channel(AHEAD);
+    let (sender, pieces) = mpsc::channel(QUEUED_CHUNKS);
     let reading = tokio::task::spawn_blocking(move || read(Archive { pieces, current: io::Cursor::default() }));
     let mut broken = None;
     while let Some(piece) = archive.next().await {
@@ -291,12 +291,12 @@ fn pack(local: &Path, name: &str, to: &mut dyn Write) -> io::Result<()> {
 }
 
 /// A writer that sends an outgoing archive in chunks.
-struct Pieces(mpsc::Sender<io::Result<Vec<u8>>>);
+struct ChunkWriter(mpsc::Sender<io::Result<Vec<u8>>>);
 
-impl Pieces {
+impl ChunkWriter {
     fn fill(self, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
         let sender = self.0.clone();
-        let mut buffered = io::BufWriter::with_capacity(PIECE, self);
+        let mut buffered = io::BufWriter::with_capacity(CHUNK_SIZE, self);
         let written = write(&mut buffered).and_then(|()| buffered.flush());
         if let Err(error) = &written {
             // Abort the stream so the host does not treat a truncated archive as complete.
@@ -306,7 +306,7 @@ impl Pieces {
     }
 }
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let sent = self.0.blocking_send(Ok(bytes.to_vec()));
         sent.map(|()| bytes.len()).map_err(|_closed| io::ErrorKind::BrokenPipe.into())

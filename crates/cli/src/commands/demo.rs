@@ -23,7 +23,7 @@ const APPLICATION: &str = include_str!("../../../../examples/visits/app.yml");
 /// The application's binaries. Each is the only file in its image.
 const PROGRAMS: [&str; 2] = ["web", "worker"];
 /// Timeout for every wait in the demo.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A task in the output of `stack ps --format json`.
 #[derive(Debug, Deserialize)]
@@ -153,14 +153,14 @@ impl Stage {
     /// Waits until the tasks satisfy `holds` and returns the elapsed time.
     async fn wait_for(&self, what: &str, holds: impl Fn(&[Task]) -> bool) -> Result<Duration, Failure> {
         let began = Instant::now();
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < TIMEOUT {
             // The cluster may have no leader while a host is down.
             if self.tasks().await.is_ok_and(|tasks| holds(&tasks)) {
                 return Ok(began.elapsed());
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        Err(Failure::new(ExitCode::NotConverged, format!("after {} s {what}", PATIENCE.as_secs())))
+        Err(Failure::new(ExitCode::NotConverged, format!("after {} s {what}", TIMEOUT.as_secs())))
     }
 
     async fn visit_all(&self) -> Result<(), Failure> {
@@ -170,7 +170,7 @@ impl Stage {
                 match tokio::time::timeout(Duration::from_secs(2), visit(address)).await {
                     Ok(Ok(text)) => break output::data(&format!("http://{address}:8080/ {}", text.trim_end())),
                     // The host may still be restarting.
-                    _ if began.elapsed() < PATIENCE => tokio::time::sleep(Duration::from_millis(100)).await,
+                    _ if began.elapsed() < TIMEOUT => tokio::time::sleep(Duration::from_millis(100)).await,
                     _ => {
                         return Err(Failure::new(
                             ExitCode::Failed,
@@ -257,7 +257,7 @@ impl Stage {
         heading("The host returns, and no task is duplicated");
         self.dev(&["restart", "node3"]).await?;
         let began = Instant::now();
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < TIMEOUT {
             let nodes: Result<Vec<Node>, Failure> =
                 Self::read(self.command(&["node", "ls", "--context", &self.name])).await;
             if nodes.is_ok_and(|nodes| nodes.iter().all(|node| node.readiness == "ready")) {
@@ -278,9 +278,9 @@ impl Stage {
         for host in hosts.flatten() {
             let Ok(text) = fs::read_to_string(host.path().join("log/stackd.log")) else { continue };
             let lines: Vec<&str> = text.lines().collect();
-            output::story(&format!("--- {}", host.file_name().to_string_lossy()));
+            output::progress(&format!("--- {}", host.file_name().to_string_lossy()));
             for line in &lines[lines.len().saturating_sub(20)..] {
-                output::story(line);
+                output::progress(line);
             }
         }
     }
@@ -290,9 +290,9 @@ impl Stage {
 async fn visit(address: Ipv4Addr) -> std::io::Result<String> {
     let mut connection = TcpStream::connect((address, 8080)).await?;
     connection.write_all(b"GET / HTTP/1.0\r\nHost: visits\r\n\r\n").await?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).await?;
-    match answer.split_once("\r\n\r\n") {
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await?;
+    match response.split_once("\r\n\r\n") {
         Some((head, body)) if head.contains(" 200 ") => Ok(body.to_owned()),
         _ => Err(std::io::Error::other("no page")),
     }

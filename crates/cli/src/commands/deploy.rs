@@ -15,25 +15,25 @@ use stack_model::{Milliseconds, ServiceKey, StackSpec};
 use crate::arguments::DeployArguments;
 use crate::commands::build::{self, Choice};
 use crate::commands::logs::read_lines;
-use crate::commands::names::{Known, Meant, suggest_stack};
+use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
 use crate::commands::restart::restart_rest;
 use crate::commands::shipping::Mounts;
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
-use crate::progress::{self, Progress, Verdict};
-use crate::request::{Patience, Session};
+use crate::progress::{self, Outcome, Progress};
+use crate::request::{Session, Timeouts};
 use crate::stack_files;
 
 /// How many of a failing task's last lines are shown.
 const LAST_LINES: u64 = 10;
 /// Print a progress message if a response takes longer than this.
-const SLOW_ANSWER: Duration = Duration::from_secs(2);
+const SLOW_RESPONSE: Duration = Duration::from_secs(2);
 /// Maximum number of image names in the progress message for a slow registry.
 const NAMED_IMAGES: usize = 4;
 /// Minimum timeout for the deploy request, so it is sent even with a very short `--timeout`.
-const SHORTEST_DEPLOY: Duration = Duration::from_secs(1);
+const MIN_DEPLOY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum duration of one long poll.
-const LONGEST_QUESTION: Milliseconds = Milliseconds(2_000);
+const MAX_LONG_POLL: Milliseconds = Milliseconds(2_000);
 
 pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<ExitCode, Failure> {
     let asked = stack_files::read(&arguments.files)?;
@@ -49,18 +49,18 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     mounts.warn()?;
     mounts.upload(&client, &mut request.spec).await?;
     build::for_deploy(&client, &mut request.spec, &asked.builds, choice).await?;
-    let patience = Patience::new(arguments.timeout);
-    let is_followed = !arguments.detach && patience.left() > 2 * SLOW_ANSWER;
+    let timeout = Timeouts::new(arguments.timeout);
+    let is_followed = !arguments.detach && timeout.left() > 2 * SLOW_RESPONSE;
     let known_volumes = if is_followed { anonymous_volumes(&client, name.as_str()).await } else { BTreeSet::new() };
-    let response: DeployResponse = ask(&client, routes::DEPLOY, request, patience).await?;
+    let response: DeployResponse = ask(&client, routes::DEPLOY, request, timeout).await?;
     for note in &response.notes {
-        output::story(note);
+        output::progress(note);
     }
     for image in &response.images {
         if let ImageSource::Loaded { nodes, asked } = image.source
             && nodes < asked
         {
-            output::story(&format!("image {} is loaded on only {nodes} of {asked} hosts", image.reference));
+            output::progress(&format!("image {} is loaded on only {nodes} of {asked} hosts", image.reference));
             output::hint("`stack image load` puts it on all of them");
         }
     }
@@ -69,16 +69,16 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         output::data_warning(warning);
     }
     if response.changed {
-        output::story(&format!("stack {name} is at revision {}", response.revision));
+        output::progress(&format!("stack {name} is at revision {}", response.revision));
     } else {
-        output::story(&format!("stack {name} is up to date (revision {})", response.revision));
+        output::progress(&format!("stack {name} is up to date (revision {})", response.revision));
     }
     if arguments.force {
-        restart_rest(&client, &name, &response, patience).await?;
+        restart_rest(&client, &name, &response, timeout).await?;
     }
     if !arguments.detach {
         let stable = if response.changed || arguments.force { arguments.stable.into() } else { Milliseconds(0) };
-        wait_until_running(&client, name.as_str(), None, stable, patience).await?;
+        wait_until_running(&client, name.as_str(), None, stable, timeout).await?;
         // Only hosts know the `VOLUME`s of an image.
         for (service, path) in anonymous_volumes(&client, name.as_str()).await.difference(&known_volumes) {
             output::note(&format!(
@@ -108,7 +108,7 @@ pub(super) fn warn_about_images(images: &[ResolvedImage]) {
 /// The anonymous volumes of a stack's tasks. Only used for a note, so errors yield an empty set.
 async fn anonymous_volumes(client: &Client, stack: &str) -> BTreeSet<(ServiceKey, String)> {
     let query = StatusQuery { after: 0, wait_milliseconds: 0 };
-    let status = client.call(routes::STACK_STATUS, &[stack], Some(&query), None::<&()>, SLOW_ANSWER).await;
+    let status = client.call(routes::STACK_STATUS, &[stack], Some(&query), None::<&()>, SLOW_RESPONSE).await;
     let tasks = status.map(|status: StackStatus| status.tasks).unwrap_or_default();
     tasks
         .iter()
@@ -121,25 +121,25 @@ pub(super) async fn ask<A: DeserializeOwned>(
     client: &Client,
     route: Route,
     mut request: DeployRequest,
-    patience: Patience,
+    patience: Timeouts,
 ) -> Result<A, Failure> {
     let name = request.spec.name.clone();
     let path = [name.as_str()];
-    let wait = waited_for(&request.spec);
+    let wait = wait_message(&request.spec);
     loop {
-        let timeout = patience.left().max(SHORTEST_DEPLOY);
-        let answer = client.call(route, &path, None::<&()>, Some(&request), timeout);
-        match told_when_slow(answer, &wait).await {
+        let timeout = patience.left().max(MIN_DEPLOY_TIMEOUT);
+        let response = client.call(route, &path, None::<&()>, Some(&request), timeout);
+        match report_if_slow(response, &wait).await {
             Err(ClientError::Refused(body)) if request.origin.is_some() && is_unknown(&body, "origin") => {
                 request = DeployRequest::new(request.spec, request.contents);
             }
-            answer => return Ok(answer?),
+            response => return Ok(response?),
         }
     }
 }
 
 /// Explains a slow deploy: every image without a digest needs a registry lookup.
-fn waited_for(spec: &StackSpec) -> String {
+fn wait_message(spec: &StackSpec) -> String {
     let all = spec.services.values().flat_map(|service| service.container.images());
     let names: BTreeSet<&str> =
         all.map(|image| image.reference.as_str()).filter(|reference| !reference.contains('@')).collect();
@@ -154,19 +154,19 @@ fn waited_for(spec: &StackSpec) -> String {
 }
 
 /// Awaits `answer`, and prints `wait` if that takes long.
-async fn told_when_slow<A>(answer: impl Future<Output = A>, wait: &str) -> A {
-    let mut answer = std::pin::pin!(answer);
-    match tokio::time::timeout(SLOW_ANSWER, &mut answer).await {
-        Ok(answer) => answer,
+async fn report_if_slow<A>(response: impl Future<Output = A>, wait: &str) -> A {
+    let mut response = std::pin::pin!(response);
+    match tokio::time::timeout(SLOW_RESPONSE, &mut response).await {
+        Ok(response) => response,
         Err(_) => {
-            output::story(wait);
-            answer.await
+            output::progress(wait);
+            response.await
         }
     }
 }
 
-fn is_unknown(refusal: &ErrorBody, field: &str) -> bool {
-    refusal.code == ErrorCode::BadRequest && refusal.message.contains(&format!("unknown field `{field}`"))
+fn is_unknown(rejection: &ErrorBody, field: &str) -> bool {
+    rejection.code == ErrorCode::BadRequest && rejection.message.contains(&format!("unknown field `{field}`"))
 }
 
 /// Watches a stack across leader changes, retrying failed requests until the deadline.
@@ -174,22 +174,22 @@ struct Follower<'a> {
     client: &'a Client,
     stack: &'a str,
     revision: u64,
-    patience: Patience,
+    timeout: Timeouts,
 }
 
 impl Follower<'_> {
     async fn next(&mut self, wait: Option<Milliseconds>) -> Result<Option<StackStatus>, Failure> {
         loop {
-            let left = Milliseconds::from(self.patience.left());
+            let left = Milliseconds::from(self.timeout.left());
             if left.0 == 0 {
                 return Ok(None);
             }
-            let wait = wait.unwrap_or(LONGEST_QUESTION).min(LONGEST_QUESTION).min(left).max(Milliseconds(1));
+            let wait = wait.unwrap_or(MAX_LONG_POLL).min(MAX_LONG_POLL).min(left).max(Milliseconds(1));
             let query = StatusQuery { after: self.revision, wait_milliseconds: wait.0 };
-            let timeout = self.patience.quick() + wait.to_duration();
-            let answer: Result<StackStatus, ClientError> =
+            let timeout = self.timeout.quick() + wait.to_duration();
+            let response: Result<StackStatus, ClientError> =
                 self.client.call(routes::STACK_STATUS, &[self.stack], Some(&query), None::<&()>, timeout).await;
-            match answer.map_err(Failure::from) {
+            match response.map_err(Failure::from) {
                 Ok(status) => {
                     self.revision = status.revision;
                     return Ok(Some(status));
@@ -209,9 +209,9 @@ pub async fn wait_until_running(
     stack: &str,
     asked: Option<&BTreeSet<ServiceKey>>,
     stable: Milliseconds,
-    patience: Patience,
+    timeout: Timeouts,
 ) -> Result<(), Failure> {
-    let mut follower = Follower { client, stack, revision: 0, patience };
+    let mut follower = Follower { client, stack, revision: 0, timeout };
     let mut progress = Progress::default();
     let mut wait = None;
     let mut last = None;
@@ -221,21 +221,21 @@ pub async fn wait_until_running(
             return Err(Failure::new(ExitCode::NotConverged, format!("stack {stack} was removed in the meantime")));
         }
         if let Some(asked) = asked {
-            let troubles;
-            (status, troubles) = progress::only(status, asked);
-            for trouble in troubles {
-                if !others.contains(&trouble) {
-                    output::story(&format!("unrelated to this command: {trouble}"));
-                    others.push(trouble);
+            let problems;
+            (status, problems) = progress::only(status, asked);
+            for problem in problems {
+                if !others.contains(&problem) {
+                    output::progress(&format!("unrelated to this command: {problem}"));
+                    others.push(problem);
                 }
             }
         }
         for line in progress.news(&status) {
-            output::story(&line);
+            output::progress(&line);
         }
         match progress.judge(&status, stable, output::now()) {
-            Verdict::Done => return Ok(()),
-            Verdict::Failed { reason, task } => {
+            Outcome::Done => return Ok(()),
+            Outcome::Failed { reason, task } => {
                 if let Some(task) = task {
                     show_last_lines(client, &task).await;
                 }
@@ -249,7 +249,7 @@ pub async fn wait_until_running(
                 let hint = format!("`stack ps {stack}` shows all tasks, `stack logs {stack}` their output{again}");
                 return Err(Failure::new(ExitCode::NotConverged, reason).with_hint(hint));
             }
-            Verdict::Wait(at_most) => wait = at_most,
+            Outcome::Wait(at_most) => wait = at_most,
         }
         last = Some(status);
     }
@@ -258,7 +258,7 @@ pub async fn wait_until_running(
     }
     Err(Failure::new(
         ExitCode::NotConverged,
-        format!("stack {stack} has not reached its desired state after {}", Milliseconds::from(patience.whole)),
+        format!("stack {stack} has not reached its desired state after {}", Milliseconds::from(timeout.whole)),
     )
     .with_hint("the deploy continues in the background; `--timeout` sets a longer wait"))
 }
@@ -268,16 +268,16 @@ pub async fn wait_until_stopped(
     client: &Client,
     stack: &str,
     asked: &BTreeSet<ServiceKey>,
-    patience: Patience,
+    timeout: Timeouts,
 ) -> Result<(), Failure> {
-    let mut follower = Follower { client, stack, revision: 0, patience };
+    let mut follower = Follower { client, stack, revision: 0, timeout };
     while let Some(status) = follower.next(None).await? {
         let mut tasks = status.tasks.iter().filter(|task| asked.contains(&task.service));
         if tasks.all(|task| task.phase.is_terminal() || !task.node_ready) {
             return Ok(());
         }
     }
-    let waited = Milliseconds::from(patience.whole);
+    let waited = Milliseconds::from(timeout.whole);
     Err(Failure::new(ExitCode::NotConverged, format!("tasks of stack {stack} are still running after {waited}"))
         .with_hint(format!("they are being stopped; `stack ps {stack}` shows them")))
 }
@@ -286,34 +286,42 @@ async fn show_last_lines(client: &Client, task: &TaskView) {
     let query = LogQuery { tail: Some(LAST_LINES), ..LogQuery::default() };
     let name = crate::commands::list::task_name(task);
     match read_lines(client, task, &query).await {
-        Ok(lines) if lines.is_empty() => output::story(&format!("{name} on {} produced no output", task.node_name)),
+        Ok(lines) if lines.is_empty() => output::progress(&format!("{name} on {} produced no output", task.node_name)),
         Ok(lines) => {
-            output::story(&format!("the last lines of {name} on {}:", task.node_name));
+            output::progress(&format!("the last lines of {name} on {}:", task.node_name));
             for line in lines {
-                output::story(&format!("  {}", line.line));
+                output::progress(&format!("  {}", line.line));
             }
         }
         Err(failure) => {
-            output::story(&format!("the output of {name} on {} cannot be read: {}", task.node_name, failure.message));
+            output::progress(&format!(
+                "the output of {name} on {} cannot be read: {}",
+                task.node_name, failure.message
+            ));
         }
     }
 }
 
 /// Parses `STACK/SERVICE=NUMBER`.
 fn scaled(text: &str) -> Result<(&str, u32), Failure> {
-    let refuse = || Failure::new(ExitCode::Usage, format!("`{text}` is not STACK/SERVICE=NUMBER"));
-    let (name, number) = text.rsplit_once('=').ok_or_else(refuse)?;
-    Ok((name, number.parse().map_err(|_| refuse())?))
+    let reject = || Failure::new(ExitCode::Usage, format!("`{text}` is not STACK/SERVICE=NUMBER"));
+    let (name, number) = text.rsplit_once('=').ok_or_else(reject)?;
+    Ok((name, number.parse().map_err(|_| reject())?))
 }
 
-pub async fn scale(session: &Session, wanted: &[String], detach: bool, timeout: Duration) -> Result<ExitCode, Failure> {
-    let patience = Patience::new(timeout);
+pub async fn scale(
+    session: &Session,
+    requested: &[String],
+    detach: bool,
+    timeout: Duration,
+) -> Result<ExitCode, Failure> {
+    let patience = Timeouts::new(timeout);
     let client = session.client()?;
-    let wanted = wanted.iter().map(|text| scaled(text)).collect::<Result<Vec<_>, Failure>>()?;
-    let known = Known::of(&client).await?;
+    let requested = requested.iter().map(|text| scaled(text)).collect::<Result<Vec<_>, Failure>>()?;
+    let known = NameResolver::of(&client).await?;
     let mut replicas = std::collections::BTreeMap::new();
-    for (name, number) in wanted {
-        let Meant::Service(key) = known.find(name)? else {
+    for (name, number) in requested {
+        let NameTarget::Service(key) = known.find(name)? else {
             return Err(Failure::new(ExitCode::Usage, format!("`{name}` is not a service"))
                 .with_hint("`stack services` lists them: a service is named STACK/SERVICE"));
         };
@@ -324,7 +332,7 @@ pub async fn scale(session: &Session, wanted: &[String], detach: bool, timeout: 
     let written: Written =
         client.call(routes::SCALE, &[], None::<&()>, Some(&ScaleRequest { replicas }), patience.quick()).await?;
     if !written.changed {
-        output::story("nothing to change");
+        output::progress("nothing to change");
     }
     if !detach {
         for stack in stacks {
@@ -335,7 +343,7 @@ pub async fn scale(session: &Session, wanted: &[String], detach: bool, timeout: 
 }
 
 pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Duration) -> Result<ExitCode, Failure> {
-    let patience = Patience::new(timeout);
+    let patience = Timeouts::new(timeout);
     let client = session.client()?;
     // Older controllers cannot list volumes.
     let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], patience.quick()).await.unwrap_or_default();
@@ -345,24 +353,24 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     let is_of_it = |volume: &&VolumeView| volume.services.iter().any(|service| service.stack.as_str() == stack);
     let kept: Vec<String> = volumes.iter().filter(is_of_it).map(|volume| volume.name.clone()).collect();
     if !kept.is_empty() {
-        output::story(&format!("volumes kept: {}", kept.join(" ")));
+        output::progress(&format!("volumes kept: {}", kept.join(" ")));
         output::hint("`stack volume rm NAME` removes one with its data");
     }
     if detach {
         return Ok(ExitCode::Done);
     }
-    let mut follower = Follower { client: &client, stack, revision: 0, patience };
+    let mut follower = Follower { client: &client, stack, revision: 0, timeout: patience };
     let mut progress = Progress::default();
     while let Some(status) = follower.next(None).await? {
         let Some(view) = &status.stack else {
-            output::story(&format!("stack {stack} is gone"));
+            output::progress(&format!("stack {stack} is gone"));
             return Ok(ExitCode::Done);
         };
         if !view.removing {
             return Err(Failure::new(ExitCode::NotConverged, format!("stack {stack} was redeployed in the meantime")));
         }
         for line in progress.news(&status) {
-            output::story(&line);
+            output::progress(&line);
         }
     }
     Err(Failure::new(

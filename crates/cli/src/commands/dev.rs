@@ -17,7 +17,7 @@ use crate::output;
 use crate::request::QUICK;
 
 /// Timeout for all joined hosts to become ready and all controllers to become voters.
-const FORMING: Duration = Duration::from_secs(90);
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub async fn run(command: DevCommand) -> Result<ExitCode, Failure> {
     let setup = Setup { contexts: Contexts::of_user() };
@@ -43,7 +43,7 @@ async fn enter(host: &Host, token: &str, first: &MemberAddress) -> Result<(), Se
     let request =
         JoinClusterRequest { token: token.to_owned(), controllers: vec![first.0], advertise: None, listen: None };
     let _: MemberView = socket(host)?
-        .call(routes::CLUSTER_JOIN, &[], None::<&()>, Some(&request), FORMING)
+        .call(routes::CLUSTER_JOIN, &[], None::<&()>, Some(&request), FORMATION_TIMEOUT)
         .await
         .map_err(|error| format!("{} failed to join: {}", host.name, chain(&error)))?;
     Ok(())
@@ -62,8 +62,9 @@ impl ClusterSetup for Setup {
     async fn form(&self, cluster: &Cluster) -> Result<(), SetupError> {
         let Some((first, others)) = cluster.hosts.split_first() else { return Ok(()) };
         let client = socket(first)?;
-        let _: MemberView =
-            client.call(routes::CLUSTER_INIT, &[], None::<&()>, Some(&InitRequest::default()), FORMING).await?;
+        let _: MemberView = client
+            .call(routes::CLUSTER_INIT, &[], None::<&()>, Some(&InitRequest::default()), FORMATION_TIMEOUT)
+            .await?;
         let tokens = tokens(&client).await?;
         let Some(address) = tokens.controllers.first().copied() else {
             return Err("the new cluster reports no controller".into());
@@ -84,7 +85,7 @@ impl ClusterSetup for Setup {
             None => Path::new(DEFAULT_SOCKET).exists().then(|| "the local daemon".to_owned()),
         };
         let Some(addressed) = addressed else { return Ok(self.contexts.set_current(Some(&cluster.name))?) };
-        output::story(&format!("commands still use {addressed}"));
+        output::progress(&format!("commands still use {addressed}"));
         output::hint(&format!(
             "pass `--context {0}` to use the new cluster once, or switch with `stack context use {0}`",
             cluster.name
@@ -98,7 +99,7 @@ impl ClusterSetup for Setup {
     }
 
     async fn ports(&self, cluster: &Cluster) -> Result<Vec<TaskPort>, SetupError> {
-        let client = self.contexts.read(&cluster.name)?.client()?.with_old_reads(|_old| {
+        let client = self.contexts.read(&cluster.name)?.client()?.with_stale_reads(|_old| {
             tracing::warn!("the controllers have no quorum: showing the last known ports");
         });
         let tasks: Vec<TaskView> = client.invoke(routes::TASKS, &[], QUICK).await?;
@@ -122,7 +123,7 @@ fn task_port(task: &TaskView, text: &str) -> Option<TaskPort> {
 }
 
 async fn wait_until_formed(client: &Client, cluster: &Cluster) -> Result<(), SetupError> {
-    let until = Instant::now() + FORMING;
+    let until = Instant::now() + FORMATION_TIMEOUT;
     loop {
         let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], QUICK).await?;
         let view: ClusterView = client.invoke(routes::CLUSTER, &[], QUICK).await?;
@@ -136,7 +137,7 @@ async fn wait_until_formed(client: &Client, cluster: &Cluster) -> Result<(), Set
             return Err(format!(
                 "{ready} of {} hosts are ready and {voters} of {controllers} controllers are voters after {} s",
                 cluster.hosts.len(),
-                FORMING.as_secs()
+                FORMATION_TIMEOUT.as_secs()
             )
             .into());
         }

@@ -11,12 +11,12 @@ use crate::output::{self, Format};
 use crate::request::Session;
 
 /// The checks take about three seconds, and hosts have twenty to respond.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn run(session: &Session, arguments: &ListArguments) -> Result<ExitCode, Failure> {
     let client = session.reader()?;
     let view: ExaminationView =
-        client.call(routes::DOCTOR, &[], None::<&()>, None::<&()>, PATIENCE).await.map_err(Failure::from)?;
+        client.call(routes::DOCTOR, &[], None::<&()>, None::<&()>, TIMEOUT).await.map_err(Failure::from)?;
     match arguments.format {
         Format::Json => output::json(&view)?,
         Format::Table => text(&view).iter().for_each(|line| output::data(line)),
@@ -82,7 +82,7 @@ mod tests {
                 ExaminedPath { from: "two".into(), to: "one".into(), finding: lost },
             ],
         };
-        let wanted = [
+        let requested = [
             "one (10.0.0.1:4600): fine",
             "two (10.0.0.1:4600): see below",
             "  warning: disk: 90 % is used",
@@ -91,6 +91,6 @@ mod tests {
             "  FAILURE: two to one: nothing arrives",
             "    fix: open UDP port 4792",
         ];
-        assert_eq!(text(&view), wanted);
+        assert_eq!(text(&view), requested);
     }
 }

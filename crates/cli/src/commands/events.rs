@@ -7,13 +7,13 @@ use stack_api::changes::{EventQuery, EventView};
 use stack_api::{Client, routes};
 use stack_model::event::Event;
 
-use crate::commands::names::{Known, Meant};
+use crate::commands::names::{NameResolver, NameTarget};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::Session;
 
 /// Idle timeout. A live controller sends an empty keepalive line every 10 s.
-const SILENCE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before trying another controller.
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -27,8 +27,8 @@ pub async fn show(
     let client = session.reader()?;
     if let Some(name) = &stack {
         // Events can also be requested for a removed stack.
-        let is_stack = |meant: &Meant| matches!(meant, Meant::Stack(_));
-        if let Ok(meant) = Known::of(&client).await?.find(name)
+        let is_stack = |meant: &NameTarget| matches!(meant, NameTarget::Stack(_));
+        if let Ok(meant) = NameResolver::of(&client).await?.find(name)
             && !is_stack(&meant)
         {
             return Err(Failure::new(ExitCode::Usage, format!("`{name}` is not a stack"))
@@ -53,7 +53,7 @@ pub async fn show(
 async fn print(client: &Client, query: &mut EventQuery, format: Format) -> Result<(), Failure> {
     let mut chunks = client.stream(routes::EVENTS, &[], Some(&query.clone())).await?;
     let mut rest = Vec::new();
-    while let Ok(Some(chunk)) = tokio::time::timeout(SILENCE, chunks.next()).await {
+    while let Ok(Some(chunk)) = tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {
         // In follow mode, continue with another controller.
         if query.follow && chunk.is_err() {
             break;

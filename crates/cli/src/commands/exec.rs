@@ -6,8 +6,8 @@ use stack_api::routes;
 use stack_api::tasks::{AttachRequest, AttachedView, ExecRequest, Frame};
 
 use crate::arguments::{AttachArguments, ExecArguments};
-use crate::commands::names::{Choice, Known};
-use crate::commands::streams::{Wanted, check_terminal, connect, exit, terminal_size};
+use crate::commands::names::{Choice, NameResolver};
+use crate::commands::streams::{StreamOptions, check_terminal, connect, exit, terminal_size};
 use crate::failure::{ExitCode, Failure};
 use crate::request::Session;
 
@@ -45,16 +45,16 @@ pub async fn exec(session: &Session, arguments: ExecArguments) -> Result<ExitCod
         detach: arguments.detach,
         size: terminal_size().filter(|_| tty),
     };
-    let known = Known::of(&session.reader()?).await?;
+    let known = NameResolver::of(&session.reader()?).await?;
     let task = known.task(&arguments.task, Choice::Running)?.id.to_string();
     let conversation = session.client()?.converse(routes::TASK_EXEC, &[&task], &request).await?;
-    let wanted = Wanted { input, tty, keys: Some(arguments.detach_keys), signals: true };
-    let code = connect(conversation, wanted).await?;
+    let requested = StreamOptions { input, tty, keys: Some(arguments.detach_keys), signals: true };
+    let code = connect(conversation, requested).await?;
     exit(session, code)
 }
 
 pub async fn attach(session: &Session, arguments: AttachArguments) -> Result<ExitCode, Failure> {
-    let known = Known::of(&session.reader()?).await?;
+    let known = NameResolver::of(&session.reader()?).await?;
     let task = known.task(&arguments.task, Choice::Running)?.id.to_string();
     let request = AttachRequest { input: !arguments.no_stdin, size: terminal_size() };
     let mut conversation = session.client()?.converse(routes::TASK_ATTACH, &[&task], &request).await?;
@@ -62,8 +62,8 @@ pub async fn attach(session: &Session, arguments: AttachArguments) -> Result<Exi
     let Ok(Some(Frame::Begin(view))) = conversation.reader.next().await else { return Err(unexpected()) };
     let AttachedView { tty, input } = serde_json::from_slice(&view).map_err(|_| unexpected())?;
     let tty = tty && std::io::IsTerminal::is_terminal(&std::io::stdin());
-    let wanted = Wanted { input, tty, keys: Some(arguments.detach_keys), signals: arguments.sig_proxy };
-    let code = connect(conversation, wanted).await?;
+    let requested = StreamOptions { input, tty, keys: Some(arguments.detach_keys), signals: arguments.sig_proxy };
+    let code = connect(conversation, requested).await?;
     exit(session, code)
 }
 

@@ -62,27 +62,27 @@ pub async fn run(session: &Session, kind: FileKind, command: FileCommand) -> Res
         FileCommand::Create { name, file, labels } => {
             let request = CreateFileRequest { content: read(&file, kind)?, labels: labels_of(labels) };
             let _: Written = client.call(routes.create, &[&name], None::<&()>, Some(&request), QUICK).await?;
-            output::story(&format!("created {kind} {name}; a stack can use it with `external: true`"));
+            output::progress(&format!("created {kind} {name}; a stack can use it with `external: true`"));
         }
         FileCommand::Rm { name } => {
             let _: Written = client.invoke(routes.remove, &[&name], QUICK).await?;
-            output::story(&format!("removed {kind} {name}"));
+            output::progress(&format!("removed {kind} {name}"));
         }
     }
     Ok(ExitCode::Done)
 }
 
 fn read(path: &Path, kind: FileKind) -> Result<Content, Failure> {
-    let most = u64::try_from(Content::LARGEST).unwrap_or(u64::MAX).saturating_add(1);
+    let max = u64::try_from(Content::MAX_BYTES).unwrap_or(u64::MAX).saturating_add(1);
     let mut bytes = Vec::new();
     let read = if path == Path::new("-") {
-        std::io::stdin().lock().take(most).read_to_end(&mut bytes)
+        std::io::stdin().lock().take(max).read_to_end(&mut bytes)
     } else {
-        std::fs::File::open(path).and_then(|file| file.take(most).read_to_end(&mut bytes))
+        std::fs::File::open(path).and_then(|file| file.take(max).read_to_end(&mut bytes))
     };
     read.map_err(|error| Failure::new(ExitCode::Usage, format!("cannot read {}: {error}", path.display())))?;
-    if bytes.len() > Content::LARGEST {
-        let message = format!("the {kind} is larger than {} bytes", Content::LARGEST);
+    if bytes.len() > Content::MAX_BYTES {
+        let message = format!("the {kind} is larger than {} bytes", Content::MAX_BYTES);
         return Err(Failure::new(ExitCode::Usage, message).with_hint("put a large file into an image or on a volume"));
     }
     Ok(Content(bytes))

@@ -8,10 +8,10 @@ use stack_api::routes;
 use stack_model::Milliseconds;
 
 use crate::commands::deploy::wait_until_running;
-use crate::commands::names::{Known, Meant, suggest_stack};
+use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
-use crate::request::{Patience, QUICK, Session};
+use crate::request::{QUICK, Session, Timeouts};
 
 pub async fn list(session: &Session, stack: &str, format: Format) -> Result<ExitCode, Failure> {
     let client = session.reader()?;
@@ -43,20 +43,20 @@ pub async fn rollback(
     detach: bool,
     timeout: Duration,
 ) -> Result<ExitCode, Failure> {
-    let patience = Patience::new(timeout);
+    let patience = Timeouts::new(timeout);
     let client = session.client()?;
-    let meant = Known::of(&client).await?.find(name)?;
+    let meant = NameResolver::of(&client).await?.find(name)?;
     let service = match &meant {
-        Meant::Stack(_) => None,
-        Meant::Service(key) if to.is_none() => Some(key.clone()),
-        Meant::Service(key) => {
+        NameTarget::Stack(_) => None,
+        NameTarget::Service(key) if to.is_none() => Some(key.clone()),
+        NameTarget::Service(key) => {
             return Err(Failure::new(ExitCode::Usage, "`--to` applies only to whole stacks").with_hint(format!(
                 "`stack rollback {}` rolls back the whole stack to a revision; `stack rollback {key}` rolls back \
                  the service to its previous version",
                 key.stack
             )));
         }
-        Meant::Replica(key, _) | Meant::Task(key, _) => {
+        NameTarget::Replica(key, _) | NameTarget::Task(key, _) => {
             return Err(Failure::new(ExitCode::Usage, format!("`{name}` is one task of {key}"))
                 .with_hint(format!("`stack rollback {key}` rolls back all its tasks")));
         }
@@ -66,7 +66,7 @@ pub async fn rollback(
     let done: RollbackResponse =
         client.call(routes::ROLLBACK, &[stack], None::<&()>, Some(&request), patience.quick()).await?;
     let what = service.as_ref().map_or_else(|| format!("stack {stack}"), |key| format!("service {key}"));
-    output::story(&format!("{what} is rolled back to revision {}", done.to));
+    output::progress(&format!("{what} is rolled back to revision {}", done.to));
     if !detach {
         let asked: Option<BTreeSet<_>> = service.map(|key| [key].into());
         wait_until_running(&client, stack, asked.as_ref(), Milliseconds(0), patience).await?;

@@ -17,7 +17,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::arguments::ImageCommand;
 use crate::commands::transfers::Transfers;
-use crate::commands::{image_push, image_upkeep};
+use crate::commands::{image_maintenance, image_push};
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output::{self, Format};
 use crate::request::{QUICK, SLOW, Session, nodes_for};
@@ -54,8 +54,8 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
             let outcomes = on_each(nodes, |node| {
                 let (client, request, transfers) = (client.clone(), request.clone(), &transfers);
                 async move {
-                    let hear = |bytes, total| transfers.set(&node.name, bytes, total);
-                    client.pull(&node.id.to_string(), &request, SLOW, hear).await
+                    let handle_event = |bytes, total| transfers.set(&node.name, bytes, total);
+                    client.pull(&node.id.to_string(), &request, SLOW, handle_event).await
                 }
             })
             .await?;
@@ -104,9 +104,9 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
             let mut removed = 0;
             if everywhere {
                 // Remove it from the cluster first, or a host that still has it would replicate it again.
-                let answer: Result<Written, ClientError> =
+                let response: Result<Written, ClientError> =
                     client.call(routes::REMOVE_IMAGE, &[], Some(&query), None::<&()>, QUICK).await;
-                match answer {
+                match response {
                     Ok(_) => {
                         output::data(&format!("cluster: removed {reference}"));
                         removed += 1;
@@ -120,9 +120,9 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
                 let (client, query) = (client.clone(), query.clone());
                 async move {
                     let id = node.id.to_string();
-                    let answer: Result<Vec<ImageView>, ClientError> =
+                    let response: Result<Vec<ImageView>, ClientError> =
                         client.call(routes::NODE_IMAGE_REMOVE, &[&id], Some(&query), None::<&()>, SLOW).await;
-                    match answer {
+                    match response {
                         // A missing image is an error only if the host was named explicitly.
                         Err(error) if everywhere && is_absent(&error) => Ok(Vec::new()),
                         other => other,
@@ -147,18 +147,18 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
             let everywhere = nodes.node.is_empty();
             let nodes = nodes_for(&client, &nodes.node).await?;
             let request = PruneImagesRequest { all, older_than_seconds: older_than.as_secs() };
-            return image_upkeep::prune(&client, nodes, everywhere, request).await;
+            return image_maintenance::prune(&client, nodes, everywhere, request).await;
         }
         ImageCommand::History { reference, format } => {
             let nodes = nodes_for(&client, &[]).await?;
-            return image_upkeep::history(&client, nodes, &reference, format).await;
+            return image_maintenance::history(&client, nodes, &reference, format).await;
         }
         ImageCommand::Fsck { dry_run, nodes, format } => {
             let nodes = nodes_for(&client, &nodes.node).await?;
-            return image_upkeep::fsck(&client, nodes, !dry_run, format).await;
+            return image_maintenance::fsck(&client, nodes, !dry_run, format).await;
         }
-        ImageCommand::Token(command) => return image_upkeep::token(&client, command).await,
-        ImageCommand::Trust(command) => return image_upkeep::trust(&client, command).await,
+        ImageCommand::Token(command) => return image_maintenance::token(&client, command).await,
+        ImageCommand::Trust(command) => return image_maintenance::trust(&client, command).await,
     }
     Ok(ExitCode::Done)
 }
@@ -284,9 +284,9 @@ where
     let mut failed: Option<Failure> = None;
     while let Some((node, outcome)) = running.next().await {
         match outcome {
-            Ok(answer) => done.push((node, answer)),
+            Ok(response) => done.push((node, response)),
             Err(error) => {
-                output::story(&format!("{}: {}", node.name, chain(&error)));
+                output::progress(&format!("{}: {}", node.name, chain(&error)));
                 let failure = Failure::from(error);
                 failed.get_or_insert(Failure { message: format!("{}: {}", node.name, failure.message), ..failure });
             }

@@ -114,16 +114,16 @@ async fn save(name: &str) -> Result<std::fs::File, Failure> {
     let broken = |error: reqwest::Error| fail(format!("{}: {}", socket.display(), error.without_url()));
     let client = stack_api::client::local_client(&socket).map_err(Failure::from)?;
     let path = stack_api::routes::encode(name);
-    let mut answer = client.get(format!("http://localhost/images/{path}/get")).send().await.map_err(broken)?;
-    if !answer.status().is_success() {
-        let status = answer.status();
-        let reason = answer.json::<serde_json::Value>().await.ok();
+    let mut response = client.get(format!("http://localhost/images/{path}/get")).send().await.map_err(broken)?;
+    if !response.status().is_success() {
+        let status = response.status();
+        let reason = response.json::<serde_json::Value>().await.ok();
         let reason = reason.as_ref().and_then(|body| body["message"].as_str()).unwrap_or("no reason given");
         let code = if status == StatusCode::NOT_FOUND { ExitCode::NotFound } else { ExitCode::Failed };
         return Err(Failure::new(code, format!("{}: {reason}", socket.display())));
     }
     let mut file = unnamed_file()?;
-    while let Some(piece) = answer.chunk().await.map_err(broken)? {
+    while let Some(piece) = response.chunk().await.map_err(broken)? {
         file.write_all(&piece)?;
     }
     Ok(file)
@@ -144,12 +144,12 @@ impl Push<'_> {
         headers: HeaderMap,
         body: reqwest::Body,
     ) -> Result<reqwest::Response, Failure> {
-        let answer = self.client.registry(method, path, headers, body).await?;
-        if answer.status().is_success() || answer.status() == StatusCode::NOT_FOUND {
-            return Ok(answer);
+        let response = self.client.registry(method, path, headers, body).await?;
+        if response.status().is_success() || response.status() == StatusCode::NOT_FOUND {
+            return Ok(response);
         }
-        let status = answer.status();
-        let text = answer.text().await.unwrap_or_default();
+        let status = response.status();
+        let text = response.text().await.unwrap_or_default();
         let reason = serde_json::from_str::<serde_json::Value>(&text).ok();
         let reason =
             reason.as_ref().and_then(|body| body["errors"][0]["message"].as_str().or_else(|| body["message"].as_str()));
@@ -176,8 +176,8 @@ impl Push<'_> {
         let blocks = ReaderStream::with_capacity(tokio::io::AsyncReadExt::take(file, length), 256 * 1024);
         let short: String = digest.hex().chars().take(12).collect();
         let transfers = std::sync::Arc::new(Transfers::default());
-        let told = std::sync::Arc::clone(&transfers);
-        let blocks = blocks.inspect_ok(move |block| told.add(&short, block.len(), length));
+        let reported = std::sync::Arc::clone(&transfers);
+        let blocks = blocks.inspect_ok(move |block| reported.add(&short, block.len(), length));
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from(length));
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
@@ -316,7 +316,7 @@ pub async fn push(client: &Client, name: &str, input: Option<&Path>) -> Result<E
         };
     }
     let sent = sent.ok_or_else(|| fail("the archive lacks parts of the image"))?;
-    output::story(&format!("{} sent", output::bytes(sent)));
+    output::progress(&format!("{} sent", output::bytes(sent)));
     output::data(&reference.familiar());
     Ok(ExitCode::Done)
 }

@@ -7,7 +7,7 @@ use stack_api::views::{NodeView, ServiceView, StackDetail, StackView, TaskView};
 use stack_model::{DesiredState, Slot};
 
 use crate::arguments::{PsArguments, StackListArguments};
-use crate::commands::names::{Known, Meant, suggest_node};
+use crate::commands::names::{NameResolver, NameTarget, suggest_node};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::{QUICK, Session};
@@ -33,26 +33,26 @@ pub async fn stacks(session: &Session, format: Format) -> Result<ExitCode, Failu
     Ok(ExitCode::Done)
 }
 
-async fn fetch_services(client: &stack_api::Client, meant: Option<&Meant>) -> Result<Vec<ServiceView>, Failure> {
+async fn fetch_services(client: &stack_api::Client, meant: Option<&NameTarget>) -> Result<Vec<ServiceView>, Failure> {
     let query = StackQuery { stack: meant.map(|meant| meant.stack().to_string()) };
     let mut services: Vec<ServiceView> = client.call(routes::SERVICES, &[], Some(&query), None::<&()>, QUICK).await?;
-    if let Some(service) = meant.and_then(Meant::service) {
+    if let Some(service) = meant.and_then(NameTarget::service) {
         services.retain(|view| view.key == *service);
     }
     Ok(services)
 }
 
 /// Resolves the optional name that filters a listing.
-async fn meant_by(client: &stack_api::Client, name: Option<&str>) -> Result<Option<Meant>, Failure> {
+async fn resolve_filter(client: &stack_api::Client, name: Option<&str>) -> Result<Option<NameTarget>, Failure> {
     match name {
-        Some(name) => Known::of(client).await?.find(name).map(Some),
+        Some(name) => NameResolver::of(client).await?.find(name).map(Some),
         None => Ok(None),
     }
 }
 
 pub async fn services(session: &Session, arguments: StackListArguments) -> Result<ExitCode, Failure> {
     let client = session.reader()?;
-    let meant = meant_by(&client, arguments.stack.as_deref()).await?;
+    let meant = resolve_filter(&client, arguments.stack.as_deref()).await?;
     let services = fetch_services(&client, meant.as_ref()).await?;
     output::listing(
         arguments.format,
@@ -147,8 +147,8 @@ fn task_state(task: &TaskView) -> String {
 
 pub async fn tasks(session: &Session, arguments: PsArguments) -> Result<ExitCode, Failure> {
     let client = session.reader()?;
-    let meant = meant_by(&client, arguments.stack.as_deref()).await?;
-    let query = meant.as_ref().map(Meant::query).unwrap_or_default();
+    let meant = resolve_filter(&client, arguments.stack.as_deref()).await?;
+    let query = meant.as_ref().map(NameTarget::query).unwrap_or_default();
     let query = TaskQuery { node: arguments.node.clone(), ..query };
     let tasks = client.call::<_, _, Vec<TaskView>>(routes::TASKS, &[], Some(&query), None::<&()>, QUICK).await;
     let mut tasks = match (tasks, &arguments.node) {
@@ -158,7 +158,7 @@ pub async fn tasks(session: &Session, arguments: PsArguments) -> Result<ExitCode
     tasks.retain(|task| meant.as_ref().is_none_or(|meant| meant.has(task)));
     let shown = |task: &&TaskView| arguments.all || task.desired == DesiredState::Running || !task.phase.is_terminal();
     let mut rows: Vec<Row> = tasks.iter().filter(shown).map(row).collect();
-    let whole_services = !matches!(meant, Some(Meant::Replica(..) | Meant::Task(..)));
+    let whole_services = !matches!(meant, Some(NameTarget::Replica(..) | NameTarget::Task(..)));
     if arguments.node.is_none() && whole_services {
         for service in fetch_services(&client, meant.as_ref()).await? {
             if let Some(unplaced) = &service.unplaced {
@@ -234,9 +234,9 @@ fn row(task: &TaskView) -> Row {
 /// Prints the stack, service, node or task with this name.
 pub async fn inspect(session: &Session, name: &str) -> Result<ExitCode, Failure> {
     let client = session.reader()?;
-    let meant = Known::of(&client).await?.find(name);
+    let meant = NameResolver::of(&client).await?.find(name);
     // A node name takes precedence over an unqualified service name.
-    if !name.contains('/') && !matches!(meant, Ok(Meant::Stack(_))) {
+    if !name.contains('/') && !matches!(meant, Ok(NameTarget::Stack(_))) {
         match client.invoke::<NodeView>(routes::NODE, &[name], QUICK).await.map_err(Failure::from) {
             Ok(node) => return output::json(&node).map(|()| ExitCode::Done),
             Err(failure) if failure.code == ExitCode::NotFound => {}
@@ -245,16 +245,16 @@ pub async fn inspect(session: &Session, name: &str) -> Result<ExitCode, Failure>
     }
     let meant = meant?;
     match &meant {
-        Meant::Stack(stack) => {
+        NameTarget::Stack(stack) => {
             output::json(&client.invoke::<StackDetail>(routes::STACK, &[stack.as_str()], QUICK).await?)?;
         }
-        Meant::Service(key) => {
+        NameTarget::Service(key) => {
             let services = fetch_services(&client, Some(&meant)).await?;
             let detail: StackDetail = client.invoke(routes::STACK, &[key.stack.as_str()], QUICK).await?;
             let spec = detail.spec.services.get(&key.service);
             output::json(&serde_json::json!({"service": services.first(), "spec": spec}))?;
         }
-        Meant::Replica(..) | Meant::Task(..) => {
+        NameTarget::Replica(..) | NameTarget::Task(..) => {
             let tasks: Vec<TaskView> =
                 client.call(routes::TASKS, &[], Some(&meant.query()), None::<&()>, QUICK).await?;
             // For a replica, use its running or most recent task.

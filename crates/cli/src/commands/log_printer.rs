@@ -14,16 +14,16 @@ use crate::commands::long_lines::LongLines;
 use crate::output::Format;
 
 /// Size of the output buffer in bytes.
-const WRITTEN_AT_ONCE: usize = 64 * 1024;
+const BUFFER_SIZE: usize = 64 * 1024;
 
 /// The labels printed with a task's lines.
 #[derive(Debug, Default)]
-pub struct Speaker {
+pub struct TaskLabels {
     name: String,
     node: String,
 }
 
-impl Speaker {
+impl TaskLabels {
     pub fn of(task: &TaskView) -> Arc<Self> {
         Arc::new(Self { name: task_name(task), node: task.node_name.clone() })
     }
@@ -45,7 +45,7 @@ pub struct Printer<W> {
     prefix: bool,
     long: LongLines,
     /// Labels of the tasks that have an incomplete line.
-    speakers: BTreeMap<TaskId, Arc<Speaker>>,
+    speakers: BTreeMap<TaskId, Arc<TaskLabels>>,
     written: Vec<u8>,
     to: W,
 }
@@ -64,7 +64,7 @@ impl<W: Write> Printer<W> {
     }
 
     /// Prints a record. Output is buffered until [`flush`](Self::flush).
-    pub fn print(&mut self, speaker: &Arc<Speaker>, line: LogLine<'_>) -> io::Result<()> {
+    pub fn print(&mut self, speaker: &Arc<TaskLabels>, line: LogLine<'_>) -> io::Result<()> {
         if self.format == Format::Json {
             let line = Line { name: &speaker.name, node: &speaker.node, line: &line };
             serde_json::to_writer(&mut self.written, &line)?;
@@ -78,10 +78,10 @@ impl<W: Write> Printer<W> {
                 }
             }
         }
-        if self.written.len() >= WRITTEN_AT_ONCE { self.flush() } else { Ok(()) }
+        if self.written.len() >= BUFFER_SIZE { self.flush() } else { Ok(()) }
     }
 
-    fn write(&mut self, speaker: &Speaker, line: &LogLine<'_>) -> io::Result<()> {
+    fn write(&mut self, speaker: &TaskLabels, line: &LogLine<'_>) -> io::Result<()> {
         if self.prefix {
             for part in [&speaker.name, "@", &speaker.node, " | "] {
                 self.written.extend_from_slice(part.as_bytes());

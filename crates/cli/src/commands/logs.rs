@@ -15,20 +15,20 @@ use tokio::task::JoinSet;
 use crate::arguments::LogsArguments;
 use crate::commands::list::task_name;
 use crate::commands::log_merge::{Sink, merge};
-use crate::commands::log_printer::{Printer, Speaker};
-use crate::commands::names::{Known, Meant};
+use crate::commands::log_printer::{Printer, TaskLabels};
+use crate::commands::names::{NameResolver, NameTarget};
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::{QUICK, Session};
 
 /// How often follow mode polls for new tasks.
-const LOOK_FOR_TASKS: Duration = Duration::from_secs(1);
+const TASK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of blocks read ahead per task before backpressure applies.
-const IN_HAND: usize = 4;
+const READ_AHEAD_BLOCKS: usize = 4;
 
 pub async fn run(session: &Session, arguments: LogsArguments) -> Result<ExitCode, Failure> {
     let client = session.reader()?;
-    let meant = Known::of(&client).await?.find(&arguments.name)?;
+    let meant = NameResolver::of(&client).await?.find(&arguments.name)?;
     let since = arguments.since.map(|span| {
         let span = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         output::now().0.saturating_sub(span)
@@ -67,14 +67,14 @@ impl From<Failure> for Stopped {
     }
 }
 
-async fn tasks_of(client: &Client, meant: &Meant) -> Result<Vec<TaskView>, Failure> {
+async fn tasks_of(client: &Client, meant: &NameTarget) -> Result<Vec<TaskView>, Failure> {
     let mut tasks: Vec<TaskView> = client.call(routes::TASKS, &[], Some(&meant.query()), None::<&()>, QUICK).await?;
     tasks.retain(|task| meant.has(task));
     Ok(tasks)
 }
 
 struct Shown<W> {
-    speakers: Vec<Arc<Speaker>>,
+    speakers: Vec<Arc<TaskLabels>>,
     printer: Printer<W>,
 }
 
@@ -91,7 +91,7 @@ impl<W: io::Write> Sink for Shown<W> {
 
 async fn show(
     client: &Client,
-    meant: &Meant,
+    meant: &NameTarget,
     query: &LogQuery,
     printer: Printer<impl io::Write>,
 ) -> Result<(), Stopped> {
@@ -99,12 +99,12 @@ async fn show(
     let mut readers = Vec::new();
     let mut receivers = Vec::new();
     for task in &tasks {
-        let (sender, receiver) = mpsc::channel(IN_HAND);
+        let (sender, receiver) = mpsc::channel(READ_AHEAD_BLOCKS);
         let (client, id, query) = (client.clone(), task.id, query.clone());
         readers.push(tokio::spawn(async move { send_blocks(&client, id, &query, &sender).await }));
         receivers.push(receiver);
     }
-    let mut shown = Shown { speakers: tasks.iter().map(Speaker::of).collect(), printer };
+    let mut shown = Shown { speakers: tasks.iter().map(TaskLabels::of).collect(), printer };
     merge(receivers, &mut shown).await?;
     shown.printer.finish()?;
     let mut missing = 0;
@@ -112,7 +112,7 @@ async fn show(
         let read = reader.await.map_err(|error| Failure::new(ExitCode::Failed, error.to_string()))?;
         if let Err(failure) = read {
             missing += 1;
-            output::story(&format!("{} on {}: {}", task_name(task), task.node_name, failure.message));
+            output::progress(&format!("{} on {}: {}", task_name(task), task.node_name, failure.message));
         }
     }
     if missing > 0 && missing == tasks.len() {
@@ -164,14 +164,14 @@ enum Reader {
 
 async fn follow(
     client: &Client,
-    meant: &Meant,
+    meant: &NameTarget,
     query: &LogQuery,
     mut printer: Printer<impl io::Write>,
 ) -> Result<(), Stopped> {
-    let (sender, mut blocks) = mpsc::channel::<(Arc<Speaker>, LogBlock)>(IN_HAND);
+    let (sender, mut blocks) = mpsc::channel::<(Arc<TaskLabels>, LogBlock)>(READ_AHEAD_BLOCKS);
     let mut followed: BTreeMap<TaskId, Followed> = BTreeMap::new();
     let mut followers = JoinSet::new();
-    let mut look = tokio::time::interval(LOOK_FOR_TASKS);
+    let mut look = tokio::time::interval(TASK_POLL_INTERVAL);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut first = true;
     loop {
@@ -218,7 +218,7 @@ async fn follow(
                     // be recreated.
                     match known.reader {
                         Reader::None => {}
-                        Reader::Left if may_say_more(&task) => {}
+                        Reader::Left if may_log_more(&task) => {}
                         Reader::Left | Reader::Reads => continue,
                     }
                     known.reader = Reader::Reads;
@@ -236,13 +236,13 @@ async fn follow(
     }
 }
 
-fn may_say_more(task: &TaskView) -> bool {
+fn may_log_more(task: &TaskView) -> bool {
     task.desired == DesiredState::Running && !task.phase.is_terminal()
 }
 
 /// Whether output has ended permanently: the stack was removed, or the task no longer exists.
-async fn is_gone(client: &Client, meant: &Meant) -> bool {
-    if let Meant::Task(..) = meant {
+async fn is_gone(client: &Client, meant: &NameTarget) -> bool {
+    if let NameTarget::Task(..) = meant {
         return tasks_of(client, meant).await.is_ok_and(|tasks| tasks.is_empty());
     }
     let found = client.invoke::<serde::de::IgnoredAny>(routes::STACK, &[meant.stack().as_str()], QUICK).await;
@@ -263,7 +263,7 @@ struct Position {
 
 impl Position {
     /// Records a reconnect. The new stream restarts at the last line's millisecond.
-    fn comes_again(&mut self) {
+    fn reconnected(&mut self) {
         self.again = (self.last_time > 0).then_some(self.shown);
     }
 
@@ -289,15 +289,15 @@ async fn follow_task(
     task: &TaskView,
     mut query: LogQuery,
     mut place: Position,
-    sender: &mpsc::Sender<(Arc<Speaker>, LogBlock)>,
+    sender: &mpsc::Sender<(Arc<TaskLabels>, LogBlock)>,
 ) -> Position {
-    let speaker = Speaker::of(task);
+    let speaker = TaskLabels::of(task);
     loop {
         if place.last_time > 0 {
             query.since = Some(place.last_time / 1_000_000);
             query.tail = None;
         }
-        place.comes_again();
+        place.reconnected();
         let read = async {
             let mut blocks = client.task_log(task.id, &query).await?;
             while let Some(mut block) = blocks.next().await? {
@@ -313,7 +313,7 @@ async fn follow_task(
             Err(failure) if failure.code == ExitCode::NotFound => return place,
             Err(failure) => tracing::debug!("{}", chain(&failure)),
         }
-        tokio::time::sleep(LOOK_FOR_TASKS).await;
+        tokio::time::sleep(TASK_POLL_INTERVAL).await;
     }
 }
 
@@ -328,28 +328,28 @@ mod tests {
     #[test]
     fn lines_with_the_same_timestamp_are_all_shown() {
         let mut place = Position::default();
-        place.comes_again();
+        place.reconnected();
         assert_eq!(shown(&mut place, &[5, 5, 5, 6]), [5, 5, 5, 6]);
     }
 
     #[test]
     fn a_reconnect_skips_exactly_the_lines_already_shown() {
         let mut place = Position::default();
-        place.comes_again();
+        place.reconnected();
         assert_eq!(shown(&mut place, &[3, 5, 5]), [3, 5, 5]);
-        place.comes_again();
+        place.reconnected();
         assert_eq!(shown(&mut place, &[3, 5, 5, 5, 7]), [5, 7]);
-        place.comes_again();
-        place.comes_again();
+        place.reconnected();
+        place.reconnected();
         assert_eq!(shown(&mut place, &[7, 7]), [7]);
-        place.comes_again();
+        place.reconnected();
         assert_eq!(shown(&mut place, &[7, 7, 8]), [8]);
     }
 
     #[test]
     fn a_backward_clock_step_hides_no_lines_while_connected() {
         let mut place = Position::default();
-        place.comes_again();
+        place.reconnected();
         assert_eq!(shown(&mut place, &[9, 4, 4, 10]), [9, 4, 4, 10]);
     }
 }

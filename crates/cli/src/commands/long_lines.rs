@@ -8,7 +8,7 @@ use stack_model::TaskId;
 /// Maximum size of a host's log record. A shorter record without a newline marks the end of the output.
 const RECORD: usize = 16 * 1024;
 /// Maximum buffered bytes per line. Longer lines are split.
-const LONGEST: usize = 1024 * 1024;
+const MAX_LINE_LENGTH: usize = 1024 * 1024;
 
 /// Incomplete lines, by task and stream.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ impl LongLines {
                 line
             }
         };
-        if goes_on && line.line.len() < LONGEST {
+        if goes_on && line.line.len() < MAX_LINE_LENGTH {
             self.under_way.insert(key, line.into_owned());
             return None;
         }
@@ -79,6 +79,6 @@ mod tests {
         let part = "x".repeat(RECORD);
         let mut lines = LongLines::default();
         let shown = (0..200).filter_map(|_| lines.take(record(1, &part, true))).map(|line| line.line.len());
-        assert_eq!(shown.collect::<Vec<_>>(), [LONGEST; 3]);
+        assert_eq!(shown.collect::<Vec<_>>(), [MAX_LINE_LENGTH; 3]);
     }
 }

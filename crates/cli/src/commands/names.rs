@@ -14,7 +14,7 @@ use crate::request::QUICK;
 
 /// The target that a name resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Meant {
+pub enum NameTarget {
     /// A whole stack.
     Stack(StackName),
     /// All tasks of a service.
@@ -36,13 +36,13 @@ pub enum Choice {
 
 /// The cluster objects that names are resolved against.
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct NameResolver {
     stacks: Vec<StackName>,
     services: Vec<ServiceKey>,
     tasks: Vec<TaskView>,
 }
 
-impl Known {
+impl NameResolver {
     /// Fetches them from the cluster.
     pub async fn of(client: &Client) -> Result<Self, Failure> {
         let (stacks, services, tasks): (Vec<StackView>, Vec<ServiceView>, Vec<TaskView>) = tokio::try_join!(
@@ -59,18 +59,18 @@ impl Known {
 
     /// Pure. Resolves `STACK`, `STACK/SERVICE`, `SERVICE`, a replica as printed by `ps` (`web.1`) or `logs`
     /// (`web.1@node1`) with or without its stack, or a task id or id prefix.
-    pub fn find(&self, text: &str) -> Result<Meant, Failure> {
+    pub fn find(&self, text: &str) -> Result<NameTarget, Failure> {
         if let Some(stack) = self.stacks.iter().find(|stack| stack.as_str() == text) {
-            return Ok(Meant::Stack(stack.clone()));
+            return Ok(NameTarget::Stack(stack.clone()));
         }
         let (stack, name) = match text.split_once('/') {
             Some((stack, name)) => (Some(stack), name),
             None => (None, text),
         };
         let in_stack = |key: &ServiceKey| stack.is_none_or(|stack| key.stack.as_str() == stack);
-        let mut found: Vec<Meant> = Vec::new();
+        let mut found: Vec<NameTarget> = Vec::new();
         let services = self.services.iter().filter(|key| in_stack(key) && key.service.as_str() == name);
-        found.extend(services.cloned().map(Meant::Service));
+        found.extend(services.cloned().map(NameTarget::Service));
         if found.is_empty() {
             let (replica, node) = match name.split_once('@') {
                 Some((replica, node)) => (replica, Some(node)),
@@ -78,8 +78,8 @@ impl Known {
             };
             for task in self.tasks.iter().filter(|task| in_stack(&task.service) && task_name(task) == replica) {
                 let meant = match node {
-                    None => Meant::Replica(task.service.clone(), replica.to_owned()),
-                    Some(node) if node == task.node_name => Meant::Task(task.service.clone(), task.id),
+                    None => NameTarget::Replica(task.service.clone(), replica.to_owned()),
+                    Some(node) if node == task.node_name => NameTarget::Task(task.service.clone(), task.id),
                     Some(_) => continue,
                 };
                 if !found.contains(&meant) {
@@ -89,15 +89,15 @@ impl Known {
         }
         if found.is_empty() && stack.is_none() && !text.is_empty() {
             let tasks = self.tasks.iter().filter(|task| task.id.to_string().starts_with(text));
-            found.extend(tasks.map(|task| Meant::Task(task.service.clone(), task.id)));
+            found.extend(tasks.map(|task| NameTarget::Task(task.service.clone(), task.id)));
         }
         if found.is_empty() && stack.is_none() {
-            found.extend(self.in_dockers_words(text));
+            found.extend(self.find_docker_name(text));
         }
         match (found.pop(), found.is_empty()) {
             (Some(one), true) => Ok(one),
             (Some(last), false) => {
-                let names: Vec<String> = found.iter().chain([&last]).map(Meant::full_name).collect();
+                let names: Vec<String> = found.iter().chain([&last]).map(NameTarget::full_name).collect();
                 let message = format!("`{text}` is ambiguous: it matches {}", names.join(" or "));
                 Err(Failure::new(ExitCode::NotFound, message).with_hint("use the full name"))
             }
@@ -107,11 +107,11 @@ impl Known {
 
     /// Resolves Docker-style names: `STACK_SERVICE` and `STACK_SERVICE.SLOT`, optionally followed by the task id as in
     /// container names.
-    fn in_dockers_words(&self, text: &str) -> Option<Meant> {
+    fn find_docker_name(&self, text: &str) -> Option<NameTarget> {
         if let Some((_, last)) = text.rsplit_once('.')
             && let Some(task) = self.tasks.iter().find(|task| task.id.to_string() == last)
         {
-            return Some(Meant::Task(task.service.clone(), task.id));
+            return Some(NameTarget::Task(task.service.clone(), task.id));
         }
         self.stacks.iter().find_map(|stack| {
             let name = text.strip_prefix(stack.as_str())?.strip_prefix('_')?;
@@ -122,8 +122,8 @@ impl Known {
     /// Pure. Resolves a name to exactly one service.
     pub fn service(&self, text: &str) -> Result<ServiceKey, Failure> {
         match self.find(text)? {
-            Meant::Service(key) => Ok(key),
-            Meant::Stack(stack) => {
+            NameTarget::Service(key) => Ok(key),
+            NameTarget::Stack(stack) => {
                 let mut services = self.services_of(&stack);
                 let usage = || Failure::new(ExitCode::Usage, format!("`{text}` is a stack, not a service"));
                 let only = services.next().ok_or_else(usage)?;
@@ -134,7 +134,7 @@ impl Known {
                     }
                 }
             }
-            Meant::Replica(key, _) | Meant::Task(key, _) => {
+            NameTarget::Replica(key, _) | NameTarget::Task(key, _) => {
                 Err(Failure::new(ExitCode::Usage, format!("`{text}` is one task of {key}"))
                     .with_hint(format!("specify the service: `{key}`")))
             }
@@ -144,11 +144,11 @@ impl Known {
     /// Pure. Resolves a name to exactly one task. For a service or slot, picks the running task with the lowest slot.
     pub fn task(&self, text: &str, choice: Choice) -> Result<&TaskView, Failure> {
         let meant = match self.find(text)? {
-            Meant::Stack(_) => Meant::Service(self.service(text)?),
+            NameTarget::Stack(_) => NameTarget::Service(self.service(text)?),
             meant => meant,
         };
         let runs = |task: &TaskView| task.phase == Phase::Running && task.node_ready;
-        let named = matches!(meant, Meant::Task(..));
+        let named = matches!(meant, NameTarget::Task(..));
         let eligible = self.tasks_of(Some(&meant)).filter(|task| named || choice == Choice::Any || runs(task));
         let rank = |task: &&TaskView| {
             let slot = match task.slot {
@@ -166,7 +166,7 @@ impl Known {
     /// The matching tasks, or all tasks if no name is given.
     pub fn tasks_of<'known, 'meant>(
         &'known self,
-        meant: Option<&'meant Meant>,
+        meant: Option<&'meant NameTarget>,
     ) -> impl Iterator<Item = &'known TaskView> + use<'known, 'meant> {
         self.tasks.iter().filter(move |task| {
             meant.is_none_or(|meant| {
@@ -206,7 +206,7 @@ impl Known {
     }
 }
 
-impl Meant {
+impl NameTarget {
     fn full_name(&self) -> String {
         match self {
             Self::Stack(stack) => stack.to_string(),
@@ -295,11 +295,11 @@ mod tests {
         serde_json::from_value(view).expect("a task")
     }
 
-    fn known() -> Known {
+    fn known() -> NameResolver {
         let key = |text: &str| text.parse::<ServiceKey>().expect("a key");
         let services = ["shop/web", "shop/db", "blog/web"];
         let big = u128::MAX / 3;
-        Known {
+        NameResolver {
             stacks: ["shop", "blog"].map(|name| name.parse().expect("a name")).into(),
             services: services.map(key).into(),
             tasks: vec![
@@ -343,7 +343,7 @@ mod tests {
     fn a_running_task_is_preferred() {
         let mut known = known();
         known.tasks.push(task(u128::MAX / 13, "shop/db", 2, "node2"));
-        let replica = |known: &Known, text: &str, choice| {
+        let replica = |known: &NameResolver, text: &str, choice| {
             let task = known.task(text, choice).map_err(|failure| failure.message)?;
             Ok::<_, String>((task.service.to_string(), task.slot, task.phase))
         };
@@ -360,14 +360,14 @@ mod tests {
 
     #[test]
     fn unknown_and_ambiguous_names_get_suggestions() {
-        for (text, said) in [
+        for (text, message) in [
             ("shop/wbe", "there is no service or task `shop/wbe` (did you mean `shop/web`?)"),
             ("shpo", "there is no stack, service or task `shpo` (did you mean `shop`?)"),
             ("web.1", "`web.1` is ambiguous: it matches shop/web.1 or blog/web.1 (use the full name)"),
             ("web", "`web` is ambiguous: it matches shop/web or blog/web (use the full name)"),
         ] {
-            assert_eq!(found(text).as_ref().map_err(String::as_str), Err(said));
+            assert_eq!(found(text).as_ref().map_err(String::as_str), Err(message));
         }
-        assert!(found("").is_err_and(|said| said.contains("stack services")));
+        assert!(found("").is_err_and(|message| message.contains("stack services")));
     }
 }

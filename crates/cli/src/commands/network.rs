@@ -50,11 +50,11 @@ pub async fn run(session: &Session, command: NetworkCommand) -> Result<ExitCode,
                 NetworkSpec { labels, internal, encrypted, attachable, ipv6, mtu, subnets, ..NetworkSpec::default() };
             let request = PutNetworkRequest { spec };
             let _: Written = client.call(routes::PUT_NETWORK, &[&name], None::<&()>, Some(&request), QUICK).await?;
-            output::story(&format!("created network {name}; a stack can use it with `external: true`"));
+            output::progress(&format!("created network {name}; a stack can use it with `external: true`"));
         }
         NetworkCommand::Rm { name } => {
             let _: Written = client.invoke(routes::REMOVE_NETWORK, &[&name], QUICK).await?;
-            output::story(&format!("removed network {name}"));
+            output::progress(&format!("removed network {name}"));
         }
     }
     Ok(ExitCode::Done)

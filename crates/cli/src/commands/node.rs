@@ -66,17 +66,17 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
         NodeCommand::Drain { node, move_volumes, wait } => {
             let request = UpdateNodeRequest { availability: Some(Availability::Drain), ..Default::default() };
             let node = update(&client, &node, &request).await?;
-            return node_drain::go_on(&client, &node.name, move_volumes, wait).await;
+            return node_drain::finish_drain(&client, &node.name, move_volumes, wait).await;
         }
         NodeCommand::Activate { node } => {
             let request = UpdateNodeRequest { availability: Some(Availability::Active), ..Default::default() };
             let node = update(&client, &node, &request).await?;
-            output::story(&format!("{} accepts tasks", node.name));
+            output::progress(&format!("{} accepts tasks", node.name));
         }
         NodeCommand::Pause { node } => {
             let request = UpdateNodeRequest { availability: Some(Availability::Pause), ..Default::default() };
             let node = update(&client, &node, &request).await?;
-            output::story(&format!("{} keeps its tasks and accepts no new ones", node.name));
+            output::progress(&format!("{} keeps its tasks and accepts no new ones", node.name));
         }
         NodeCommand::Promote { node } => set_role(&client, &node, NodeRole::Controller).await?,
         NodeCommand::Demote { node } => set_role(&client, &node, NodeRole::Worker).await?,
@@ -87,7 +87,7 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
                     Ok(removed) => removed,
                     Err(error) => return Err(suggest_node(&client, error.into(), &node).await),
                 };
-            output::story(&format!("{node} is no longer a member"));
+            output::progress(&format!("{node} is no longer a member"));
             for volume in removed.lost_volumes {
                 output::data_warning(&format!(
                     "the only copy of volume {volume} was on that node: its tasks start with an empty volume"
@@ -103,7 +103,7 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
             arguments.extend(tokens.controllers.iter().map(ToString::to_string));
             let token = role.of(&tokens).to_owned();
             remote::set_up(&host, from, &Task::Join { token, arguments })?;
-            output::story(&format!("{} is a {} of the cluster", host.host, role.as_str()));
+            output::progress(&format!("{} is a {} of the cluster", host.host, role.as_str()));
         }
         NodeCommand::Label { node, labels } => {
             let labels = labels
@@ -116,7 +116,7 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
                 .collect::<Result<_, _>>()?;
             let node = update(&client, &node, &UpdateNodeRequest { labels, ..Default::default() }).await?;
             let labels: Vec<String> = node.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-            output::story(&format!("{} has labels: {}", node.name, labels.join(", ")));
+            output::progress(&format!("{} has labels: {}", node.name, labels.join(", ")));
         }
     }
     Ok(ExitCode::Done)
@@ -132,8 +132,8 @@ async fn update(client: &stack_api::Client, node: &str, request: &UpdateNodeRequ
 async fn set_role(client: &stack_api::Client, node: &str, role: NodeRole) -> Result<(), Failure> {
     let request = SetRoleRequest { role };
     match client.call(routes::SET_ROLE, &[node], None::<&()>, Some(&request), QUICK).await {
-        Ok(Written { changed: true, .. }) => output::story(&format!("{node} is becoming a {}", role.as_str())),
-        Ok(Written { changed: false, .. }) => output::story(&format!("{node} is already a {}", role.as_str())),
+        Ok(Written { changed: true, .. }) => output::progress(&format!("{node} is becoming a {}", role.as_str())),
+        Ok(Written { changed: false, .. }) => output::progress(&format!("{node} is already a {}", role.as_str())),
         Err(error) => return Err(suggest_node(client, error.into(), node).await),
     }
     Ok(())

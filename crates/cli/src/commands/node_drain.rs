@@ -7,7 +7,7 @@ use stack_api::views::{ClusterImageView, NodeView, TaskView, VolumeView};
 use stack_api::{Client, routes};
 use stack_model::{Availability, Readiness};
 
-use crate::commands::volume_data::{LOOK, begin_move, wait_for_move};
+use crate::commands::volume_data::{POLL_INTERVAL, begin_move, wait_for_move};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::QUICK;
@@ -26,18 +26,18 @@ async fn binding(client: &Client, node: &str) -> Vec<VolumeView> {
 }
 
 /// Completes a drain. `move_volumes` also moves the node's volumes; `wait` waits until no task is left.
-pub async fn go_on(client: &Client, node: &str, move_volumes: bool, wait: bool) -> Result<ExitCode, Failure> {
-    output::story(&format!("{node} is draining; `stack ps --node {node}` shows the remaining tasks"));
+pub async fn finish_drain(client: &Client, node: &str, move_volumes: bool, wait: bool) -> Result<ExitCode, Failure> {
+    output::progress(&format!("{node} is draining; `stack ps --node {node}` shows the remaining tasks"));
     if move_volumes {
         move_all(client, node).await?;
     }
     let staying = binding(client, node).await;
     for volume in &staying {
         for service in volume.bound.get(node).into_iter().flatten() {
-            output::story(&format!("{service} stays on the node: no other host has its volume {}", volume.name));
+            output::progress(&format!("{service} stays on the node: no other host has its volume {}", volume.name));
         }
         if !volume.bound.contains_key(node) {
-            output::story(&format!("volume {} stays on the node, and no other host has it", volume.name));
+            output::progress(&format!("volume {} stays on the node, and no other host has it", volume.name));
         }
     }
     if !staying.is_empty() {
@@ -58,7 +58,7 @@ pub async fn go_on(client: &Client, node: &str, move_volumes: bool, wait: bool) 
         let (bound, leaving): (Vec<&TaskView>, Vec<&TaskView>) = left.partition(is_bound);
         match (leaving.len(), bound.len()) {
             (0, 0) => {
-                output::story(&format!("{node} has no tasks"));
+                output::progress(&format!("{node} has no tasks"));
                 wait_for_images(client, node).await?;
                 wait_for_standbys(client, node).await;
                 return Ok(ExitCode::Done);
@@ -69,7 +69,7 @@ pub async fn go_on(client: &Client, node: &str, move_volumes: bool, wait: bool) 
             }
             (count, _) => output::status(&format!("{node}: {count} tasks are leaving")),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -90,7 +90,9 @@ async fn wait_for_images(client: &Client, node: &str) -> Result<(), Failure> {
         match images.iter().filter(is_left).count() {
             0 => return Ok(()),
             count if others.is_empty() || !is_up => {
-                output::story(&format!("{count} images stay on the node: they cannot be copied to another host now"));
+                output::progress(&format!(
+                    "{count} images stay on the node: they cannot be copied to another host now"
+                ));
                 return Ok(());
             }
             count if Instant::now() >= until => {
@@ -102,7 +104,7 @@ async fn wait_for_images(client: &Client, node: &str) -> Result<(), Failure> {
             }
             count => output::status(&format!("{node}: {count} images are being copied")),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -115,12 +117,12 @@ async fn wait_for_standbys(client: &Client, node: &str) {
         if left.iter().all(|(_, standby)| standby.problem.is_some()) {
             for (name, standby) in left {
                 let problem = standby.problem.as_deref().unwrap_or_default();
-                output::story(&format!("the only standby copy of {name} stays on the node: {problem}"));
+                output::progress(&format!("the only standby copy of {name} stays on the node: {problem}"));
             }
             return;
         }
         output::status(&format!("{node}: {} standby copies are being replaced", left.len()));
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -138,14 +140,14 @@ async fn move_all(client: &Client, node: &str) -> Result<(), Failure> {
         match begin_move(client, &volume.name, None).await {
             Ok(written) => begun.push((volume.name, written.revision)),
             Err(failure) => {
-                output::story(&format!("{} was not moved: {}", volume.name, failure.message));
+                output::progress(&format!("{} was not moved: {}", volume.name, failure.message));
                 failed.get_or_insert(failure);
             }
         }
     }
     for (name, revision) in begun {
         if let Err(failure) = wait_for_move(client, &name, revision).await {
-            output::story(&failure.message);
+            output::progress(&failure.message);
             failed.get_or_insert(failure);
         }
     }

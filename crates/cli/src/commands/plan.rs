@@ -12,7 +12,7 @@ use crate::commands::deploy::{ask, warn_about_images};
 use crate::commands::shipping::Mounts;
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
-use crate::request::{Patience, SLOW, Session};
+use crate::request::{SLOW, Session, Timeouts};
 use crate::stack_files;
 
 /// For directories with more entries than this, text output lists only the top level.
@@ -26,7 +26,7 @@ pub async fn plan(session: &Session, arguments: PlanArguments) -> Result<ExitCod
     let mounts = Mounts::preview(&client, &request.spec, asked.mounted_paths).await?;
     let mut uploads = mounts.plan(&mut request.spec);
     uploads.extend(other_uploads(&request, asked.builds.iter().filter(|build| built.contains_key(&build.service))));
-    let mut plan: PlanView = ask(&client, routes::PLAN, request, Patience::new(SLOW)).await?;
+    let mut plan: PlanView = ask(&client, routes::PLAN, request, Timeouts::new(SLOW)).await?;
     build::show_in_plan(&mut plan, &built);
     plan.uploads = uploads;
     plan.data_warnings.extend(mounts.warnings());

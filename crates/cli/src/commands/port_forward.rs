@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::arguments::{Forwarding, PortForwardArguments};
-use crate::commands::names::{Choice, Known};
+use crate::commands::names::{Choice, NameResolver};
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::Session;
@@ -41,7 +41,7 @@ impl Target {
         if !error.refused().is_some_and(is_over) {
             return Err(error.into());
         }
-        let next = Known::of(&self.client).await?.task(&self.written, Choice::Running)?.id.to_string();
+        let next = NameResolver::of(&self.client).await?.task(&self.written, Choice::Running)?.id.to_string();
         if next == task {
             return Err(error.into());
         }
@@ -51,7 +51,7 @@ impl Target {
 }
 
 pub async fn port_forward(session: &Session, arguments: PortForwardArguments) -> Result<ExitCode, Failure> {
-    let task = Known::of(&session.reader()?).await?.task(&arguments.task, Choice::Running)?.id.to_string();
+    let task = NameResolver::of(&session.reader()?).await?.task(&arguments.task, Choice::Running)?.id.to_string();
     let target = Arc::new(Target { client: session.client()?, written: arguments.task, task: Mutex::new(task) });
     let mut listeners = JoinSet::new();
     for Forwarding { at, port } in arguments.ports {
@@ -87,7 +87,7 @@ async fn listen(listener: TcpListener, port: u16, target: Arc<Target>) {
                 }
             };
             if let Err(failure) = carried {
-                output::story(&format!("port {port}: {}", failure.message));
+                output::progress(&format!("port {port}: {}", failure.message));
             }
         });
     }

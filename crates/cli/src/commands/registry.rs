@@ -26,7 +26,7 @@ pub async fn run(session: &Session, command: RegistryCommand) -> Result<ExitCode
             let request = SetRegistryRequest { credential: RegistryCredential { username, password } };
             let _: Written =
                 client.call(routes::SET_REGISTRY, &[&registry], None::<&()>, Some(&request), QUICK).await?;
-            output::story(&format!("the hosts now use this credential for {registry}"));
+            output::progress(&format!("the hosts now use this credential for {registry}"));
         }
         RegistryCommand::Ls(arguments) => {
             let registries: Vec<RegistryView> = client.invoke(routes::REGISTRIES, &[], QUICK).await?;
@@ -36,7 +36,7 @@ pub async fn run(session: &Session, command: RegistryCommand) -> Result<ExitCode
         }
         RegistryCommand::Logout { registry } => {
             let _: Written = client.invoke(routes::REMOVE_REGISTRY, &[&registry], QUICK).await?;
-            output::story(&format!("removed the credential for {registry}"));
+            output::progress(&format!("removed the credential for {registry}"));
         }
     }
     Ok(ExitCode::Done)

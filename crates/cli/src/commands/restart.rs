@@ -9,10 +9,10 @@ use stack_api::{Client, routes};
 use stack_model::{DesiredState, Milliseconds, ServiceKey, StackName, TaskId};
 
 use crate::commands::deploy::wait_until_running;
-use crate::commands::names::{Known, Meant};
+use crate::commands::names::{NameResolver, NameTarget};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
-use crate::request::{Patience, QUICK, Session};
+use crate::request::{QUICK, Session, Timeouts};
 
 pub async fn restart(
     session: &Session,
@@ -20,15 +20,15 @@ pub async fn restart(
     detach: bool,
     timeout: Duration,
 ) -> Result<ExitCode, Failure> {
-    let patience = Patience::new(timeout);
+    let patience = Timeouts::new(timeout);
     let client = session.client()?;
-    let known = Known::of(&client).await?;
+    let known = NameResolver::of(&client).await?;
     let (mut services, mut tasks) = (BTreeSet::new(), BTreeSet::new());
     for name in names {
         match known.find(name)? {
-            Meant::Stack(stack) => services.extend(known.services_of(&stack)),
-            Meant::Service(key) => drop(services.insert(key)),
-            meant @ (Meant::Replica(..) | Meant::Task(..)) => {
+            NameTarget::Stack(stack) => services.extend(known.services_of(&stack)),
+            NameTarget::Service(key) => drop(services.insert(key)),
+            meant @ (NameTarget::Replica(..) | NameTarget::Task(..)) => {
                 tasks.insert(present_task(&client, &meant, name).await?);
             }
         }
@@ -40,7 +40,7 @@ pub async fn restart(
     let request = RestartRequest { services, before: None, tasks: tasks.into_iter().map(|(task, _)| task).collect() };
     let written: Written = client.call(routes::RESTART, &[], None::<&()>, Some(&request), patience.quick()).await?;
     if !written.changed {
-        output::story("there is nothing to restart");
+        output::progress("there is nothing to restart");
     }
     if !detach {
         let stacks: BTreeSet<&StackName> = asked.iter().map(|key| &key.stack).collect();
@@ -52,7 +52,7 @@ pub async fn restart(
 }
 
 /// Resolves a name to a task. For a replica, its running or most recent task.
-async fn present_task(client: &Client, meant: &Meant, name: &str) -> Result<(TaskId, ServiceKey), Failure> {
+async fn present_task(client: &Client, meant: &NameTarget, name: &str) -> Result<(TaskId, ServiceKey), Failure> {
     let tasks: Vec<TaskView> = client.call(routes::TASKS, &[], Some(&meant.query()), None::<&()>, QUICK).await?;
     let found = tasks.into_iter().filter(|task| meant.has(task));
     let found = found.max_by_key(|task| (task.desired == DesiredState::Running, task.created_at));
@@ -65,13 +65,13 @@ pub async fn restart_rest(
     client: &Client,
     stack: &StackName,
     deployed: &DeployResponse,
-    patience: Patience,
+    timeout: Timeouts,
 ) -> Result<(), Failure> {
-    let all: Vec<ServiceView> = client.invoke(routes::SERVICES, &[], patience.quick()).await?;
+    let all: Vec<ServiceView> = client.invoke(routes::SERVICES, &[], timeout.quick()).await?;
     let services: BTreeSet<ServiceKey> =
         all.into_iter().map(|view| view.key).filter(|key| key.stack == *stack).collect();
     let request =
         RestartRequest { services, before: deployed.changed.then_some(deployed.revision), tasks: BTreeSet::new() };
-    let _: Written = client.call(routes::RESTART, &[], None::<&()>, Some(&request), patience.quick()).await?;
+    let _: Written = client.call(routes::RESTART, &[], None::<&()>, Some(&request), timeout.quick()).await?;
     Ok(())
 }

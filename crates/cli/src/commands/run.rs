@@ -5,8 +5,8 @@ use stack_api::tasks::RunRequest;
 
 use crate::arguments::RunArguments;
 use crate::commands::exec::environment;
-use crate::commands::names::Known;
-use crate::commands::streams::{Wanted, check_terminal, connect, exit, terminal_size};
+use crate::commands::names::NameResolver;
+use crate::commands::streams::{StreamOptions, check_terminal, connect, exit, terminal_size};
 use crate::failure::{ExitCode, Failure};
 use crate::request::Session;
 
@@ -14,7 +14,7 @@ pub async fn run(session: &Session, arguments: RunArguments) -> Result<ExitCode,
     let (input, tty) = (arguments.interactive, arguments.tty);
     check_terminal(tty, input)?;
     let client = session.client()?;
-    let service = Known::of(&client).await?.service(&arguments.service)?;
+    let service = NameResolver::of(&client).await?.service(&arguments.service)?;
     let request = RunRequest {
         service: service.service.clone(),
         command: arguments.command,
@@ -29,7 +29,7 @@ pub async fn run(session: &Session, arguments: RunArguments) -> Result<ExitCode,
     };
     let conversation = client.converse(routes::RUN, &[service.stack.as_str()], &request).await?;
     // No detach keys: nothing would stop the container after the client detached.
-    let wanted = Wanted { input, tty, keys: None, signals: true };
-    let code = connect(conversation, wanted).await?;
+    let requested = StreamOptions { input, tty, keys: None, signals: true };
+    let code = connect(conversation, requested).await?;
     exit(session, code)
 }

@@ -163,7 +163,7 @@ impl Mounts {
         for mount in &self.0 {
             let mut image = None;
             if let (Some(source), None) = (&mount.source, &mount.preview.stored) {
-                output::story(&format!("shipping {} ({})", mount.path.source, output::bytes(source.bytes())));
+                output::progress(&format!("shipping {} ({})", mount.path.source, output::bytes(source.bytes())));
                 let layer = unnamed_file()?;
                 let packed = source.pack(&layer).map_err(cannot_ship(&mount.path))?;
                 image = Some(push_packed(client, REPOSITORY, layer, &packed).await?);

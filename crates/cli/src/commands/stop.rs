@@ -9,20 +9,20 @@ use stack_api::{Client, routes};
 use stack_model::{Milliseconds, ServiceKey, StackName};
 
 use crate::commands::deploy::{wait_until_running, wait_until_stopped};
-use crate::commands::names::{Known, Meant};
+use crate::commands::names::{NameResolver, NameTarget};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
-use crate::request::{Patience, Session};
+use crate::request::{Session, Timeouts};
 
 /// Resolves names to services.
 async fn services(client: &Client, names: &[String]) -> Result<BTreeSet<ServiceKey>, Failure> {
-    let known = Known::of(client).await?;
+    let known = NameResolver::of(client).await?;
     let mut services = BTreeSet::new();
     for name in names {
         match known.find(name)? {
-            Meant::Stack(stack) => services.extend(known.services_of(&stack)),
-            Meant::Service(key) => drop(services.insert(key)),
-            Meant::Replica(key, _) | Meant::Task(key, _) => {
+            NameTarget::Stack(stack) => services.extend(known.services_of(&stack)),
+            NameTarget::Service(key) => drop(services.insert(key)),
+            NameTarget::Replica(key, _) | NameTarget::Task(key, _) => {
                 return Err(Failure::new(ExitCode::Usage, format!("`{name}` is one task of {key}"))
                     .with_hint(format!("`stack scale {key}=N` changes the number of its tasks")));
             }
@@ -36,12 +36,12 @@ fn stacks(services: &BTreeSet<ServiceKey>) -> BTreeSet<&StackName> {
 }
 
 pub async fn stop(session: &Session, names: &[String], detach: bool, timeout: Duration) -> Result<ExitCode, Failure> {
-    let patience = Patience::new(timeout);
+    let patience = Timeouts::new(timeout);
     let client = session.client()?;
     let request = ServicesRequest { services: services(&client, names).await? };
     let written: Written = client.call(routes::STOP, &[], None::<&()>, Some(&request), patience.quick()).await?;
     if !written.changed {
-        output::story("nothing is running");
+        output::progress("nothing is running");
     }
     if !detach {
         for stack in stacks(&request.services) {
@@ -52,12 +52,12 @@ pub async fn stop(session: &Session, names: &[String], detach: bool, timeout: Du
 }
 
 pub async fn start(session: &Session, names: &[String], detach: bool, timeout: Duration) -> Result<ExitCode, Failure> {
-    let patience = Patience::new(timeout);
+    let patience = Timeouts::new(timeout);
     let client = session.client()?;
     let request = ServicesRequest { services: services(&client, names).await? };
     let written: Written = client.call(routes::START, &[], None::<&()>, Some(&request), patience.quick()).await?;
     if !written.changed {
-        output::story("nothing is stopped");
+        output::progress("nothing is stopped");
     }
     if !detach {
         for stack in stacks(&request.services) {

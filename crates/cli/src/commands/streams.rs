@@ -17,7 +17,7 @@ use crate::failure::{ExitCode, Failure, chain};
 use crate::request::Session;
 
 /// Signals forwarded to the process. Receiving the same one twice in a row exits this command.
-const PASSED_ON: [Signal; 6] =
+const FORWARDED_SIGNALS: [Signal; 6] =
     [Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT, Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2];
 
 nix::ioctl_read_bad!(
@@ -42,7 +42,7 @@ pub fn terminal_size() -> Option<WindowSize> {
 }
 
 /// Which streams are connected, and how.
-pub struct Wanted {
+pub struct StreamOptions {
     /// Forward stdin.
     pub input: bool,
     /// The process has a TTY, so keystrokes are forwarded raw.
@@ -91,17 +91,17 @@ pub fn exit(session: &Session, code: i32) -> ! {
 }
 
 /// Relays the streams until the process exits or the user detaches. Returns the exit code.
-pub async fn connect(conversation: Conversation, wanted: Wanted) -> Result<i32, Failure> {
+pub async fn connect(conversation: Conversation, requested: StreamOptions) -> Result<i32, Failure> {
     let Conversation { sender, mut reader } = conversation;
-    let raw = if wanted.tty && wanted.input { Some(Raw::set()?) } else { None };
+    let raw = if requested.tty && requested.input { Some(Raw::set()?) } else { None };
     let is_terminal = raw.is_some();
     if is_terminal {
         follow_size(sender.clone())?;
     }
-    let signalled = follow_signals(sender.clone(), wanted.signals && !is_terminal)?;
-    if wanted.input {
+    let signalled = follow_signals(sender.clone(), requested.signals && !is_terminal)?;
+    if requested.input {
         // Use a plain thread: a runtime thread blocked on stdin would delay exit until the next keypress.
-        let keys = wanted.keys.filter(|_| is_terminal);
+        let keys = requested.keys.filter(|_| is_terminal);
         std::thread::Builder::new().spawn(move || send_input(&sender, keys))?;
     }
     let (mut output, mut error) = (file(std::io::stdout())?, file(std::io::stderr())?);
@@ -197,7 +197,7 @@ fn follow_size(to: Sender<Frame>) -> Result<(), Failure> {
 /// Handles incoming signals. The receiver yields the number of a signal that should exit this command.
 fn follow_signals(to: Sender<Frame>, pass_on: bool) -> Result<tokio::sync::oneshot::Receiver<i32>, Failure> {
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
-    for which in PASSED_ON {
+    for which in FORWARDED_SIGNALS {
         let mut signals = signal(SignalKind::from_raw(which as i32))?;
         let sender = sender.clone();
         tokio::spawn(async move { while signals.recv().await.is_some() && sender.send(which as i32).await.is_ok() {} });

@@ -11,7 +11,7 @@ use stack_model::TaskId;
 
 use crate::arguments::{By, TopArguments};
 use crate::commands::list::task_name;
-use crate::commands::names::Known;
+use crate::commands::names::NameResolver;
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::{QUICK, Session};
@@ -55,14 +55,14 @@ impl Row {
     }
 
     fn finish(&mut self) {
-        let most = |of: fn(&Load) -> u64| self.minutes.iter().chain([&self.now]).map(of).max().unwrap_or(0);
+        let max = |of: fn(&Load) -> u64| self.minutes.iter().chain([&self.now]).map(of).max().unwrap_or(0);
         self.hour = Load {
-            cpu_millis: most(|load| load.cpu_millis),
-            memory_bytes: most(|load| load.memory_bytes),
-            received_bytes: most(|load| load.received_bytes),
-            sent_bytes: most(|load| load.sent_bytes),
-            read_bytes: most(|load| load.read_bytes),
-            written_bytes: most(|load| load.written_bytes),
+            cpu_millis: max(|load| load.cpu_millis),
+            memory_bytes: max(|load| load.memory_bytes),
+            received_bytes: max(|load| load.received_bytes),
+            sent_bytes: max(|load| load.sent_bytes),
+            read_bytes: max(|load| load.read_bytes),
+            written_bytes: max(|load| load.written_bytes),
         };
     }
 }
@@ -123,8 +123,8 @@ fn cells(row: &Row) -> Vec<String> {
 const HEADER: [&str; 10] =
     ["NAME", "TASKS", "CPU", "CPU 1H", "MEMORY", "MEMORY 1H", "RECEIVED", "SENT", "READ", "WRITTEN"];
 
-async fn look(client: &Client, arguments: &TopArguments) -> Result<(Vec<Row>, BTreeSet<String>), Failure> {
-    let known = Known::of(client).await?;
+async fn fetch_rows(client: &Client, arguments: &TopArguments) -> Result<(Vec<Row>, BTreeSet<String>), Failure> {
+    let known = NameResolver::of(client).await?;
     let meant = arguments.name.as_deref().map(|name| known.find(name)).transpose()?;
     let names =
         known.tasks_of(meant.as_ref()).map(|task| (task.id, format!("{}/{}", task.service.stack, task_name(task))));
@@ -136,17 +136,17 @@ async fn look(client: &Client, arguments: &TopArguments) -> Result<(Vec<Row>, BT
 pub async fn top(session: &Session, arguments: TopArguments) -> Result<ExitCode, Failure> {
     let client = session.reader()?;
     let repeats = !arguments.no_stream && arguments.format == Format::Table && std::io::stdout().is_terminal();
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     loop {
-        let (rows, silent) = look(&client, &arguments).await?;
+        let (rows, silent) = fetch_rows(&client, &arguments).await?;
         if repeats {
             // Move the cursor home and clear the screen.
             output::data("\x1b[H\x1b[2J\x1b[3J");
         }
-        for note in silent.iter().filter(|note| repeats || !told.contains(*note)) {
-            output::story(note);
+        for note in silent.iter().filter(|note| repeats || !reported.contains(*note)) {
+            output::progress(note);
         }
-        told = silent;
+        reported = silent;
         output::listing(arguments.format, &rows, &HEADER, cells)?;
         if !repeats {
             return Ok(ExitCode::Done);

@@ -64,7 +64,7 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
         VolumeCommand::Prune { yes } => return prune(&session.client()?, yes).await,
         VolumeCommand::Forget { name } => {
             let _: Written = session.client()?.invoke(routes::FORGET_VOLUME, &[&name], QUICK).await?;
-            output::story(&format!("discarded the data of volume {name}: its tasks can now start on other hosts"));
+            output::progress(&format!("discarded the data of volume {name}: its tasks can now start on other hosts"));
         }
     }
     Ok(ExitCode::Done)
@@ -86,7 +86,7 @@ async fn remove(client: &Client, name: &str, node: Option<String>) -> Result<Vec
 async fn prune(client: &Client, yes: bool) -> Result<ExitCode, Failure> {
     let unused: Vec<UnusedVolumeView> = client.invoke(routes::UNUSED_VOLUMES, &[], QUICK).await?;
     if unused.is_empty() {
-        output::story("there are no unused volumes");
+        output::progress("there are no unused volumes");
         return Ok(ExitCode::Done);
     }
     if !yes {
@@ -95,7 +95,7 @@ async fn prune(client: &Client, yes: bool) -> Result<ExitCode, Failure> {
             let used = volume.last_used_at.map_or_else(|| "-".to_owned(), |at| format!("{} ago", output::ago(at, now)));
             vec![volume.name.clone(), volume.node_name.clone(), size(volume.size_bytes), used]
         });
-        output::story(&output::table(&["NAME", "NODE", "SIZE", "LAST USE"], rows));
+        output::progress(&output::table(&["NAME", "NODE", "SIZE", "LAST USE"], rows));
         let noun = if unused.len() == 1 { "volume and its data" } else { "volumes and their data" };
         let question = format!("Remove {} {noun}? This cannot be undone.", unused.len());
         if !prompt::is_confirmed(&question, "`stack volume prune --yes` skips the confirmation")? {
@@ -111,11 +111,14 @@ async fn prune(client: &Client, yes: bool) -> Result<ExitCode, Failure> {
                 output::data(&format!("{}: removed {}", volume.node_name, volume.name));
             }
             Err(failure) => {
-                output::story(&format!("{}: {} was not removed: {}", volume.node_name, volume.name, failure.message));
+                output::progress(&format!(
+                    "{}: {} was not removed: {}",
+                    volume.node_name, volume.name, failure.message
+                ));
                 failed.get_or_insert(failure);
             }
         }
     }
-    output::story(&format!("{} freed", output::bytes(total)));
+    output::progress(&format!("{} freed", output::bytes(total)));
     failed.map_or(Ok(ExitCode::Done), Err)
 }

@@ -18,7 +18,7 @@ use crate::output;
 use crate::request::QUICK;
 
 /// Poll interval for the state of a move.
-pub const LOOK: Duration = Duration::from_millis(300);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The destination of a backup. A file is renamed into place once it is complete.
 pub enum Destination {
@@ -118,7 +118,7 @@ pub async fn backup(client: &Client, name: &str, path: &Path, query: &BackupQuer
         transfers.set(name, total, 0);
     }
     destination.finish().map_err(|error| failed("write", path, &error))?;
-    output::story(&format!("{name}: {} written", output::bytes(total)));
+    output::progress(&format!("{name}: {} written", output::bytes(total)));
     Ok(ExitCode::Done)
 }
 
@@ -138,22 +138,22 @@ pub async fn restore(client: &Client, name: &str, path: &Path, query: &VolumeNod
         .inspect_ok(move |piece| transfers.add(&shown, piece.len(), total));
     let body = reqwest::Body::wrap_stream(pieces);
     let restored: RestoredVolumeView = client.upload(routes::RESTORE_VOLUME, &[name], Some(query), body).await?;
-    tell_restored(name, &restored);
+    print_restored(name, &restored);
     Ok(ExitCode::Done)
 }
 
-pub fn tell_restored(name: &str, restored: &RestoredVolumeView) {
-    output::story(&format!("{name} is restored on {}", restored.node));
+pub fn print_restored(name: &str, restored: &RestoredVolumeView) {
+    output::progress(&format!("{name} is restored on {}", restored.node));
     if let Some(replaced) = &restored.replaced {
-        output::story(&format!("the replaced data is kept in volume {replaced} until `stack volume prune`"));
+        output::progress(&format!("the replaced data is kept in volume {replaced} until `stack volume prune`"));
     }
     for node in &restored.outdated {
-        output::story(&format!(
+        output::progress(&format!(
             "{node} still has the previous data; to remove it: stack volume rm {name} --node {node}"
         ));
     }
     for service in &restored.restarted {
-        output::story(&format!("{service} is restarting; `stack ps {service}` shows its state"));
+        output::progress(&format!("{service} is restarting; `stack ps {service}` shows its state"));
     }
 }
 
@@ -167,10 +167,10 @@ pub async fn begin_move(client: &Client, name: &str, to: Option<String>) -> Resu
 pub async fn move_to(client: &Client, name: &str, to: Option<String>, detach: bool) -> Result<ExitCode, Failure> {
     let begun = begin_move(client, name, to).await?;
     if detach {
-        output::story(&format!("moving {name}; `stack volume inspect {name}` shows its state"));
+        output::progress(&format!("moving {name}; `stack volume inspect {name}` shows its state"));
         return Ok(ExitCode::Done);
     }
-    output::story(&format!("moving {name}. The move continues if this command exits"));
+    output::progress(&format!("moving {name}. The move continues if this command exits"));
     wait_for_move(client, name, begun.revision).await?;
     Ok(ExitCode::Done)
 }
@@ -189,10 +189,10 @@ pub async fn wait_for_move(client: &Client, name: &str, revision: u64) -> Result
         match volume.moving {
             Some(moving) => output::status(&format!("{name}: {}", moving.step)),
             None => {
-                output::story(&format!("{name} is on {}", volume.nodes.join(" ")));
+                output::progress(&format!("{name} is on {}", volume.nodes.join(" ")));
                 return Ok(());
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

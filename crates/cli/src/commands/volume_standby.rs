@@ -5,7 +5,7 @@ use stack_api::views::VolumeView;
 use stack_api::{Client, routes};
 use stack_model::Timestamp;
 
-use crate::commands::volume_data::LOOK;
+use crate::commands::volume_data::POLL_INTERVAL;
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::QUICK;
@@ -43,7 +43,7 @@ pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Resul
     let request = PromoteRequest { node };
     let promoted: PromotedView =
         client.call(routes::PROMOTE_VOLUME, &[name], None::<&()>, Some(&request), QUICK).await?;
-    output::story(&loss(&promoted));
+    output::progress(&loss(&promoted));
     loop {
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
         let Some(volume) =
@@ -59,14 +59,14 @@ pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Resul
             }
             Some(_) => output::status(&format!("{name}: waiting for {}", promoted.node)),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     for volume in &promoted.volumes {
-        output::story(&format!("{volume} is on {}; its tasks start there", promoted.node));
+        output::progress(&format!("{volume} is on {}; its tasks start there", promoted.node));
     }
-    if let Some(former) = promoted.former_node.filter(|_| promoted.down_since.is_some()) {
-        output::story(&format!(
-            "if {former} returns, it keeps its data as {name}.superseded-TIME until `stack volume prune`"
+    if let Some(previous) = promoted.former_node.filter(|_| promoted.down_since.is_some()) {
+        output::progress(&format!(
+            "if {previous} returns, it keeps its data as {name}.superseded-TIME until `stack volume prune`"
         ));
     }
     Ok(ExitCode::Done)
@@ -82,9 +82,9 @@ mod tests {
         let problem = Some("a is down".to_owned());
         let view = StandbyView { node: Some(node.clone()), taken_at: Some(taken_at), problem, promoting: false };
         assert_eq!(column(Some(&view), Timestamp(102_000)), "b, 42s old: a is down");
-        let (former_node, down_since) = (Some("a".to_owned()), Some(Timestamp(95_000)));
+        let (previous_node, down_since) = (Some("a".to_owned()), Some(Timestamp(95_000)));
         assert_eq!(
-            loss(&PromotedView { volumes: Vec::new(), node, taken_at, former_node, down_since }),
+            loss(&PromotedView { volumes: Vec::new(), node, taken_at, former_node: previous_node, down_since }),
             "writes after 1970-01-01 00:01:00 UTC may be lost: 35s until a was declared down, plus any that it accepted since"
         );
     }

@@ -12,9 +12,9 @@ use nix::unistd::Pid;
 use super::process::Identity;
 
 /// Timeout for processes to freeze or exit.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Poll interval while waiting for the kernel.
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A failed cgroup operation.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +30,7 @@ pub enum CgroupError {
     },
     /// Processes did not exit or freeze in time.
     #[error("{count} processes in {} did not {what}, for example {example}", cgroup.display())]
-    Stubborn {
+    Unresponsive {
         cgroup: PathBuf,
         /// `die`, `stop`.
         what: &'static str,
@@ -99,9 +99,9 @@ impl Hierarchies {
                     Err(source) => return Err(CgroupError::File { what: "make", path, source }),
                 }
                 if hierarchy.unified {
-                    hand_down_controllers(&above);
+                    delegate_controllers(&above);
                 } else if hierarchy.options.iter().any(|option| option == "cpuset") {
-                    inherit_processors(&above, &path)?;
+                    inherit_cpuset(&above, &path)?;
                 }
             }
         }
@@ -196,13 +196,13 @@ impl Hierarchies {
                 fs::read_to_string(&path).map_or(true, |text| text.trim() == "FROZEN")
             }
         };
-        if !frozen || wait_until(stopped) { Ok(()) } else { Err(self.stubborn(cgroup, "stop")) }
+        if !frozen || wait_until(stopped) { Ok(()) } else { Err(self.unresponsive(cgroup, "stop")) }
     }
 
-    fn stubborn(&self, cgroup: &Path, what: &'static str) -> CgroupError {
+    fn unresponsive(&self, cgroup: &Path, what: &'static str) -> CgroupError {
         let left = self.processes(cgroup);
         let example = left.first().copied().unwrap_or(0);
-        CgroupError::Stubborn { cgroup: cgroup.to_owned(), what, count: left.len(), example }
+        CgroupError::Unresponsive { cgroup: cgroup.to_owned(), what, count: left.len(), example }
     }
 
     /// Thaws a cgroup and its descendants, including those that the host's daemon froze: on cgroup v1, frozen processes
@@ -245,7 +245,7 @@ impl Hierarchies {
         kill_all();
         self.thaw_below(cgroup);
         let gone = kill_all;
-        if wait_until(gone) { Ok(()) } else { Err(self.stubborn(cgroup, "die")) }
+        if wait_until(gone) { Ok(()) } else { Err(self.unresponsive(cgroup, "die")) }
     }
 
     /// Removes a cgroup and its descendants from every hierarchy. Succeeds if it does not exist.
@@ -283,7 +283,7 @@ impl Hierarchies {
 
 /// Polls until the condition holds or the timeout expires.
 pub fn wait_until(mut holds: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if holds() {
             return true;
@@ -291,7 +291,7 @@ pub fn wait_until(mut holds: impl FnMut() -> bool) -> bool {
         if Instant::now() > deadline {
             return false;
         }
-        std::thread::sleep(LOOK_AGAIN);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -341,7 +341,7 @@ fn with_below(top: &Path) -> Vec<PathBuf> {
 }
 
 /// On cgroup v2, enables controllers for the children of `above`, so that limits can be set on them.
-fn hand_down_controllers(above: &Path) {
+fn delegate_controllers(above: &Path) {
     let available = fs::read_to_string(above.join("cgroup.controllers")).unwrap_or_default();
     for controller in available.split_whitespace() {
         // Some cannot be enabled, e.g. while real-time processes run; containers then lack that limit.
@@ -350,7 +350,7 @@ fn hand_down_controllers(above: &Path) {
 }
 
 /// On cgroup v1, a new cpuset has no CPUs or memory nodes and accepts no processes until they are set.
-fn inherit_processors(above: &Path, path: &Path) -> Result<(), CgroupError> {
+fn inherit_cpuset(above: &Path, path: &Path) -> Result<(), CgroupError> {
     for file in ["cpuset.cpus", "cpuset.mems"] {
         let failed = |what, path: PathBuf| move |source| CgroupError::File { what, path, source };
         let own = path.join(file);

@@ -11,7 +11,7 @@ use nix::fcntl::{Flock, FlockArg};
 use super::cgroups::{CgroupError, Hierarchies};
 use super::firewall;
 use super::host::{self, HostError};
-use super::plan::{CGROUP, Cluster, Host, WishError, Wishes, choose_subnet, decide};
+use super::plan::{CGROUP, Cluster, ClusterOptions, Host, OptionsError, choose_subnet, decide};
 use super::supervisor::Launcher;
 use super::wiring::{self, WiringError};
 use super::{ClusterSetup, SetupError};
@@ -22,14 +22,14 @@ const MACHINE_LOCK: &str = "/run";
 /// The default parent directory of clusters.
 pub const CLUSTERS: &str = "/var/lib/stack-dev";
 /// Poll interval while waiting for a daemon to become ready.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An error creating, finding or removing a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
     /// Invalid cluster options.
     #[error(transparent)]
-    Wish(#[from] WishError),
+    Wish(#[from] OptionsError),
     #[error("the cluster `{name}` already exists in {}; `stack dev down` removes it", directory.display())]
     Exists { name: String, directory: PathBuf },
     /// The directory contains unrelated files.
@@ -114,12 +114,12 @@ impl ClusterDirectory {
     ///
     /// # Errors
     /// Fails if it already contains a cluster or other files.
-    pub fn new(wishes: &Wishes) -> Result<Self, ClusterError> {
-        let directory = &wishes.directory;
+    pub fn new(options: &ClusterOptions) -> Result<Self, ClusterError> {
+        let directory = &options.directory;
         DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed("make", directory))?;
         let place = Self { directory: directory.clone(), _lock: lock(directory)? };
         if record_path(directory).exists() {
-            return Err(ClusterError::Exists { name: wishes.name.clone(), directory: directory.clone() });
+            return Err(ClusterError::Exists { name: options.name.clone(), directory: directory.clone() });
         }
         let entries = fs::read_dir(directory).map_err(failed("read", directory))?;
         if entries.flatten().next().is_some() {
@@ -163,19 +163,19 @@ pub fn find_host<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Host, Clust
 
 /// Creates a cluster. Cleans up completely on failure.
 pub async fn up<S: ClusterSetup>(
-    wishes: &Wishes,
+    options: &ClusterOptions,
     launcher: &Launcher,
-    patience: Duration,
+    timeout: Duration,
     setup: &S,
 ) -> Result<Cluster, ClusterError> {
     if !nix::unistd::geteuid().is_root() {
         return Err(ClusterError::NotRoot);
     }
     // Validate the options before creating anything.
-    decide(wishes, std::net::Ipv4Addr::new(10, 64, 0, 0))?;
+    decide(options, std::net::Ipv4Addr::new(10, 64, 0, 0))?;
     let hierarchies = Hierarchies::find()?;
-    let place = ClusterDirectory::new(wishes)?;
-    let made = make(&place, wishes, &hierarchies, launcher, patience, setup).await;
+    let place = ClusterDirectory::new(options)?;
+    let made = make(&place, options, &hierarchies, launcher, timeout, setup).await;
     if made.is_err() {
         match place.load() {
             Ok(cluster) => {
@@ -184,7 +184,7 @@ pub async fn up<S: ClusterSetup>(
                 }
             }
             // No record was written, so only the directory exists.
-            Err(_) => remove_directory(&wishes.directory).unwrap_or_else(|error| tracing::warn!("{error}")),
+            Err(_) => remove_directory(&options.directory).unwrap_or_else(|error| tracing::warn!("{error}")),
         }
     }
     made
@@ -192,26 +192,26 @@ pub async fn up<S: ClusterSetup>(
 
 async fn make<S: ClusterSetup>(
     place: &ClusterDirectory,
-    wishes: &Wishes,
+    options: &ClusterOptions,
     hierarchies: &Hierarchies,
     launcher: &Launcher,
-    patience: Duration,
+    timeout: Duration,
     setup: &S,
 ) -> Result<Cluster, ClusterError> {
     let cluster = {
         let _machine = lock(Path::new(MACHINE_LOCK))?;
         let draw = std::process::id().wrapping_mul(0x9e37_79b9) >> 8;
         let subnet = choose_subnet(&wiring::routed()?, draw).ok_or(ClusterError::NoSubnet)?;
-        let mut cluster = decide(wishes, subnet)?;
+        let mut cluster = decide(options, subnet)?;
         cluster.forwarding_was_off = cluster.table.is_some() && !wiring::forwards()?;
         place.save(&cluster)?;
         // Hold the lock: removing another cluster would delete the shared parent cgroup while it is empty.
         hierarchies.make(&cluster.cgroup())?;
-        hierarchies.set_cpu_weight(&cluster.cgroup(), wishes.nodes.into());
+        hierarchies.set_cpu_weight(&cluster.cgroup(), options.nodes.into());
         hierarchies.sum_cpu_weights(Path::new(CGROUP));
         wiring::make_bridge(&cluster)?;
         if let Some(table) = &cluster.table {
-            wiring::let_out(&cluster, table)?;
+            wiring::enable_outbound_access(&cluster, table)?;
         }
         for warning in firewall::open(&cluster)? {
             tracing::warn!("{warning}");
@@ -222,7 +222,7 @@ async fn make<S: ClusterSetup>(
         host::boot(hierarchies, launcher, &cluster, host).await?;
     }
     for host in &cluster.hosts {
-        wait_ready(host, patience, setup).await?;
+        wait_ready(host, timeout, setup).await?;
     }
     setup.form(&cluster).await.map_err(|source| ClusterError::Setup { source })?;
     Ok(cluster)
@@ -232,8 +232,8 @@ async fn make<S: ClusterSetup>(
 ///
 /// # Errors
 /// Fails if it exits or times out.
-pub async fn wait_ready<S: ClusterSetup>(host: &Host, patience: Duration, setup: &S) -> Result<(), ClusterError> {
-    let deadline = tokio::time::Instant::now() + patience;
+pub async fn wait_ready<S: ClusterSetup>(host: &Host, timeout: Duration, setup: &S) -> Result<(), ClusterError> {
+    let deadline = tokio::time::Instant::now() + timeout;
     let tail = || host::tail(&host.log_directory().join("stackd.log"));
     loop {
         if setup.is_ready(host).await {
@@ -243,10 +243,10 @@ pub async fn wait_ready<S: ClusterSetup>(host: &Host, patience: Duration, setup:
             return Err(ClusterError::DaemonEnded { host: host.name.clone(), tail: tail() });
         }
         if tokio::time::Instant::now() > deadline {
-            let seconds = patience.as_secs();
+            let seconds = timeout.as_secs();
             return Err(ClusterError::DaemonSlow { host: host.name.clone(), seconds, tail: tail() });
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -283,7 +283,7 @@ async fn remove<S: ClusterSetup>(cluster: &Cluster, hierarchies: &Hierarchies, s
     }
     failures.extend(wiring::remove_link(&cluster.bridge).err().map(ClusterError::from));
     failures.extend(firewall::close(cluster).err().map(ClusterError::from));
-    failures.extend(let_nobody_out(cluster).await.err());
+    failures.extend(remove_outbound_access(cluster).await.err());
     failures.extend(remove_cgroup(cluster, hierarchies).err());
     failures.extend(setup.forget(cluster).await.err().map(|source| ClusterError::Setup { source }));
     failures.extend(unmount_below(&cluster.directory).err());
@@ -306,7 +306,7 @@ fn remove_cgroup(cluster: &Cluster, hierarchies: &Hierarchies) -> Result<(), Clu
     Ok(removed?)
 }
 
-async fn let_nobody_out(cluster: &Cluster) -> Result<(), ClusterError> {
+async fn remove_outbound_access(cluster: &Cluster) -> Result<(), ClusterError> {
     let Some(table) = &cluster.table else { return Ok(()) };
     let _machine = lock(Path::new(MACHINE_LOCK))?;
     wiring::remove_table(table)?;

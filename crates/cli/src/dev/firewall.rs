@@ -1,7 +1,7 @@
 //! Support for a firewall on this machine that drops forwarded packets, as Docker configures it. With `bridge-nf-call-iptables`
 //! it also filters packets between the hosts of a test cluster.
 
-use stack_netlink::nftables::{Action, Condition, Family, FoundChain, Nftables, Rule};
+use stack_netlink::nftables::{Action, Condition, Family, ListedChain, Nftables, Rule};
 
 use super::plan::Cluster;
 use super::wiring::{WiringError, failed};
@@ -52,6 +52,6 @@ pub fn close(cluster: &Cluster) -> Result<(), WiringError> {
     let rules = connection.rules(Family::Ip, TABLE).map_err(failed(what))?;
     let ours = rules.iter().filter(|rule| rule.chain == CHAIN && rule.comment == mark).map(|rule| rule.handle);
     let chain =
-        FoundChain { family: Family::Ip, table: TABLE.to_owned(), name: CHAIN.to_owned(), drops_forwarded: true };
+        ListedChain { family: Family::Ip, table: TABLE.to_owned(), name: CHAIN.to_owned(), drops_forwarded: true };
     connection.amend(&chain, &ours.collect::<Vec<_>>(), &[]).map_err(failed(what))
 }

@@ -62,7 +62,7 @@ pub enum HostError {
         tail: String,
     },
     #[error("stackd on {host} (process {pid}) did not exit")]
-    DaemonStays { host: String, pid: i32 },
+    DaemonStillRunning { host: String, pid: i32 },
     #[error("could not signal process {pid} of {host}")]
     Signal { host: String, pid: i32, source: Errno },
     #[error(transparent)]
@@ -171,12 +171,12 @@ pub fn end_daemon(host: &Host, at_once: bool) -> Result<(), HostError> {
     if wait_until(|| !identity.is_alive() && !file.exists()) {
         Ok(())
     } else {
-        Err(HostError::DaemonStays { host: host.name.clone(), pid: identity.pid })
+        Err(HostError::DaemonStillRunning { host: host.name.clone(), pid: identity.pid })
     }
 }
 
 /// Fails if the host is powered off.
-pub fn must_live(hierarchies: &Hierarchies, host: &Host) -> Result<(), HostError> {
+pub fn ensure_alive(hierarchies: &Hierarchies, host: &Host) -> Result<(), HostError> {
     if hierarchies.processes(&host.cgroup).is_empty() {
         Err(HostError::Dead { host: host.name.clone() })
     } else {

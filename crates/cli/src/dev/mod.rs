@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 pub use cluster::ClusterError;
 pub use host::{HostError, HostState};
-pub use plan::{Cluster, Host, Wishes};
+pub use plan::{Cluster, ClusterOptions, Host};
 pub use supervisor::{Launcher, SupervisorError};
 
 use cgroups::Hierarchies;
@@ -273,7 +273,7 @@ pub async fn run_with<S: ClusterSetup>(
             if !stackd.is_file() {
                 return Err(DevError::NoProgram { program: "stackd", path: stackd });
             }
-            let wishes = Wishes {
+            let options = ClusterOptions {
                 name: which.name.clone(),
                 directory: which.directory(),
                 nodes,
@@ -284,7 +284,7 @@ pub async fn run_with<S: ClusterSetup>(
                 settings: set,
                 isolated,
             };
-            let made = cluster::up(&wishes, launcher, Duration::from_secs(timeout), setup).await?;
+            let made = cluster::up(&options, launcher, Duration::from_secs(timeout), setup).await?;
             let hosts: Vec<String> = made.hosts.iter().map(|host| format!("{} {}", host.name, host.address)).collect();
             say(&format!("cluster `{}` is up: {}\n", made.name, hosts.join(", ")), &mut io::stderr())?;
         }
@@ -319,13 +319,13 @@ pub async fn run_with<S: ClusterSetup>(
         DevCommand::Partition { target } => {
             let (_place, cluster) = open(&target)?;
             let host = cluster::find_host(&cluster, &target.node)?;
-            host::must_live(&Hierarchies::find()?, host)?;
+            host::ensure_alive(&Hierarchies::find()?, host)?;
             wiring::partition(&host.link)?;
         }
         DevCommand::Heal { target } => {
             let (_place, cluster) = open(&target)?;
             let host = cluster::find_host(&cluster, &target.node)?;
-            host::must_live(&Hierarchies::find()?, host)?;
+            host::ensure_alive(&Hierarchies::find()?, host)?;
             wiring::heal(&host.link, &cluster.bridge)?;
         }
         DevCommand::Restart { target, daemon } => {
@@ -333,7 +333,7 @@ pub async fn run_with<S: ClusterSetup>(
             let host = cluster::find_host(&cluster, &target.node)?;
             let hierarchies = Hierarchies::find()?;
             if daemon {
-                host::must_live(&hierarchies, host)?;
+                host::ensure_alive(&hierarchies, host)?;
                 host::end_daemon(host, false)?;
                 supervisor::start_daemon(host)?;
             } else {
@@ -361,7 +361,7 @@ fn freeze(target: &Target, frozen: bool) -> Result<(), DevError> {
     let (_place, cluster) = open(target)?;
     let host = cluster::find_host(&cluster, &target.node)?;
     let hierarchies = Hierarchies::find()?;
-    host::must_live(&hierarchies, host)?;
+    host::ensure_alive(&hierarchies, host)?;
     Ok(hierarchies.freeze(&host.cgroup, frozen)?)
 }
 

@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of hosts. One machine cannot sustain more, and the subnet has 254 addresses.
-pub const MOST_HOSTS: u8 = 64;
+pub const MAX_HOSTS: u8 = 64;
 /// The port that each host's `stackd` listens on.
 pub const DAEMON_PORT: u16 = 4600;
 /// A Unix socket path is limited to 107 bytes (`sun_path` in unix(7)), and `node64/run/docker.sock` is appended to the
 /// directory.
-const LONGEST_DIRECTORY: usize = 107 - "/node64/run/docker.sock".len();
+const MAX_DIRECTORY: usize = 107 - "/node64/run/docker.sock".len();
 
 /// The options of `stack dev up`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wishes {
+pub struct ClusterOptions {
     pub name: String,
     /// The directory for all of the cluster's files.
     pub directory: PathBuf,
@@ -83,18 +83,18 @@ pub struct Host {
 
 /// Invalid options for `stack dev up`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum WishError {
+pub enum OptionsError {
     #[error(
         "`{name}` is not a valid cluster name: expected 1 to 32 lower-case letters, digits and `-`, starting with \
          a letter"
     )]
     Name { name: String },
-    #[error("cannot create a cluster of {nodes} hosts: expected 1 to {MOST_HOSTS}")]
+    #[error("cannot create a cluster of {nodes} hosts: expected 1 to {MAX_HOSTS}")]
     Nodes { nodes: u8 },
     #[error("{controllers} controllers of {nodes} hosts: expected 1, 3 or 5, and not more than there are hosts")]
     Controllers { controllers: u8, nodes: u8 },
     /// The path is too long for Unix sockets.
-    #[error("the directory {} is longer than {LONGEST_DIRECTORY} bytes, so sockets in it could not be opened; choose a shorter one with --state-dir", directory.display())]
+    #[error("the directory {} is longer than {MAX_DIRECTORY} bytes, so sockets in it could not be opened; choose a shorter one with --state-dir", directory.display())]
     Directory {
         /// The given or default directory.
         directory: PathBuf,
@@ -107,8 +107,8 @@ pub enum WishError {
 }
 
 /// Validates the options and lays out a cluster in a free subnet.
-pub fn decide(wishes: &Wishes, subnet: Ipv4Addr) -> Result<Cluster, WishError> {
-    check(wishes)?;
+pub fn decide(options: &ClusterOptions, subnet: Ipv4Addr) -> Result<Cluster, OptionsError> {
+    check(options)?;
     let [first, second, third, _] = subnet.octets();
     let at = |last| Ipv4Addr::new(first, second, third, last);
     let link = |address: Ipv4Addr| format!("sd{:08x}", u32::from(address));
@@ -118,8 +118,8 @@ pub fn decide(wishes: &Wishes, subnet: Ipv4Addr) -> Result<Cluster, WishError> {
         Host {
             address: at(number + 1),
             link: link(at(number + 1)),
-            directory: wishes.directory.join(&name),
-            cgroup: Path::new(CGROUP).join(&wishes.name).join(&name),
+            directory: options.directory.join(&name),
+            cgroup: Path::new(CGROUP).join(&options.name).join(&name),
             name,
         }
     };
@@ -128,43 +128,43 @@ pub fn decide(wishes: &Wishes, subnet: Ipv4Addr) -> Result<Cluster, WishError> {
         None => registry.clone(),
     };
     Ok(Cluster {
-        name: wishes.name.clone(),
-        directory: wishes.directory.clone(),
+        name: options.name.clone(),
+        directory: options.directory.clone(),
         subnet: at(0),
         bridge: link(at(0)),
-        table: (!wishes.isolated).then(|| format!("stack-dev-{:08x}", u32::from(at(0)))),
+        table: (!options.isolated).then(|| format!("stack-dev-{:08x}", u32::from(at(0)))),
         forwarding_was_off: false,
-        controllers: wishes.controllers,
-        stackd: wishes.stackd.clone(),
-        shim: wishes.shim.clone(),
-        insecure_registries: wishes.insecure_registries.iter().map(registry).collect(),
-        settings: wishes.settings.clone(),
-        hosts: (1..=wishes.nodes).map(host).collect(),
+        controllers: options.controllers,
+        stackd: options.stackd.clone(),
+        shim: options.shim.clone(),
+        insecure_registries: options.insecure_registries.iter().map(registry).collect(),
+        settings: options.settings.clone(),
+        hosts: (1..=options.nodes).map(host).collect(),
     })
 }
 
 /// The cgroup of all clusters of this machine.
 pub const CGROUP: &str = "stack-dev";
 
-fn check(wishes: &Wishes) -> Result<(), WishError> {
+fn check(options: &ClusterOptions) -> Result<(), OptionsError> {
     let plain = |character: char| character.is_ascii_lowercase() || character.is_ascii_digit() || character == '-';
-    let name = &wishes.name;
+    let name = &options.name;
     if !name.starts_with(|first: char| first.is_ascii_lowercase()) || name.len() > 32 || !name.chars().all(plain) {
-        return Err(WishError::Name { name: name.clone() });
+        return Err(OptionsError::Name { name: name.clone() });
     }
-    if !(1..=MOST_HOSTS).contains(&wishes.nodes) {
-        return Err(WishError::Nodes { nodes: wishes.nodes });
+    if !(1..=MAX_HOSTS).contains(&options.nodes) {
+        return Err(OptionsError::Nodes { nodes: options.nodes });
     }
-    if !matches!(wishes.controllers, 1 | 3 | 5) || wishes.controllers > wishes.nodes {
-        return Err(WishError::Controllers { controllers: wishes.controllers, nodes: wishes.nodes });
+    if !matches!(options.controllers, 1 | 3 | 5) || options.controllers > options.nodes {
+        return Err(OptionsError::Controllers { controllers: options.controllers, nodes: options.nodes });
     }
-    if !wishes.directory.is_absolute() {
-        return Err(WishError::Relative { directory: wishes.directory.clone() });
+    if !options.directory.is_absolute() {
+        return Err(OptionsError::Relative { directory: options.directory.clone() });
     }
-    if wishes.directory.as_os_str().len() > LONGEST_DIRECTORY {
-        return Err(WishError::Directory { directory: wishes.directory.clone() });
+    if options.directory.as_os_str().len() > MAX_DIRECTORY {
+        return Err(OptionsError::Directory { directory: options.directory.clone() });
     }
-    for setting in &wishes.settings {
+    for setting in &options.settings {
         apply_setting(&mut toml::Table::new(), setting)?;
     }
     Ok(())
@@ -268,9 +268,9 @@ impl Host {
 }
 
 /// Sets `KEY=VALUE` in a table. A value that is not valid TOML is treated as a string.
-fn apply_setting(table: &mut toml::Table, setting: &str) -> Result<(), WishError> {
-    let refuse = || WishError::Setting { setting: setting.to_owned() };
-    let (key, value) = setting.split_once('=').ok_or_else(refuse)?;
+fn apply_setting(table: &mut toml::Table, setting: &str) -> Result<(), OptionsError> {
+    let reject = || OptionsError::Setting { setting: setting.to_owned() };
+    let (key, value) = setting.split_once('=').ok_or_else(reject)?;
     let parsed = toml::from_str::<toml::Table>(&format!("value = {value}"));
     let value = match parsed.ok().filter(|read| read.len() == 1).and_then(|mut read| read.remove("value")) {
         Some(value) => value,
@@ -279,13 +279,13 @@ fn apply_setting(table: &mut toml::Table, setting: &str) -> Result<(), WishError
     let mut parts: Vec<&str> = key.trim().split('.').collect();
     let plain = |character: char| character.is_ascii_alphanumeric() || matches!(character, '-' | '_');
     if parts.iter().any(|part| part.is_empty() || !part.chars().all(plain)) {
-        return Err(refuse());
+        return Err(reject());
     }
-    let last = parts.pop().ok_or_else(refuse)?;
+    let last = parts.pop().ok_or_else(reject)?;
     let mut target = table;
     for part in parts {
         let inner = target.entry(part).or_insert_with(|| toml::Value::Table(toml::Table::new()));
-        target = inner.as_table_mut().ok_or_else(refuse)?;
+        target = inner.as_table_mut().ok_or_else(reject)?;
     }
     target.insert(last.to_owned(), value);
     Ok(())
@@ -314,8 +314,8 @@ fn overlaps(subnet: Ipv4Addr, other: Ipv4Addr, length: u8) -> bool {
 mod tests {
     use super::*;
 
-    fn wishes() -> Wishes {
-        Wishes {
+    fn options() -> ClusterOptions {
+        ClusterOptions {
             name: "demo".to_owned(),
             directory: "/var/lib/stack-dev/demo".into(),
             nodes: 2,
@@ -330,28 +330,28 @@ mod tests {
 
     #[test]
     fn a_cluster_is_decided_whole() {
-        let cluster = decide(&wishes(), Ipv4Addr::new(10, 64, 7, 0)).unwrap();
+        let cluster = decide(&options(), Ipv4Addr::new(10, 64, 7, 0)).unwrap();
         insta::assert_snapshot!(serde_json::to_string_pretty(&cluster).unwrap());
         insta::assert_snapshot!(cluster.configuration(&cluster.hosts[1]));
     }
 
     #[test]
     fn what_makes_no_sense_is_refused() {
-        let refused = |change: fn(&mut Wishes)| {
-            let mut wishes = wishes();
-            change(&mut wishes);
-            decide(&wishes, Ipv4Addr::new(10, 64, 7, 0)).unwrap_err().to_string()
+        let rejected = |change: fn(&mut ClusterOptions)| {
+            let mut options = options();
+            change(&mut options);
+            decide(&options, Ipv4Addr::new(10, 64, 7, 0)).unwrap_err().to_string()
         };
         insta::assert_snapshot!(
             [
-                refused(|wishes| wishes.name = "../etc".to_owned()),
-                refused(|wishes| wishes.nodes = 0),
-                refused(|wishes| wishes.controllers = 2),
-                refused(|wishes| wishes.controllers = 3),
-                refused(|wishes| wishes.directory = "here".into()),
-                refused(|wishes| wishes.directory = format!("/{}", "x".repeat(100)).into()),
-                refused(|wishes| wishes.settings = vec!["heartbeat".to_owned()]),
-                refused(|wishes| wishes.settings = vec!["a..b=1".to_owned()]),
+                rejected(|options| options.name = "../etc".to_owned()),
+                rejected(|options| options.nodes = 0),
+                rejected(|options| options.controllers = 2),
+                rejected(|options| options.controllers = 3),
+                rejected(|options| options.directory = "here".into()),
+                rejected(|options| options.directory = format!("/{}", "x".repeat(100)).into()),
+                rejected(|options| options.settings = vec!["heartbeat".to_owned()]),
+                rejected(|options| options.settings = vec!["a..b=1".to_owned()]),
             ]
             .join("\n")
         );

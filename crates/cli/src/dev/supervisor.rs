@@ -20,7 +20,7 @@ use super::plan::{Cluster, Host};
 use super::process::Identity;
 
 /// How long the CLI waits for a supervisor to respond.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A failed supervisor operation.
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +68,7 @@ pub fn supervise(cluster: &Cluster, host: &Host) -> Result<(), SupervisorError> 
         .spawn(move || reap(&reaper, &starts, &file, &log))
         .map_err(failed("start its reaper"))?;
     for stream in listener.incoming() {
-        match stream.and_then(|stream| answer(&stream, cluster, host, &daemon)) {
+        match stream.and_then(|stream| respond(&stream, cluster, host, &daemon)) {
             Ok(()) => {}
             // A disconnected client must not take the host down.
             Err(error) => tracing::warn!(host = host.name, %error, "could not respond to a CLI request"),
@@ -120,8 +120,8 @@ fn reap(daemon: &Mutex<Daemon>, starts: &Receiver<()>, file: &Path, log: &Path) 
     }
 }
 
-fn answer(stream: &UnixStream, cluster: &Cluster, host: &Host, daemon: &Mutex<Daemon>) -> io::Result<()> {
-    stream.set_read_timeout(Some(PATIENCE))?;
+fn respond(stream: &UnixStream, cluster: &Cluster, host: &Host, daemon: &Mutex<Daemon>) -> io::Result<()> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line)?;
     let reply = match line.trim() {
@@ -182,7 +182,7 @@ fn use_reachable_name_servers() -> io::Result<()> {
 /// Sends one line to a host's supervisor and returns the response.
 fn call(host: &Host, line: &str) -> io::Result<String> {
     let mut stream = UnixStream::connect(host.control_socket())?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(format!("{line}\n").as_bytes())?;
     let mut reply = String::new();
     BufReader::new(stream).read_line(&mut reply)?;

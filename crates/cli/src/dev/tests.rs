@@ -22,7 +22,7 @@ use super::process::Identity;
 use super::*;
 
 /// Timeout for operations that should be nearly instant.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a response that should not arrive.
 const SILENCE: Duration = Duration::from_millis(800);
 
@@ -69,16 +69,16 @@ fn a_stand_in_for_stackd() {
 fn reply(mut stream: TcpStream, name: &str) {
     let mut line = String::new();
     BufReader::new(stream.try_clone().unwrap()).read_line(&mut line).unwrap();
-    let answer = match line.trim().strip_prefix("ask ") {
+    let response = match line.trim().strip_prefix("ask ") {
         Some(address) => ask(address.parse().unwrap(), "who", SILENCE).unwrap_or_else(|| "nobody".to_owned()),
         None => format!("{name} {}", nix::unistd::gethostname().unwrap().to_string_lossy()),
     };
-    writeln!(stream, "{answer}").unwrap();
+    writeln!(stream, "{response}").unwrap();
 }
 
-fn ask(address: Ipv4Addr, question: &str, patience: Duration) -> Option<String> {
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::from((address, plan::DAEMON_PORT)), patience).ok()?;
-    stream.set_read_timeout(Some(patience)).ok()?;
+fn ask(address: Ipv4Addr, question: &str, timeout: Duration) -> Option<String> {
+    let mut stream = TcpStream::connect_timeout(&SocketAddr::from((address, plan::DAEMON_PORT)), timeout).ok()?;
+    stream.set_read_timeout(Some(timeout)).ok()?;
     writeln!(stream, "{question}").ok()?;
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line).ok()?;
@@ -264,11 +264,11 @@ async fn host_lifecycle_leaves_nothing_behind() {
     let address = |number: usize| cluster.hosts[number - 1].address;
     // Each host replies with its own name, both to this machine and to the other hosts.
     for host in &cluster.hosts {
-        assert_eq!(ask(host.address, "who", PATIENCE), Some(format!("{0} {0}", host.name)));
+        assert_eq!(ask(host.address, "who", TIMEOUT), Some(format!("{0} {0}", host.name)));
         assert_eq!(trial.state(&host.name).await, HostState::Running);
         assert!(!host.state_directory().join("mounted/here").exists(), "a host's mounts are its own");
     }
-    let from_one = |to: Ipv4Addr| ask(address(1), &format!("ask {to}"), PATIENCE).unwrap();
+    let from_one = |to: Ipv4Addr| ask(address(1), &format!("ask {to}"), TIMEOUT).unwrap();
     assert_eq!(from_one(address(2)), "node2 node2");
     let listed = list(&cluster, &Setup).await.unwrap();
     assert_eq!(listed[0].ports[0].published, 8080);
@@ -327,8 +327,8 @@ async fn host_lifecycle_leaves_nothing_behind() {
         assert!(!three.run_directory().exists());
         assert_eq!(starts(three), 1);
     }
-    let refused = trial.run(DevCommand::Pause { target: trial.target("node3") }).await.unwrap_err();
-    assert_eq!(refused.to_string(), "node3 is dead; `stack dev restart node3` powers it on");
+    let rejected = trial.run(DevCommand::Pause { target: trial.target("node3") }).await.unwrap_err();
+    assert_eq!(rejected.to_string(), "node3 is dead; `stack dev restart node3` powers it on");
     trial.run(DevCommand::Restart { target: trial.target("node3"), daemon: false }).await.unwrap();
     assert_eq!(from_one(address(3)), "node3 node3");
     assert_eq!(starts(three), 2);
@@ -356,7 +356,7 @@ async fn a_failed_up_cleans_up_and_reports_the_reason() {
     let text = error.to_string();
     assert!(text.contains("the stand-in was told to fail\n(stackd: it exited with 7)"), "{text}");
     assert!(!trial.directory().exists());
-    let wishes = Wishes {
+    let options = ClusterOptions {
         name: trial.which.name.clone(),
         directory: trial.directory(),
         nodes: 2,
@@ -368,7 +368,7 @@ async fn a_failed_up_cleans_up_and_reports_the_reason() {
         isolated: true,
     };
     let hierarchies = Hierarchies::find().unwrap();
-    let cgroup = plan::decide(&wishes, Ipv4Addr::new(10, 64, 0, 0)).unwrap().cgroup();
+    let cgroup = plan::decide(&options, Ipv4Addr::new(10, 64, 0, 0)).unwrap().cgroup();
     assert!(hierarchies.member_files(&cgroup).iter().all(|path| !path.exists()));
 }
 
@@ -456,7 +456,7 @@ fn hosts_reach_each_other_and_the_outside_despite_a_drop_policy() {
             wiring::set_forwarding(false).unwrap();
             trial.run(trial.up(2, &[], isolated)).await.unwrap();
             let cluster = trial.cluster();
-            let from_one = |to: Ipv4Addr| ask(cluster.hosts[0].address, &format!("ask {to}"), PATIENCE).unwrap();
+            let from_one = |to: Ipv4Addr| ask(cluster.hosts[0].address, &format!("ask {to}"), TIMEOUT).unwrap();
             assert_eq!(from_one(cluster.hosts[1].address), "node2 node2");
             assert_eq!(from_one(world), if isolated { "nobody" } else { "outside sees 192.0.2.1" });
             assert_eq!(wiring::forwards().unwrap(), !isolated);

@@ -92,7 +92,7 @@ const fn in_subnet(address: Ipv4Addr) -> Ipv4Net {
 }
 
 /// Gives the hosts outbound access through this machine.
-pub fn let_out(cluster: &Cluster, table: &str) -> Result<(), WiringError> {
+pub fn enable_outbound_access(cluster: &Cluster, table: &str) -> Result<(), WiringError> {
     let what = || format!("create the nftables table `ip {table}`");
     let nftables = Nftables::open().map_err(failed(|| "open an nftables socket".to_owned()))?;
     let conditions =
@@ -104,7 +104,7 @@ pub fn let_out(cluster: &Cluster, table: &str) -> Result<(), WiringError> {
     if forwards()? { Ok(()) } else { set_forwarding(true) }
 }
 
-/// Removes the table created by [`let_out`]. Succeeds if it does not exist.
+/// Removes the table created by [`enable_outbound_access`]. Succeeds if it does not exist.
 pub fn remove_table(table: &str) -> Result<(), WiringError> {
     let nftables = Nftables::open().map_err(failed(|| "open an nftables socket".to_owned()))?;
     let removed = nftables.remove(Family::Ip, table);

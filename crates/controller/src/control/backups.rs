@@ -17,11 +17,11 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::Control;
 
 /// The delay before a failed backup is retried.
-const PAUSE: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The maximum number of attempts.
 const ATTEMPTS: u32 = 3;
 /// The maximum interval between schedule checks, because the clock can be changed.
-const LONGEST: Duration = Duration::from_secs(600);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Pure. The volumes whose backups are due, each with its scheduled time, and the next due time.
 fn due(state: &State, now: Timestamp) -> (Vec<(String, Timestamp)>, Option<Timestamp>) {
@@ -47,12 +47,12 @@ impl Control {
             let state = std::sync::Arc::clone(&states.borrow_and_update());
             let now = self.inner.store.time();
             let (found, next) =
-                if state.controllers_know(MOVES_VOLUMES) { due(&state, now) } else { (Vec::new(), None) };
+                if state.controllers_support(MOVES_VOLUMES) { due(&state, now) } else { (Vec::new(), None) };
             busy.retain(|_volume, task| !task.is_finished());
             for (volume, due) in found {
                 busy.entry(volume.clone()).or_insert_with(|| running.spawn(self.clone().back_up(volume, due)));
             }
-            let wait = next.map_or(LONGEST, |next| next.since(now).to_duration().min(LONGEST));
+            let wait = next.map_or(MAX_CHECK_INTERVAL, |next| next.since(now).to_duration().min(MAX_CHECK_INTERVAL));
             tokio::select! {
                 // Schedules rarely change, so do not recheck on every state change.
                 () = tokio::time::sleep(wait.max(Duration::from_millis(200))) => {}
@@ -75,7 +75,7 @@ impl Control {
             if attempt == ATTEMPTS || problem.code == ErrorCode::Unprocessable {
                 break;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         self.record(&volume, due, problem.map(|problem| problem.message)).await;
     }
@@ -100,7 +100,7 @@ impl Control {
         if last.is_some_and(|last| last.due > due) {
             return;
         }
-        let is_kept = problem.is_some() && state.controllers_know(READS_BACKUPS);
+        let is_kept = problem.is_some() && state.controllers_support(READS_BACKUPS);
         let succeeded = last.and_then(LastBackup::last_success).filter(|_| is_kept);
         let change = VolumeChange::BackUp(LastBackup { due, problem, succeeded });
         if let Err(error) = self.inner.store.propose(&Command::ChangeVolume { name: volume.to_owned(), change }).await {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::store::Store;
 
 /// The number of events kept.
-const MOST: usize = 4096;
+const MAX_EVENTS: usize = 4096;
 
 #[derive(Default)]
 struct Ring {
@@ -52,7 +52,7 @@ impl Recent {
     fn add(&self, news: Vec<Event>) {
         let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
         ring.events.extend(news);
-        let surplus = ring.events.len().saturating_sub(MOST);
+        let surplus = ring.events.len().saturating_sub(MAX_EVENTS);
         ring.events.drain(..surplus);
         ring.dropped = ring.dropped.saturating_add(surplus as u64);
     }
@@ -95,9 +95,9 @@ mod tests {
         let (events, next) = recent.from(recent.first(), |event| event.revision > 1).unwrap();
         assert_eq!((events, next), (vec![event(2)], 2));
         assert_eq!(recent.from(next, |_| true), Some((Vec::new(), 2)));
-        recent.add((3..=MOST as u64 + 3).map(event).collect());
+        recent.add((3..=MAX_EVENTS as u64 + 3).map(event).collect());
         assert_eq!(recent.from(next, |_| true), None);
         let (events, _) = recent.from(recent.first(), |_| true).unwrap();
-        assert_eq!((events.len(), events[0].revision), (MOST, 4));
+        assert_eq!((events.len(), events[0].revision), (MAX_EVENTS, 4));
     }
 }

@@ -9,7 +9,7 @@ use stack_model::{NodeId, Readiness};
 #[derive(Debug)]
 pub struct Liveness {
     /// The number of ticks without a heartbeat after which a node is down.
-    patience: u64,
+    timeout: u64,
     /// No node is declared down before this tick.
     grace: u64,
     tick: u64,
@@ -20,8 +20,8 @@ pub struct Liveness {
 impl Liveness {
     /// The state for a new leader. Both arguments are in ticks.
     #[must_use]
-    pub const fn new(patience: u64, grace: u64) -> Self {
-        Self { patience, grace, tick: 0, heard: BTreeMap::new() }
+    pub const fn new(timeout: u64, grace: u64) -> Self {
+        Self { timeout, grace, tick: 0, heard: BTreeMap::new() }
     }
 
     /// Records heartbeats received since the last tick.
@@ -34,7 +34,7 @@ impl Liveness {
     /// Whether a node has sent this leader a heartbeat, but none for `ticks` ticks.
     #[must_use]
     pub fn is_lost(&self, node: NodeId, ticks: u64) -> bool {
-        self.heard.get(&node).is_some_and(|heard| self.tick - heard > ticks)
+        self.heard.get(&node).is_some_and(|received| self.tick - received > ticks)
     }
 
     /// Advances one tick, and returns the nodes whose readiness must change.
@@ -44,9 +44,9 @@ impl Liveness {
         let mut members = BTreeSet::new();
         for (node, present) in nodes {
             members.insert(node);
-            let silent_for = self.heard.get(&node).map(|heard| self.tick - heard);
+            let silent_for = self.heard.get(&node).map(|received| self.tick - received);
             let should = match silent_for {
-                Some(ticks) if ticks <= self.patience => Readiness::Ready,
+                Some(ticks) if ticks <= self.timeout => Readiness::Ready,
                 // A new leader has no heartbeats yet, so keep the recorded readiness during the grace period.
                 _ if self.tick <= self.grace => present,
                 Some(_) | None => Readiness::Down,

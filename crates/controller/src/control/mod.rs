@@ -3,8 +3,8 @@
 
 mod backups;
 pub(crate) mod events;
+pub mod incarnations;
 pub mod liveness;
-pub mod lives;
 mod moves;
 pub mod sources;
 mod standby;
@@ -24,40 +24,40 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::events::Recent;
+use self::incarnations::{Incarnations, Twin};
 use self::liveness::Liveness;
-use self::lives::{Lives, Twin};
 use self::sources::Sources;
+use crate::log_throttle::{LogThrottle, Telling};
 use crate::metrics::Metrics;
 use crate::store::{MAX_COMMAND, ProposeError, Store};
-use crate::trouble::{Telling, Trouble};
 
 /// How long a rejoining host may be silent after a restore.
-const REJOINING: Duration = Duration::from_secs(30);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The liveness check interval.
 const TICK: Duration = Duration::from_millis(100);
 /// The delay before a failed proposal is retried.
 const RETRY: Duration = Duration::from_millis(200);
 /// The maximum number of node reports in one proposal.
-const MOST_REPORTS: usize = 512;
+const MAX_REPORTS: usize = 512;
 /// The approximate maximum size of the reports in one proposal, in bytes. A few large reports could otherwise exceed
 /// the log entry limit.
 const REPORT_BYTES: usize = MAX_COMMAND / 4;
 /// The maximum number of plan changes in one proposal. They are applied in order, and the rest is replanned from the
 /// result.
-const MOST_CHANGES: usize = 5_000;
+const MAX_CHANGES: usize = 5_000;
 
 /// The interval for checking image copies while a host is down or a copy is incomplete.
-const COPIES: Duration = Duration::from_secs(2);
+const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// After this time plus the transfer time at the minimum rate, an extra host is chosen for a copy.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_COPY_BYTES_PER_SECOND: u64 = 10 << 20;
 
 /// The interval for pruning old images.
-const PRUNE: Duration = Duration::from_secs(3600);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long untagged images are kept, in milliseconds: one week.
-const UNNAMED: u64 = 7 * 24 * 3600 * 1000;
+const UNTAGGED_RETENTION: u64 = 7 * 24 * 3600 * 1000;
 
-type Answer = oneshot::Sender<Result<Applied, ProposeError>>;
+type Responder = oneshot::Sender<Result<Applied, ProposeError>>;
 
 struct Inner {
     store: Store,
@@ -65,10 +65,10 @@ struct Inner {
     /// Nodes that sent a heartbeat since the last tick.
     heard: Mutex<BTreeSet<NodeId>>,
     /// The incarnation that represents each node.
-    lives: Mutex<Lives>,
+    lives: Mutex<Incarnations>,
     /// The hosts that have or are receiving image blobs.
     sources: Mutex<Sources>,
-    reports: mpsc::Sender<(Report, Answer)>,
+    reports: mpsc::Sender<(Report, Responder)>,
     /// Recent events. Every controller records them, not only the leader.
     recent: Arc<Recent>,
 }
@@ -93,7 +93,7 @@ impl Control {
         stop: CancellationToken,
     ) -> (Self, tokio::task::JoinHandle<()>) {
         let (reports, receiver) = mpsc::channel(1024);
-        let lives = Mutex::new(Lives::new(store.tuning().node_timeout));
+        let lives = Mutex::new(Incarnations::new(store.tuning().node_timeout));
         let inner = Arc::new(Inner {
             store,
             metrics,
@@ -140,14 +140,14 @@ impl Control {
     /// Submits a node's report, and returns once it is applied.
     pub async fn report(&self, report: Report) -> Result<Applied, ProposeError> {
         self.inner.metrics.reports.inc();
-        let (answer, receiver) = oneshot::channel();
-        if self.inner.reports.send((report, answer)).await.is_err() {
+        let (response, receiver) = oneshot::channel();
+        if self.inner.reports.send((report, response)).await.is_err() {
             return Err(ProposeError::NoLeader);
         }
         receiver.await.unwrap_or(Err(ProposeError::NoLeader))
     }
 
-    async fn follow_leadership(self, mut reports: mpsc::Receiver<(Report, Answer)>, stop: CancellationToken) {
+    async fn follow_leadership(self, mut reports: mpsc::Receiver<(Report, Responder)>, stop: CancellationToken) {
         loop {
             let leads = self.inner.store.is_leader();
             // Dropping the set at the end of the iteration aborts all leader-only tasks.
@@ -179,34 +179,34 @@ impl Control {
     }
 
     /// Batches reports briefly and proposes them as one command. A follower rejects them.
-    async fn take_reports(&self, leads: bool, reports: &mut mpsc::Receiver<(Report, Answer)>) {
-        while let Some((first, answer)) = reports.recv().await {
+    async fn take_reports(&self, leads: bool, reports: &mut mpsc::Receiver<(Report, Responder)>) {
+        while let Some((first, response)) = reports.recv().await {
             if !leads {
                 // If the sender has gone, it retries with the next leader.
-                let _ = answer.send(Err(ProposeError::NoLeader));
+                let _ = response.send(Err(ProposeError::NoLeader));
                 continue;
             }
-            let mut answers = vec![answer];
+            let mut responses = vec![response];
             let mut gathered = vec![first];
             let until = tokio::time::Instant::now() + self.inner.store.tuning().report_delay;
-            while gathered.len() < MOST_REPORTS
-                && let Ok(Some((report, answer))) = tokio::time::timeout_at(until, reports.recv()).await
+            while gathered.len() < MAX_REPORTS
+                && let Ok(Some((report, response))) = tokio::time::timeout_at(until, reports.recv()).await
             {
                 gathered.push(report);
-                answers.push(answer);
+                responses.push(response);
             }
             // Reports that change nothing are not written to the log.
             let state = self.inner.store.state();
             let news: Vec<Report> =
                 merge(gathered).into_iter().filter(|report| stack_planner::is_news(&state, report)).collect();
             let mut result = Ok(Applied { revision: state.revision, changed: false, skipped: 0 });
-            for reports in portions(news, REPORT_BYTES) {
+            for reports in batches(news, REPORT_BYTES) {
                 result = self.inner.store.propose(&Command::Report { reports }).await;
                 if result.is_err() {
                     break;
                 }
             }
-            for answer in answers {
+            for response in responses {
                 let copy = match &result {
                     Ok(applied) => Ok(*applied),
                     Err(ProposeError::Rejected(rejected)) => Err(ProposeError::Rejected(rejected.clone())),
@@ -215,7 +215,7 @@ impl Control {
                         Err(ProposeError::NoLeader)
                     }
                 };
-                let _ = answer.send(copy);
+                let _ = response.send(copy);
             }
         }
     }
@@ -223,7 +223,7 @@ impl Control {
     /// The planning loop. It plans from the whole state after every state change, timer or failed attempt.
     async fn plan_forever(self) {
         let mut states = self.inner.store.watch();
-        let mut trouble = Trouble::default();
+        let mut problem = LogThrottle::default();
         loop {
             let state = Arc::clone(&states.borrow_and_update());
             let started = Instant::now();
@@ -237,7 +237,7 @@ impl Control {
             self.inner.metrics.plan_seconds.observe(started.elapsed().as_secs_f64());
             let plan = match planned {
                 Ok(mut plan) => {
-                    plan.changes.truncate(MOST_CHANGES);
+                    plan.changes.truncate(MAX_CHANGES);
                     plan
                 }
                 Err(error) => {
@@ -254,7 +254,7 @@ impl Control {
                 let changes = plan.changes.len() as u64;
                 let (starts, stops) = plan.starts_and_stops();
                 let result = self.inner.store.propose(&Command::Commit { plan }).await;
-                tell(&mut trouble, result.as_ref().err(), "could not commit a plan");
+                log_failures(&mut problem, result.as_ref().err(), "could not commit a plan");
                 match result {
                     Ok(applied) => {
                         self.inner.metrics.changes.inc_by(changes.saturating_sub(u64::from(applied.skipped)));
@@ -279,7 +279,7 @@ impl Control {
     async fn watch_liveness(self) {
         let tuning = self.inner.store.tuning();
         let ticks = |span: Duration| u64::try_from(span.as_millis() / TICK.as_millis()).unwrap_or(u64::MAX);
-        let mut trouble = Trouble::default();
+        let mut problem = LogThrottle::default();
         let mut liveness = Liveness::new(ticks(tuning.node_timeout), ticks(tuning.leader_grace));
         // Discard heartbeats from before this controller became leader.
         self.take_heard();
@@ -293,14 +293,14 @@ impl Control {
             if state.awaits_hosts(self.inner.store.time()) {
                 nodes.retain(|node, readiness| {
                     // A rejoining host restarts its daemon, so allow it more time.
-                    *readiness == Readiness::Ready || liveness.is_lost(*node, ticks(REJOINING))
+                    *readiness == Readiness::Ready || liveness.is_lost(*node, ticks(REJOIN_TIMEOUT))
                 });
             }
             if nodes.is_empty() {
                 continue;
             }
             let result = self.inner.store.propose(&Command::SetReadiness { nodes: nodes.clone() }).await;
-            tell(&mut trouble, result.as_ref().err(), "could not commit readiness changes");
+            log_failures(&mut problem, result.as_ref().err(), "could not commit readiness changes");
             if result.is_ok() {
                 for (id, readiness) in &nodes {
                     let name = state.nodes.get(id).map_or("", |node| node.name.as_str());
@@ -318,7 +318,7 @@ impl Control {
     async fn keep_copies(self) {
         let copies = self.inner.store.tuning().image_copies;
         let mut states = self.inner.store.watch();
-        let mut trouble = Trouble::default();
+        let mut problem = LogThrottle::default();
         // Skip unchanged inputs: most state changes affect neither images nor hosts.
         let mut seen = None;
         let mut begun: BTreeMap<(Digest, NodeId), Instant> = BTreeMap::new();
@@ -328,7 +328,7 @@ impl Control {
             let is_restarting = hosts.iter().any(|(_, readiness, _)| *readiness == Readiness::Down);
             let look = (state.images.clone(), hosts, state.reconciliation.clone());
             let is_due = is_restarting || !begun.is_empty() || seen.as_ref() != Some(&look);
-            if is_due && state.controllers_know(KEEPS_IMAGES) {
+            if is_due && state.controllers_support(KEEPS_IMAGES) {
                 let deadline = |(copy, bytes): (_, u64)| {
                     let timeout = COPY_TIMEOUT + Duration::from_secs(bytes / MIN_COPY_BYTES_PER_SECOND);
                     let deadline = begun.get(&copy).copied().unwrap_or_else(|| Instant::now() + timeout);
@@ -340,7 +340,7 @@ impl Control {
                 let copies = stack_planner::images::place(&state, copies, &stalled, self.inner.store.time());
                 if !copies.is_empty() {
                     let result = self.inner.store.propose(&Command::PlaceCopies { copies }).await;
-                    tell(&mut trouble, result.as_ref().err(), "could not place image copies");
+                    log_failures(&mut problem, result.as_ref().err(), "could not place image copies");
                     if result.is_err() {
                         tokio::time::sleep(RETRY).await;
                     }
@@ -350,7 +350,7 @@ impl Control {
             }
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return },
-                () = sleep_or_never((is_restarting || !begun.is_empty()).then_some(COPIES)) => {}
+                () = sleep_or_never((is_restarting || !begun.is_empty()).then_some(COPY_CHECK_INTERVAL)) => {}
             }
         }
     }
@@ -358,12 +358,12 @@ impl Control {
     /// Removes old untagged cluster images that no service needs.
     async fn prune_images(self) {
         loop {
-            tokio::time::sleep(PRUNE).await;
+            tokio::time::sleep(PRUNE_INTERVAL).await;
             let state = self.inner.store.state();
-            if state.images.repositories.is_empty() || !state.controllers_know(KEEPS_IMAGES) {
+            if state.images.repositories.is_empty() || !state.controllers_support(KEEPS_IMAGES) {
                 continue;
             }
-            let before = Timestamp(self.inner.store.time().0.saturating_sub(UNNAMED));
+            let before = Timestamp(self.inner.store.time().0.saturating_sub(UNTAGGED_RETENTION));
             if let Err(error) = self.inner.store.propose(&Command::PruneImages { before, all: false }).await {
                 tracing::debug!(%error, "could not prune old images");
             }
@@ -374,7 +374,7 @@ impl Control {
         let mut states = self.inner.store.watch();
         loop {
             states.borrow_and_update();
-            let refused = match self.inner.store.reconcile_membership().await {
+            let rejected = match self.inner.store.reconcile_membership().await {
                 Ok(true) => continue,
                 Ok(false) => false,
                 Err(error) => {
@@ -384,7 +384,7 @@ impl Control {
             };
             // Poll, because a new leader becomes ready and learners catch up without any state change.
             let membership = self.inner.store.membership();
-            let settled = !refused && membership.members.len() == membership.voters.len();
+            let settled = !rejected && membership.members.len() == membership.voters.len();
             tokio::select! {
                 changed = states.changed() => if changed.is_err() { return },
                 () = sleep_or_never((!settled).then_some(RETRY)) => {}
@@ -394,9 +394,9 @@ impl Control {
 }
 
 /// Logs failing proposals when they start failing, once a minute, and when they recover.
-fn tell(trouble: &mut Trouble, error: Option<&ProposeError>, what: &str) {
+fn log_failures(problem: &mut LogThrottle, error: Option<&ProposeError>, what: &str) {
     let now = Instant::now();
-    let telling = if error.is_some() { trouble.failed(now) } else { trouble.worked(now) };
+    let telling = if error.is_some() { problem.failed(now) } else { problem.worked(now) };
     match telling {
         Some(Telling::Begins | Telling::Lasts { .. }) => {
             let error = error.map(|error| stack_api::error::full_text(error)).unwrap_or_default();
@@ -427,9 +427,9 @@ fn merge(reports: Vec<Report>) -> Vec<Report> {
     merged.into_values().collect()
 }
 
-/// Splits reports, in order, into batches of about `most_bytes`. This is safe because task statuses are independent.
-fn portions(reports: Vec<Report>, most_bytes: usize) -> Vec<Vec<Report>> {
-    let mut portions: Vec<Vec<Report>> = Vec::new();
+/// Splits reports, in order, into batches of about `max_bytes`. This is safe because task statuses are independent.
+fn batches(reports: Vec<Report>, max_bytes: usize) -> Vec<Vec<Report>> {
+    let mut batches: Vec<Vec<Report>> = Vec::new();
     let mut bytes = usize::MAX;
     for Report { node, generation, tasks, inventory } in reports {
         // Every part includes the inventory, because a claim is confirmed against the volumes observed with the
@@ -441,16 +441,16 @@ fn portions(reports: Vec<Report>, most_bytes: usize) -> Vec<Vec<Report>> {
         for task in tasks.into_iter().map(Some).chain(only_inventory) {
             // Twice the length bounds the JSON encoding, except for control characters.
             let size = 256 + 2 * task.as_ref().and_then(|(_, status)| status.message.as_ref()).map_or(0, String::len);
-            if bytes.saturating_add(size) > most_bytes {
-                portions.push(Vec::new());
+            if bytes.saturating_add(size) > max_bytes {
+                batches.push(Vec::new());
                 bytes = 0;
                 is_begun = false;
             }
             bytes += size;
-            let Some(portion) = portions.last_mut() else { continue };
+            let Some(portion) = batches.last_mut() else { continue };
             if !is_begun {
                 portion.push(head.clone());
-                bytes += head_size.min(most_bytes / 2);
+                bytes += head_size.min(max_bytes / 2);
                 is_begun = true;
             }
             if let Some(report) = portion.last_mut() {
@@ -458,7 +458,7 @@ fn portions(reports: Vec<Report>, most_bytes: usize) -> Vec<Vec<Report>> {
             }
         }
     }
-    portions
+    batches
 }
 
 #[cfg(test)]
@@ -485,18 +485,18 @@ mod tests {
                 .collect(),
         };
         let whole = vec![report(1, 3), report(2, 500), report(3, 0), report(4, 1)];
-        let most = 64 * 1024;
-        let portions = portions(whole.clone(), most);
-        assert!(portions.len() > 10, "{}", portions.len());
-        for portion in &portions {
+        let max = 64 * 1024;
+        let batches = batches(whole.clone(), max);
+        assert!(batches.len() > 10, "{}", batches.len());
+        for portion in &batches {
             let command = Command::Report { reports: portion.clone() };
-            assert!(serde_json::to_vec(&command).unwrap().len() <= most);
+            assert!(serde_json::to_vec(&command).unwrap().len() <= max);
         }
         // Applying the batches in order equals applying the whole; an empty report has no effect.
-        let joined = merge(portions.into_iter().flatten().collect());
-        let wanted: Vec<Report> = merge(whole).into_iter().filter(|report| !report.tasks.is_empty()).collect();
-        assert_eq!(joined, wanted);
-        assert_eq!(super::portions(Vec::new(), most), Vec::<Vec<Report>>::new());
+        let joined = merge(batches.into_iter().flatten().collect());
+        let desired: Vec<Report> = merge(whole).into_iter().filter(|report| !report.tasks.is_empty()).collect();
+        assert_eq!(joined, desired);
+        assert_eq!(super::batches(Vec::new(), max), Vec::<Vec<Report>>::new());
     }
 
     #[test]

@@ -20,9 +20,9 @@ use super::Control;
 use super::standby::Round;
 use crate::mesh::MeshError;
 
-/// The initial backoff after a failed step. It doubles up to [`LONGEST`].
-const PAUSE: Duration = Duration::from_millis(250);
-const LONGEST: Duration = Duration::from_secs(30);
+/// The initial backoff after a failed step. It doubles up to [`MAX_BACKOFF`].
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// A copy between two live hosts is abandoned after this many failures. The source still has the data and can run the
 /// tasks.
 const ATTEMPTS: u32 = 6;
@@ -37,15 +37,15 @@ impl Control {
         let mut begun: Vec<(Named, AbortHandle)> = Vec::new();
         loop {
             let state = Arc::clone(&states.borrow_and_update());
-            let wanted = if state.controllers_know(MOVES_VOLUMES) { steps(&state) } else { Vec::new() };
+            let desired = if state.controllers_support(MOVES_VOLUMES) { steps(&state) } else { Vec::new() };
             begun.retain(|(step, task)| {
-                let is_wanted = wanted.contains(step);
+                let is_wanted = desired.contains(step);
                 if !is_wanted {
                     task.abort();
                 }
                 is_wanted && !task.is_finished()
             });
-            for step in wanted {
+            for step in desired {
                 if begun.iter().all(|(other, _)| *other != step) {
                     let task = running.spawn(self.clone().make(step.clone()));
                     begun.push((step, task));
@@ -124,7 +124,7 @@ impl Control {
                     Err(error) => tracing::debug!(%error, "could not record the result of a volume step"),
                 }
             }
-            tokio::time::sleep((PAUSE * 2_u32.saturating_pow(failures.min(10))).min(LONGEST)).await;
+            tokio::time::sleep((INITIAL_BACKOFF * 2_u32.saturating_pow(failures.min(10))).min(MAX_BACKOFF)).await;
         }
     }
 
@@ -167,9 +167,9 @@ impl Control {
 
     async fn clean(&self, state: &State, name: &str, node: NodeId, generation: u64) -> Result<(), ErrorBody> {
         let path = (routes::HOST_VOLUME_REMOVE.path, name, &*format!("?until={generation}"));
-        let answer: Result<serde_json::Value, ErrorBody> =
+        let response: Result<serde_json::Value, ErrorBody> =
             self.ask(find(state, node)?, http::Method::DELETE, path, &()).await;
-        match answer {
+        match response {
             Ok(_) => Ok(()),
             // The volume no longer exists, or holds newer data.
             Err(error) if error.code == ErrorCode::NotFound => Ok(()),
@@ -194,10 +194,11 @@ impl Control {
         headers.insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
         let path = format!("{}{query}", routes::fill(path, &[volume]));
         let body = serde_json::to_vec(body).map_err(internal)?;
-        let answer = self.inner.store.mesh().stream((node.id, node.address), method, &path, headers, body.into()).await;
-        let answer = answer.map_err(|error: MeshError| upstream(&error))?;
-        let status = answer.status();
-        let bytes = answer.bytes().await.map_err(|error| upstream(&error))?;
+        let response =
+            self.inner.store.mesh().stream((node.id, node.address), method, &path, headers, body.into()).await;
+        let response = response.map_err(|error: MeshError| upstream(&error))?;
+        let status = response.status();
+        let bytes = response.bytes().await.map_err(|error| upstream(&error))?;
         if status.is_success() {
             return serde_json::from_slice(&bytes).map_err(internal);
         }

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use stack_model::{Digest, NodeId};
 
 /// Entries expire this long after their last query.
-const FORGOTTEN: Duration = Duration::from_secs(600);
+const EXPIRY: Duration = Duration::from_secs(600);
 /// The maximum number of blobs tracked.
-const MOST_BLOBS: usize = 100_000;
+const MAX_BLOBS: usize = 100_000;
 
 /// A blob of an image.
 pub type Part = (Digest, Digest);
@@ -84,10 +84,10 @@ impl Sources {
     }
 
     fn forget(&mut self, now: Instant) {
-        if self.0.len() >= MOST_BLOBS {
+        if self.0.len() >= MAX_BLOBS {
             self.0.clear();
         }
-        self.0.retain(|_, blob| now.saturating_duration_since(blob.asked) < FORGOTTEN);
+        self.0.retain(|_, blob| now.saturating_duration_since(blob.asked) < EXPIRY);
     }
 }
 
@@ -182,7 +182,7 @@ mod tests {
     fn idle_entries_expire() {
         let mut sources = Sources::default();
         ask(&mut sources, 1, &[]);
-        sources.forget(Instant::now() + FORGOTTEN);
+        sources.forget(Instant::now() + EXPIRY);
         assert!(sources.0.is_empty());
     }
 

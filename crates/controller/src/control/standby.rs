@@ -50,10 +50,10 @@ impl Control {
         let mut begun: Vec<(StandbyStep, AbortHandle)> = Vec::new();
         loop {
             let state = Arc::clone(&states.borrow_and_update());
-            let wanted = steps(&state, self.inner.store.time());
-            begun.extract_if(.., |(step, _)| !wanted.contains(step)).for_each(|(_, task)| task.abort());
+            let desired = steps(&state, self.inner.store.time());
+            begun.extract_if(.., |(step, _)| !desired.contains(step)).for_each(|(_, task)| task.abort());
             while running.try_join_next().is_some() {}
-            for step in wanted {
+            for step in desired {
                 if begun.iter().all(|(other, _)| *other != step) {
                     begun.push((step.clone(), running.spawn(self.clone().run_standby_step(step))));
                 }

@@ -171,15 +171,15 @@ mod tests {
 
     #[tokio::test]
     async fn the_callers_timeout_is_split_between_steps() {
-        let read = async |said: &str| {
-            let request = Request::builder().header(TIMEOUT_HEADER, said).body(()).unwrap();
+        let read = async |message: &str| {
+            let request = Request::builder().header(TIMEOUT_HEADER, message).body(()).unwrap();
             Timeout::from_request_parts(&mut request.into_parts().0, &()).await.map(|Timeout(deadline)| deadline)
         };
         let second = Duration::from_secs(1);
-        for (said, work) in [("4000", 3 * second), ("60000", 58 * second)] {
+        for (message, work) in [("4000", 3 * second), ("60000", 58 * second)] {
             let before = Instant::now();
-            let at = read(said).await.unwrap().0.unwrap();
-            assert!((before + work..=Instant::now() + work).contains(&at), "{said}");
+            let at = read(message).await.unwrap().0.unwrap();
+            assert!((before + work..=Instant::now() + work).contains(&at), "{message}");
         }
         assert!(read("4000").await.unwrap().first_step(3 * second) <= 3 * second / 2);
         assert_eq!(read("60000").await.unwrap().first_step(3 * second), 3 * second);

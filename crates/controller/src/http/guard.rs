@@ -20,7 +20,7 @@ use crate::service::{Actor, Failure, ServiceLayer, access};
 use crate::store::Store;
 
 /// The maximum size of a library's error text.
-const LONGEST_REASON: usize = 64 * 1024;
+const MAX_REASON: usize = 64 * 1024;
 
 /// The remote address of a connection; `None` for the local socket.
 #[derive(Debug, Clone, Copy)]
@@ -86,7 +86,7 @@ impl Client {
             let address = self.address.map_or_else(|| "local socket".to_owned(), |address| address.to_string());
             tracing::warn!(peer = %self.peer, address, path = self.uri.path(), reason = body.message, "refused");
         } else if let (Peer::Operator { .. }, Some(store)) = (&self.peer, store) {
-            tell_controllers(store, &mut response);
+            add_controllers_header(store, &mut response);
         }
         response
     }
@@ -94,8 +94,8 @@ impl Client {
 
 /// Adds the controller addresses to responses for operators, so that their contexts stay current. A partitioned
 /// controller adds none.
-fn tell_controllers(store: &Store, response: &mut Response) {
-    if store.reads_old() || store.leader().is_none() {
+fn add_controllers_header(store: &Store, response: &mut Response) {
+    if store.allows_stale_reads() || store.leader().is_none() {
         return;
     }
     let addresses: Vec<String> = controller_addresses(&store.state()).iter().map(ToString::to_string).collect();
@@ -122,8 +122,8 @@ pub async fn follow(request: Request, next: Next) -> Response {
             tracing::debug!(status, "answered");
         }
     });
-    if is_in_other_words(&response) {
-        response = in_our_words(response, &method, &path).await;
+    if is_library_error(&response) {
+        response = to_api_error(response, &method, &path).await;
     }
     if let Some(failure) = response.extensions_mut().remove::<Failure>() {
         let mut body = failure.0;
@@ -140,16 +140,16 @@ pub async fn follow(request: Request, next: Next) -> Response {
 }
 
 /// Whether an error response comes from a library: an unknown path, or an invalid body or query.
-fn is_in_other_words(response: &Response) -> bool {
+fn is_library_error(response: &Response) -> bool {
     let is_failure = response.status().is_client_error() || response.status().is_server_error();
     let is_json = response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
     is_failure && !is_json
 }
 
 /// Converts such a response to the API's standard error body.
-async fn in_our_words(response: Response, method: &Method, path: &str) -> Response {
+async fn to_api_error(response: Response, method: &Method, path: &str) -> Response {
     let status = response.status();
-    let text = axum::body::to_bytes(response.into_body(), LONGEST_REASON).await.unwrap_or_default();
+    let text = axum::body::to_bytes(response.into_body(), MAX_REASON).await.unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let code = match status {
         StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => ErrorCode::NotFound,

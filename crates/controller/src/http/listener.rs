@@ -21,16 +21,16 @@ use super::guard::{self, PeerAddress};
 use crate::identity::{Credentials, CredentialsError, Peer};
 
 /// The TLS handshake timeout.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent TLS handshakes. Further connections are closed immediately, and their peers retry.
-const HANDSHAKES: usize = 1024;
+const MAX_HANDSHAKES: usize = 1024;
 /// The maximum number of connections without a valid certificate: joining hosts, and any other client that reaches the
 /// port.
-const STRANGERS: usize = 64;
+const MAX_ANONYMOUS: usize = 64;
 /// The maximum lifetime of a connection without a valid certificate.
-const STRANGER_LIFE: Duration = Duration::from_secs(60);
+const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(60);
 /// The grace period for open connections when the listener shuts down.
-const FAREWELL: Duration = Duration::from_secs(2);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
 fn finished(router: Router, peer: Peer, address: Option<SocketAddr>) -> Router {
     router.layer(axum::middleware::from_fn(guard::follow)).layer(Extension(peer)).layer(Extension(PeerAddress(address)))
@@ -59,7 +59,7 @@ where
         result = connection.as_mut() => result,
         () = stop.cancelled() => {
             connection.as_mut().graceful_shutdown();
-            tokio::time::timeout(FAREWELL, connection).await.unwrap_or(Ok(()))
+            tokio::time::timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
         }
     };
     if let Err(error) = result {
@@ -80,7 +80,7 @@ pub async fn serve_tls(
 ) -> Result<(), CredentialsError> {
     let acceptor = TlsAcceptor::from(Arc::new(credentials.server_config()?));
     let connections = TaskTracker::new();
-    let (handshakes, strangers) = (Arc::new(Semaphore::new(HANDSHAKES)), Arc::new(Semaphore::new(STRANGERS)));
+    let (handshakes, strangers) = (Arc::new(Semaphore::new(MAX_HANDSHAKES)), Arc::new(Semaphore::new(MAX_ANONYMOUS)));
     while let Some((stream, address)) = accept(&stop, || listener.accept()).await {
         let Ok(handshake) = Arc::clone(&handshakes).try_acquire_owned() else {
             tracing::warn!(%address, "refused: too many connections are in the TLS handshake");
@@ -91,7 +91,7 @@ pub async fn serve_tls(
         connections.spawn(async move {
             let shaken = tokio::select! {
                 () = stop.cancelled() => None,
-                shaken = shake_hands(stream, address, &acceptor) => shaken,
+                shaken = tls_handshake(stream, address, &acceptor) => shaken,
             };
             drop(handshake);
             let Some((stream, peer)) = shaken else { return };
@@ -104,7 +104,7 @@ pub async fn serve_tls(
                 tracing::warn!(%address, "refused: too many peers without a valid certificate are connected");
                 return;
             };
-            if tokio::time::timeout(STRANGER_LIFE, served).await.is_err() {
+            if tokio::time::timeout(ANONYMOUS_LIFETIME, served).await.is_err() {
                 tracing::debug!(%address, "closed a connection without a valid certificate after its time limit");
             }
         });
@@ -145,7 +145,7 @@ async fn accept<T, F: Future<Output = io::Result<T>>>(stop: &CancellationToken, 
     }
 }
 
-async fn shake_hands(
+async fn tls_handshake(
     stream: TcpStream,
     address: SocketAddr,
     acceptor: &TlsAcceptor,
@@ -154,7 +154,7 @@ async fn shake_hands(
         tracing::debug!(%address, %error, "a connection was closed");
         return None;
     }
-    let stream = match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
+    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
             tracing::warn!(%address, reason = %error, "refused: the TLS handshake failed");

@@ -5,9 +5,9 @@ mod extract;
 pub mod guard;
 mod internal;
 pub mod listener;
-mod old_state;
+mod node_auth;
 mod routes;
-mod speaker;
+mod stale_read;
 mod unread_body;
 
 use axum::Extension;
@@ -26,13 +26,13 @@ const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
 
 /// All routes of a controller.
 pub(crate) fn router(service: &ServiceLayer, store: &Store) -> Router {
-    let stale = public_routes(&service.with_stale_reads(), &store.with_old_reads());
-    let stale = old_state::Old::new(store.clone(), stale);
+    let stale = public_routes(&service.with_stale_reads(), &store.with_stale_reads());
+    let stale = stale_read::Old::new(store.clone(), stale);
     let internal = Router::new()
         .route(store::PROPOSE, post(internal::propose).layer(DefaultBodyLimit::max(store::MAX_COMMAND)))
         .route(store::READ_INDEX, post(internal::read_index));
     let internal = internal.with_state(store.clone()).merge(store.raft_router());
-    public_routes(service, store).layer(from_fn_with_state(stale, old_state::answer)).merge(guard::protect(
+    public_routes(service, store).layer(from_fn_with_state(stale, stale_read::respond)).merge(guard::protect(
         internal,
         Caller::Controller,
         Some(store.clone()),

@@ -9,10 +9,10 @@ use stack_model::shipping::MAX_LISTING_BYTES;
 use stack_routing::{Endpoint, handle};
 
 use super::extract::{Body, FrameStream, Headers, Named, Query, Raw, Timeout, Upload};
-use super::speaker::{OwnBody, OwnQuery};
+use super::node_auth::{OwnBody, OwnQuery};
 use crate::service::{
-    Context, backup, builds, changes, cluster, cluster_images, doctor, events, files, history, networks, nodes,
-    one_off, proxy, registry, roles, session, sharing, shipping, stacks, standby, task_streams, tasks, usage,
+    Context, backup, builds, changes, cluster, cluster_images, doctor, events, history, networks, nodes, one_off,
+    proxy, registry, roles, secrets, session, sharing, shipping, stacks, standby, task_streams, tasks, usage,
     volume_backups, volume_data, volumes,
 };
 use crate::store::MAX_COMMAND;
@@ -161,16 +161,16 @@ fn networks_and_volumes() -> Vec<Endpoint<()>> {
 fn secrets_and_configs() -> Vec<Endpoint<()>> {
     use stack_model::FileKind::{Config, Secret};
     vec![
-        json!(SECRETS => files::list(Secret)),
-        json!(SECRET => files::inspect(Secret), Named(name)),
-        json!(CREATE_SECRET => files::create(Secret), Named(name), Body(body)),
-        json!(LABEL_SECRET => files::label(Secret), Named(name), Body(body)),
-        json!(REMOVE_SECRET => files::remove(Secret), Named(name)),
-        json!(CONFIGS => files::list(Config)),
-        json!(CONFIG => files::inspect(Config), Named(name)),
-        json!(CREATE_CONFIG => files::create(Config), Named(name), Body(body)),
-        json!(LABEL_CONFIG => files::label(Config), Named(name), Body(body)),
-        json!(REMOVE_CONFIG => files::remove(Config), Named(name)),
+        json!(SECRETS => secrets::list(Secret)),
+        json!(SECRET => secrets::inspect(Secret), Named(name)),
+        json!(CREATE_SECRET => secrets::create(Secret), Named(name), Body(body)),
+        json!(LABEL_SECRET => secrets::label(Secret), Named(name), Body(body)),
+        json!(REMOVE_SECRET => secrets::remove(Secret), Named(name)),
+        json!(CONFIGS => secrets::list(Config)),
+        json!(CONFIG => secrets::inspect(Config), Named(name)),
+        json!(CREATE_CONFIG => secrets::create(Config), Named(name), Body(body)),
+        json!(LABEL_CONFIG => secrets::label(Config), Named(name), Body(body)),
+        json!(REMOVE_CONFIG => secrets::remove(Config), Named(name)),
     ]
 }
 
@@ -184,9 +184,9 @@ fn sessions() -> Vec<Endpoint<()>> {
         json!(NODE_NETWORKS => session::networks, OwnBody(body)),
         json!(NODE_GUESTS => session::guests, OwnBody(body)),
         json!(NODE_ALL_NETWORKS => session::all_networks, OwnQuery(query)),
-        json!(NODE_IMAGE_SOURCES => sharing::answer, OwnBody(body)),
+        json!(NODE_IMAGE_SOURCES => sharing::respond, OwnBody(body)),
         json!(NODE_COPIES => sharing::copies, OwnBody(body)),
-        json!(NODE_REGISTRY => registry::answer, OwnBody(body)),
+        json!(NODE_REGISTRY => registry::respond, OwnBody(body)),
         json!(NODE_RECONCILE => session::reconcile, OwnBody(body)).max_body(MAX_REPORT_BYTES),
         json!(NODE_REPORT => session::report, OwnBody(body)).max_body(MAX_REPORT_BYTES),
     ]

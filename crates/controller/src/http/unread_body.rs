@@ -11,9 +11,9 @@ use axum::extract::Request;
 use http_body_util::BodyExt as _;
 
 /// The maximum number of bytes to drain before closing the connection.
-const MOST: usize = 64 * 1024 * 1024;
+const MAX_DRAIN_BYTES: usize = 64 * 1024 * 1024;
 /// The maximum time to spend draining.
-const LONGEST: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A body shared between the handler and the middleware that drains it.
 #[derive(Clone)]
@@ -57,8 +57,8 @@ impl Rest {
     /// Drains the rest in the background while the response is sent.
     pub(super) fn discard(self) {
         let Some(mut body) = self.0.filter(|body| !body.is_end_stream()) else { return };
-        tokio::spawn(tokio::time::timeout(LONGEST, async move {
-            let mut left = MOST;
+        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, async move {
+            let mut left = MAX_DRAIN_BYTES;
             while let Some(Ok(frame)) = body.frame().await {
                 left = left.saturating_sub(frame.data_ref().map_or(0, Bytes::len));
                 if left == 0 {

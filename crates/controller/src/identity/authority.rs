@@ -16,7 +16,7 @@ use time::{Duration, OffsetDateTime};
 use zeroize::Zeroizing;
 
 /// The CA's validity period. It is long because every member pins its certificate.
-const AUTHORITY_LIFE: Duration = Duration::days(20 * 365);
+const CA_LIFETIME: Duration = Duration::days(20 * 365);
 /// New certificates are backdated by this much to tolerate clock skew.
 const BACKDATE: Duration = Duration::hours(1);
 
@@ -28,7 +28,7 @@ pub enum IssueError {
     Request(#[source] rcgen::Error),
     /// The CA's stored certificate or key is invalid.
     #[error("the cluster's certificate authority cannot be read")]
-    Authority(#[source] rcgen::Error),
+    CertificateAuthority(#[source] rcgen::Error),
     /// Key generation or signing failed.
     #[error("cannot issue a certificate")]
     Sign(#[source] rcgen::Error),
@@ -55,14 +55,14 @@ pub enum Subject {
 }
 
 /// The CA with its private key.
-pub struct Authority {
+pub struct CertificateAuthority {
     certificate_pem: String,
     certificate: CertificateDer<'static>,
     cluster_id: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl fmt::Debug for Authority {
+impl fmt::Debug for CertificateAuthority {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Authority").field("cluster_id", &self.cluster_id).finish_non_exhaustive()
     }
@@ -84,7 +84,7 @@ fn name(common: &str, unit: &str, organization: &str) -> DistinguishedName {
     name
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates the CA for a new cluster. Also returns its private key as PEM (PKCS #8).
     pub fn create(cluster_id: &str, now: OffsetDateTime) -> Result<(Self, Zeroizing<String>), IssueError> {
         let key = KeyPair::generate().map_err(IssueError::Sign)?;
@@ -94,7 +94,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.serial_number = Some(serial());
         params.not_before = now - BACKDATE;
-        params.not_after = now + AUTHORITY_LIFE;
+        params.not_after = now + CA_LIFETIME;
         let certificate = params.self_signed(&key).map_err(IssueError::Sign)?;
         let key_pem = Zeroizing::new(key.serialize_pem());
         Ok((Self::load(&certificate.pem(), &key_pem, cluster_id)?, key_pem))
@@ -102,10 +102,10 @@ impl Authority {
 
     /// Loads an existing CA.
     pub fn load(certificate_pem: &str, key_pem: &str, cluster_id: &str) -> Result<Self, IssueError> {
-        let key = KeyPair::from_pem(key_pem).map_err(IssueError::Authority)?;
-        let issuer = Issuer::from_ca_cert_pem(certificate_pem, key).map_err(IssueError::Authority)?;
+        let key = KeyPair::from_pem(key_pem).map_err(IssueError::CertificateAuthority)?;
+        let issuer = Issuer::from_ca_cert_pem(certificate_pem, key).map_err(IssueError::CertificateAuthority)?;
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
-            .map_err(|_unreadable| IssueError::Authority(rcgen::Error::CouldNotParseCertificate))?;
+            .map_err(|_unreadable| IssueError::CertificateAuthority(rcgen::Error::CouldNotParseCertificate))?;
         Ok(Self { certificate_pem: certificate_pem.to_owned(), certificate, cluster_id: cluster_id.to_owned(), issuer })
     }
 

@@ -17,8 +17,8 @@ use stack_model::{NodeId, NodeRole};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::peer::{Peer, PeerError};
-use super::token::authority_digest;
-use super::verifier::AlsoEnded;
+use super::token::ca_digest;
+use super::verifier::AllowExpired;
 
 const FILE: &str = "identity.json";
 
@@ -213,8 +213,8 @@ impl Credentials {
     }
 
     /// The digest of the CA certificate, as used in join tokens.
-    pub fn authority_digest(&self) -> Result<[u8; 32], CredentialsError> {
-        authority(&self.identity()).map(|authority| authority_digest(&authority))
+    pub fn ca_digest(&self) -> Result<[u8; 32], CredentialsError> {
+        authority(&self.identity()).map(|ca| ca_digest(&ca))
     }
 
     /// The current identity.
@@ -249,7 +249,7 @@ impl Credentials {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider())
             .allow_unauthenticated()
             .build()?;
-        let verifier = Arc::new(AlsoEnded(verifier));
+        let verifier = Arc::new(AllowExpired(verifier));
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(verifier)
@@ -291,12 +291,12 @@ impl Credentials {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::identity::authority::{Authority, Subject, new_key};
+    use crate::identity::authority::{CertificateAuthority, Subject, new_key};
 
     /// A worker's identity with a fresh certificate.
     fn identity() -> NodeIdentity {
         let now = time::OffsetDateTime::now_utc();
-        let (authority, _) = Authority::create("test", now).unwrap();
+        let (ca, _) = CertificateAuthority::create("test", now).unwrap();
         let (key, request) = new_key().unwrap();
         let node = NodeId::from_bits(7);
         let subject = Subject::Node { id: node, role: NodeRole::Worker };
@@ -305,9 +305,9 @@ mod tests {
             node,
             role: NodeRole::Worker,
             raft_id: None,
-            certificate: authority.issue(&request, &subject, now, time::Duration::days(1)).unwrap(),
+            certificate: ca.issue(&request, &subject, now, time::Duration::days(1)).unwrap(),
             key: key.to_string(),
-            ca_certificate: authority.certificate_pem().to_owned(),
+            ca_certificate: ca.certificate_pem().to_owned(),
             address: None,
             controllers: Vec::new(),
         }

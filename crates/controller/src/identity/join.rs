@@ -22,7 +22,7 @@ use subtle::ConstantTimeEq as _;
 
 use super::authority::{self, IssueError};
 use super::credentials::{NodeIdentity, provider};
-use super::token::{JoinToken, TokenError, authority_digest};
+use super::token::{JoinToken, TokenError, ca_digest};
 
 /// The parameters of a join.
 #[derive(Debug)]
@@ -88,14 +88,13 @@ impl ServerCertVerifier for Pinned {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let is_pinned =
-            |certificate: &&CertificateDer<'_>| bool::from(authority_digest(certificate).ct_eq(&self.digest));
-        let authority = intermediates
+        let is_pinned = |certificate: &&CertificateDer<'_>| bool::from(ca_digest(certificate).ct_eq(&self.digest));
+        let ca = intermediates
             .iter()
             .find(is_pinned)
             .ok_or(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
         let mut roots = RootCertStore::empty();
-        roots.add(authority.clone().into_owned())?;
+        roots.add(ca.clone().into_owned())?;
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
             .build()
             .map_err(|error| rustls::Error::General(error.to_string()))?;
@@ -163,18 +162,19 @@ impl Candidate {
     }
 
     /// Like `take`, for a previous member, which keeps its key. Its controller starts from scratch.
-    pub fn again(state_directory: &Path, former: &NodeIdentity) -> Result<Self, JoinError> {
-        Self::take_with(state_directory, Some(&former.key))
+    pub fn again(state_directory: &Path, previous: &NodeIdentity) -> Result<Self, JoinError> {
+        Self::take_with(state_directory, Some(&previous.key))
     }
 
-    fn take_with(state_directory: &Path, former: Option<&str>) -> Result<Self, JoinError> {
+    fn take_with(state_directory: &Path, previous: Option<&str>) -> Result<Self, JoinError> {
         let path = state_directory.join(Self::FILE);
         let fail = |source| JoinError::Keep { path: path.clone(), source };
         match std::fs::read(&path) {
             // A truncated file was never used, so it can be replaced.
             Ok(bytes) => match serde_json::from_slice::<Self>(&bytes) {
                 Ok(kept)
-                    if authority::request_for(&kept.key).is_ok() && former.is_none_or(|former| former == kept.key) =>
+                    if authority::request_for(&kept.key).is_ok()
+                        && previous.is_none_or(|previous| previous == kept.key) =>
                 {
                     return Ok(kept);
                 }
@@ -183,7 +183,7 @@ impl Candidate {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(fail(error)),
         }
-        let key = match former {
+        let key = match previous {
             Some(key) => key.to_owned(),
             None => authority::new_key()?.0.to_string(),
         };
@@ -214,13 +214,13 @@ impl Candidate {
 pub async fn join(
     target: &JoinTarget,
     candidate: &Candidate,
-    former: Option<&NodeIdentity>,
+    previous: Option<&NodeIdentity>,
 ) -> Result<NodeIdentity, JoinError> {
     let token: JoinToken = target.token.parse()?;
     let (key, raft_id) = (&candidate.key, candidate.raft_id);
     let certificate_request = authority::request_for(key)?;
-    let node = match former {
-        Some(former) => former.node,
+    let node = match previous {
+        Some(previous) => previous.node,
         None => authority::node_of(&certificate_request)?,
     };
     let request = JoinRequest {
@@ -233,18 +233,18 @@ pub async fn join(
     };
     let mut last = JoinError::NoController;
     for &controller in &target.controllers {
-        match ask(&token, controller, &request, former).await {
-            Ok(answer) => {
+        match ask(&token, controller, &request, previous).await {
+            Ok(response) => {
                 return Ok(NodeIdentity {
                     address: Some(target.address),
-                    cluster_id: answer.cluster_id,
+                    cluster_id: response.cluster_id,
                     node,
-                    role: answer.role,
-                    raft_id: (answer.role == NodeRole::Controller).then_some(raft_id),
-                    certificate: answer.certificate,
+                    role: response.role,
+                    raft_id: (response.role == NodeRole::Controller).then_some(raft_id),
+                    certificate: response.certificate,
                     key: key.to_string(),
-                    ca_certificate: answer.ca_certificate,
-                    controllers: answer.controllers,
+                    ca_certificate: response.ca_certificate,
+                    controllers: response.controllers,
                 });
             }
             Err(error @ JoinError::Unreachable { .. }) => last = error,
@@ -258,7 +258,7 @@ async fn ask(
     token: &JoinToken,
     controller: SocketAddr,
     request: &JoinRequest,
-    former: Option<&NodeIdentity>,
+    previous: Option<&NodeIdentity>,
 ) -> Result<JoinResponse, JoinError> {
     let unreachable = |reason: String| JoinError::Unreachable { controller, reason };
     let unclear = |reason: String| JoinError::Answer { controller, reason };
@@ -267,10 +267,10 @@ async fn ask(
         .map_err(|error| unreachable(error.to_string()))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Pinned { digest: *token.authority() }));
-    let mut tls = match former {
-        Some(former) => {
-            let certificate = CertificateDer::from_pem_slice(former.certificate.as_bytes());
-            let key = PrivateKeyDer::from_pem_slice(former.key.as_bytes());
+    let mut tls = match previous {
+        Some(previous) => {
+            let certificate = CertificateDer::from_pem_slice(previous.certificate.as_bytes());
+            let key = PrivateKeyDer::from_pem_slice(previous.key.as_bytes());
             let (Ok(certificate), Ok(key)) = (certificate, key) else {
                 return Err(unclear("the previous certificate of this host cannot be read".to_owned()));
             };
@@ -301,9 +301,9 @@ async fn ask(
         });
     }
     let answer: JoinResponse = serde_json::from_slice(&bytes).map_err(|error| unclear(error.to_string()))?;
-    let authority = CertificateDer::from_pem_slice(answer.ca_certificate.as_bytes())
+    let ca = CertificateDer::from_pem_slice(answer.ca_certificate.as_bytes())
         .map_err(|error| unclear(format!("its CA certificate: {error}")))?;
-    if authority_digest(&authority) != *token.authority() {
+    if ca_digest(&ca) != *token.authority() {
         return Err(JoinError::WrongCluster { controller });
     }
     Ok(answer)

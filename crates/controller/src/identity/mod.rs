@@ -3,15 +3,15 @@
 
 pub mod authority;
 pub mod credentials;
+pub mod incarnation;
 pub mod join;
-pub mod life;
 pub mod peer;
 pub mod renewal;
 mod server_names;
 pub mod token;
 mod verifier;
 
-pub use authority::{Authority, IssueError, Subject};
+pub use authority::{CertificateAuthority, IssueError, Subject};
 pub use credentials::{Credentials, CredentialsError, NodeIdentity};
 pub use join::{JoinError, JoinTarget};
 pub use peer::{Peer, PeerError};

@@ -10,13 +10,13 @@ use stack_api::{Client, ClientError, Endpoint, routes};
 use stack_planner::ClusterIdentity;
 use tokio_util::sync::CancellationToken;
 
-use super::authority::{self, Authority, IssueError, Subject};
+use super::authority::{self, CertificateAuthority, IssueError, Subject};
 use super::credentials::{Credentials, CredentialsError};
 
 /// The timeout for a call to a controller.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum backoff between attempts.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Why a renewal attempt failed.
 #[derive(Debug, thiserror::Error)]
@@ -50,12 +50,12 @@ pub async fn renew(credentials: &Credentials, state_directory: &std::path::Path)
     let (key, certificate_request) = authority::new_key()?;
     let client = Client::new(Endpoint::Controllers(identity.controllers.clone()), Some(&identity.client_identity()))?;
     let request = CertificateRequest { name: None, certificate_request };
-    let answer: CertificateResponse =
+    let response: CertificateResponse =
         client.call(routes::CERTIFICATE, &[], None::<&()>, Some(&request), TIMEOUT).await?;
     credentials.change(state_directory, |identity| {
-        identity.certificate = answer.certificate;
+        identity.certificate = response.certificate;
         identity.key = key.to_string();
-        identity.controllers = answer.controllers;
+        identity.controllers = response.controllers;
     })?;
     Ok(())
 }
@@ -73,9 +73,9 @@ pub fn certify_itself(
         return Ok(false);
     }
     let (key, request) = authority::new_key()?;
-    let authority = Authority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id)?;
+    let ca = CertificateAuthority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id)?;
     let subject = Subject::Node { id: identity.node, role: identity.role };
-    let certificate = authority.issue(&request, &subject, now, life)?;
+    let certificate = ca.issue(&request, &subject, now, life)?;
     credentials.change(state_directory, |identity| {
         identity.certificate = certificate;
         identity.key = key.to_string();
@@ -114,7 +114,7 @@ pub async fn keep_renewed(credentials: Arc<Credentials>, state_directory: PathBu
                 }
                 Err(error) => {
                     tracing::warn!(%error, "could not renew the node's certificate: retrying");
-                    (pause * 2).clamp(Duration::from_secs(1), LONGEST_PAUSE)
+                    (pause * 2).clamp(Duration::from_secs(1), MAX_BACKOFF)
                 }
             },
         };

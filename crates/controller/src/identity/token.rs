@@ -42,18 +42,18 @@ impl fmt::Debug for JoinToken {
 
 /// The CA digest by which a token identifies a cluster.
 #[must_use]
-pub fn authority_digest(certificate_der: &[u8]) -> [u8; 32] {
+pub fn ca_digest(certificate_der: &[u8]) -> [u8; 32] {
     Sha256::digest(certificate_der).into()
 }
 
 impl JoinToken {
     /// A token for the cluster with this CA. `secret` is 128 random bits from the caller.
     #[must_use]
-    pub fn new(authority_certificate_der: &[u8], secret: u128) -> Self {
+    pub fn new(ca_certificate_der: &[u8], secret: u128) -> Self {
         let mut digits = [b'0'; SECRET_DIGITS];
         to_base36(&secret.to_be_bytes(), &mut digits);
         let secret = Zeroizing::new(digits.iter().map(|&digit| char::from(digit)).collect());
-        Self { authority: authority_digest(authority_certificate_der), secret }
+        Self { authority: ca_digest(ca_certificate_der), secret }
     }
 
     /// The digest of the cluster's CA certificate.
@@ -88,8 +88,8 @@ impl FromStr for JoinToken {
         if digest.len() != DIGEST_DIGITS || secret.len() != SECRET_DIGITS || !is_base36(digest) || !is_base36(secret) {
             return Err(TokenError::Incomplete);
         }
-        let authority = from_base36(digest).ok_or(TokenError::Incomplete)?;
-        Ok(Self { authority, secret: Zeroizing::new(secret.to_owned()) })
+        let ca = from_base36(digest).ok_or(TokenError::Incomplete)?;
+        Ok(Self { authority: ca, secret: Zeroizing::new(secret.to_owned()) })
     }
 }
 
@@ -135,7 +135,7 @@ mod tests {
         #[test]
         fn every_token_round_trips(certificate: Vec<u8>, secret: u128) {
             let token = JoinToken::new(&certificate, secret);
-            prop_assert_eq!(token.authority(), &authority_digest(&certificate));
+            prop_assert_eq!(token.authority(), &ca_digest(&certificate));
             prop_assert_eq!(token.reveal().parse::<JoinToken>(), Ok(token.clone()));
             let shown = format!("{token:?}");
             prop_assert!(!shown.contains(token.secret.as_str()));

@@ -14,9 +14,9 @@ use super::peer;
 /// Wraps a verifier, and checks an expired certificate as of its last valid second. Callers must use
 /// [`Peer::now`](super::Peer::now) before trusting the peer.
 #[derive(Debug)]
-pub(super) struct AlsoEnded(pub Arc<dyn ClientCertVerifier>);
+pub(super) struct AllowExpired(pub Arc<dyn ClientCertVerifier>);
 
-impl ClientCertVerifier for AlsoEnded {
+impl ClientCertVerifier for AllowExpired {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.0.root_hint_subjects()
     }

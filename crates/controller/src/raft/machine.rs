@@ -83,11 +83,11 @@ pub enum OpenMachineError {
 impl MachineStore {
     /// Loads the last snapshot from a directory, creating the directory if needed.
     pub fn open(directory: &Path, mut machine: Box<dyn Machine>) -> Result<Self, OpenMachineError> {
-        let refused = |source| OpenMachineError::Snapshot { directory: directory.to_owned(), source };
+        let rejected = |source| OpenMachineError::Snapshot { directory: directory.to_owned(), source };
         let (mut applied, mut membership) = (None, StoredMembership::default());
-        snapshot::prepare(directory).map_err(refused)?;
-        if let Some(file) = snapshot::latest(directory).map_err(refused)? {
-            let (meta, body) = file.read().map_err(refused)?;
+        snapshot::prepare(directory).map_err(rejected)?;
+        if let Some(file) = snapshot::latest(directory).map_err(rejected)? {
+            let (meta, body) = file.read().map_err(rejected)?;
             machine
                 .restore(&body)
                 .map_err(|source| OpenMachineError::Restore { path: file.path().to_owned(), source })?;
@@ -138,7 +138,7 @@ impl RaftStateMachine<Types> for MachineStore {
     where
         Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + openraft::OptionalSend,
     {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             let outcome = match entry.payload {
@@ -152,11 +152,11 @@ impl RaftStateMachine<Types> for MachineStore {
                 }
             };
             self.applied = Some(entry.log_id);
-            answers.extend(responder.map(|responder| (responder, outcome)));
+            responses.extend(responder.map(|responder| (responder, outcome)));
         }
         // Publish before responding, so that a proposer can read its own write.
         self.machine.publish();
-        for (responder, outcome) in answers {
+        for (responder, outcome) in responses {
             responder.send(Outcome(outcome));
         }
         Ok(())

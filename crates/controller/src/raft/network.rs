@@ -23,8 +23,8 @@ use tokio_util::io::ReaderStream;
 
 use super::snapshot::SnapshotFile;
 use super::types::{Member, RaftId, Snapshot, Types, Vote};
+use crate::log_throttle::{LogThrottle, Telling};
 use crate::mesh::{Mesh, MeshError};
-use crate::trouble::{Telling, Trouble};
 
 pub const APPEND: &str = "/raft/append";
 pub const VOTE: &str = "/raft/vote";
@@ -44,9 +44,9 @@ const GREET_TIMEOUT: Duration = Duration::from_secs(3);
 /// After this long without a response, another known address of the member is tried.
 const SILENCE: Duration = Duration::from_secs(1);
 /// The initial backoff after a controller reports that this one is not a member. It doubles each time.
-const FIRST_REFUSAL: Duration = Duration::from_millis(500);
+const FIRST_REJECTION: Duration = Duration::from_millis(500);
 /// The maximum backoff for that case.
-const LONGEST_REFUSAL: Duration = Duration::from_secs(60);
+const MAX_ERROR_BODY: Duration = Duration::from_secs(60);
 
 /// Tracks member data that Raft does not, and exchanges it alongside Raft messages.
 pub trait Greeter: fmt::Debug + Send + Sync {
@@ -69,7 +69,7 @@ pub trait Greeter: fmt::Debug + Send + Sync {
 /// The connection status of one member.
 #[derive(Debug, Default)]
 struct Contact {
-    trouble: Trouble,
+    problem: LogThrottle,
     /// Since when the current address has not responded.
     silent_since: Option<Instant>,
     /// Set if it reported that this controller is not a member: the next retry time and the current backoff.
@@ -95,19 +95,19 @@ impl Network {
     /// Exchanges greetings with a member, and returns the round-trip time.
     pub async fn greet(&self, target: RaftId, member: &Member) -> Option<Duration> {
         let connection = Connection { network: self.clone(), target, member: member.clone() };
-        if connection.is_refused() {
+        if connection.is_rejected() {
             return None;
         }
         let address = self.greeter.address_of(member);
         let begun = Instant::now();
-        let answer = connection.exchange(address, GREET, http::HeaderMap::new(), "".into(), GREET_TIMEOUT).await;
-        if let Err(MeshError::Refused { source, .. }) = &answer
+        let response = connection.exchange(address, GREET, http::HeaderMap::new(), "".into(), GREET_TIMEOUT).await;
+        if let Err(MeshError::Refused { source, .. }) = &response
             && source.code == ErrorCode::Conflict
         {
             self.greeter.left_behind(&source.message);
             return None;
         }
-        match answer {
+        match response {
             Err(error @ MeshError::Refused { .. }) if is_exclusion(&error) => {
                 connection.note(address, Some(&error));
                 None
@@ -148,7 +148,7 @@ impl Connection {
         body: reqwest::Body,
         timeout: Duration,
     ) -> Result<Bytes, RPCError<Types>> {
-        if self.is_refused() {
+        if self.is_rejected() {
             return Err(RPCError::Unreachable(Unreachable::from_string(
                 "it reports that this controller is not a member",
             )));
@@ -166,9 +166,9 @@ impl Connection {
     }
 
     /// Whether it recently reported that this controller is not a member.
-    fn is_refused(&self) -> bool {
-        let refused = self.network.contact(self.target, |contact| contact.refused);
-        refused.is_some_and(|(until, _)| Instant::now() < until)
+    fn is_rejected(&self) -> bool {
+        let rejected = self.network.contact(self.target, |contact| contact.refused);
+        rejected.is_some_and(|(until, _)| Instant::now() < until)
     }
 
     /// Sends one request and receives its response, each with greeting headers.
@@ -222,13 +222,13 @@ impl Connection {
         let telling = self.network.contact(self.target, |contact| {
             let Some(failure) = failure else {
                 contact.refused = None;
-                return contact.trouble.worked(now);
+                return contact.problem.worked(now);
             };
             if is_exclusion(failure) {
-                let pause = contact.refused.map_or(FIRST_REFUSAL, |(_, pause)| (pause * 2).min(LONGEST_REFUSAL));
+                let pause = contact.refused.map_or(FIRST_REJECTION, |(_, pause)| (pause * 2).min(MAX_ERROR_BODY));
                 contact.refused = Some((now + pause, pause));
             }
-            contact.trouble.failed(now)
+            contact.problem.failed(now)
         });
         let (node, error) =
             (self.member.node, failure.map(|failure| stack_api::error::full_text(failure)).unwrap_or_default());
@@ -295,10 +295,10 @@ impl RaftNetworkV2<Types> for Connection {
         // resending would only make it slower.
         let timeout = if request.entries.is_empty() { option.soft_ttl() } else { ENTRIES_TIMEOUT };
         let bytes = self.post(RPCTypes::AppendEntries, APPEND, http::HeaderMap::new(), body.into(), timeout).await?;
-        let answer = serde_json::from_slice(&bytes).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-        Ok(match (answer, cut) {
+        let response = serde_json::from_slice(&bytes).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+        Ok(match (response, cut) {
             (AppendEntriesResponse::Success, Some(last)) => AppendEntriesResponse::PartialSuccess(Some(last)),
-            (answer, _) => answer,
+            (response, _) => response,
         })
     }
 
@@ -327,7 +327,7 @@ impl RaftNetworkV2<Types> for Connection {
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            answer = self.send_snapshot(vote, &snapshot.snapshot) => answer,
+            response = self.send_snapshot(vote, &snapshot.snapshot) => response,
         }
     }
 

@@ -44,49 +44,49 @@ pub fn router(raft: Raft, snapshots: PathBuf) -> Router {
         .with_state(Served { raft, snapshots: Arc::new(snapshots) })
 }
 
-fn refuse(code: ErrorCode, reason: impl std::fmt::Display) -> Response {
+fn reject(code: ErrorCode, reason: impl std::fmt::Display) -> Response {
     let status = axum::http::StatusCode::from_u16(code.status()).unwrap_or(axum::http::StatusCode::BAD_REQUEST);
     (status, axum::Json(ErrorBody::new(code, reason.to_string()))).into_response()
 }
 
-fn answer<A: Serialize, E: std::fmt::Display>(result: Result<A, E>) -> Response {
+fn respond<A: Serialize, E: std::fmt::Display>(result: Result<A, E>) -> Response {
     match result {
-        Ok(answer) => axum::Json(answer).into_response(),
-        Err(error) => refuse(ErrorCode::Unavailable, error),
+        Ok(response) => axum::Json(response).into_response(),
+        Err(error) => reject(ErrorCode::Unavailable, error),
     }
 }
 
 // The error is the handler's response, so boxing it would gain nothing.
 #[allow(clippy::result_large_err)]
 fn read<Q: DeserializeOwned>(body: &[u8]) -> Result<Q, Response> {
-    serde_json::from_slice(body).map_err(|error| refuse(ErrorCode::BadRequest, error))
+    serde_json::from_slice(body).map_err(|error| reject(ErrorCode::BadRequest, error))
 }
 
 async fn append(State(served): State<Served>, body: Bytes) -> Response {
     match wire::decode(body) {
-        Ok(request) => answer(served.raft.append_entries(request).await),
-        Err(error) => refuse(ErrorCode::BadRequest, error),
+        Ok(request) => respond(served.raft.append_entries(request).await),
+        Err(error) => reject(ErrorCode::BadRequest, error),
     }
 }
 
 async fn vote(State(served): State<Served>, body: Bytes) -> Response {
     match read::<VoteRequest<Types>>(&body) {
-        Ok(request) => answer(served.raft.vote(request).await),
-        Err(refusal) => refusal,
+        Ok(request) => respond(served.raft.vote(request).await),
+        Err(rejection) => rejection,
     }
 }
 
 async fn pre_vote(State(served): State<Served>, body: Bytes) -> Response {
     match read::<VoteRequest<Types>>(&body) {
-        Ok(request) => answer(served.raft.pre_vote(request).await),
-        Err(refusal) => refusal,
+        Ok(request) => respond(served.raft.pre_vote(request).await),
+        Err(rejection) => rejection,
     }
 }
 
 async fn transfer(State(served): State<Served>, body: Bytes) -> Response {
     match read::<TransferLeaderRequest<Types>>(&body) {
-        Ok(request) => answer(served.raft.handle_transfer_leader(request).await),
-        Err(refusal) => refusal,
+        Ok(request) => respond(served.raft.handle_transfer_leader(request).await),
+        Err(rejection) => rejection,
     }
 }
 
@@ -94,11 +94,11 @@ async fn install(State(served): State<Served>, headers: HeaderMap, body: Body) -
     let vote =
         headers.get(network::VOTE_HEADER).and_then(|value| serde_json::from_slice::<Vote>(value.as_bytes()).ok());
     let Some(vote) = vote else {
-        return refuse(ErrorCode::BadRequest, format!("the header {} is missing or unreadable", network::VOTE_HEADER));
+        return reject(ErrorCode::BadRequest, format!("the header {} is missing or unreadable", network::VOTE_HEADER));
     };
     let (file, path) = match snapshot::temporary(&served.snapshots) {
         Ok(temporary) => temporary,
-        Err(error) => return refuse(ErrorCode::Unavailable, error),
+        Err(error) => return reject(ErrorCode::Unavailable, error),
     };
     let result = receive(&served, vote, file, path.clone(), body).await;
     // The file has either been renamed or is no longer needed.
@@ -109,7 +109,7 @@ async fn install(State(served): State<Served>, headers: HeaderMap, body: Body) -
     }
     match result {
         Ok(response) => response,
-        Err(error) => refuse(ErrorCode::Unavailable, error),
+        Err(error) => reject(ErrorCode::Unavailable, error),
     }
 }
 
@@ -123,5 +123,5 @@ async fn receive(served: &Served, vote: Vote, file: std::fs::File, path: PathBuf
     drop(file);
     let (meta, snapshot) =
         tokio::task::spawn_blocking(move || snapshot::received(&path)).await.map_err(io::Error::other)??;
-    Ok(answer(served.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await))
+    Ok(respond(served.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await))
 }

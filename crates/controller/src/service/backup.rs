@@ -10,7 +10,7 @@ use super::{Context, Failure, hosts};
 use crate::recovery::document;
 
 /// The timeout for a host to remove its records.
-const CONFIRM: Duration = Duration::from_secs(30);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn backup(context: &Context) -> Result<ClusterBackup, Failure> {
     let state = context.read().await?;
@@ -23,8 +23,8 @@ pub async fn confirm_upgrade(context: &Context) -> Result<Vec<ConfirmedView>, Fa
     let state = context.read().await?;
     let path = routes::HOST_CONFIRM_UPGRADE.path;
     let asked = state.nodes.values().map(|node| async {
-        let answer = hosts::call::<bool>(context, node, (http::Method::POST, path), CONFIRM).await;
-        let (removed, problem) = match answer {
+        let response = hosts::call::<bool>(context, node, (http::Method::POST, path), CONFIRM_TIMEOUT).await;
+        let (removed, problem) = match response {
             Ok(removed) => (Some(removed), None),
             Err(failure) => (None, Some(failure.0.message)),
         };

@@ -19,9 +19,9 @@ use super::sharing::is_available;
 use super::{Context, Failure};
 
 /// How long a build host may access the images that it builds with.
-const LENT: Duration = Duration::from_secs(60 * 60);
+const LEASE_DURATION: Duration = Duration::from_secs(60 * 60);
 /// How long to wait for a host to report an image that it has just received.
-const REPORTED: Duration = Duration::from_secs(3);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 pub async fn kept(context: &Context, body: KeptImagesRequest) -> Result<Vec<KeptImageView>, Failure> {
     context.store.read_barrier().await?;
     let view = |state: &Planned, reference: &String| {
@@ -33,7 +33,7 @@ pub async fn kept(context: &Context, body: KeptImagesRequest) -> Result<Vec<Kept
     let mut states = context.store.watch();
     let all = states.wait_for(|state| views(state).iter().all(|image| image.available));
     // On timeout, some images are reported as unavailable.
-    let _ = tokio::time::timeout(REPORTED, all).await;
+    let _ = tokio::time::timeout(REPORT_TIMEOUT, all).await;
     Ok(views(&context.store.state()))
 }
 
@@ -51,8 +51,8 @@ async fn lend(context: &Context, node: NodeId, build: &BuildImageRequest) -> Res
     let listed = named.iter().filter_map(|image| state.images.manifests.get(image));
     let listed = listed.flat_map(|index| index.summary.manifests.iter().cloned());
     let images: BTreeSet<Digest> = listed.chain(named.iter().cloned()).filter(lacks).collect();
-    if !images.is_empty() && state.controllers_know(KEEPS_IMAGES) {
-        let until = Timestamp(context.store.time().0.saturating_add(Milliseconds::from(LENT).0));
+    if !images.is_empty() && state.controllers_support(KEEPS_IMAGES) {
+        let until = Timestamp(context.store.time().0.saturating_add(Milliseconds::from(LEASE_DURATION).0));
         context.propose(Command::LendImages { node, images, until }).await?;
     }
     Ok(())

@@ -10,7 +10,7 @@ use stack_model::{RegistryCredential, ServiceName, ServiceSpec, StackName, Stack
 use stack_planner::{Applied, Change, Command, Plan, Rejected, State};
 
 use super::stacks::same_name;
-use super::{Context, Deadline, Failure, cluster, images, plan_view, written};
+use super::{Context, Deadline, Failure, cluster, images, preview, written};
 
 /// Creates, changes or removes one service. The other services of `spec` must be as they are stored.
 pub async fn edit(
@@ -22,7 +22,7 @@ pub async fn edit(
     same_name(&name, &body.spec)?;
     let state = context.read().await?;
     let EditStackRequest { spec, expected_revision, service, force } = body;
-    let present = plan_view::revision(&state, &name);
+    let present = preview::revision(&state, &name);
     if present != expected_revision {
         return Err(Rejected::Conflict { stack: name, expected: expected_revision, present }.into());
     }
@@ -48,7 +48,7 @@ struct Edit {
 
 impl Edit {
     fn into_command(self, state: &State) -> Command {
-        let expected_revision = plan_view::revision(state, &self.spec.name);
+        let expected_revision = preview::revision(state, &self.spec.name);
         Command::EditStack { spec: Box::new(self.spec), expected_revision, service: self.service, force: self.force }
     }
 }
@@ -61,7 +61,7 @@ async fn commit(context: &Context, state: &State, mut edit: Edit, deadline: Dead
     tracing::info!(service = edit.service.as_ref().map(ServiceName::as_str), force = edit.force, "edit");
     let applied = context.propose(edit.into_command(state)).await?;
     // A new stamp alone does not change the stack.
-    let changed = applied.changed && applied.revision != plan_view::revision(state, &name);
+    let changed = applied.changed && applied.revision != preview::revision(state, &name);
     Ok(Written { revision: applied.revision, changed })
 }
 
@@ -98,7 +98,7 @@ pub async fn update_service<E>(
         }
         let outcome = commit(context, &state, edit, update.deadline).await;
         let is_conflict = outcome.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Conflict);
-        let revision = |state: &State| plan_view::revision(state, update.stack);
+        let revision = |state: &State| preview::revision(state, update.stack);
         if !is_conflict || update.deadline.has_passed() || revision(&*context.read().await?) == revision(&state) {
             return outcome.map(Ok);
         }

@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 use super::{Context, Failure, admission, views};
 use crate::identity::authority;
 use crate::identity::token::{JoinToken, same_token};
-use crate::identity::{Authority, Subject};
+use crate::identity::{CertificateAuthority, Subject};
 
 fn identity(context: &Context) -> Result<ClusterIdentity, Failure> {
     let state = context.store.state();
@@ -20,12 +20,12 @@ fn identity(context: &Context) -> Result<ClusterIdentity, Failure> {
     })
 }
 
-fn authority_of(identity: &ClusterIdentity) -> Result<Authority, Failure> {
-    Ok(Authority::load(&identity.ca_certificate, &identity.ca_key.0, &identity.cluster_id)?)
+fn authority_of(identity: &ClusterIdentity) -> Result<CertificateAuthority, Failure> {
+    Ok(CertificateAuthority::load(&identity.ca_certificate, &identity.ca_key.0, &identity.cluster_id)?)
 }
 
 fn life(context: &Context) -> time::Duration {
-    time::Duration::try_from(context.store.tuning().certificate_life).unwrap_or(time::Duration::days(90))
+    time::Duration::try_from(context.store.tuning().certificate_lifetime).unwrap_or(time::Duration::days(90))
 }
 
 pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, Failure> {
@@ -147,8 +147,8 @@ pub async fn rotate(context: &Context, role: String) -> Result<TokensView, Failu
             return Err(Failure::new(ErrorCode::BadRequest, message));
         }
     };
-    let authority = authority_of(&identity(context)?)?;
-    let token = Secret(JoinToken::new(authority.certificate(), rand::rng().random()).reveal());
+    let ca = authority_of(&identity(context)?)?;
+    let token = Secret(JoinToken::new(ca.certificate(), rand::rng().random()).reveal());
     context.propose(Command::RotateToken { role, token }).await?;
     tokens_now(context)
 }

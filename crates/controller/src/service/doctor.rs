@@ -16,19 +16,19 @@ use crate::mesh::with_request_id;
 use crate::store::{clock, now};
 
 /// The checks take about three seconds.
-const ASK: Duration = Duration::from_secs(20);
+const HOST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The clock skew above which logs and `--since` become confusing.
-const CLOCKS_DIFFER: u64 = 1_000;
+const SKEW_WARNING: u64 = 1_000;
 /// The clock skew above which new certificates may not be valid yet, despite being backdated.
-const CLOCKS_ARE_WRONG: u64 = 4 * 60 * 1_000;
+const SKEW_FAILURE: u64 = 4 * 60 * 1_000;
 /// A host's response, with its arrival time on this controller's clock.
-type Answer = Result<(HostExamination, Timestamp), String>;
+type HostResponse = Result<(HostExamination, Timestamp), String>;
 
 pub async fn examine(context: &Context) -> Result<ExaminationView, Failure> {
     let state = context.read().await?;
     let is_controller = |node: &Node| state.controllers.contains_key(&node.id);
     // Without quorum, readiness is unknown, so query all hosts.
-    let is_old = context.store.reads_old();
+    let is_old = context.store.allows_stale_reads();
     let ready: Vec<&Node> = state.nodes.values().filter(|node| is_old || node.readiness == Readiness::Ready).collect();
     let hosts: Vec<ExaminedHost> = ready
         .iter()
@@ -37,7 +37,7 @@ pub async fn examine(context: &Context) -> Result<ExaminationView, Failure> {
     let question = ExamineRequest { nonce: rand::rng().random(), hosts };
     let body = serde_json::to_vec(&question)
         .map_err(|error| Failure::new(ErrorCode::Internal, format!("cannot serialize the request: {error}")))?;
-    let answers = join_all(ready.iter().map(|node| {
+    let responses = join_all(ready.iter().map(|node| {
         let (body, request) = (body.clone(), &context.request_id);
         let mesh = context.store.mesh();
         async move {
@@ -45,17 +45,17 @@ pub async fn examine(context: &Context) -> Result<ExaminationView, Failure> {
             headers.insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
             let target = (node.id, node.address);
             let path = routes::HOST_EXAMINE.path;
-            let answer = match mesh.post(target, path, headers, body.into(), ASK).await {
+            let response = match mesh.post(target, path, headers, body.into(), HOST_TIMEOUT).await {
                 Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
                 Err(error) => Err(stack_api::error::full_text(&error)),
             };
-            (node.id, answer.map(|answer| (answer, now())))
+            (node.id, response.map(|response| (response, now())))
         }
     }));
-    let answers: BTreeMap<NodeId, Answer> = answers.await.into_iter().collect();
+    let responses: BTreeMap<NodeId, HostResponse> = responses.await.into_iter().collect();
     let mut nodes: Vec<&Node> = state.nodes.values().collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    let mut view = put_together(&nodes, &is_controller, &answers, !is_old);
+    let mut view = combine(&nodes, &is_controller, &responses, !is_old);
     for (examined, node) in view.nodes.iter_mut().zip(&nodes) {
         examined.findings.extend(doctor_volumes::of_node(&state, node, context.store.time()));
         if node.id == context.store.node() {
@@ -67,19 +67,19 @@ pub async fn examine(context: &Context) -> Result<ExaminationView, Failure> {
 
 /// Pure. Combines the hosts' responses into findings for every node and connection. `all_are_heard` is true if the
 /// leader receives heartbeats from every queried host.
-fn put_together(
+fn combine(
     nodes: &[&Node],
     is_controller: &dyn Fn(&Node) -> bool,
-    answers: &BTreeMap<NodeId, Answer>,
+    responses: &BTreeMap<NodeId, HostResponse>,
     all_are_heard: bool,
 ) -> ExaminationView {
     let mut view = ExaminationView { nodes: Vec::new(), paths: Vec::new() };
     // This controller's own clock may be the wrong one.
     let ahead =
-        |(answer, at): &(HostExamination, Timestamp)| answer.clock_milliseconds.cast_signed() - at.0.cast_signed();
-    let clocks = clock::usual(answers.values().flatten().map(ahead));
+        |(response, at): &(HostExamination, Timestamp)| response.clock_milliseconds.cast_signed() - at.0.cast_signed();
+    let clocks = clock::usual(responses.values().flatten().map(ahead));
     for node in nodes {
-        let findings = match answers.get(&node.id) {
+        let findings = match responses.get(&node.id) {
             None => vec![Finding::of(
                 "node",
                 Verdict::Failure,
@@ -99,17 +99,17 @@ fn put_together(
                     Finding::of("node", Verdict::Failure, text, format!("check that the host is up; {port}"))
                 }]
             }
-            Some(Ok((answer, at))) => {
-                let mut findings = answer.findings.clone();
-                findings.extend(of_clock(answer.clock_milliseconds, at.0.saturating_add_signed(clocks)));
+            Some(Ok((response, at))) => {
+                let mut findings = response.findings.clone();
+                findings.extend(of_clock(response.clock_milliseconds, at.0.saturating_add_signed(clocks)));
                 findings
             }
         };
         view.nodes.push(ExaminedNode { name: node.name.clone(), address: node.address, findings });
     }
     let examined = || {
-        nodes.iter().filter_map(|node| match answers.get(&node.id) {
-            Some(Ok((answer, _))) => Some((*node, answer)),
+        nodes.iter().filter_map(|node| match responses.get(&node.id) {
+            Some(Ok((response, _))) => Some((*node, response)),
             Some(Err(_)) | None => None,
         })
     };
@@ -130,11 +130,11 @@ fn put_together(
 /// A finding for a clock that disagrees with most others.
 fn of_clock(theirs: u64, ours: u64) -> Option<Finding> {
     let apart = theirs.abs_diff(ours);
-    if apart <= CLOCKS_DIFFER {
+    if apart <= SKEW_WARNING {
         return None;
     }
     let direction = if theirs > ours { "ahead of" } else { "behind" };
-    let verdict = if apart > CLOCKS_ARE_WRONG { Verdict::Failure } else { Verdict::Warning };
+    let verdict = if apart > SKEW_FAILURE { Verdict::Failure } else { Verdict::Warning };
     #[allow(clippy::cast_precision_loss, reason = "only for display")]
     let text = format!("its clock is {:.1} s {direction} most others", apart as f64 / 1000.0);
     Some(Finding::of("clock", verdict, text, "run a time service on every host: systemd-timesyncd, chrony"))
@@ -165,7 +165,7 @@ fn connection(to: &Node, by_sender: &HostExamination) -> Finding {
 fn packets(from: &Node, to: &Node, by_receiver: &HostExamination) -> Finding {
     let port = by_receiver.data_port;
     let subject = "networks";
-    let Some(heard) = by_receiver.heard.iter().find(|heard| heard.node == from.id) else {
+    let Some(received) = by_receiver.heard.iter().find(|received| received.node == from.id) else {
         return Finding::of(
             subject,
             Verdict::Failure,
@@ -173,19 +173,19 @@ fn packets(from: &Node, to: &Node, by_receiver: &HostExamination) -> Finding {
             format!("open UDP port {port} on {} for {} ({})", to.name, from.name, from.address.ip()),
         );
     };
-    if heard.largest >= heard.largest_sent {
-        return Finding::fine(subject, format!("packets of {} bytes arrive at UDP port {port}", heard.largest));
+    if received.largest >= received.largest_sent {
+        return Finding::fine(subject, format!("packets of {} bytes arrive at UDP port {port}", received.largest));
     }
     let text = format!(
         "packets of {} bytes arrive at UDP port {port}, but larger ones up to {} do not",
-        heard.largest, heard.largest_sent
+        received.largest, received.largest_sent
     );
     let remedy = format!(
         "set the MTU of the interfaces of {} and {} to {}, or that of each network to at most {}",
         from.name,
         to.name,
-        heard.largest,
-        heard.largest.saturating_sub(by_receiver.overhead)
+        received.largest,
+        received.largest.saturating_sub(by_receiver.overhead)
     );
     Finding::of(subject, Verdict::Failure, text, remedy)
 }
@@ -211,7 +211,7 @@ mod tests {
         serde_json::from_value(node).unwrap()
     }
 
-    fn answer(others: &[u8]) -> HostExamination {
+    fn respond(others: &[u8]) -> HostExamination {
         let id = |number: &u8| NodeId::from_bits(u128::from(*number));
         HostExamination {
             clock_milliseconds: 1_000_000,
@@ -241,12 +241,12 @@ mod tests {
         let nodes = [node(1, NodeRole::Controller), node(2, NodeRole::Worker), node(3, NodeRole::Worker)];
         let all: Vec<&Node> = nodes.iter().collect();
         let at = Timestamp(1_000_400);
-        let answers: BTreeMap<NodeId, Answer> = nodes
+        let responses: BTreeMap<NodeId, HostResponse> = nodes
             .iter()
             .zip([&[2, 3][..], &[1, 3], &[1, 2]])
-            .map(|(node, others)| (node.id, Ok((answer(others), at))))
+            .map(|(node, others)| (node.id, Ok((respond(others), at))))
             .collect();
-        let view = put_together(&all, &|node| node.role == NodeRole::Controller, &answers, true);
+        let view = combine(&all, &|node| node.role == NodeRole::Controller, &responses, true);
         assert_eq!(view.verdict(), Verdict::Fine, "{:?}", bad(&view));
         let control = view.paths.iter().filter(|path| path.finding.subject == "control").count();
         assert_eq!((view.paths.len(), control), (6 + 4, 4));
@@ -256,17 +256,17 @@ mod tests {
     fn a_wrong_clock_is_reported_even_on_the_querying_controller() {
         let nodes = [1, 2, 3].map(|number| node(number, NodeRole::Controller));
         let all: Vec<&Node> = nodes.iter().collect();
-        let answers: BTreeMap<NodeId, Answer> = nodes
+        let responses: BTreeMap<NodeId, HostResponse> = nodes
             .iter()
             .zip([0, 180_000, 180_000])
             .map(|(node, behind)| {
-                let mut answer = answer(&[1, 2, 3]);
-                let at = Timestamp(answer.clock_milliseconds + 200_000);
-                answer.clock_milliseconds = at.0 - behind;
-                (node.id, Ok((answer, at)))
+                let mut response = respond(&[1, 2, 3]);
+                let at = Timestamp(response.clock_milliseconds + 200_000);
+                response.clock_milliseconds = at.0 - behind;
+                (node.id, Ok((response, at)))
             })
             .collect();
-        let view = put_together(&all, &|_| true, &answers, true);
+        let view = combine(&all, &|_| true, &responses, true);
         let wrong: Vec<&str> = view
             .nodes
             .iter()
@@ -286,17 +286,17 @@ mod tests {
         ];
         let all: Vec<&Node> = nodes.iter().collect();
         let at = Timestamp(1_000_000);
-        let mut first = answer(&[2]);
+        let mut first = respond(&[2]);
         first.reached[0].failure = Some("connection refused".to_owned());
-        let mut second = answer(&[1]);
+        let mut second = respond(&[1]);
         second.heard[0].largest = 1400;
         second.clock_milliseconds += 5_000;
-        let answers: BTreeMap<NodeId, Answer> = BTreeMap::from([
+        let responses: BTreeMap<NodeId, HostResponse> = BTreeMap::from([
             (nodes[0].id, Ok((HostExamination { heard: Vec::new(), ..first }, at))),
             (nodes[1].id, Ok((second, at))),
             (nodes[2].id, Err("no route to host".to_owned())),
         ]);
-        let view = put_together(&all, &|node| node.role == NodeRole::Controller, &answers, true);
+        let view = combine(&all, &|node| node.role == NodeRole::Controller, &responses, true);
         insta::assert_debug_snapshot!(bad(&view));
     }
 }

@@ -131,7 +131,7 @@ impl From<IssueError> for Failure {
     fn from(error: IssueError) -> Self {
         let code = match &error {
             IssueError::Request(_) | IssueError::Name { .. } => ErrorCode::BadRequest,
-            IssueError::Authority(_) | IssueError::Sign(_) => ErrorCode::Internal,
+            IssueError::CertificateAuthority(_) | IssueError::Sign(_) => ErrorCode::Internal,
         };
         Self::new(code, error.to_string())
     }

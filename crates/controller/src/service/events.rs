@@ -17,7 +17,7 @@ use super::{Context, Failure};
 use crate::control::events::Recent;
 
 /// The interval of empty keepalive lines while there are no events.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 struct Reader {
     recent: Arc<Recent>,
@@ -51,7 +51,7 @@ impl Reader {
             if !self.query.follow {
                 return None;
             }
-            match tokio::time::timeout(SIGN_OF_LIFE, self.news.changed()).await {
+            match tokio::time::timeout(KEEPALIVE_INTERVAL, self.news.changed()).await {
                 Ok(changed) => changed.ok()?,
                 Err(_) => return Some(Bytes::from_static(b"\n")),
             }

@@ -40,7 +40,7 @@ fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u
             Err(missing(format!("there is no service `{name}/{service}`")))
         }
         (Some(service), None) => stack
-            .with_former_service(service)
+            .with_previous_service(service)
             .ok_or_else(|| missing(format!("there is no previous version of `{name}/{service}` in the history"))),
         (None, to) => {
             let found = stack.version(to).map(|(revision, spec)| (revision, spec.clone()));

@@ -19,7 +19,7 @@ use super::{Context, Deadline, Failure};
 use crate::mesh::with_request_id;
 
 /// The timeout for a host to list its images.
-const ASK_HOST: Duration = Duration::from_secs(3);
+const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An error resolving an image name.
 #[derive(Debug, thiserror::Error)]
@@ -121,18 +121,18 @@ fn mirrored(state: &State, reference: &str) -> Option<Digest> {
 
 /// The source that determines what an image name resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Authority {
+enum Resolver {
     /// The hosts have it under that name, with this digest.
     Hosts(Digest),
     /// Its registry, with a fallback in case that is unreachable.
-    Registry { otherwise: Option<Otherwise> },
+    Registry { otherwise: Option<Fallback> },
     /// None: the registry may not be queried, and no host has it.
     Nobody,
 }
 
 /// The fallback digest for a name whose registry is unreachable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Otherwise {
+enum Fallback {
     /// The digest that the stack currently runs.
     Deployed(Digest),
     /// The digest that hosts have.
@@ -144,7 +144,7 @@ enum Otherwise {
 /// `found` is what the hosts have under the name. By default a loaded image resolves to itself and any other through
 /// its registry; `always` uses only the registry, and `never` only the hosts. If several results are valid, the
 /// deployed one wins, so that redeploying changes nothing.
-fn authority(policy: PullPolicy, found: &[ImageView], deployed: Option<&Digest>) -> Authority {
+fn authority(policy: PullPolicy, found: &[ImageView], deployed: Option<&Digest>) -> Resolver {
     let choose = |images: &mut dyn Iterator<Item = &ImageView>| {
         let mut digests: Vec<&Digest> = images.map(|image| &image.digest).collect();
         digests.sort();
@@ -154,13 +154,13 @@ fn authority(policy: PullPolicy, found: &[ImageView], deployed: Option<&Digest>)
     let loaded = choose(&mut found.iter().filter(|image| image.origin != "registry"));
     let any = choose(&mut found.iter());
     match (policy, loaded) {
-        (PullPolicy::Always, _) => Authority::Registry { otherwise: None },
-        (PullPolicy::Missing | PullPolicy::Never, Some(loaded)) => Authority::Hosts(loaded),
+        (PullPolicy::Always, _) => Resolver::Registry { otherwise: None },
+        (PullPolicy::Missing | PullPolicy::Never, Some(loaded)) => Resolver::Hosts(loaded),
         (PullPolicy::Missing, None) => {
-            let deployed = deployed.cloned().map(Otherwise::Deployed);
-            Authority::Registry { otherwise: deployed.or(any.map(Otherwise::Hosts)) }
+            let deployed = deployed.cloned().map(Fallback::Deployed);
+            Resolver::Registry { otherwise: deployed.or(any.map(Fallback::Hosts)) }
         }
-        (PullPolicy::Never, None) => any.map_or(Authority::Nobody, Authority::Hosts),
+        (PullPolicy::Never, None) => any.map_or(Resolver::Nobody, Resolver::Hosts),
     }
 }
 
@@ -179,7 +179,7 @@ fn deployed(state: &State, stack: &StackName) -> BTreeMap<String, Digest> {
 }
 
 /// The number of concurrent lookups.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_LOOKUPS: usize = 8;
 
 /// Resolves the digests of all of a stack's images according to their pull policies.
 pub(super) async fn pin(
@@ -195,19 +195,20 @@ pub(super) async fn pin(
         let policy = service.container.pull_policy;
         service.container.images().map(|image| (image.reference.clone(), policy)).collect()
     };
-    let wanted: BTreeSet<(String, PullPolicy)> = spec.services.values().flat_map(keys).collect();
-    let questions = wanted.into_iter().map(|(reference, policy)| {
+    let desired: BTreeSet<(String, PullPolicy)> = spec.services.values().flat_map(keys).collect();
+    let questions = desired.into_iter().map(|(reference, policy)| {
         let deployed = deployed.get(&reference);
         async move {
-            let answer = resolve(context, state, (&reference, policy), deployed, deadline).await?;
-            Ok::<_, Failure>(((reference, policy), answer))
+            let response = resolve(context, state, (&reference, policy), deployed, deadline).await?;
+            Ok::<_, Failure>(((reference, policy), response))
         }
     });
-    let resolved: BTreeMap<_, ResolvedImage> = futures::stream::iter(questions).buffered(AT_ONCE).try_collect().await?;
+    let resolved: BTreeMap<_, ResolvedImage> =
+        futures::stream::iter(questions).buffered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
     for service in spec.services.values_mut() {
         let policy = service.container.pull_policy;
         for image in service.container.images_mut() {
-            image.digest = resolved.get(&(image.reference.clone(), policy)).map(|answer| answer.digest.clone());
+            image.digest = resolved.get(&(image.reference.clone(), policy)).map(|response| response.digest.clone());
         }
     }
     let mut images: Vec<ResolvedImage> = resolved.into_values().collect();
@@ -250,15 +251,15 @@ async fn resolve(
     deployed: Option<&Digest>,
     deadline: Deadline,
 ) -> Result<ResolvedImage, Failure> {
-    let answer = |digest, source| ResolvedImage { reference: reference.to_owned(), digest, source, warning: None };
+    let response = |digest, source| ResolvedImage { reference: reference.to_owned(), digest, source, warning: None };
     if let Some(digest) = digest_in(reference) {
-        return Ok(answer(digest, ImageSource::Reference));
+        return Ok(response(digest, ImageSource::Reference));
     }
     // Every host can fetch it from the hosts that store it.
     let everywhere = |digest| {
         let all = state.nodes.values().filter(|node| node.readiness == Readiness::Ready).count();
         let all = u32::try_from(all).unwrap_or(u32::MAX);
-        answer(digest, ImageSource::Loaded { nodes: all, asked: all })
+        response(digest, ImageSource::Loaded { nodes: all, asked: all })
     };
     let kept = kept(state, reference);
     let is_kept = kept.is_some();
@@ -273,15 +274,15 @@ async fn resolve(
     let on_hosts = |digest: Digest| {
         let nodes = found.iter().filter(|image| image.digest == digest).count();
         let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
-        answer(digest, ImageSource::Loaded { nodes, asked })
+        response(digest, ImageSource::Loaded { nodes, asked })
     };
     let otherwise = match authority(policy, &found, deployed) {
-        Authority::Hosts(digest) => return Ok(ResolvedImage { warning, ..on_hosts(digest) }),
+        Resolver::Hosts(digest) => return Ok(ResolvedImage { warning, ..on_hosts(digest) }),
         // Fall back to the cluster's own registry.
-        Authority::Registry { otherwise } => {
-            otherwise.or(kept.or_else(|| mirrored(state, reference)).map(Otherwise::Kept))
+        Resolver::Registry { otherwise } => {
+            otherwise.or(kept.or_else(|| mirrored(state, reference)).map(Fallback::Kept))
         }
-        Authority::Nobody => {
+        Resolver::Nobody => {
             return Err(ResolveImageError {
                 reference: reference.to_owned(),
                 reason: format!("none of {asked} hosts has it loaded, but its pull policy is `never`"),
@@ -292,7 +293,7 @@ async fn resolve(
     };
     let credential = state.registry_credential(reference);
     match (in_time(reference, deadline, context.resolver.resolve(reference, credential)).await, otherwise) {
-        (Ok(digest), _) => Ok(answer(digest, ImageSource::Registry)),
+        (Ok(digest), _) => Ok(response(digest, ImageSource::Registry)),
         // An outage is temporary, but an expired login is not, and every deploy would silently use the old image.
         (Err(error), _) if error.login_failed && !is_kept => Err(Failure::from(error).with_hint(format!(
             "renew the login with `stack registry login {}`; `pull_policy: never` uses the image that the hosts have",
@@ -301,9 +302,9 @@ async fn resolve(
         (Err(error), Some(otherwise)) => {
             tracing::warn!(reference, reason = %error, "the registry is unreachable: using the known digest of the image");
             let known = match otherwise {
-                Otherwise::Deployed(digest) => answer(digest, ImageSource::Deployed),
-                Otherwise::Hosts(digest) => on_hosts(digest),
-                Otherwise::Kept(digest) => everywhere(digest),
+                Fallback::Deployed(digest) => response(digest, ImageSource::Deployed),
+                Fallback::Hosts(digest) => on_hosts(digest),
+                Fallback::Kept(digest) => everywhere(digest),
             };
             let warning = (!is_kept).then(|| format!("using the last known version: {}", error.reason));
             Ok(ResolvedImage { warning, ..known })
@@ -316,10 +317,10 @@ async fn resolve(
 async fn in_time(
     reference: &str,
     deadline: Deadline,
-    answer: BoxFuture<'_, Result<Digest, ResolveImageError>>,
+    response: BoxFuture<'_, Result<Digest, ResolveImageError>>,
 ) -> Result<Digest, ResolveImageError> {
-    let Some(at) = deadline.0 else { return answer.await };
-    tokio::time::timeout_at(at, answer).await.unwrap_or_else(|_| {
+    let Some(at) = deadline.0 else { return response.await };
+    tokio::time::timeout_at(at, response).await.unwrap_or_else(|_| {
         let registry = registry_of(reference);
         let reason = format!("its registry, {registry}, did not respond within the command's timeout");
         Err(ResolveImageError { reference: reference.to_owned(), reason, login_failed: false })
@@ -328,7 +329,7 @@ async fn in_time(
 
 /// The number of hosts queried, and the responses of those that have the image.
 async fn ask_hosts(context: &Context, state: &State, reference: &str, deadline: Deadline) -> (u32, Vec<ImageView>) {
-    let timeout = deadline.first_step(ASK_HOST);
+    let timeout = deadline.first_step(HOST_TIMEOUT);
     let query = ImageQuery { reference: reference.to_owned() };
     let ask = |node: &Node| {
         let target = (node.id, node.address);
@@ -347,8 +348,8 @@ async fn ask_hosts(context: &Context, state: &State, reference: &str, deadline: 
     let mut questions: FuturesUnordered<_> = ready.map(ask).collect();
     let asked = u32::try_from(questions.len()).unwrap_or(u32::MAX);
     let mut found = Vec::new();
-    while let Some(answer) = questions.next().await {
-        found.extend(answer);
+    while let Some(response) = questions.next().await {
+        found.extend(response);
     }
     found.sort_by(|one, other| one.digest.cmp(&other.digest));
     (asked, found)
@@ -373,22 +374,22 @@ mod tests {
     #[test]
     fn the_pull_policy_selects_the_source() {
         let (pulled, loaded) = (on_a_host("a", "registry"), on_a_host("b", "loaded"));
-        let hosts = |image: &ImageView| Authority::Hosts(image.digest.clone());
+        let hosts = |image: &ImageView| Resolver::Hosts(image.digest.clone());
         let both = [pulled.clone(), loaded.clone()];
         let only_pulled = std::slice::from_ref(&pulled);
 
         assert_eq!(authority(PullPolicy::Missing, &both, None), hosts(&loaded));
-        let otherwise = Some(Otherwise::Hosts(pulled.digest.clone()));
-        assert_eq!(authority(PullPolicy::Missing, only_pulled, None), Authority::Registry { otherwise });
-        assert_eq!(authority(PullPolicy::Missing, &[], None), Authority::Registry { otherwise: None });
+        let otherwise = Some(Fallback::Hosts(pulled.digest.clone()));
+        assert_eq!(authority(PullPolicy::Missing, only_pulled, None), Resolver::Registry { otherwise });
+        assert_eq!(authority(PullPolicy::Missing, &[], None), Resolver::Registry { otherwise: None });
 
         for found in [&both[..], only_pulled, &[]] {
-            assert_eq!(authority(PullPolicy::Always, found, None), Authority::Registry { otherwise: None });
+            assert_eq!(authority(PullPolicy::Always, found, None), Resolver::Registry { otherwise: None });
         }
 
         assert_eq!(authority(PullPolicy::Never, &both, None), hosts(&loaded));
         assert_eq!(authority(PullPolicy::Never, only_pulled, None), hosts(&pulled));
-        assert_eq!(authority(PullPolicy::Never, &[], None), Authority::Nobody);
+        assert_eq!(authority(PullPolicy::Never, &[], None), Resolver::Nobody);
     }
 
     #[test]
@@ -397,19 +398,19 @@ mod tests {
         let both = [one.clone(), other.clone()];
         for kept in [&one, &other] {
             for policy in [PullPolicy::Missing, PullPolicy::Never] {
-                assert_eq!(authority(policy, &both, Some(&kept.digest)), Authority::Hosts(kept.digest.clone()));
+                assert_eq!(authority(policy, &both, Some(&kept.digest)), Resolver::Hosts(kept.digest.clone()));
             }
         }
         // Every host has a new image, so that one is used.
         let old = on_a_host("c", "loaded").digest;
         assert_eq!(
             authority(PullPolicy::Missing, std::slice::from_ref(&other), Some(&old)),
-            Authority::Hosts(other.digest.clone())
+            Resolver::Hosts(other.digest.clone())
         );
         // Hosts may have pulled another one since, for another stack.
         let pulled = on_a_host("d", "registry");
-        let otherwise = Some(Otherwise::Deployed(old.clone()));
-        assert_eq!(authority(PullPolicy::Missing, &[pulled], Some(&old)), Authority::Registry { otherwise });
+        let otherwise = Some(Fallback::Deployed(old.clone()));
+        assert_eq!(authority(PullPolicy::Missing, &[pulled], Some(&old)), Resolver::Registry { otherwise });
     }
 
     #[test]

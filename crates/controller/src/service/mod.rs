@@ -23,17 +23,17 @@ pub mod doctor;
 mod doctor_volumes;
 mod error;
 pub mod events;
-pub mod files;
 pub mod history;
 mod hosts;
 mod images;
 pub mod networks;
 pub mod nodes;
 pub mod one_off;
-mod plan_view;
+mod preview;
 pub mod proxy;
 pub mod registry;
 pub mod roles;
+pub mod secrets;
 pub mod session;
 pub mod sharing;
 pub mod shipping;
@@ -88,7 +88,7 @@ impl ServiceLayer {
     /// Reads through the result do not wait for a quorum.
     #[must_use]
     pub fn with_stale_reads(&self) -> Self {
-        Self { store: self.store.with_old_reads(), ..self.clone() }
+        Self { store: self.store.with_stale_reads(), ..self.clone() }
     }
 
     /// Begins a request. `route` names the operation, also for an adapter that does not use its path.

@@ -16,7 +16,7 @@ use stack_planner::{Command, Network, network_document};
 use super::{Context, Failure, hosts};
 
 /// The timeout for a host to report its network state.
-const ASK_HOST: Duration = Duration::from_secs(3);
+const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn list(context: &Context) -> Result<Vec<NetworkView>, Failure> {
     let state = context.read().await?;
@@ -32,9 +32,9 @@ pub async fn inspect(context: &Context, name: String) -> Result<NetworkView, Fai
     let mut view = view(&state, &name, network);
     let nodes: BTreeMap<&str, &Node> = state.nodes.values().map(|node| (node.name.as_str(), node)).collect();
     let asked = view.hosts.iter().map(|host| nodes.get(host.node.as_str()).copied());
-    let answers = join_all(asked.map(|node| ask_host(context, node))).await;
-    for (host, answer) in view.hosts.iter_mut().zip(answers) {
-        host.convergence = Some(convergence(&name, network.generation, answer));
+    let responses = join_all(asked.map(|node| ask_host(context, node))).await;
+    for (host, response) in view.hosts.iter_mut().zip(responses) {
+        host.convergence = Some(convergence(&name, network.generation, response));
     }
     Ok(view)
 }
@@ -45,16 +45,16 @@ async fn ask_host(context: &Context, node: Option<&Node>) -> Result<HostNetworks
         return Err("it is down".to_owned());
     }
     let route = (http::Method::GET, routes::HOST_NETWORKS.path);
-    hosts::call(context, node, route, ASK_HOST).await.map_err(|failure| failure.0.message)
+    hosts::call(context, node, route, HOST_TIMEOUT).await.map_err(|failure| failure.0.message)
 }
 
 /// Pure. Whether a host's response shows that it has applied a network's `generation`.
-fn convergence(name: &str, generation: u64, answer: Result<HostNetworksView, String>) -> Convergence {
-    match answer {
+fn convergence(name: &str, generation: u64, response: Result<HostNetworksView, String>) -> Convergence {
+    match response {
         Err(reason) => Convergence::Unknown { reason },
-        Ok(answer) => match answer.generations.get(name) {
-            Some(done) if *done >= generation && answer.problem.is_none() => Convergence::InForce,
-            Some(_) | None => Convergence::Behind { problem: answer.problem },
+        Ok(response) => match response.generations.get(name) {
+            Some(done) if *done >= generation && response.problem.is_none() => Convergence::InForce,
+            Some(_) | None => Convergence::Behind { problem: response.problem },
         },
     }
 }
@@ -144,11 +144,11 @@ mod tests {
 
     #[test]
     fn a_host_is_behind_until_it_applies_the_latest_generation() {
-        let answer = |done: Option<u64>, problem: Option<&str>| HostNetworksView {
+        let response = |done: Option<u64>, problem: Option<&str>| HostNetworksView {
             generations: done.map(|done| ("shop_default".to_owned(), done)).into_iter().collect(),
             problem: problem.map(str::to_owned),
         };
-        let of = |done, problem| convergence("shop_default", 7, Ok(answer(done, problem)));
+        let of = |done, problem| convergence("shop_default", 7, Ok(response(done, problem)));
         assert_eq!(of(Some(7), None), Convergence::InForce);
         assert_eq!(of(Some(8), None), Convergence::InForce);
         assert_eq!(of(Some(6), None), Convergence::Behind { problem: None });

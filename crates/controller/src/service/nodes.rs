@@ -22,7 +22,7 @@ use crate::mesh::with_request_id;
 use crate::store::membership::survives_removal;
 
 /// The timeout for notifying a removed host.
-const TOLD: Duration = Duration::from_secs(5);
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn leader(context: &Context) -> Option<NodeId> {
     context.store.leader().map(|leader| leader.node)
@@ -56,8 +56,12 @@ pub async fn remove(context: &Context, text: String, query: RemoveNodeQuery) -> 
     let removed = remove_node(context, node.id, query.force).await?;
     if state.is_up(node.id) && node.description.protocol >= LEAVES {
         let (path, target) = (routes::HOST_LEAVE.path, (node.id, node.address));
-        let told = context.store.mesh().post(target, path, with_request_id(&context.request_id), "".into(), TOLD).await;
-        if let Err(error) = told {
+        let reported = context
+            .store
+            .mesh()
+            .post(target, path, with_request_id(&context.request_id), "".into(), NOTIFY_TIMEOUT)
+            .await;
+        if let Err(error) = reported {
             tracing::warn!(node = node.name, %error, "could not notify the removed host");
         }
     }
@@ -74,7 +78,7 @@ pub async fn leave(context: &Context, body: LeavingRequest) -> Result<RemovedNod
 async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<RemovedNodeView, Failure> {
     let state = context.store.state();
     let node = find_node(&state, &id.to_string())?;
-    keep_majority(context, &state, node)?;
+    keep_quorum(context, &state, node)?;
     let Loss { volumes: lost_volumes, images: lost_images, is_unknown } = stack_planner::removal::loss(&state, id);
     if is_unknown && !force {
         let message = format!(
@@ -108,9 +112,9 @@ fn keep_data(node: &Node, volumes: &[String], images: &[String]) -> Result<(), F
 }
 
 /// Rejects the removal of a controller that is needed for quorum.
-pub(super) fn keep_majority(context: &Context, state: &stack_planner::State, node: &Node) -> Result<(), Failure> {
+pub(super) fn keep_quorum(context: &Context, state: &stack_planner::State, node: &Node) -> Result<(), Failure> {
     if let Some(controller) = state.controllers.get(&node.id) {
-        let (_, ready) = context.store.wanted_members();
+        let (_, ready) = context.store.desired_members();
         if !survives_removal(&context.store.membership(), controller.raft_id, &ready) {
             let message = format!(
                 "without `{}` the controllers would lose quorum, and the cluster could not accept changes",

@@ -21,7 +21,7 @@ use super::task_streams::{IncomingFrames, converse, opens_tasks, words};
 use super::{Context, Failure};
 
 /// Where a one-off container runs.
-struct Place<'state> {
+struct Placement<'state> {
     node: &'state Node,
     slot: Slot,
     /// The task that it shares its network namespace with.
@@ -33,32 +33,32 @@ fn place<'state>(
     state: &'state ClusterState,
     key: &ServiceKey,
     service: &Service,
-    wanted: Option<&'state Node>,
-) -> Result<Place<'state>, Failure> {
-    let refuse = |message: String| Failure::new(ErrorCode::Conflict, message);
+    desired: Option<&'state Node>,
+) -> Result<Placement<'state>, Failure> {
+    let reject = |message: String| Failure::new(ErrorCode::Conflict, message);
     let is_up = |node: NodeId| state.nodes.get(&node).is_some_and(|node| node.readiness == Readiness::Ready);
     let mut tasks: Vec<_> = state
         .tasks_of(key)
         .filter(|task| task.desired == DesiredState::Running && !task.held && is_up(task.node))
-        .filter(|task| wanted.is_none_or(|node| node.id == task.node))
+        .filter(|task| desired.is_none_or(|node| node.id == task.node))
         .collect();
     tasks.sort_by_key(|task| (task.status.phase != Phase::Running, task.slot));
-    let first = match (service.spec.mode, wanted) {
+    let first = match (service.spec.mode, desired) {
         (ServiceMode::Global, Some(node)) => Slot::Node(node.id),
         (ServiceMode::Global, None) => tasks.first().map_or(Slot::Replica(1), |task| task.slot),
         _ => Slot::Replica(1),
     };
     let slot = tasks.first().map_or(first, |task| task.slot);
-    let mut node = wanted;
+    let mut node = desired;
     for (home, volume) in volumes::needed(state, key, service, slot) {
         let found = find_node(state, &home.to_string())?;
         if let Some(other) = node.filter(|node| node.id != home) {
             let message = format!("the data of volume `{volume}` is on {}, not on {}", found.name, other.name);
-            return Err(refuse(message).with_hint("without `--node` the command runs where the data is"));
+            return Err(reject(message).with_hint("without `--node` the command runs where the data is"));
         }
         if state.volumes.get(volume.as_ref()).is_some_and(|home| home.moving.is_some()) {
             return Err(
-                refuse(format!("volume `{volume}` is moving to another host")).with_hint("try again when it has moved")
+                reject(format!("volume `{volume}` is moving to another host")).with_hint("try again when it has moved")
             );
         }
         node = Some(found);
@@ -71,10 +71,10 @@ fn place<'state>(
         nodes.filter(fits).min_by_key(|node| &node.name)
     };
     let node = node.or_else(any).ok_or_else(|| {
-        refuse(format!("no task of {key} is running, so no host can be chosen")).with_hint("specify one: `--node NODE`")
+        reject(format!("no task of {key} is running, so no host can be chosen")).with_hint("specify one: `--node NODE`")
     })?;
     if !is_up(node.id) {
-        return Err(refuse(format!("{} is down", node.name)));
+        return Err(reject(format!("{} is down", node.name)));
     }
     opens_tasks(node)?;
     let spec = &service.task_spec;
@@ -82,26 +82,26 @@ fn place<'state>(
     let closed = spec.networks.keys().find(is_closed).filter(|_| spec.container.network_mode == NetworkMode::Networks);
     let neighbour = tasks.iter().find(|task| task.node == node.id && task.status.phase == Phase::Running);
     match (closed, neighbour) {
-        (None, _) => Ok(Place { node, slot, joins: None }),
-        (Some(_), Some(task)) => Ok(Place { node, slot, joins: Some(task.id) }),
+        (None, _) => Ok(Placement { node, slot, joins: None }),
+        (Some(_), Some(task)) => Ok(Placement { node, slot, joins: Some(task.id) }),
         (Some(network), None) => {
             let message = format!(
                 "network `{network}` is not attachable, and no task of {key} runs on {} to share its address",
                 node.name
             );
-            Err(refuse(message).with_hint("set `attachable: true` for the network in the stack file, and deploy it"))
+            Err(reject(message).with_hint("set `attachable: true` for the network in the stack file, and deploy it"))
         }
     }
 }
 
 pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<RunRequest>) -> Result<Response, Failure> {
-    let (wanted, begun) = frames.begin().await?;
+    let (requested, begun) = frames.begin().await?;
     let state = context.read().await?;
-    let key = ServiceKey { stack, service: wanted.service.clone() };
+    let key = ServiceKey { stack, service: requested.service.clone() };
     let missing = || Failure::new(ErrorCode::NotFound, format!("there is no service {key}"));
     let service = state.services.get(&key).ok_or_else(missing)?;
-    let named = wanted.node.as_deref().map(|node| find_node(&state, node)).transpose()?;
-    let Place { node, slot, joins } = place(&state, &key, service, named)?;
+    let named = requested.node.as_deref().map(|node| find_node(&state, node)).transpose()?;
+    let Placement { node, slot, joins } = place(&state, &key, service, named)?;
     let spec = Arc::clone(&service.task_spec);
     let shipped = spec.container.relative_mounts.values().filter_map(|mount| Some(mount.shipped()?.image.clone()));
     let images: std::collections::BTreeSet<_> = shipped.collect();
@@ -111,7 +111,7 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
         context.propose(stack_planner::Command::LendImages { node: node.id, images, until }).await?;
     }
     let id = TaskId::from_bits(rand::rng().random());
-    let (command, entrypoint) = (words(&wanted.command), wanted.entrypoint.as_deref().unwrap_or_default());
+    let (command, entrypoint) = (words(&requested.command), requested.entrypoint.as_deref().unwrap_or_default());
     tracing::info!(service = %key, node = node.name, container = %id, command, entrypoint, "run");
     let contents = spec.files.iter().filter_map(|file| state.contents.get_key_value(&file.content));
     let contents = contents.map(|(id, content)| (id.clone(), content.clone())).collect();
@@ -134,6 +134,6 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
         request: None,
     };
     let node_name = node.name.clone();
-    let wanted = HostRunRequest { run: wanted, id, node_name, assigned, contents, credentials, joins };
-    converse(context, node, (operations::HOST_RUN, &[]), begun.with(hosts::to_json(&wanted)?.into())).await
+    let requested = HostRunRequest { run: requested, id, node_name, assigned, contents, credentials, joins };
+    converse(context, node, (operations::HOST_RUN, &[]), begun.with(hosts::to_json(&requested)?.into())).await
 }

@@ -17,9 +17,9 @@ use super::{Context, Failure};
 use crate::identity::Subject;
 
 /// A push waits this long for the copies on other hosts.
-const COPIED: Duration = Duration::from_secs(30);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub async fn answer(context: &Context, request: RegistryRequest) -> Result<RegistryAnswer, Failure> {
+pub async fn respond(context: &Context, request: RegistryRequest) -> Result<RegistryAnswer, Failure> {
     only_the_leader(context)?;
     let state = context.read().await?;
     let known = |digest: &Digest| {
@@ -40,7 +40,7 @@ pub async fn answer(context: &Context, request: RegistryRequest) -> Result<Regis
         {
             RegistryAnswer::Missing
         }
-        RegistryQuestion::Repositories { after, most } => {
+        RegistryQuestion::Repositories { after, most: max } => {
             let names: BTreeSet<String> = state
                 .images
                 .repositories
@@ -49,13 +49,13 @@ pub async fn answer(context: &Context, request: RegistryRequest) -> Result<Regis
                 .map(|name| images::path_of_name(name))
                 .collect();
             let names = names.into_iter().filter(|name| after.as_ref().is_none_or(|after| name > after));
-            RegistryAnswer::Names { names: names.take(most).collect() }
+            RegistryAnswer::Names { names: names.take(max).collect() }
         }
-        RegistryQuestion::Tags { repository, after, most } => match state.images.repositories.get(&repository) {
+        RegistryQuestion::Tags { repository, after, most: max } => match state.images.repositories.get(&repository) {
             None => RegistryAnswer::Missing,
             Some(Repository { tags, .. }) => {
                 let names = tags.keys().filter(|name| after.as_ref().is_none_or(|after| *name > after));
-                RegistryAnswer::Names { names: names.take(most).cloned().collect() }
+                RegistryAnswer::Names { names: names.take(max).cloned().collect() }
             }
         },
         RegistryQuestion::Manifest { repository, tag, digest } => {
@@ -138,10 +138,10 @@ async fn until_copied(context: &Context, digest: &Digest) {
     let copies = context.store.tuning().image_copies;
     let mut states = context.store.watch();
     let copied = states.wait_for(|state| {
-        let wanted = images::possible_copies(state, copies);
-        state.images.manifests.get(digest).is_none_or(|stored| stored.holders.len() >= wanted)
+        let desired = images::possible_copies(state, copies);
+        state.images.manifests.get(digest).is_none_or(|stored| stored.holders.len() >= desired)
     });
-    if !matches!(tokio::time::timeout(COPIED, copied).await, Ok(Ok(_))) {
+    if !matches!(tokio::time::timeout(REPLICATION_TIMEOUT, copied).await, Ok(Ok(_))) {
         tracing::warn!(%digest, "an image is on only one host so far; replication continues in the background");
     }
 }

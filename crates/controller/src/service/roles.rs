@@ -27,7 +27,7 @@ pub async fn set(context: &Context, text: String, body: SetRoleRequest) -> Resul
     let raft_id = match body.role {
         NodeRole::Controller => Some(rand::rng().random_range(1..u64::MAX)),
         NodeRole::Worker => {
-            nodes::keep_majority(context, &state, node)?;
+            nodes::keep_quorum(context, &state, node)?;
             None
         }
     };

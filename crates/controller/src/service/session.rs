@@ -176,8 +176,8 @@ pub async fn guests(context: &Context, body: GuestsRequest) -> Result<GuestsResp
     context.store.read_barrier().await?;
     context.control.heard(body.node);
     if !are_as_declared(&context.store.state(), body.node, &body.guests) {
-        let said = Said { life: body.life, sequence: body.sequence };
-        let command = Command::DeclareGuests { node: body.node, said, guests: body.guests.clone() };
+        let message = Said { life: body.life, sequence: body.sequence };
+        let command = Command::DeclareGuests { node: body.node, said: message, guests: body.guests.clone() };
         context.propose(command).await?;
     }
     Ok(GuestsResponse { guests: guest_answers(&context.store.state(), body.node, &body.guests) })

@@ -42,7 +42,7 @@ pub(super) fn is_available(state: &stack_planner::State, image: &Digest) -> bool
     has.iter().any(|node| state.nodes.get(node).is_some_and(|node| node.readiness == Readiness::Ready))
 }
 
-pub async fn answer(context: &Context, request: ImagesRequest) -> Result<ImagesAnswer, Failure> {
+pub async fn respond(context: &Context, request: ImagesRequest) -> Result<ImagesAnswer, Failure> {
     only_the_leader(context)?;
     let (node, state) = (request.node, context.store.state());
     Ok(match request.question {
@@ -93,7 +93,7 @@ pub async fn copies(context: &Context, request: CopiesRequest) -> Result<CopiesR
     context.store.read_barrier().await?;
     let node = request.node;
     let state = context.store.state();
-    if state.controllers_know(KEEPS_IMAGES) && images::is_report_news(&state, node, &request.present) {
+    if state.controllers_support(KEEPS_IMAGES) && images::report_changes_state(&state, node, &request.present) {
         let command = Command::ReportCopies { node, present: request.present.clone() };
         context.propose(command).await?;
     }

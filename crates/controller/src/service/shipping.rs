@@ -85,9 +85,9 @@ fn volume_at<'a>(container: &'a ContainerSpec, target: &str) -> Option<&'a Strin
 /// Pure. Rejects a deploy that would detach the data of an unchanged relative mount. Returns warnings about data that
 /// an edit of the stack file detaches.
 pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String>, Failure> {
-    let refuse = |message: String, hint: &str| Err(Failure::new(ErrorCode::Unprocessable, message).with_hint(hint));
+    let reject = |message: String, hint: &str| Err(Failure::new(ErrorCode::Unprocessable, message).with_hint(hint));
     if let Some((_, mount)) = spec.relative_mounts().find(|(_, mount)| mount.files == Shipment::Pending) {
-        return refuse(format!("the files of `{}` were not uploaded", mount.source), "deploy with `stack deploy`");
+        return reject(format!("the files of `{}` were not uploaded", mount.source), "deploy with `stack deploy`");
     }
     let Some(old) = state.stacks.get(&spec.name).map(|stack| &stack.spec) else {
         return Ok(unshared(state, None, spec));
@@ -99,7 +99,7 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
     for (key, RelativeMount { source, .. }) in old.relative_mounts() {
         let volume = full_name(old, key);
         if let Some(new) = keys.get(source).filter(|new| **new != key && state.volumes.contains_key(&volume)) {
-            return refuse(
+            return reject(
                 format!(
                     "the data of `{source}` is in volume {volume}, but this file maps it to {}",
                     full_name(spec, new)
@@ -117,7 +117,7 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
         for config in &before.configs {
             let mount = volume_at(after, &config.target).and_then(|key| after.relative_mounts.get(key));
             if let Some(RelativeMount { source, files: Shipment::Missing, .. }) = mount {
-                return refuse(
+                return reject(
                     format!(
                         "`{source}` does not exist, so `{name}` would get an empty directory in place of the file {}",
                         config.target
@@ -140,7 +140,7 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
             let is_below =
                 |config: &stack_model::FileReference| std::path::Path::new(&config.target).starts_with(target);
             if has_tmpfs(after, target) && after.configs.iter().any(is_below) {
-                return refuse(
+                return reject(
                     format!("`{name}` would get a tmpfs at {target} in place of its data in volume {volume}"),
                     "this version of the stack was created by an earlier release of `stack`: deploy its files with \
                      the current release",

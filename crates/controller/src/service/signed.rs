@@ -13,7 +13,7 @@ use super::{Context, Failure};
 use crate::signatures::VerifyingKey;
 
 /// The maximum number of cached verifications.
-const MOST: usize = 10_000;
+const MAX_CACHED: usize = 10_000;
 
 /// A cache of verified signatures, by image digest and key.
 #[derive(Debug, Clone, Default)]
@@ -35,7 +35,7 @@ async fn kept(context: &Context, state: &State, name: &str, image: &Digest) -> R
     };
     let mut found = Vec::new();
     if let Some(manifest) = images::tagged(state, name, &signature::signature_tag(image)) {
-        for (text, signed) in signature::signed_texts(&read(manifest, manifest).await?) {
+        for (text, signed) in signature::signed_payloads(&read(manifest, manifest).await?) {
             found.extend(signature::of_text(read(manifest, &text).await?, signed));
         }
     }
@@ -72,7 +72,7 @@ pub(super) async fn check(context: &Context, state: &State, resolved: &[Resolved
         if rules.is_empty() || rules.iter().any(|(_, rule)| is_known(&rule.key)) {
             continue;
         }
-        let refused = |reason: String| {
+        let rejected = |reason: String| {
             let names: Vec<&str> = rules.iter().map(|(name, _)| *name).collect();
             let message =
                 format!("image `{reference}` requires a signature by {} but has none: {reason}", names.join(" or "));
@@ -84,18 +84,18 @@ pub(super) async fn check(context: &Context, state: &State, resolved: &[Resolved
             true => kept(context, state, &name, digest).await,
             false => context.resolver.signatures(reference, digest, state.registry_credential(reference)).await,
         };
-        let signatures = signatures.map_err(&refused)?;
+        let signatures = signatures.map_err(&rejected)?;
         let signed = rules
             .iter()
             .find(|(_, rule)| VerifyingKey::read(&rule.key).is_ok_and(|key| key.signed(digest, &signatures)));
         let Some((_, rule)) = signed else {
-            return Err(refused(match signatures.len() {
+            return Err(rejected(match signatures.len() {
                 0 => "it is unsigned".to_owned(),
                 count => format!("its {count} signatures are by other keys or for other images"),
             }));
         };
         let mut verified = context.verified.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if verified.len() >= MOST {
+        if verified.len() >= MAX_CACHED {
             verified.clear();
         }
         verified.insert((digest.clone(), rule.key.clone()));

@@ -9,12 +9,12 @@ use stack_model::spec::{MountSource, ServiceSpec, StackSpec};
 use stack_model::{Contents, StackName};
 use stack_planner::{Command, State};
 
-use super::{Context, Deadline, Failure, files, images, plan_view, shipping, views, volume_backups};
+use super::{Context, Deadline, Failure, images, preview, secrets, shipping, views, volume_backups};
 
 /// The maximum number of attempts for a deploy that races with other deploys.
-const MOST_ATTEMPTS: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 /// The maximum long-poll duration for a status query, in milliseconds.
-const LONGEST_WAIT: u64 = 30_000;
+const MAX_WAIT: u64 = 30_000;
 
 pub(super) fn stack_name(text: Option<&str>) -> Result<Option<StackName>, Failure> {
     text.map(str::parse)
@@ -56,7 +56,7 @@ async fn prepare(
     let spec = Box::new(body.spec.clone());
     context.check(state, &Command::PutStack { spec, expected_revision: None, contents: Contents::new() })?;
     let data_warnings = shipping::check(state, &body.spec)?;
-    let contents = files::pin(state, &mut body.spec, std::mem::take(&mut body.contents))?;
+    let contents = secrets::pin(state, &mut body.spec, std::mem::take(&mut body.contents))?;
     volume_backups::check_targets(context, state, &body.spec, &contents).await?;
     Ok((contents, data_warnings))
 }
@@ -81,7 +81,7 @@ pub async fn deploy(
     // Only services with bind mounts can produce notes.
     let preview =
         spec.services.values().any(is_mounted).then(|| {
-            plan_view::dry_run(&state, context.store.time(), (*spec).clone(), None, contents.clone(), Vec::new())
+            preview::dry_run(&state, context.store.time(), (*spec).clone(), None, contents.clone(), Vec::new())
         });
     // Repeat the origin check if a concurrent deploy changed the stack.
     let origin = body.origin.as_ref();
@@ -93,13 +93,13 @@ pub async fn deploy(
         let mut expected_revision = body.expected_revision;
         if let Some(origin) = judged {
             stack_planner::origin::judge(&state, &spec, origin)?;
-            expected_revision = Some(plan_view::revision(&state, &name));
+            expected_revision = Some(preview::revision(&state, &name));
         }
         let command = Command::PutStack { spec: spec.clone(), expected_revision, contents: contents.clone() };
         let outcome = context.propose_with_origin(command, origin).await;
         let is_conflict = outcome.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Conflict);
-        let may_retry = is_conflict && judged.is_some() && attempts < MOST_ATTEMPTS;
-        if !may_retry || Some(plan_view::revision(&*context.read().await?, &name)) == expected_revision {
+        let may_retry = is_conflict && judged.is_some() && attempts < MAX_ATTEMPTS;
+        if !may_retry || Some(preview::revision(&*context.read().await?, &name)) == expected_revision {
             break outcome?;
         }
     };
@@ -126,7 +126,7 @@ pub async fn plan(
         stack_planner::origin::judge(&state, &body.spec, origin)?;
     }
     let images = images::pin(context, &state, &mut body.spec, deadline).await?;
-    let view = plan_view::dry_run(&state, context.store.time(), body.spec, body.expected_revision, contents, images);
+    let view = preview::dry_run(&state, context.store.time(), body.spec, body.expected_revision, contents, images);
     Ok(PlanView { data_warnings, ..view.map_err(|rejected| Failure::from(*rejected))? })
 }
 
@@ -136,7 +136,7 @@ pub async fn remove(context: &Context, stack: StackName) -> Result<Written, Fail
 
 pub async fn status(context: &Context, name: StackName, query: StatusQuery) -> Result<StackStatus, Failure> {
     context.store.read_barrier().await?;
-    let wait = Duration::from_millis(query.wait_milliseconds.min(LONGEST_WAIT));
+    let wait = Duration::from_millis(query.wait_milliseconds.min(MAX_WAIT));
     let mut states = context.store.watch();
     // On timeout, respond with the current status.
     let _ = tokio::time::timeout(wait, states.wait_for(|state| state.revision > query.after)).await;

@@ -44,12 +44,12 @@ pub async fn promote(
     }
     let change = VolumeChange::Promote { node: found.node };
     context.propose(Command::ChangeVolume { name: name.clone(), change }).await?;
-    let former = state.volumes.get(&name).and_then(|home| state.nodes.get(&home.last));
+    let previous = state.volumes.get(&name).and_then(|home| state.nodes.get(&home.last));
     Ok(PromotedView {
         volumes: promoted.into_iter().map(str::to_owned).collect(),
         node: find_node(&state, &found.node.to_string())?.name.clone(),
         taken_at: found.taken_at,
-        former_node: former.map(|node| node.name.clone()),
-        down_since: former.filter(|node| node.readiness == Readiness::Down).map(|node| node.readiness_since),
+        former_node: previous.map(|node| node.name.clone()),
+        down_since: previous.filter(|node| node.readiness == Readiness::Down).map(|node| node.readiness_since),
     })
 }

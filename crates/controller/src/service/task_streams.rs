@@ -24,12 +24,12 @@ use super::proxy::{self, Forwarded, Proxied};
 use super::{Context, Failure};
 
 /// The timeout for the client's first frame.
-const BEGIN: Duration = Duration::from_secs(20);
+const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a quorum to confirm a task's location. After that the last known state is used, so operators
 /// can reach tasks without quorum.
-const MAJORITY: Duration = Duration::from_secs(2);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of characters of a command that are logged.
-const LONGEST_COMMAND: usize = 4096;
+const MAX_COMMAND: usize = 4096;
 
 /// Rejects a host on a release that does not support task access.
 pub(super) fn opens_tasks(node: &Node) -> Result<(), Failure> {
@@ -41,14 +41,14 @@ pub(super) fn opens_tasks(node: &Node) -> Result<(), Failure> {
 }
 
 /// A task and its host.
-struct Place {
+struct TaskLocation {
     task: Task,
     node: Node,
 }
 
-impl Place {
+impl TaskLocation {
     async fn find(context: &Context, id: TaskId) -> Result<Self, Failure> {
-        let confirmed = tokio::time::timeout(MAJORITY, context.store.read_barrier()).await;
+        let confirmed = tokio::time::timeout(QUORUM_TIMEOUT, context.store.read_barrier()).await;
         if !matches!(confirmed, Ok(Ok(()))) {
             tracing::info!("no quorum to confirm the task's location: using the last known state");
         }
@@ -85,26 +85,26 @@ pub(super) async fn converse<T>(
 /// Formats a command for the log.
 pub(super) fn words(command: &[String]) -> String {
     let text = format!("{command:?}");
-    match text.char_indices().nth(LONGEST_COMMAND) {
+    match text.char_indices().nth(MAX_COMMAND) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
     }
 }
 
 pub async fn exec(context: &Context, id: TaskId, frames: IncomingFrames<ExecRequest>) -> Result<Response, Failure> {
-    let place = Place::find(context, id).await?;
-    let (wanted, body) = frames.begin().await?;
-    let (command, user) = (words(&wanted.command), wanted.user.as_deref().unwrap_or_default());
-    let Place { task, node } = &place;
-    tracing::info!(task = %id, service = %task.service, node = node.name, command, user, privileged = wanted.privileged, "exec");
+    let place = TaskLocation::find(context, id).await?;
+    let (desired, body) = frames.begin().await?;
+    let (command, user) = (words(&desired.command), desired.user.as_deref().unwrap_or_default());
+    let TaskLocation { task, node } = &place;
+    tracing::info!(task = %id, service = %task.service, node = node.name, command, user, privileged = desired.privileged, "exec");
     converse(context, node, (operations::HOST_TASK_EXEC, &[&id.to_string()]), body.body()).await
 }
 
 pub async fn attach(context: &Context, id: TaskId, frames: IncomingFrames<AttachRequest>) -> Result<Response, Failure> {
-    let place = Place::find(context, id).await?;
-    let (wanted, body) = frames.begin().await?;
-    let Place { task, node } = &place;
-    tracing::info!(task = %id, service = %task.service, node = node.name, input = wanted.input, "attach");
+    let place = TaskLocation::find(context, id).await?;
+    let (desired, body) = frames.begin().await?;
+    let TaskLocation { task, node } = &place;
+    tracing::info!(task = %id, service = %task.service, node = node.name, input = desired.input, "attach");
     converse(context, node, (operations::HOST_TASK_ATTACH, &[&id.to_string()]), body.body()).await
 }
 
@@ -113,15 +113,15 @@ pub async fn forward(
     id: TaskId,
     frames: IncomingFrames<ForwardRequest>,
 ) -> Result<Response, Failure> {
-    let place = Place::find(context, id).await?;
-    let (wanted, body) = frames.begin().await?;
-    let Place { task, node } = &place;
-    tracing::info!(task = %id, service = %task.service, node = node.name, port = wanted.port, "port-forward");
+    let place = TaskLocation::find(context, id).await?;
+    let (desired, body) = frames.begin().await?;
+    let TaskLocation { task, node } = &place;
+    tracing::info!(task = %id, service = %task.service, node = node.name, port = desired.port, "port-forward");
     converse(context, node, (operations::HOST_TASK_FORWARD, &[&id.to_string()]), body.body()).await
 }
 
 pub async fn path(context: &Context, id: TaskId, request: Forwarded) -> Result<Proxied<Json<PathView>>, Failure> {
-    Place::find(context, id).await?.forward(context, operations::HOST_TASK_PATH, request).await
+    TaskLocation::find(context, id).await?.forward(context, operations::HOST_TASK_PATH, request).await
 }
 
 pub async fn files(
@@ -130,8 +130,8 @@ pub async fn files(
     query: PathQuery,
     request: Forwarded,
 ) -> Result<Proxied<Binary>, Failure> {
-    let place = Place::find(context, id).await?;
-    let Place { task, node } = &place;
+    let place = TaskLocation::find(context, id).await?;
+    let TaskLocation { task, node } = &place;
     tracing::info!(task = %id, service = %task.service, node = node.name, path = query.path, "copy from a task");
     place.forward(context, operations::HOST_TASK_FILES, request).await
 }
@@ -142,8 +142,8 @@ pub async fn put_files(
     query: PutFilesQuery,
     request: Forwarded,
 ) -> Result<Proxied<()>, Failure> {
-    let place = Place::find(context, id).await?;
-    let Place { task, node } = &place;
+    let place = TaskLocation::find(context, id).await?;
+    let TaskLocation { task, node } = &place;
     tracing::info!(task = %id, service = %task.service, node = node.name, path = query.path, "copy to a task");
     place.forward(context, operations::HOST_TASK_PUT_FILES, request).await
 }
@@ -186,25 +186,25 @@ impl Begun {
 
 /// Reads the first frame of a body.
 async fn begin<T: DeserializeOwned>(body: RawBody) -> Result<(T, Begun), Failure> {
-    let refuse = |reason: String| Failure::new(ErrorCode::BadRequest, reason);
+    let reject = |reason: String| Failure::new(ErrorCode::BadRequest, reason);
     let mut following = body.into_data_stream();
     let mut frames = Frames::default();
     let reading = async {
         loop {
-            match frames.take().map_err(|error| refuse(error.to_string()))? {
+            match frames.take().map_err(|error| reject(error.to_string()))? {
                 Some(Frame::Begin(content)) => return Ok(content),
-                Some(_) => return Err(refuse("the first frame is not a request".to_owned())),
+                Some(_) => return Err(reject("the first frame is not a request".to_owned())),
                 None => {}
             }
-            let chunk = following.next().await.ok_or_else(|| refuse("the body has no first frame".to_owned()))?;
-            frames.push(&chunk.map_err(|error| refuse(error.to_string()))?);
+            let chunk = following.next().await.ok_or_else(|| reject("the body has no first frame".to_owned()))?;
+            frames.push(&chunk.map_err(|error| reject(error.to_string()))?);
         }
     };
-    let late = |_elapsed| refuse(format!("the first frame did not arrive within {} s", BEGIN.as_secs()));
-    let content = tokio::time::timeout(BEGIN, reading).await.map_err(late)??;
-    let wanted =
-        serde_json::from_slice(&content).map_err(|error| refuse(format!("the first frame is not valid: {error}")))?;
-    Ok((wanted, Begun { content, rest: frames.into_rest(), following }))
+    let late = |_elapsed| reject(format!("the first frame did not arrive within {} s", FIRST_FRAME_TIMEOUT.as_secs()));
+    let content = tokio::time::timeout(FIRST_FRAME_TIMEOUT, reading).await.map_err(late)??;
+    let desired =
+        serde_json::from_slice(&content).map_err(|error| reject(format!("the first frame is not valid: {error}")))?;
+    Ok((desired, Begun { content, rest: frames.into_rest(), following }))
 }
 
 /// Wraps a host's response so that the client of a frame stream is notified if the host is lost.
@@ -296,15 +296,15 @@ mod tests {
         assert_eq!(seen(cut(3)).await, [output.clone(), end]);
         let broken = vec![Ok(bytes.clone()), Ok(bytes.slice(..6)), Err(std::io::ErrorKind::TimedOut.into())];
         let frames = seen(broken).await;
-        let [first, Frame::End(told)] = &frames[..] else { panic!("{frames:?}") };
-        let told: Ended = serde_json::from_slice(told).unwrap();
-        assert_eq!((first, told.exit_code), (&output, None));
-        assert_eq!(told.error.unwrap().message, "the connection to node2 was lost: timed out");
+        let [first, Frame::End(reported)] = &frames[..] else { panic!("{frames:?}") };
+        let reported: Ended = serde_json::from_slice(reported).unwrap();
+        assert_eq!((first, reported.exit_code), (&output, None));
+        assert_eq!(reported.error.unwrap().message, "the connection to node2 was lost: timed out");
     }
 
     #[test]
     fn a_long_command_is_truncated() {
         assert_eq!(words(&["sh".to_owned(), "a b".to_owned()]), r#"["sh", "a b"]"#);
-        assert!(words(&["é".repeat(10_000)]).len() < 3 * LONGEST_COMMAND);
+        assert!(words(&["é".repeat(10_000)]).len() < 3 * MAX_COMMAND);
     }
 }

@@ -33,12 +33,12 @@ pub async fn list(context: &Context, query: TaskQuery) -> Result<Vec<TaskView>, 
         None => None,
         Some(text) => Some(find_node(&state, text)?.id),
     };
-    let wanted = state.tasks.values().filter(|task| {
+    let desired = state.tasks.values().filter(|task| {
         stack.as_ref().is_none_or(|stack| task.service.stack == *stack)
             && service.as_ref().is_none_or(|service| task.service == *service)
             && node.is_none_or(|node| task.node == node)
     });
-    Ok(views::tasks(&state, wanted))
+    Ok(views::tasks(&state, desired))
 }
 
 fn find(state: &State, id: TaskId) -> Result<&Task, Failure> {

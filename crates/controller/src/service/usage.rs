@@ -12,29 +12,29 @@ use stack_model::node::OPENS_TASKS;
 use super::{Context, Failure, hosts};
 
 /// A host that does not respond within this time is shown without its usage.
-const ASK: Duration = Duration::from_secs(3);
+const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn all(context: &Context) -> Result<Vec<NodeUsage>, Failure> {
     let state = context.read().await?;
     // Without quorum, readiness is unknown, so query all hosts.
-    let is_old = context.store.reads_old();
-    let answers = state.nodes.values().map(async |node| {
-        let answer = if node.description.protocol < OPENS_TASKS {
+    let is_old = context.store.allows_stale_reads();
+    let responses = state.nodes.values().map(async |node| {
+        let response = if node.description.protocol < OPENS_TASKS {
             Err("it runs an earlier release".to_owned())
         } else if !is_old && node.readiness != Readiness::Ready {
             Err("it is down".to_owned())
         } else {
-            hosts::call(context, node, (Method::GET, routes::HOST_USAGE.path), ASK)
+            hosts::call(context, node, (Method::GET, routes::HOST_USAGE.path), HOST_TIMEOUT)
                 .await
                 .map_err(|failure| failure.0.message)
         };
-        let (usage, problem) = match answer {
+        let (usage, problem) = match response {
             Ok(usage) => (Some(usage), None),
             Err(problem) => (None, Some(problem)),
         };
         NodeUsage { node: node.id, name: node.name.clone(), usage, problem }
     });
-    let mut nodes = join_all(answers).await;
+    let mut nodes = join_all(responses).await;
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(nodes)
 }

@@ -98,10 +98,10 @@ fn object_name(kind: &str, name: &str, max_bytes: usize) -> Result<(), Failure> 
 }
 
 pub(super) fn content_size(kind: FileKind, name: &str, content: &Content) -> Result<(), Failure> {
-    if content.0.len() <= Content::LARGEST {
+    if content.0.len() <= Content::MAX_BYTES {
         return Ok(());
     }
-    let message = format!("the {kind} `{name}` has {} bytes; the limit is {}", content.0.len(), Content::LARGEST);
+    let message = format!("the {kind} `{name}` has {} bytes; the limit is {}", content.0.len(), Content::MAX_BYTES);
     Err(Failure::new(ErrorCode::TooLarge, message).with_hint("put a large file into an image or on a volume"))
 }
 

@@ -127,8 +127,8 @@ fn completed(service: &ServiceView) -> u32 {
 }
 
 pub(super) fn services(state: &State, stack: Option<&StackName>) -> Vec<ServiceView> {
-    let wanted = |key: &ServiceKey| stack.is_none_or(|stack| key.stack == *stack);
-    state.services.iter().filter(|(key, _)| wanted(key)).map(|(key, details)| service(state, key, details)).collect()
+    let desired = |key: &ServiceKey| stack.is_none_or(|stack| key.stack == *stack);
+    state.services.iter().filter(|(key, _)| desired(key)).map(|(key, details)| service(state, key, details)).collect()
 }
 
 pub(super) fn task(state: &State, task: &Task) -> TaskView {

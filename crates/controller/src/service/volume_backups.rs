@@ -98,8 +98,8 @@ pub(super) async fn check_targets(
             let key = credentials(state, stack, spec, contents);
             (spec.to.clone(), spec.endpoint.clone(), spec.region.clone(), spec.recipients.clone(), key)
         };
-        let former = before.and_then(|before| Some(settings(before, before.volumes.get(key)?.backup.as_ref()?)));
-        if former == Some(settings(stack, spec)) {
+        let previous = before.and_then(|before| Some(settings(before, before.volumes.get(key)?.backup.as_ref()?)));
+        if previous == Some(settings(stack, spec)) {
             return None;
         }
         let name = stack.name.full_name(volume.name.as_ref(), key);

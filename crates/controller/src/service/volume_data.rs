@@ -56,7 +56,7 @@ pub async fn backup(
         [node] => *node,
         several_nodes => return Err(several(&name, several_nodes)),
     };
-    if node.readiness == Readiness::Down && !context.store.reads_old() {
+    if node.readiness == Readiness::Down && !context.store.allows_stale_reads() {
         return Err(Failure::new(ErrorCode::Conflict, format!("volume `{name}` is on {}, which is down", node.name)));
     }
     let request = Forwarded { headers, query: Some(format!("live={}", query.live)), body: "".into() };
@@ -180,7 +180,7 @@ pub async fn begin_move(
         }
         moves::check_target(&state, &name, target.id)?;
     }
-    let can_pre_copy = state.controllers_know(COPIES_BLOCKS)
+    let can_pre_copy = state.controllers_support(COPIES_BLOCKS)
         && homes(&state, &name).into_iter().chain([target]).all(|node| node.description.protocol >= COPIES_BLOCKS);
     let to = target.id;
     let change = if can_pre_copy { VolumeChange::MoveWithPreCopy { to } } else { VolumeChange::Move { to } };
@@ -194,25 +194,25 @@ async fn check_hosts(
     name: &str,
     target: &Node,
 ) -> Result<(), Failure> {
-    let refused = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason }.into());
+    let rejected = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason }.into());
     let homes = homes(state, name);
     let [source] = homes.as_slice() else { return Ok(()) };
     for node in [*source, target] {
         if node.description.protocol < MOVES_VOLUMES {
-            return refused(format!("{} runs an earlier release: update `stackd` there first", node.name));
+            return rejected(format!("{} runs an earlier release: update `stackd` there first", node.name));
         }
     }
     if source.readiness != Readiness::Ready || target.readiness != Readiness::Ready {
         return Ok(());
     }
     let found = ask_host(context, source, Some(name)).await?;
-    let Some(volume) = found.first() else { return refused(format!("{} has no such volume", source.name)) };
+    let Some(volume) = found.first() else { return rejected(format!("{} has no such volume", source.name)) };
     if let Some(device) = volume.options.get("device") {
-        return refused(format!("it mounts {device}: use the tools of that storage"));
+        return rejected(format!("it mounts {device}: use the tools of that storage"));
     }
     let needs_it = |user: &&VolumeUserView| user.task.is_none() && user.needs_volume();
     if let Some(user) = volume.containers.iter().find(needs_it) {
-        return refused(format!(
+        return rejected(format!(
             "container {} on {} uses it: remove that container first",
             user.container, source.name
         ));
@@ -228,7 +228,7 @@ async fn check_hosts(
             "if you do not need its data (`stack volume inspect {name}`), `stack volume rm {name} --node {}` deletes it",
             target.name
         );
-        return refused(format!("{} has another volume with this name: {remedy}", target.name));
+        return rejected(format!("{} has another volume with this name: {remedy}", target.name));
     }
     Ok(())
 }

@@ -22,11 +22,11 @@ use super::nodes::find_node;
 use super::{Context, Failure, hosts};
 
 /// A host spends at most four seconds measuring sizes.
-const ASK: Duration = Duration::from_secs(8);
+const HOST_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long to wait for tasks that are already stopping.
-const ENDING: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Removing many files takes a long time.
-const REMOVE: Duration = Duration::from_secs(10 * 60);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// The services whose only task is pinned to a host by this volume, by host name.
 fn bound_to(state: &stack_planner::State, name: &str) -> BTreeMap<String, Vec<ServiceKey>> {
@@ -68,8 +68,8 @@ pub async fn list(context: &Context, query: VolumesQuery) -> Result<Vec<VolumeVi
     let state = stack_planner::inventory::with_unrecorded(&context.store.state());
     let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
     if query.sizes && !state.volumes.is_empty() {
-        let answers = ask_all(context, &state, None).await;
-        for volume in answers.into_iter().flat_map(|(_, answer)| answer.unwrap_or_default()) {
+        let responses = ask_all(context, &state, None).await;
+        for volume in responses.into_iter().flat_map(|(_, response)| response.unwrap_or_default()) {
             if let Some(bytes) = volume.size_bytes {
                 *sizes.entry(volume.name).or_default() += bytes;
             }
@@ -109,7 +109,7 @@ pub(super) async fn ask_host(
 ) -> Result<Vec<HostVolumeView>, Failure> {
     let query = name.map(|name| format!("?name={}", routes::encode(name))).unwrap_or_default();
     let path = format!("{}{query}", routes::HOST_VOLUMES.path);
-    hosts::call(context, node, (http::Method::GET, &path), ASK).await
+    hosts::call(context, node, (http::Method::GET, &path), HOST_TIMEOUT).await
 }
 
 /// The volumes of all hosts that are up, or the one with this name.
@@ -119,7 +119,7 @@ async fn ask_all<'a>(
     name: Option<&str>,
 ) -> Vec<(&'a Node, Result<Vec<HostVolumeView>, Failure>)> {
     // Without quorum, readiness is unknown, so query all hosts.
-    let is_up = |node: &&Node| context.store.reads_old() || node.readiness == Readiness::Ready;
+    let is_up = |node: &&Node| context.store.allows_stale_reads() || node.readiness == Readiness::Ready;
     let questions =
         state.nodes.values().filter(is_up).map(|node| async move { (node, ask_host(context, node, name).await) });
     join_all(questions).await
@@ -142,7 +142,7 @@ pub(super) async fn wait_for_ends(
     let mut states = context.store.watch();
     let is_settled = |state: &std::sync::Arc<stack_planner::State>| using(state).is_none_or(|task| task.is_active());
     // A task that takes longer to stop is reported below.
-    let _ = tokio::time::timeout(ENDING, states.wait_for(is_settled)).await;
+    let _ = tokio::time::timeout(STOP_TIMEOUT, states.wait_for(is_settled)).await;
     match using(&context.store.state()) {
         Some(task) => Err(Rejected::VolumeInUse { volume: name.to_owned(), service: task.service }.into()),
         None => Ok(()),
@@ -156,8 +156,8 @@ pub(super) async fn holders<'a>(
     name: &str,
 ) -> Result<Vec<&'a Node>, Failure> {
     let mut found = Vec::new();
-    for (node, answer) in ask_all(context, state, Some(name)).await {
-        if !answer?.is_empty() {
+    for (node, response) in ask_all(context, state, Some(name)).await {
+        if !response?.is_empty() {
             found.push(node);
         }
     }
@@ -202,12 +202,12 @@ pub(super) fn unknown(name: &str) -> Failure {
 
 pub async fn inspect(context: &Context, name: String) -> Result<VolumeDetail, Failure> {
     let state = context.read().await?;
-    let answers = ask_all(context, &state, Some(&name)).await;
+    let responses = ask_all(context, &state, Some(&name)).await;
     let homes: BTreeSet<NodeId> = state.volumes.get(&name).map(VolumeHome::nodes).unwrap_or_default();
     let mut hosts = Vec::new();
     for node in state.nodes.values() {
-        let answer = answers.iter().find(|(asked, _)| asked.id == node.id).map(|(_, answer)| answer);
-        let (volume, problem) = match answer {
+        let response = responses.iter().find(|(asked, _)| asked.id == node.id).map(|(_, response)| response);
+        let (volume, problem) = match response {
             Some(Ok(volumes)) => (volumes.first().cloned(), None),
             Some(Err(failure)) => (None, Some(failure.0.message.clone())),
             None => (None, Some("it is down".to_owned())),
@@ -260,8 +260,8 @@ pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure>
         ));
     }
     let mut unused = Vec::new();
-    for (node, answer) in ask_all(context, &state, None).await {
-        for volume in answer? {
+    for (node, response) in ask_all(context, &state, None).await {
+        for volume in response? {
             let is_needed = volume.containers.iter().any(VolumeUserView::needs_volume);
             let is_of_stack =
                 services(&state, &volume.name).next().is_some() || tasks(&state, &volume.name).next().is_some();
@@ -308,11 +308,11 @@ pub async fn remove(
     }
     // Check all hosts before removing anything.
     let mut found = Vec::new();
-    for (node, answer) in ask_all(context, &state, Some(&name)).await {
+    for (node, response) in ask_all(context, &state, Some(&name)).await {
         if !is_meant(node.id) {
             continue;
         }
-        for volume in answer? {
+        for volume in response? {
             if let Some(user) = volume.containers.iter().find(|user| user.needs_volume()) {
                 let message = format!("volume `{name}` is in use by container {} on {}", user.container, node.name);
                 return Err(Failure::new(ErrorCode::Conflict, message).with_hint("remove the container first"));
@@ -326,13 +326,13 @@ pub async fn remove(
     let path = routes::fill(routes::HOST_VOLUME_REMOVE.path, &[&name]);
     let removals = found.iter().map(|node| async {
         let removed: Result<HostVolumeView, Failure> =
-            hosts::call(context, node, (http::Method::DELETE, &path), REMOVE).await;
+            hosts::call(context, node, (http::Method::DELETE, &path), REMOVE_TIMEOUT).await;
         removed.map(|volume| RemovedVolumeView { node: node.name.clone(), freed_bytes: volume.size_bytes })
     });
     let removed = join_all(removals).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     // No data is left on these nodes, so a task may start elsewhere.
     for node in homes.iter().copied().filter(|node| is_meant(*node)) {
-        let command = match state.controllers_know(MOVES_VOLUMES) {
+        let command = match state.controllers_support(MOVES_VOLUMES) {
             true => Command::ChangeVolume { name: name.clone(), change: VolumeChange::Remove { node } },
             false if homes.len() == 1 => Command::ForgetVolume { name: name.clone() },
             false => break,

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use stack_model::NodeId;
 
 #[derive(Debug)]
-struct Said {
+struct Announced {
     address: SocketAddr,
     /// The address in the state at that time.
     instead_of: Option<SocketAddr>,
@@ -18,29 +18,33 @@ struct Said {
 
 /// Addresses that controllers announced and that differ from the state.
 #[derive(Debug, Default)]
-pub struct Addresses(BTreeMap<NodeId, Said>);
+pub struct Addresses(BTreeMap<NodeId, Announced>);
 
 impl Addresses {
     /// Records a controller's announced address. `stated` is its address in the state.
     pub fn heard(&mut self, node: NodeId, address: SocketAddr, stated: Option<SocketAddr>) {
         if stated == Some(address) {
             self.0.remove(&node);
-        } else if self.0.get(&node).is_none_or(|said| (said.address, said.instead_of) != (address, stated)) {
-            self.0.insert(node, Said { address, instead_of: stated, is_used: false });
+        } else if self.0.get(&node).is_none_or(|message| (message.address, message.instead_of) != (address, stated)) {
+            self.0.insert(node, Announced { address, instead_of: stated, is_used: false });
         }
     }
 
     /// Records that an address has not responded for a while.
     pub fn silent(&mut self, node: NodeId, address: SocketAddr) {
-        if let Some(said) = self.0.get_mut(&node) {
-            said.is_used = said.address != address;
+        if let Some(message) = self.0.get_mut(&node) {
+            message.is_used = message.address != address;
         }
     }
 
     /// A controller's current address, if known. `stated` is its address in the state.
     #[must_use]
     pub fn of(&self, node: NodeId, stated: Option<SocketAddr>) -> Option<SocketAddr> {
-        self.0.get(&node).filter(|said| said.is_used && said.instead_of == stated).map(|said| said.address).or(stated)
+        self.0
+            .get(&node)
+            .filter(|message| message.is_used && message.instead_of == stated)
+            .map(|message| message.address)
+            .or(stated)
     }
 }
 

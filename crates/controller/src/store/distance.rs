@@ -11,7 +11,7 @@ const NEAR: Duration = Duration::from_millis(50);
 /// The possible timeout multipliers. The smallest sufficient one is used.
 const FACTORS: [u32; 4] = [1, 2, 4, 8];
 /// The number of consecutive slow round trips after which a host counts as distant rather than briefly busy.
-const ENOUGH: usize = 4;
+const MIN_SAMPLES: usize = 4;
 
 /// The recent round-trip times to the other controllers.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ impl Distances {
     pub fn measured(&mut self, node: NodeId, round_trip: Duration) {
         let last = self.0.entry(node).or_default();
         last.push_back(round_trip);
-        if last.len() > ENOUGH {
+        if last.len() > MIN_SAMPLES {
             last.pop_front();
         }
     }
@@ -30,10 +30,10 @@ impl Distances {
     /// The timeout multiplier needed for the most distant controller measured so far.
     #[must_use]
     pub fn factor(&self) -> u32 {
-        let settled = self.0.values().filter(|last| last.len() == ENOUGH);
+        let settled = self.0.values().filter(|last| last.len() == MIN_SAMPLES);
         let farthest = settled.filter_map(|last| last.iter().min()).max().copied().unwrap_or_default();
-        let [.., most] = FACTORS;
-        FACTORS.into_iter().find(|factor| farthest <= NEAR * *factor).unwrap_or(most)
+        let [.., max] = FACTORS;
+        FACTORS.into_iter().find(|factor| farthest <= NEAR * *factor).unwrap_or(max)
     }
 }
 
@@ -52,12 +52,12 @@ mod tests {
         let mut distances = Distances::default();
         assert_eq!(distances.factor(), 1);
         for (node, milliseconds) in [(1, 90), (2, 170)] {
-            for _time in 0..ENOUGH {
+            for _time in 0..MIN_SAMPLES {
                 distances.measured(NodeId::from_bits(node), Duration::from_millis(milliseconds));
             }
         }
         assert_eq!(distances.factor(), 4);
-        for _time in 0..ENOUGH {
+        for _time in 0..MIN_SAMPLES {
             distances.measured(NodeId::from_bits(2), Duration::from_secs(5));
         }
         assert_eq!(distances.factor(), 8, "there is a limit");

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::raft::types::{Member, RaftId};
 
 /// More voters would slow down every write without making a cluster safer.
-const MOST_VOTERS: usize = 5;
+const MAX_VOTERS: usize = 5;
 
 /// The current Raft membership and its status.
 #[derive(Debug, Clone, Default)]
@@ -44,39 +44,39 @@ pub enum Step {
 /// The next step from the current membership towards the controllers in the state. `ready` lists those whose agents
 /// send heartbeats.
 #[must_use]
-pub fn next_step(now: &Membership, wanted: &BTreeMap<RaftId, Member>, ready: &BTreeSet<RaftId>) -> Option<Step> {
+pub fn next_step(now: &Membership, desired: &BTreeMap<RaftId, Member>, ready: &BTreeSet<RaftId>) -> Option<Step> {
     if now.unfinished {
         // The leader that started the change may have died before finishing it.
         return Some(Step::SetVoters(now.voters.clone()));
     }
-    if wanted.is_empty() {
+    if desired.is_empty() {
         return None;
     }
-    if let Some((&id, member)) = wanted.iter().find(|(id, _)| !now.members.contains_key(id)) {
+    if let Some((&id, member)) = desired.iter().find(|(id, _)| !now.members.contains_key(id)) {
         return Some(Step::AddLearner(id, member.clone()));
     }
-    if let Some((&id, member)) = wanted.iter().find(|&(id, member)| now.members.get(id) != Some(member)) {
+    if let Some((&id, member)) = desired.iter().find(|&(id, member)| now.members.get(id) != Some(member)) {
         return Some(Step::Move(id, member.clone()));
     }
-    let voters = voters(now, wanted, ready);
+    let voters = voters(now, desired, ready);
     if !voters.is_empty() && voters != now.voters {
         return Some(Step::SetVoters(voters));
     }
     let gone: BTreeSet<RaftId> =
-        now.members.keys().filter(|id| !wanted.contains_key(id) && !now.voters.contains(id)).copied().collect();
+        now.members.keys().filter(|id| !desired.contains_key(id) && !now.voters.contains(id)).copied().collect();
     (!gone.is_empty()).then_some(Step::Remove(gone))
 }
 
-fn voters(now: &Membership, wanted: &BTreeMap<RaftId, Member>, ready: &BTreeSet<RaftId>) -> BTreeSet<RaftId> {
+fn voters(now: &Membership, desired: &BTreeMap<RaftId, Member>, ready: &BTreeSet<RaftId>) -> BTreeSet<RaftId> {
     let is_up = |id: &RaftId| *id == now.leader || now.heard.contains(id);
     let can_vote = |id: &&RaftId| now.voters.contains(id) || (now.caught_up.contains(id) && is_up(id));
-    let mut candidates: Vec<RaftId> = wanted.keys().filter(can_vote).copied().collect();
+    let mut candidates: Vec<RaftId> = desired.keys().filter(can_vote).copied().collect();
     // A voter counts as down only if both its controller and its agent are silent, so a brief pause does not cost its
     // vote.
     let is_down = |id: &RaftId| !is_up(id) && !ready.contains(id);
     candidates.sort_by_key(|id| (*id != now.leader, is_down(id), !now.voters.contains(id), *id));
-    let most = candidates.len().min(MOST_VOTERS);
-    let odd = if most.is_multiple_of(2) { most.saturating_sub(1) } else { most };
+    let max = candidates.len().min(MAX_VOTERS);
+    let odd = if max.is_multiple_of(2) { max.saturating_sub(1) } else { max };
     // This order keeps existing voters, so votes do not move between healthy controllers.
     candidates.into_iter().take(odd).collect()
 }
@@ -106,10 +106,10 @@ mod tests {
     }
 
     /// Applies steps until none is left, and returns them all.
-    fn settle(now: &mut Membership, wanted: &BTreeMap<RaftId, Member>) -> Vec<Step> {
+    fn settle(now: &mut Membership, desired: &BTreeMap<RaftId, Member>) -> Vec<Step> {
         let mut steps = Vec::new();
-        let ready = wanted.keys().copied().collect();
-        while let Some(step) = next_step(now, wanted, &ready) {
+        let ready = desired.keys().copied().collect();
+        while let Some(step) = next_step(now, desired, &ready) {
             match &step {
                 Step::AddLearner(id, member) => {
                     now.members.insert(*id, member.clone());
@@ -157,19 +157,19 @@ mod tests {
     #[test]
     fn an_unfinished_change_is_completed_first() {
         let mut now = single(1);
-        let wanted = [1, 2, 3].map(|id| (id, member(id))).into();
-        settle(&mut now, &wanted);
+        let desired = [1, 2, 3].map(|id| (id, member(id))).into();
+        settle(&mut now, &desired);
         now.unfinished = true;
-        assert_eq!(settle(&mut now, &wanted), [Step::SetVoters(BTreeSet::from([1, 2, 3]))]);
+        assert_eq!(settle(&mut now, &desired), [Step::SetVoters(BTreeSet::from([1, 2, 3]))]);
     }
 
     #[test]
     fn a_controller_that_is_down_keeps_its_vote_until_it_is_removed() {
         let mut now = single(1);
-        let wanted = [1, 2, 3].map(|id| (id, member(id))).into();
-        settle(&mut now, &wanted);
+        let desired = [1, 2, 3].map(|id| (id, member(id))).into();
+        settle(&mut now, &desired);
         now.caught_up.remove(&3);
-        assert_eq!(next_step(&now, &wanted, &BTreeSet::from([1, 2])), None);
+        assert_eq!(next_step(&now, &desired, &BTreeSet::from([1, 2])), None);
     }
 
     #[test]
@@ -177,27 +177,27 @@ mod tests {
         let mut now = single(1);
         settle(&mut now, &[1, 2].map(|id| (id, member(id))).into());
         now.heard.remove(&2);
-        let wanted = [1, 2, 3].map(|id| (id, member(id))).into();
-        settle(&mut now, &wanted);
+        let desired = [1, 2, 3].map(|id| (id, member(id))).into();
+        settle(&mut now, &desired);
         assert_eq!(now.voters, BTreeSet::from([1]), "the second has all entries and is switched off");
         now.heard.insert(2);
-        settle(&mut now, &wanted);
+        settle(&mut now, &desired);
         assert_eq!(now.voters, BTreeSet::from([1, 2, 3]));
     }
 
     #[test]
     fn a_vote_moves_from_a_down_controller_to_a_reachable_one() {
         let mut now = single(1);
-        let wanted: BTreeMap<RaftId, Member> = [1, 2, 3, 4].map(|id| (id, member(id))).into();
-        settle(&mut now, &wanted);
+        let desired: BTreeMap<RaftId, Member> = [1, 2, 3, 4].map(|id| (id, member(id))).into();
+        settle(&mut now, &desired);
         assert_eq!(now.voters, BTreeSet::from([1, 2, 3]));
         now.heard.remove(&3);
-        assert_eq!(next_step(&now, &wanted, &BTreeSet::from([1, 2, 3, 4])), None, "its agent is heard: it comes back");
-        let step = next_step(&now, &wanted, &BTreeSet::from([1, 2, 4]));
+        assert_eq!(next_step(&now, &desired, &BTreeSet::from([1, 2, 3, 4])), None, "its agent is heard: it comes back");
+        let step = next_step(&now, &desired, &BTreeSet::from([1, 2, 4]));
         assert_eq!(step, Some(Step::SetVoters(BTreeSet::from([1, 2, 4]))));
         now.voters = BTreeSet::from([1, 2, 4]);
         now.heard.insert(3);
-        assert_eq!(next_step(&now, &wanted, &BTreeSet::from([1, 2, 3, 4])), None, "it does not go back");
+        assert_eq!(next_step(&now, &desired, &BTreeSet::from([1, 2, 3, 4])), None, "it does not go back");
     }
 
     #[test]
@@ -217,12 +217,12 @@ mod tests {
         ) {
             let mut now = single(1);
             for round in rounds {
-                let wanted: BTreeMap<RaftId, Member> = round.into_iter().map(|id| (id, member(id))).collect();
-                settle(&mut now, &wanted);
-                prop_assert_eq!(&now.members, &wanted);
+                let desired: BTreeMap<RaftId, Member> = round.into_iter().map(|id| (id, member(id))).collect();
+                settle(&mut now, &desired);
+                prop_assert_eq!(&now.members, &desired);
                 prop_assert_eq!(now.voters.len() % 2, 1);
-                prop_assert!(now.voters.len() <= MOST_VOTERS && now.voters.len() + 2 > wanted.len().min(MOST_VOTERS));
-                prop_assert!(now.voters.iter().all(|id| wanted.contains_key(id)));
+                prop_assert!(now.voters.len() <= MAX_VOTERS && now.voters.len() + 2 > desired.len().min(MAX_VOTERS));
+                prop_assert!(now.voters.iter().all(|id| desired.contains_key(id)));
             }
         }
     }

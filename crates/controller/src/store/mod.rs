@@ -35,7 +35,7 @@ use self::machine::{Cause, StateMachine};
 use self::membership::{Membership, Step};
 pub use self::neighbours::Clock;
 use self::neighbours::Neighbours;
-use crate::controller::HAND_OVER;
+use crate::controller::HANDOVER_TIMEOUT;
 use crate::mesh::{Mesh, MeshError, with_request_id};
 use crate::raft::log::{LogStore, OpenLogError};
 use crate::raft::machine::{MachineStore, OpenMachineError};
@@ -54,17 +54,17 @@ pub const MAX_COMMAND: usize = 8 * 1024 * 1024;
 const CAUGHT_UP: u64 = 200;
 
 /// The timeout for a read index request. It is then retried, possibly with another leader.
-const ASK: Duration = Duration::from_secs(1);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The interval between greetings.
 const GREET_EVERY: Duration = Duration::from_secs(2);
 /// How long latency must stay lower before the timeout multiplier is reduced.
-const NEARER_FOR: Duration = Duration::from_secs(600);
+const LATENCY_DECREASE_DELAY: Duration = Duration::from_secs(600);
 /// The file that stores the timeout multiplier.
 const DISTANCE_FILE: &str = "distance";
 
 /// How long a deposed leader has to respond to a proposal that it accepted earlier.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(500);
 
 /// How long a shutdown waits for a voter change in progress to finish.
 const FINISH_CHANGE: Duration = Duration::from_secs(10);
@@ -185,7 +185,7 @@ struct Inner {
 pub struct Store {
     inner: Arc<Inner>,
     /// Allow stale reads from the local state.
-    reads_old: bool,
+    allows_stale_reads: bool,
 }
 
 impl fmt::Debug for Store {
@@ -216,7 +216,7 @@ fn raft_config(tuning: &Tuning) -> Result<Config, openraft::ConfigError> {
 }
 
 /// Compacts the log when it grows too large, until Raft stops. Raft itself only counts entries, not bytes.
-async fn keep_log_small(raft: Raft, log: LogStore, most_bytes: u64, look: Duration) {
+async fn keep_log_small(raft: Raft, log: LogStore, max_bytes: u64, look: Duration) {
     let mut interval = tokio::time::interval(look);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -226,7 +226,7 @@ async fn keep_log_small(raft: Raft, log: LogStore, most_bytes: u64, look: Durati
             return;
         }
         match log.size().await {
-            Ok(size) if size <= most_bytes => continue,
+            Ok(size) if size <= max_bytes => continue,
             Ok(_large) => {}
             Err(error) => {
                 tracing::warn!(%error, "could not determine the size of the raft log");
@@ -253,7 +253,7 @@ async fn keep_log_small(raft: Raft, log: LogStore, most_bytes: u64, look: Durati
 
 /// Stops Raft's timer while this controller is the only one: a single leader needs neither heartbeats nor elections, and the timer
 /// would wake the host fifty times a second.
-async fn rest_while_alone(raft: Raft) {
+async fn pause_ticks_while_alone(raft: Raft) {
     let mut metrics = raft.server_metrics();
     loop {
         let is_alone = {
@@ -305,7 +305,7 @@ async fn watch_distances(
         if !is_nearer {
             nearer_since = None;
         }
-        if now_needed > written || (is_nearer && since.elapsed() >= NEARER_FOR) {
+        if now_needed > written || (is_nearer && since.elapsed() >= LATENCY_DECREASE_DELAY) {
             let text = now_needed.to_string();
             match tokio::fs::write(&path, text).await {
                 Ok(()) => written = now_needed,
@@ -345,12 +345,12 @@ impl Store {
             .await
             .map_err(|fatal| OpenStoreError::Raft(Box::new(fatal)))?;
         tokio::spawn(keep_log_small(raft.clone(), log.clone(), tuning.log_bytes, tuning.log_look));
-        tokio::spawn(rest_while_alone(raft.clone()));
+        tokio::spawn(pause_ticks_while_alone(raft.clone()));
         let (needed, factor_needed) = watch::channel(factor);
         tokio::spawn(watch_distances(raft.clone(), network, raft_id, path, factor, needed));
         let inner =
             Inner { raft, log, snapshots, state, mesh, neighbours, factor, factor_needed, raft_id, node, tuning };
-        Ok(Self { inner: Arc::new(inner), reads_old: false })
+        Ok(Self { inner: Arc::new(inner), allows_stale_reads: false })
     }
 
     /// Initializes a new cluster with this controller as its only member.
@@ -378,7 +378,7 @@ impl Store {
 
     /// Returns once the latency to the other controllers exceeds what the current timeouts tolerate. A restart applies
     /// longer ones.
-    pub async fn is_too_hasty(&self) {
+    pub async fn needs_longer_timeouts(&self) {
         let factor = self.inner.factor;
         if self.inner.factor_needed.clone().wait_for(|needed| *needed > factor).await.is_err() {
             std::future::pending::<()>().await;
@@ -528,7 +528,7 @@ impl Store {
         if payload.len() > MAX_COMMAND {
             return Err(ProposeError::TooLarge { size: payload.len() });
         }
-        let deadline = Instant::now() + self.inner.tuning.patience;
+        let deadline = Instant::now() + self.inner.tuning.timeout;
         // Once a response is lost, the command may be in the log regardless of later attempts.
         let mut is_uncertain = false;
         loop {
@@ -598,14 +598,14 @@ impl Store {
         let deposed = async {
             self.deposed(leader).await;
             // The deposed leader may still return a result for this proposal.
-            tokio::time::sleep(LAST_WORDS).await;
+            tokio::time::sleep(DEPOSED_LEADER_GRACE).await;
         };
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
-            answer = call => answer,
+            response = call => response,
             () = deposed => return Ok(Forwarded::Unknown),
         };
-        match answer {
+        match response {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
             Err(error) if was_not_taken(&error) => {
                 tracing::debug!(%error, "the leader did not accept a proposal");
@@ -624,7 +624,7 @@ impl Store {
             return Ok(Forwarded::NotLeader);
         }
         let write = self.inner.raft.client_write(Payload(machine::stamped(payload, self.time())));
-        let Ok(result) = tokio::time::timeout(self.inner.tuning.patience, write).await else {
+        let Ok(result) = tokio::time::timeout(self.inner.tuning.timeout, write).await else {
             return Ok(Forwarded::Unknown);
         };
         match result {
@@ -645,23 +645,23 @@ impl Store {
 
     /// A clone that allows stale reads, which do not wait for other controllers.
     #[must_use]
-    pub fn with_old_reads(&self) -> Self {
-        Self { reads_old: true, ..self.clone() }
+    pub fn with_stale_reads(&self) -> Self {
+        Self { allows_stale_reads: true, ..self.clone() }
     }
 
     /// Whether reads may be stale.
     #[must_use]
-    pub const fn reads_old(&self) -> bool {
-        self.reads_old
+    pub const fn allows_stale_reads(&self) -> bool {
+        self.allows_stale_reads
     }
 
     /// Waits until this controller's state includes every write acknowledged before the call, making the next read
     /// linearizable.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
-        if self.reads_old {
+        if self.allows_stale_reads {
             return Ok(());
         }
-        let deadline = Instant::now() + self.inner.tuning.patience;
+        let deadline = Instant::now() + self.inner.tuning.timeout;
         loop {
             let index = match self.leader() {
                 Some(leader) if leader.node != self.inner.node => self.ask_index(&leader, deadline).await,
@@ -692,12 +692,12 @@ impl Store {
 
     async fn ask_index(&self, leader: &Member, deadline: Instant) -> ReadIndex {
         let rest = deadline.saturating_duration_since(Instant::now());
-        let timeout = rest.clamp(Duration::from_millis(100), ASK);
+        let timeout = rest.clamp(Duration::from_millis(100), READ_INDEX_TIMEOUT);
         let target = (leader.node, leader.address);
         let question = self.inner.mesh.post(target, READ_INDEX, http::HeaderMap::new(), "".into(), timeout);
         // Retrying is cheap, so do not wait for a leader that is slow or deposed.
         tokio::select! {
-            answer = question => match answer {
+            response = question => match response {
                 Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or(ReadIndex::NotLeader),
                 Err(error) => {
                     tracing::debug!(%error, "the leader did not return a read index");
@@ -718,7 +718,7 @@ impl Store {
         };
         for policy in policies {
             let read = self.inner.raft.get_read_linearizer(policy.clone());
-            match tokio::time::timeout(self.inner.tuning.patience, read).await {
+            match tokio::time::timeout(self.inner.tuning.timeout, read).await {
                 Ok(Ok(linearizer)) => return Ok(ReadIndex::Index(linearizer.read_log_id().index())),
                 Ok(Err(RaftError::Fatal(fatal))) => return Err(ReadError::Stopped { reason: fatal.to_string() }),
                 Ok(Err(RaftError::APIError(_))) | Err(_) => {}
@@ -756,33 +756,33 @@ impl Store {
         let is_heard = |at: &Option<SerdeInstant<TokioInstant>>| {
             at.as_ref().is_some_and(|at| at.elapsed() < self.inner.tuning.node_timeout)
         };
-        let heard = metrics.heartbeat.iter().flatten().filter(|(_, at)| is_heard(at));
+        let received = metrics.heartbeat.iter().flatten().filter(|(_, at)| is_heard(at));
         let configurations = metrics.membership_config.get_joint_config();
         Membership {
             members: metrics.membership_config.nodes().map(|(id, member)| (*id, member.clone())).collect(),
             voters: configurations.last().cloned().unwrap_or_default(),
             unfinished: configurations.len() > 1,
             caught_up: caught_up.map(|(id, _)| *id).chain([self.inner.raft_id]).collect(),
-            heard: heard.map(|(id, _)| *id).chain([self.inner.raft_id]).collect(),
+            heard: received.map(|(id, _)| *id).chain([self.inner.raft_id]).collect(),
             leader: metrics.current_leader.unwrap_or(self.inner.raft_id),
         }
     }
 
     /// The controllers in the state, and those of them that are ready.
     #[must_use]
-    pub fn wanted_members(&self) -> (BTreeMap<RaftId, Member>, BTreeSet<RaftId>) {
+    pub fn desired_members(&self) -> (BTreeMap<RaftId, Member>, BTreeSet<RaftId>) {
         let state = self.state();
-        let mut wanted = BTreeMap::new();
+        let mut desired = BTreeMap::new();
         let mut ready = BTreeSet::new();
         for (node, controller) in &state.controllers {
             if let Some(details) = state.nodes.get(node) {
-                wanted.insert(controller.raft_id, Member { node: *node, address: details.address });
+                desired.insert(controller.raft_id, Member { node: *node, address: details.address });
                 if details.readiness == Readiness::Ready {
                     ready.insert(controller.raft_id);
                 }
             }
         }
-        (wanted, ready)
+        (desired, ready)
     }
 
     /// Takes the next step towards the controllers in the state. Returns whether there was one.
@@ -790,15 +790,15 @@ impl Store {
     /// # Errors
     /// Fails if Raft rejects the step now; it is retried later.
     pub async fn reconcile_membership(&self) -> Result<bool, String> {
-        let (wanted, ready) = self.wanted_members();
-        if !wanted.is_empty() && !wanted.contains_key(&self.inner.raft_id) {
+        let (desired, ready) = self.desired_members();
+        if !desired.is_empty() && !desired.contains_key(&self.inner.raft_id) {
             // A leader that is being removed hands over first, if another controller can take over.
             self.hand_over().await;
             if !self.is_leader() {
                 return Ok(false);
             }
         }
-        let Some(step) = membership::next_step(&self.membership(), &wanted, &ready) else { return Ok(false) };
+        let Some(step) = membership::next_step(&self.membership(), &desired, &ready) else { return Ok(false) };
         tracing::info!(?step, "changing the Raft membership");
         let raft = &self.inner.raft;
         let result = match step {
@@ -827,7 +827,7 @@ impl Store {
             tracing::debug!(%error, "could not transfer leadership");
             return;
         }
-        if tokio::time::timeout(HAND_OVER, self.leadership_change(true)).await.is_err() {
+        if tokio::time::timeout(HANDOVER_TIMEOUT, self.leadership_change(true)).await.is_err() {
             tracing::debug!("no controller took over leadership in time");
         }
     }

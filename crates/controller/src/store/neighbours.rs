@@ -29,7 +29,7 @@ const CLOCK: &str = "x-stack-clock";
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 
 #[derive(Default)]
-struct Known {
+struct Neighbour {
     addresses: Addresses,
     clock: ClusterClock,
     /// The controllers that have sent a greeting. Older versions never do.
@@ -44,7 +44,7 @@ pub(super) struct Neighbours {
     own_clock: Clock,
     state: watch::Receiver<Arc<State>>,
     since: Instant,
-    known: Mutex<Known>,
+    known: Mutex<Neighbour>,
     /// Why the other controllers have excluded this one.
     left_behind: watch::Sender<Option<Arc<str>>>,
 }
@@ -61,7 +61,7 @@ impl Neighbours {
         Self { own_address, own_clock, state, since: Instant::now(), known: Mutex::default(), left_behind }
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, Neighbour> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -14,7 +14,7 @@ use axum::routing::{get, post as posting};
 use futures::StreamExt as _;
 use stack_api::bodies::RemoveNodeQuery;
 use stack_api::views::{ClusterView, DeployResponse, NodeView, StackDetail, StackView, Written};
-use stack_api::{Client, Endpoint, ErrorBody, ErrorCode, OldState, routes};
+use stack_api::{Client, Endpoint, ErrorBody, ErrorCode, StaleRead, routes};
 use stack_controller::http::listener;
 use stack_controller::mesh::Mesh;
 use stack_controller::{Credentials, NodeIdentity};
@@ -73,7 +73,7 @@ async fn an_unread_stream_blocks_no_other_stream_or_call() {
         mesh.stream(target, http::Method::POST, "/swallow", http::HeaderMap::new(), body).await.unwrap();
         mesh.post(target, "/swallow", http::HeaderMap::new(), vec![b'x'; 8 << 20].into(), CALL).await.unwrap();
     };
-    tokio::time::timeout(crate::support::PATIENCE, read).await.expect("nobody waits for the others");
+    tokio::time::timeout(crate::support::TIMEOUT, read).await.expect("nobody waits for the others");
     drop(unread);
     stalled.iter().for_each(tokio::task::JoinHandle::abort);
     stop.cancel();
@@ -108,15 +108,15 @@ async fn every_rejection_has_the_error_body() {
     ] {
         let url = format!("https://{}:{}{path}", routes::CONTROLLER_SERVER_NAME, host.address.port());
         let method = reqwest::Method::from_bytes(method.as_bytes()).unwrap();
-        let answer = http.request(method.clone(), url).body(body.to_vec()).send().await.unwrap();
-        let status = answer.status().as_u16();
-        let text = answer.text().await.unwrap();
-        let told: ErrorBody =
+        let response = http.request(method.clone(), url).body(body.to_vec()).send().await.unwrap();
+        let status = response.status().as_u16();
+        let text = response.text().await.unwrap();
+        let reported: ErrorBody =
             serde_json::from_str(&text).unwrap_or_else(|error| panic!("{method} {path}: {error}: {text}"));
-        assert_eq!((told.code, status), (code, code.status()), "{method} {path}: {text}");
-        assert!(!told.message.is_empty() && told.request_id.is_some(), "{method} {path}: {text}");
+        assert_eq!((reported.code, status), (code, code.status()), "{method} {path}: {text}");
+        assert!(!reported.message.is_empty() && reported.request_id.is_some(), "{method} {path}: {text}");
         let limit = if path == "/v1/stacks/shop" { 8 << 20 } else { 4 << 20 };
-        assert!(code != ErrorCode::TooLarge || told.message.contains(&limit.to_string()), "{text}");
+        assert!(code != ErrorCode::TooLarge || reported.message.contains(&limit.to_string()), "{text}");
     }
 }
 
@@ -129,18 +129,18 @@ async fn without_quorum_reads_are_stale_and_writes_are_rejected() {
     for host in &mut hosts {
         host.kill().await;
     }
-    let heard: Arc<Mutex<Vec<OldState>>> = Arc::default();
-    let hear = Arc::clone(&heard);
-    let reader = left.local().with_old_reads(move |old| hear.lock().unwrap().push(old.clone()));
+    let received: Arc<Mutex<Vec<StaleRead>>> = Arc::default();
+    let hear = Arc::clone(&received);
+    let reader = left.local().with_stale_reads(move |old| hear.lock().unwrap().push(old.clone()));
     // The leader's lease stays valid for a moment.
-    let told = until("an old answer", async || {
+    let reported = until("an old answer", async || {
         let stacks: Vec<StackView> = reader.invoke(routes::STACKS, &[], CALL).await.unwrap();
         assert_eq!(stacks.len(), 1);
-        let told = std::mem::take(&mut *heard.lock().unwrap());
-        (!told.is_empty()).then_some(told)
+        let reported = std::mem::take(&mut *received.lock().unwrap());
+        (!reported.is_empty()).then_some(reported)
     })
     .await;
-    assert_eq!(told[0].missing, ["three", "two"]);
+    assert_eq!(reported[0].missing, ["three", "two"]);
     let cluster: serde_json::Value = reader.invoke(routes::CLUSTER, &[], CALL).await.unwrap();
     assert_eq!(cluster["old_state"]["missing"], serde_json::json!(["three", "two"]), "{cluster}");
 
@@ -148,8 +148,8 @@ async fn without_quorum_reads_are_stale_and_writes_are_rejected() {
     assert_eq!(shop.stack.name.as_str(), "shop");
 
     // Writes, and reads that did not opt in, are rejected.
-    let refused = left.local().invoke::<Vec<StackView>>(routes::STACKS, &[], CALL).await.unwrap_err();
-    assert_eq!(refused.refused().map(|body| body.code), Some(ErrorCode::Unavailable));
+    let rejected = left.local().invoke::<Vec<StackView>>(routes::STACKS, &[], CALL).await.unwrap_err();
+    assert_eq!(rejected.refused().map(|body| body.code), Some(ErrorCode::Unavailable));
     let written = post::<_, DeployResponse>(&reader, routes::DEPLOY, &["shop"], &stack("shop", "a:1", 2)).await;
     assert_eq!(
         written.unwrap_err().refused().map(|body| (body.code, body.nothing_done)),
@@ -185,7 +185,7 @@ async fn a_removed_controller_is_skipped_and_forgotten() {
     assert_eq!(node.labels.len(), 1);
     let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], CALL).await.unwrap();
     assert_eq!(nodes.len(), 2);
-    let mut present = client.present_controllers().unwrap();
+    let mut present = client.current_controllers().unwrap();
     present.sort();
     let mut expected = addresses[..2].to_vec();
     expected.sort();

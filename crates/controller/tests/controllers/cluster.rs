@@ -50,22 +50,22 @@ async fn a_deploy_through_a_follower_and_its_plan() {
 
     let mut changed = stack("shop", "web:2", 3);
     changed.expected_revision = Some(deployed.revision + 1000);
-    let refused = post::<_, DeployResponse>(&follower.local(), routes::DEPLOY, &["shop"], &changed).await.unwrap_err();
-    assert_eq!(refused.refused().unwrap().code, stack_api::ErrorCode::Conflict);
-    assert!(refused.refused().unwrap().request_id.is_some());
+    let rejected = post::<_, DeployResponse>(&follower.local(), routes::DEPLOY, &["shop"], &changed).await.unwrap_err();
+    assert_eq!(rejected.refused().unwrap().code, stack_api::ErrorCode::Conflict);
+    assert!(rejected.refused().unwrap().request_id.is_some());
     changed.expected_revision = None;
     let plan: PlanView = post(&follower.local(), routes::PLAN, &["shop"], &changed).await.unwrap();
     assert_eq!(plan.services[0].action, PlanAction::Replace);
     assert!(plan.services[0].differences.iter().any(|one| one.path == "container.image.reference"), "{plan:?}");
 
     let missing = stack("shop", "missing:1", 1);
-    let refused = post::<_, DeployResponse>(&follower.local(), routes::DEPLOY, &["shop"], &missing).await.unwrap_err();
-    let message = refused.to_string();
+    let rejected = post::<_, DeployResponse>(&follower.local(), routes::DEPLOY, &["shop"], &missing).await.unwrap_err();
+    let message = rejected.to_string();
     assert!(message.contains("missing:1") && message.contains("no such image"), "{message}");
     // The error arrives before the caller's timeout.
     let silent = stack("shop", "silent.example/web:1", 1);
-    let refused = post::<_, DeployResponse>(&follower.local(), routes::DEPLOY, &["shop"], &silent).await.unwrap_err();
-    let message = refused.refused().expect("an answer").message.clone();
+    let rejected = post::<_, DeployResponse>(&follower.local(), routes::DEPLOY, &["shop"], &silent).await.unwrap_err();
+    let message = rejected.refused().expect("an answer").message.clone();
     assert!(message.contains("silent.example, did not respond"), "{message}");
     let _: Written =
         follower.local().call(routes::REMOVE_STACK, &["shop"], None::<&()>, None::<&()>, CALL).await.unwrap();
@@ -193,8 +193,8 @@ async fn a_removed_controller_loses_its_vote_and_is_rejected() {
         client.call::<_, (), Written>(routes::REMOVE_NODE, &[&id], Some(&query), None, CALL).await
     };
     // No agent has reported, so the leader considers all nodes down and the removal would lose quorum.
-    let refused = remove(&hosts[leads].local()).await.unwrap_err();
-    assert_eq!(refused.refused().unwrap().code, stack_api::ErrorCode::Conflict, "{refused}");
+    let rejected = remove(&hosts[leads].local()).await.unwrap_err();
+    assert_eq!(rejected.refused().unwrap().code, stack_api::ErrorCode::Conflict, "{rejected}");
     let beat = crate::support::beat(&hosts);
     until("they are heard", async || remove(&hosts[leads].local()).await.ok()).await;
     until("one vote is left", async || (hosts[leads].voters() == 1).then_some(())).await;
@@ -326,22 +326,22 @@ async fn the_clock_of_one_controller_does_not_move_the_clusters_time() {
 async fn metrics_show_no_leader_without_quorum() {
     let mut hosts = three(tuning()).await;
     let leads = leader(&hosts).await;
-    let says = |host: &Host, line: &str| {
+    let message = |host: &Host, line: &str| {
         let text = host.controller().metrics().unwrap();
-        text.lines().any(|said| said == line).then_some(())
+        text.lines().any(|output| output == line).then_some(())
     };
     let follower = (leads + 1) % 3;
-    until("it leads", async || says(&hosts[leads], "stack_controller_raft_leader 1")).await;
+    until("it leads", async || message(&hosts[leads], "stack_controller_raft_leader 1")).await;
     // No agent sends heartbeats in this test.
     for host in [leads, follower] {
-        until("it knows", async || says(&hosts[host], "stack_controller_nodes{readiness=\"down\"} 3")).await;
+        until("it knows", async || message(&hosts[host], "stack_controller_nodes{readiness=\"down\"} 3")).await;
     }
     for dies in [follower, (leads + 2) % 3] {
         hosts[dies].kill().await;
     }
-    until("it does not lead", async || says(&hosts[leads], "stack_controller_raft_leader 0")).await;
-    until("it does not know", async || says(&hosts[leads], "stack_controller_nodes{readiness=\"unknown\"} 3")).await;
-    assert!(says(&hosts[leads], "stack_controller_nodes{readiness=\"ready\"} 0").is_some());
+    until("it does not lead", async || message(&hosts[leads], "stack_controller_raft_leader 0")).await;
+    until("it does not know", async || message(&hosts[leads], "stack_controller_nodes{readiness=\"unknown\"} 3")).await;
+    assert!(message(&hosts[leads], "stack_controller_nodes{readiness=\"ready\"} 0").is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -58,8 +58,8 @@ async fn an_image_goes_only_to_nodes_with_a_task_for_it() {
     let blob = Digest::of(b"layer");
     let asks = |asker: NodeId| ImagesQuestion::Permission { image: image.clone(), blob: blob.clone(), asker };
     assert_eq!(other.ask(asks(runs.identity.node)).await, ImagesAnswer::Permitted { belongs: false });
-    let refused = runs.ask(asks(other.identity.node)).await;
-    assert!(matches!(&refused, ImagesAnswer::Refused { reason } if reason.contains("has no task")), "{refused:?}");
+    let rejected = runs.ask(asks(other.identity.node)).await;
+    assert!(matches!(&rejected, ImagesAnswer::Refused { reason } if reason.contains("has no task")), "{rejected:?}");
     // A node without a task gets no source, even if another node has the image.
     let source = || ImagesQuestion::Source { image: image.clone(), blob: blob.clone(), passed: Vec::new() };
     assert_eq!(runs.ask(source()).await, ImagesAnswer::Registry);
@@ -67,12 +67,12 @@ async fn an_image_goes_only_to_nodes_with_a_task_for_it() {
 
     // A node cannot ask on behalf of another.
     let request = ImagesRequest { node: runs.identity.node, question: source() };
-    let refused = post::<_, ImagesAnswer>(&other.client, routes::NODE_IMAGE_SOURCES, &[], &request).await.unwrap_err();
-    assert_eq!(refused.refused().unwrap().code, ErrorCode::Forbidden);
+    let rejected = post::<_, ImagesAnswer>(&other.client, routes::NODE_IMAGE_SOURCES, &[], &request).await.unwrap_err();
+    assert_eq!(rejected.refused().unwrap().code, ErrorCode::Forbidden);
     let question = RegistryQuestion::Repositories { after: None, most: 10 };
     let request = RegistryRequest { node: runs.identity.node, question };
-    let refused = post::<_, RegistryAnswer>(&other.client, routes::NODE_REGISTRY, &[], &request).await.unwrap_err();
-    assert_eq!(refused.refused().unwrap().code, ErrorCode::Forbidden);
+    let rejected = post::<_, RegistryAnswer>(&other.client, routes::NODE_REGISTRY, &[], &request).await.unwrap_err();
+    assert_eq!(rejected.refused().unwrap().code, ErrorCode::Forbidden);
 }
 
 #[tokio::test(flavor = "multi_thread")]

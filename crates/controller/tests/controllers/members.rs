@@ -16,9 +16,9 @@ use stack_api::session::{
 };
 use stack_api::views::{DeployResponse, NetworkView, NodeView, StackStatus, TokensView, Written};
 use stack_api::{Client, ClientError, Endpoint, ErrorCode, Identity};
-use stack_controller::identity::authority::{Authority, Subject, new_key, request_for};
+use stack_controller::identity::authority::{CertificateAuthority, Subject, new_key, request_for};
+use stack_controller::identity::incarnation::{self, Claim};
 use stack_controller::identity::join::{Candidate, join};
-use stack_controller::identity::life::{self, Claim};
 use stack_controller::identity::{JoinError, renewal};
 use stack_controller::{Credentials, JoinClusterError, JoinTarget, NodeIdentity, Tuning, join_cluster};
 use stack_model::{DesiredState, NodeId, NodeRole, Phase, Readiness, Report, TaskStatus, Timestamp};
@@ -167,19 +167,19 @@ async fn foreign_expired_and_missing_certificates_are_refused_and_logged() {
 
     let state = host.controller().store().state();
     let cluster = state.identity.clone().unwrap();
-    let authority = Authority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id).unwrap();
+    let ca = CertificateAuthority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id).unwrap();
     let (key, request) = new_key().unwrap();
     let then = OffsetDateTime::now_utc() - time::Duration::hours(2);
     let subject = Subject::Operator { name: "alice".to_owned() };
-    let certificate = authority.issue(&request, &subject, then, time::Duration::minutes(30)).unwrap();
+    let certificate = ca.issue(&request, &subject, then, time::Duration::minutes(30)).unwrap();
     let expired = Identity { ca_certificate: ours.ca_certificate.clone(), certificate, key: key.to_string() };
-    let refused = list(&expired).await.unwrap_err();
-    assert_eq!(code(&refused), ErrorCode::Unauthenticated);
-    assert!(refused.to_string().contains("the certificate of operator `alice` has expired"), "{refused}");
+    let rejected = list(&expired).await.unwrap_err();
+    assert_eq!(code(&rejected), ErrorCode::Unauthenticated);
+    assert!(rejected.to_string().contains("the certificate of operator `alice` has expired"), "{rejected}");
     log.says(&["refused", "127.0.0.1:", "operator `alice`", "has expired"]).await;
 
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(authority.certificate().clone()).unwrap();
+    roots.add(ca.certificate().clone()).unwrap();
     let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
@@ -193,22 +193,22 @@ async fn foreign_expired_and_missing_certificates_are_refused_and_logged() {
         .unwrap();
     let url = |path: &str| format!("https://{}:{}{path}", routes::CONTROLLER_SERVER_NAME, host.address.port());
     for path in ["/v1/nodes", "/v1/cluster/tokens"] {
-        let answer = nobody.get(url(path)).send().await.unwrap();
-        assert_eq!(answer.status(), 401, "{path}");
+        let response = nobody.get(url(path)).send().await.unwrap();
+        assert_eq!(response.status(), 401, "{path}");
     }
     for path in ["/raft/append", "/raft/vote", "/internal/propose", "/v1/operators"] {
-        let answer = nobody.post(url(path)).body("{}").send().await.unwrap();
-        assert_eq!(answer.status(), 401, "{path}");
+        let response = nobody.post(url(path)).body("{}").send().await.unwrap();
+        assert_eq!(response.status(), 401, "{path}");
     }
     let body: stack_api::ErrorBody = nobody.get(url("/v1/nothing")).send().await.unwrap().json().await.unwrap();
     assert_eq!(body.code, ErrorCode::NotFound);
     assert!(body.request_id.is_some());
-    let answer = nobody.put(url("/v1/join")).send().await.unwrap();
-    assert_eq!(answer.status(), 404, "a known path with another method");
-    assert!(answer.json::<stack_api::ErrorBody>().await.unwrap().message.contains("PUT /v1/join"));
+    let response = nobody.put(url("/v1/join")).send().await.unwrap();
+    assert_eq!(response.status(), 404, "a known path with another method");
+    assert!(response.json::<stack_api::ErrorBody>().await.unwrap().message.contains("PUT /v1/join"));
     let too_much = vec![b'x'; 5 << 20];
-    let answer = nobody.post(url("/v1/join")).body(too_much).send().await.unwrap();
-    assert_eq!(answer.status(), 413);
+    let response = nobody.post(url("/v1/join")).body(too_much).send().await.unwrap();
+    assert_eq!(response.status(), 413);
     log.says(&["refused", "a certificate is required", "/v1/cluster/tokens"]).await;
 
     let document: serde_json::Value = nobody.get(url("/v1/openapi.json")).send().await.unwrap().json().await.unwrap();
@@ -223,11 +223,11 @@ async fn a_node_can_act_only_for_itself() {
     one.beat(&host).await.unwrap();
     let client = one.client(&host);
     let query = AssignmentQuery { node: two.identity.node, after: 0 };
-    let refused = client
+    let rejected = client
         .call::<_, (), AssignmentResponse>(routes::NODE_ASSIGNMENT, &[], Some(&query), None, CALL)
         .await
         .unwrap_err();
-    assert_eq!(code(&refused), ErrorCode::Forbidden);
+    assert_eq!(code(&rejected), ErrorCode::Forbidden);
     log.says(&[
         "refused",
         "may not act on behalf of node",
@@ -236,12 +236,12 @@ async fn a_node_can_act_only_for_itself() {
     ])
     .await;
     let report = Report { inventory: None, node: two.identity.node, generation: 1, tasks: [].into() };
-    let refused = post::<_, serde_json::Value>(&client, routes::NODE_REPORT, &[], &report).await.unwrap_err();
-    assert_eq!(code(&refused), ErrorCode::Forbidden);
+    let rejected = post::<_, serde_json::Value>(&client, routes::NODE_REPORT, &[], &report).await.unwrap_err();
+    assert_eq!(code(&rejected), ErrorCode::Forbidden);
 
     let guests = GuestsRequest { node: two.identity.node, life: 1, sequence: 1, guests: [].into() };
-    let refused = post::<_, GuestsResponse>(&client, routes::NODE_GUESTS, &[], &guests).await.unwrap_err();
-    assert_eq!(code(&refused), ErrorCode::Forbidden);
+    let rejected = post::<_, GuestsResponse>(&client, routes::NODE_GUESTS, &[], &guests).await.unwrap_err();
+    assert_eq!(code(&rejected), ErrorCode::Forbidden);
     let query = AllNetworksQuery { node: two.identity.node };
     let asked = client.call::<_, (), Vec<NetworkView>>(routes::NODE_ALL_NETWORKS, &[], Some(&query), None, CALL).await;
     assert_eq!(code(&asked.unwrap_err()), ErrorCode::Forbidden);
@@ -249,8 +249,8 @@ async fn a_node_can_act_only_for_itself() {
     let answer: GuestsResponse = post(&client, routes::NODE_GUESTS, &[], &own).await.unwrap();
     assert!(answer.guests.is_empty());
 
-    let refused = client.invoke::<Vec<NodeView>>(routes::NODES, &[], CALL).await.unwrap_err();
-    assert_eq!(code(&refused), ErrorCode::Forbidden, "a worker is no operator");
+    let rejected = client.invoke::<Vec<NodeView>>(routes::NODES, &[], CALL).await.unwrap_err();
+    assert_eq!(code(&rejected), ErrorCode::Forbidden, "a worker is no operator");
     for route in [
         routes::NODE_BUILD,
         routes::NODE_BUILD_CONTEXT,
@@ -272,21 +272,21 @@ async fn a_node_can_act_only_for_itself() {
         routes::TASK_PUT_FILES,
         routes::RUN,
     ] {
-        let refused = post::<_, serde_json::Value>(&client, route, &["one"], &()).await.unwrap_err();
-        assert_eq!(code(&refused), ErrorCode::Forbidden, "{}", route.path);
+        let rejected = post::<_, serde_json::Value>(&client, route, &["one"], &()).await.unwrap_err();
+        assert_eq!(code(&rejected), ErrorCode::Forbidden, "{}", route.path);
     }
     let internal =
         |path| Route { method: "POST", path, caller: Caller::Controller, summary: "", request: None, response: None };
     for path in ["/internal/propose", "/internal/read-index", "/raft/append", "/raft/vote", "/raft/snapshot"] {
-        let refused = post::<_, serde_json::Value>(&client, internal(path), &[], &()).await.unwrap_err();
-        assert_eq!(code(&refused), ErrorCode::Forbidden, "{path}");
+        let rejected = post::<_, serde_json::Value>(&client, internal(path), &[], &()).await.unwrap_err();
+        assert_eq!(code(&rejected), ErrorCode::Forbidden, "{path}");
     }
 
     let id = one.identity.node.to_string();
     let query = stack_api::bodies::RemoveNodeQuery { force: true };
     let _: Written = host.local().call(routes::REMOVE_NODE, &[&id], Some(&query), None::<&()>, CALL).await.unwrap();
-    let refused = one.beat(&host).await.unwrap_err();
-    assert_eq!(code(&refused), ErrorCode::Forbidden, "who was removed is not heard any more");
+    let rejected = one.beat(&host).await.unwrap_err();
+    assert_eq!(code(&rejected), ErrorCode::Forbidden, "who was removed is not heard any more");
     two.beat(&host).await.unwrap();
 }
 
@@ -308,11 +308,11 @@ async fn a_certificate_is_renewed() {
 /// Replaces the certificate with one that expired long ago, as if the host had been off.
 fn end_certificate(directory: &std::path::Path, cluster: &ClusterIdentity) -> NodeIdentity {
     let mut identity = NodeIdentity::load(directory).unwrap().unwrap();
-    let authority = Authority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id).unwrap();
+    let ca = CertificateAuthority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id).unwrap();
     let subject = Subject::Node { id: identity.node, role: identity.role };
     let then = OffsetDateTime::now_utc() - time::Duration::days(200);
     let request = request_for(&identity.key).unwrap();
-    identity.certificate = authority.issue(&request, &subject, then, time::Duration::days(90)).unwrap();
+    identity.certificate = ca.issue(&request, &subject, then, time::Duration::days(90)).unwrap();
     identity.save(directory).unwrap();
     identity
 }
@@ -335,17 +335,17 @@ async fn hosts_with_expired_certificates_rejoin() {
     let leads = leader(&hosts).await;
 
     worker.identity = end_certificate(worker.directory.path(), &cluster);
-    let refused = worker.beat(&hosts[leads]).await.unwrap_err();
-    assert_eq!(code(&refused), ErrorCode::Unauthenticated, "such a certificate is good for its renewal alone");
+    let rejected = worker.beat(&hosts[leads]).await.unwrap_err();
+    assert_eq!(code(&rejected), ErrorCode::Unauthenticated, "such a certificate is good for its renewal alone");
     let credentials = Credentials::new(worker.identity.clone()).unwrap();
     renewal::renew(&credentials, worker.directory.path()).await.unwrap();
     worker.identity = (*credentials.identity()).clone();
     worker.beat(&hosts[leads]).await.unwrap();
 
     let gone = Credentials::new(end_certificate(removed.directory.path(), &cluster)).unwrap();
-    let refused = renewal::renew(&gone, removed.directory.path()).await.unwrap_err();
-    let renewal::RenewError::Client(refused) = refused else { panic!("{refused:?}") };
-    assert_eq!(code(&refused), ErrorCode::Forbidden, "who was removed gets no new one");
+    let rejected = renewal::renew(&gone, removed.directory.path()).await.unwrap_err();
+    let renewal::RenewError::Client(rejected) = rejected else { panic!("{rejected:?}") };
+    assert_eq!(code(&rejected), ErrorCode::Forbidden, "who was removed gets no new one");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -353,11 +353,11 @@ async fn a_follower_redirects_agents_to_the_leader() {
     let hosts = three(tuning()).await;
     let leads = leader(&hosts).await;
     let worker = Worker::join("one", &hosts[(leads + 1) % 3]).await;
-    let refused = worker.beat(&hosts[(leads + 2) % 3]).await.unwrap_err();
-    assert_eq!(code(&refused), ErrorCode::NotLeader);
-    assert_eq!(refused.refused().unwrap().leader, Some(hosts[leads].address.to_string()));
-    let answer = worker.beat(&hosts[leads]).await.unwrap();
-    assert_eq!(answer.controllers.len(), 3);
+    let rejected = worker.beat(&hosts[(leads + 2) % 3]).await.unwrap_err();
+    assert_eq!(code(&rejected), ErrorCode::NotLeader);
+    assert_eq!(rejected.refused().unwrap().leader, Some(hosts[leads].address.to_string()));
+    let response = worker.beat(&hosts[leads]).await.unwrap();
+    assert_eq!(response.controllers.len(), 3);
 }
 
 async fn register(worker: &Worker, host: &Host, name: &str) {
@@ -367,14 +367,14 @@ async fn register(worker: &Worker, host: &Host, name: &str) {
         description: description(name),
         life: None,
     };
-    let answer: RegisterResponse = post(&worker.client(host), routes::NODE_REGISTER, &[], &request).await.unwrap();
-    assert_eq!(answer.heartbeat_milliseconds, 500);
+    let response: RegisterResponse = post(&worker.client(host), routes::NODE_REGISTER, &[], &request).await.unwrap();
+    assert_eq!(response.heartbeat_milliseconds, 500);
 }
 
-async fn readiness(host: &Host, node: NodeId, wanted: Readiness) {
+async fn readiness(host: &Host, node: NodeId, expected: Readiness) {
     until("the readiness", async || {
         let state = host.controller().store().state();
-        (state.nodes.get(&node)?.readiness == wanted).then_some(())
+        (state.nodes.get(&node)?.readiness == expected).then_some(())
     })
     .await;
 }
@@ -382,12 +382,12 @@ async fn readiness(host: &Host, node: NodeId, wanted: Readiness) {
 async fn assigned(worker: &Worker, host: &Host, after: u64) -> stack_model::Assignment {
     until("an assignment", async || {
         let query = AssignmentQuery { node: worker.identity.node, after };
-        let answer: AssignmentResponse = worker
+        let response: AssignmentResponse = worker
             .client(host)
             .call(routes::NODE_ASSIGNMENT, &[], Some(&query), None::<&()>, Duration::from_secs(40))
             .await
             .ok()?;
-        answer.assignment
+        response.assignment
     })
     .await
 }
@@ -449,9 +449,9 @@ async fn tasks_go_to_live_nodes_and_leave_silent_ones() {
 /// A client without a certificate that trusts the cluster's CA.
 fn stranger(host: &Host) -> rustls::ClientConfig {
     let cluster = host.controller().store().state().identity.clone().unwrap();
-    let authority = Authority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id).unwrap();
+    let ca = CertificateAuthority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id).unwrap();
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(authority.certificate().clone()).unwrap();
+    roots.add(ca.certificate().clone()).unwrap();
     rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
@@ -490,8 +490,8 @@ async fn a_retried_join_creates_no_second_member() {
             .build()
             .unwrap();
         let url = format!("https://{}:{}/v1/join", routes::CONTROLLER_SERVER_NAME, host.address.port());
-        let answer = nobody.post(url).json(&request).send().await.unwrap();
-        assert_eq!(answer.status(), 409);
+        let response = nobody.post(url).json(&request).send().await.unwrap();
+        assert_eq!(response.status(), 409);
     }
 }
 
@@ -502,20 +502,20 @@ async fn anonymous_connections_are_limited_and_do_not_block_members() {
     let connector = tokio_rustls::TlsConnector::from(Arc::new(stranger(&host)));
     let mut strangers = Vec::new();
     // Connect until the limit is reached; a successful read shows that a connection was accepted.
-    let refused = loop {
+    let rejected = loop {
         assert!(strangers.len() <= 64, "there is no limit");
         let stream = tokio::net::TcpStream::connect(host.address).await.unwrap();
         let name = routes::CONTROLLER_SERVER_NAME.to_owned().try_into().unwrap();
         let mut stream = connector.connect(name, stream).await.unwrap();
         let asked = stream.write_all(b"GET /v1/nodes HTTP/1.1\r\nhost: stack\r\n\r\n").await;
-        let mut answer = [0; 12];
-        match (asked, stream.read_exact(&mut answer).await) {
-            (Ok(()), Ok(_)) => assert_eq!(&answer, b"HTTP/1.1 401"),
+        let mut response = [0; 12];
+        match (asked, stream.read_exact(&mut response).await) {
+            (Ok(()), Ok(_)) => assert_eq!(&response, b"HTTP/1.1 401"),
             _ => break strangers.len(),
         }
         strangers.push(stream);
     };
-    assert_eq!(refused, 64);
+    assert_eq!(rejected, 64);
     let client = Client::new(Endpoint::Controllers(vec![host.address]), Some(&ours)).unwrap();
     assert_eq!(client.invoke::<Vec<NodeView>>(routes::NODES, &[], CALL).await.unwrap().len(), 1);
     drop(strangers);
@@ -526,22 +526,22 @@ async fn anonymous_connections_are_limited_and_do_not_block_members() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clone_is_rejected_by_every_controller() {
-    let hosts = three(Tuning { node_timeout: crate::support::PATIENCE, ..tuning() }).await;
+    let hosts = three(Tuning { node_timeout: crate::support::TIMEOUT, ..tuning() }).await;
     let leads = leader(&hosts).await;
     let worker = Worker::join("one", &hosts[leads]).await;
     let at = |host: u16| std::net::SocketAddr::from(([127, 0, 0, 1], host));
     // The copy was made before the first start.
     let copied = tempfile::tempdir().unwrap();
-    let (copy, _) = life::begin(copied.path(), at(2));
+    let (copy, _) = incarnation::begin(copied.path(), at(2));
     for asked in &hosts {
         let identity = NodeIdentity { controllers: vec![asked.address], ..worker.identity.clone() };
         // A restart is not treated as a clone.
-        let (first, kept) = life::begin(worker.directory.path(), at(1));
+        let (first, kept) = incarnation::begin(worker.directory.path(), at(1));
         kept.unwrap();
-        assert_eq!(life::claim(&identity, &first).await, Claim::Admitted);
-        let Claim::Refused(reason) = life::claim(&identity, &copy).await else { panic!("a copy is let in") };
+        assert_eq!(incarnation::claim(&identity, &first).await, Claim::Admitted);
+        let Claim::Refused(reason) = incarnation::claim(&identity, &copy).await else { panic!("a copy is let in") };
         assert!(reason.contains("127.0.0.1:1") && reason.contains("a copy of its disk"), "{reason}");
     }
     let nobody = NodeIdentity { controllers: vec![at(9)], ..worker.identity.clone() };
-    assert_eq!(life::claim(&nobody, &copy).await, Claim::Unanswered);
+    assert_eq!(incarnation::claim(&nobody, &copy).await, Claim::Unanswered);
 }

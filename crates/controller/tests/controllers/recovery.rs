@@ -3,10 +3,10 @@
 // Helpers may panic too, which fails the test.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-use crate::support::{Host, PATIENCE, label, leader, post, stack, three, tuning, until};
+use crate::support::{Host, TIMEOUT, label, leader, post, stack, three, tuning, until};
 use stack_api::routes;
 use stack_api::views::DeployResponse;
-use stack_controller::recovery::{RecoverError, go_on_alone};
+use stack_controller::recovery::{RecoverError, recover_alone};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_survivor_recovers_and_the_others_learn_of_it() {
@@ -30,7 +30,7 @@ async fn a_survivor_recovers_and_the_others_learn_of_it() {
     survivor.kill().await;
 
     let revision = |host: &Host| host.controller().store().state().revision;
-    let identity = go_on_alone(survivor.path(), &survivor.identity, survivor.address).await.unwrap();
+    let identity = recover_alone(survivor.path(), &survivor.identity, survivor.address).await.unwrap();
     assert_eq!((identity.node, identity.controllers.as_slice()), (survivor.identity.node, &[survivor.address][..]));
     survivor.start().await;
     until("it leads", async || survivor.leads().then_some(())).await;
@@ -45,7 +45,7 @@ async fn a_survivor_recovers_and_the_others_learn_of_it() {
         host.start().await;
     }
     for host in &lost {
-        let reason = tokio::time::timeout(PATIENCE, host.controller().store().left_behind()).await.unwrap();
+        let reason = tokio::time::timeout(TIMEOUT, host.controller().store().left_behind()).await.unwrap();
         assert!(reason.contains("recovered without"), "{reason}");
         assert!(revision(host) < revision(&survivor));
     }
@@ -62,6 +62,6 @@ async fn a_survivor_recovers_and_the_others_learn_of_it() {
 async fn a_worker_cannot_recover_the_cluster() {
     let host = Host::first(tuning()).await;
     let worker = stack_controller::NodeIdentity { raft_id: None, ..host.identity.clone() };
-    let refused = go_on_alone(host.path(), &worker, host.address).await.unwrap_err();
-    assert!(matches!(refused, RecoverError::Worker), "{refused}");
+    let rejected = recover_alone(host.path(), &worker, host.address).await.unwrap_err();
+    assert!(matches!(rejected, RecoverError::Worker), "{rejected}");
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
-use stack_build::CachePlace;
+use stack_build::CacheLocation;
 use stack_dockerfile::{Network, NoCache, Options, is_url, parse_platform};
 use stack_engine::container::Resources;
 use stack_images::Reference;
@@ -29,7 +29,7 @@ pub struct BuildRequest {
     /// Resource limits for commands.
     pub resources: Resources,
     /// Images with an inline cache.
-    pub cache_from: Vec<CachePlace>,
+    pub cache_from: Vec<CacheLocation>,
     /// The name or id of a network for commands, or `container:NAME`.
     pub network: Option<String>,
 }
@@ -111,10 +111,10 @@ impl BuildRequest {
     }
 }
 
-fn cache_from(parameters: &Parameters) -> Result<Vec<CachePlace>, ApiError> {
+fn cache_from(parameters: &Parameters) -> Result<Vec<CacheLocation>, ApiError> {
     let names: Vec<String> = document(parameters, "cachefrom")?;
     let place = |text: String| match text.parse() {
-        Ok(name) => Ok(CachePlace::Registry(name)),
+        Ok(name) => Ok(CacheLocation::Registry(name)),
         Err(source) => Err(ApiError::Reference { text, source }),
     };
     names.into_iter().filter(|name| !name.is_empty()).map(place).collect()
@@ -122,21 +122,21 @@ fn cache_from(parameters: &Parameters) -> Result<Vec<CachePlace>, ApiError> {
 
 /// Rejects options that this daemon's classic builder does not support.
 fn check(parameters: &Parameters) -> Result<(), ApiError> {
-    let refused = |what: &str| Err(ApiError::NotSupported { what: what.to_owned() });
+    let rejected = |what: &str| Err(ApiError::NotSupported { what: what.to_owned() });
     if parameters.text("remote").is_some_and(|remote| remote != "client-session" && !is_url(remote)) {
-        return refused("this build context (`remote`; fetch it, and send its files)");
+        return rejected("this build context (`remote`; fetch it, and send its files)");
     }
     if parameters.flag("squash") {
-        return refused("`squash` for builds");
+        return rejected("`squash` for builds");
     }
     if parameters.text("outputs").is_some_and(|outputs| !matches!(outputs, "[]" | "null")) {
-        return refused("`outputs` for builds");
+        return rejected("`outputs` for builds");
     }
     if parameters.text("securityopt").is_some_and(|options| !matches!(options, "[]" | "null")) {
-        return refused("`securityopt` for builds");
+        return rejected("`securityopt` for builds");
     }
     if parameters.text("cgroupparent").is_some() {
-        return refused("`cgroupparent` for builds");
+        return rejected("`cgroupparent` for builds");
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ use stack_engine::volume::VolumeDescription;
 use stack_network::NetworkRecord;
 use stack_units::path::clean_from_root as clean;
 
-pub use self::networking::{endpoint, endpoint_between};
+pub use self::networking::{endpoint, overlay_endpoint};
 use super::json;
 use crate::error::ApiError;
 use crate::host::Online;
@@ -85,7 +85,7 @@ pub enum CreationError {
     Needed(String),
     /// An error with Docker's exact wording, because clients match on it.
     #[error("{0}")]
-    Said(String),
+    DockerMessage(String),
     #[error(
         "invalid restart policy: unknown policy '{0}'; use one of 'no', 'always', 'on-failure', or 'unless-stopped'"
     )]
@@ -125,7 +125,7 @@ impl CreationError {
             | Self::NotOnline { .. }
             | Self::NoSet { .. }
             | Self::Needed(_)
-            | Self::Said(_)
+            | Self::DockerMessage(_)
             | Self::RestartPolicy(_)
             | Self::LogDriver(_)
             | Self::Runtime(_)
@@ -145,7 +145,7 @@ pub(super) fn invalid(field: &'static str, value: impl Into<String>, expected: &
 
 /// Builds an error with Docker's wording around the input `text`.
 pub(super) fn said(before: &str, text: &str, after: &str) -> CreationError {
-    CreationError::Said(format!("{before}{}{after}", text.chars().take(200).collect::<String>()))
+    CreationError::DockerMessage(format!("{before}{}{after}", text.chars().take(200).collect::<String>()))
 }
 
 /// Rejects an unsupported field if it is set.
@@ -181,7 +181,7 @@ pub enum Reach {
 
 /// The host state that a new container may refer to.
 #[derive(Debug, Clone, Default)]
-pub struct World {
+pub struct HostContext {
     /// The containers that the request may refer to.
     pub containers: Vec<Container>,
     /// The volumes declared by the images of `--volumes-from` containers.
@@ -202,11 +202,11 @@ pub struct World {
     pub root: PathBuf,
 }
 
-impl World {
+impl HostContext {
     /// Only the host facts, without containers or networks.
     pub fn of_host() -> Self {
-        let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        Self { processors: u32::try_from(processors).unwrap_or(u32::MAX), online: Online::read(), ..Self::default() }
+        let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        Self { processors: u32::try_from(cpus).unwrap_or(u32::MAX), online: Online::read(), ..Self::default() }
     }
 }
 
@@ -325,7 +325,7 @@ impl CreateRequest {
     }
 
     /// Translates the request for this host.
-    pub fn translate(self, world: &World, version: ApiVersion) -> Result<Creation, ApiError> {
+    pub fn translate(self, world: &HostContext, version: ApiVersion) -> Result<Creation, ApiError> {
         let Self { mut body, older } = self;
         let mut host = body.host_config.take().unwrap_or_default();
         if version < PRIVATE_IPC && host.ipc_mode.as_deref().unwrap_or_default().is_empty() {
@@ -437,7 +437,7 @@ fn healthcheck(check: HealthConfig, shell: &[String]) -> Result<Option<Healthche
         None | Some(0) => Ok(None),
         Some(nanoseconds) => match u64::try_from(nanoseconds) {
             Ok(nanoseconds) if nanoseconds >= 1_000_000 => Ok(Some(Duration::from_nanos(nanoseconds))),
-            _ => Err(CreationError::Said(format!("{field} in Healthcheck cannot be less than 1ms"))),
+            _ => Err(CreationError::DockerMessage(format!("{field} in Healthcheck cannot be less than 1ms"))),
         },
     };
     let mut test = check.test.unwrap_or_default();
@@ -470,11 +470,11 @@ fn healthcheck(check: HealthConfig, shell: &[String]) -> Result<Option<Healthche
 
 /// Converts the restart policy.
 pub fn restart_policy(asked: &bollard_stubs::models::RestartPolicy) -> Result<RestartPolicy, CreationError> {
-    let most = asked.maximum_retry_count.unwrap_or(0);
+    let max = asked.maximum_retry_count.unwrap_or(0);
     let name = asked.name.unwrap_or(RestartPolicyNameEnum::EMPTY);
-    let most = u32::try_from(most)
+    let max = u32::try_from(max)
         .map_err(|_| CreationError::Rule("invalid restart policy: maximum retry count cannot be negative"))?;
-    if most != 0 && name != RestartPolicyNameEnum::ON_FAILURE {
+    if max != 0 && name != RestartPolicyNameEnum::ON_FAILURE {
         return Err(CreationError::Rule(
             "invalid restart policy: maximum retry count can only be used with 'on-failure'",
         ));
@@ -483,7 +483,7 @@ pub fn restart_policy(asked: &bollard_stubs::models::RestartPolicy) -> Result<Re
         RestartPolicyNameEnum::EMPTY | RestartPolicyNameEnum::NO => RestartPolicy::No,
         RestartPolicyNameEnum::ALWAYS => RestartPolicy::Always,
         RestartPolicyNameEnum::UNLESS_STOPPED => RestartPolicy::UnlessStopped,
-        RestartPolicyNameEnum::ON_FAILURE => RestartPolicy::OnFailure { most },
+        RestartPolicyNameEnum::ON_FAILURE => RestartPolicy::OnFailure { most: max },
     })
 }
 
@@ -491,7 +491,7 @@ pub fn restart_policy(asked: &bollard_stubs::models::RestartPolicy) -> Result<Re
 pub fn decode_update(
     body: &[u8],
     config: &ContainerConfig,
-    world: &World,
+    world: &HostContext,
 ) -> Result<(ContainerChange, Vec<String>), ApiError> {
     let now = &config.resources;
     let wrong = |error: serde_json::Error| ApiError::Body { problem: error.to_string() };

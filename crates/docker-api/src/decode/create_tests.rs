@@ -5,8 +5,8 @@ use stack_engine::selinux::Relabel;
 use super::*;
 use crate::encode::samples::{container as sample, running};
 
-fn world() -> World {
-    World {
+fn world() -> HostContext {
+    HostContext {
         root: "/var/lib/stack".into(),
         bridges: Vec::new(),
         containers: vec![sample("aa11", "db", running())],
@@ -218,21 +218,21 @@ fn mounts_in_all_their_forms() {
     let name = Some("aa11.own_var_lib_db".to_owned());
     assert_eq!(from[0].source, ContainerMountSource::Volume { name, no_copy: true, subpath: None });
 
-    let refused = |text: Value| refused(json!({"HostConfig": text}));
-    assert!(refused(json!({"Binds": ["./x:/data"]})).1.contains("use absolute path"));
-    assert!(refused(json!({"Binds": ["/a:/b:fast"]})).1.contains("invalid mode: fast"));
-    assert!(refused(json!({"Binds": ["/a:/b", "/c:/b/"]})).1.contains("Duplicate mount point"));
-    assert_eq!(refused(json!({"Binds": ["a:b:c:d"]})).0, 400);
-    assert_eq!(refused(json!({"Binds": ["/a:/"]})).0, 400);
-    assert_eq!(refused(json!({"VolumesFrom": ["nobody"]})).0, 404);
-    assert_eq!(refused(json!({"Mounts": [{"Type": "cluster", "Source": "x", "Target": "/x"}]})).0, 501);
+    let rejected = |text: Value| refused(json!({"HostConfig": text}));
+    assert!(rejected(json!({"Binds": ["./x:/data"]})).1.contains("use absolute path"));
+    assert!(rejected(json!({"Binds": ["/a:/b:fast"]})).1.contains("invalid mode: fast"));
+    assert!(rejected(json!({"Binds": ["/a:/b", "/c:/b/"]})).1.contains("Duplicate mount point"));
+    assert_eq!(rejected(json!({"Binds": ["a:b:c:d"]})).0, 400);
+    assert_eq!(rejected(json!({"Binds": ["/a:/"]})).0, 400);
+    assert_eq!(rejected(json!({"VolumesFrom": ["nobody"]})).0, 404);
+    assert_eq!(rejected(json!({"Mounts": [{"Type": "cluster", "Source": "x", "Target": "/x"}]})).0, 501);
     let image = json!({"Type": "image", "Source": "x:1", "Target": "/x", "ImageOptions": {"Subpath": "a/b"}});
     let source = host(json!({"Mounts": [image]})).mounts.remove(0).source;
     let subpath = Some("a/b".to_owned());
     assert_eq!(source, ContainerMountSource::Image { reference: "x:1".to_owned(), subpath });
-    assert_eq!(refused(json!({"Mounts": [{"Type": "bind", "Source": "x", "Target": "/x"}]})).0, 400);
+    assert_eq!(rejected(json!({"Mounts": [{"Type": "bind", "Source": "x", "Target": "/x"}]})).0, 400);
     assert_eq!(
-        refused(json!({"Mounts": [{"Type": "bind", "Source": "/x", "Target": "/x", "TmpfsOptions": {}}]})).0,
+        rejected(json!({"Mounts": [{"Type": "bind", "Source": "/x", "Target": "/x", "TmpfsOptions": {}}]})).0,
         400
     );
 }
@@ -306,8 +306,8 @@ fn isolation_and_limits() {
     let options = host(json!({"SecurityOpt": labels})).selinux;
     assert_eq!(options.texts(), ["type:web_t", "level:s0:c3,c4", "filetype:web_file_t"]);
     assert!(host(json!({"SecurityOpt": ["label=disable"]})).selinux.disabled);
-    let (status, said) = refused(json!({"HostConfig": {"SecurityOpt": ["label=nested"]}}));
-    assert!(status == 400 && said.starts_with("invalid --security-opt: bad label option \"nested\""), "{said}");
+    let (status, output) = refused(json!({"HostConfig": {"SecurityOpt": ["label=nested"]}}));
+    assert!(status == 400 && output.starts_with("invalid --security-opt: bad label option \"nested\""), "{output}");
     let named = json!({"DeviceRequests": [{"Driver": "cdi", "DeviceIDs": ["a.b/c=1", "a.b/c=0:1"], "Count": 0}]});
     assert_eq!(host(named).cdi_devices, ["a.b/c=1", "a.b/c=0:1"]);
     let gpus = |request: Value| host(json!({"DeviceRequests": [request]})).cdi_devices;
@@ -322,7 +322,7 @@ fn isolation_and_limits() {
         (400, "could not select device driver \"\" with capabilities: [[tpu compute]]".to_owned())
     );
 
-    let refused = |host: Value| refused(json!({"HostConfig": host}));
+    let rejected = |host: Value| refused(json!({"HostConfig": host}));
     for (wrong, status) in [
         (json!({"Memory": 1000}), 400),
         (json!({"Memory": 67_108_864, "MemorySwap": 1000}), 400),
@@ -356,7 +356,7 @@ fn isolation_and_limits() {
         (json!({"RestartPolicy": {"Name": "always"}, "AutoRemove": true}), 400),
         (json!({"RestartPolicy": {"Name": "no", "MaximumRetryCount": 3}}), 400),
     ] {
-        let (found, text) = refused(wrong.clone());
+        let (found, text) = rejected(wrong.clone());
         assert_eq!(found, status, "{wrong}: {text}");
     }
 }

@@ -11,9 +11,9 @@ use stack_images::{Credentials, FoundImage, ImportChanges};
 use super::{DecodeError, Parameters, json};
 
 /// URL-safe base64, which Docker's clients send, with or without padding.
-const URL_LETTERS: GeneralPurpose = lenient(&URL_SAFE);
+const URL_SAFE_BASE64: GeneralPurpose = lenient(&URL_SAFE);
 /// Standard base64, which some other clients send.
-const USUAL_LETTERS: GeneralPurpose = lenient(&STANDARD);
+const STANDARD_BASE64: GeneralPurpose = lenient(&STANDARD);
 
 const fn lenient(alphabet: &Alphabet) -> GeneralPurpose {
     GeneralPurpose::new(alphabet, GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent))
@@ -77,7 +77,7 @@ impl Login {
 }
 
 fn decoded(text: &str) -> Option<Vec<u8>> {
-    URL_LETTERS.decode(text.trim()).or_else(|_| USUAL_LETTERS.decode(text.trim())).ok()
+    URL_SAFE_BASE64.decode(text.trim()).or_else(|_| STANDARD_BASE64.decode(text.trim())).ok()
 }
 
 /// Parses the `X-Registry-Auth` header. As in Docker, a malformed one is ignored, because old clients send those.
@@ -114,7 +114,7 @@ pub struct Search {
 
 impl Search {
     /// The default result limit.
-    const USUAL_LIMIT: u8 = 25;
+    const DEFAULT_LIMIT: u8 = 25;
 
     /// # Errors
     /// Fails if the limit or a filter is invalid, or the term has a scheme.
@@ -136,7 +136,7 @@ impl Search {
             stars = stars.max(value.parse().map_err(|_| wrong())?);
         }
         let limit = match parameters.number("limit")? {
-            None | Some(0) => Self::USUAL_LIMIT,
+            None | Some(0) => Self::DEFAULT_LIMIT,
             Some(limit) => u8::try_from(limit)
                 .ok()
                 .filter(|limit| (1..=100).contains(limit))
@@ -151,7 +151,7 @@ impl Search {
 
     /// Whether an image passes the filters.
     pub fn wants(&self, image: &FoundImage) -> bool {
-        self.is_official.is_none_or(|wanted| image.is_official == wanted) && image.star_count >= self.stars
+        self.is_official.is_none_or(|requested| image.is_official == requested) && image.star_count >= self.stars
     }
 }
 

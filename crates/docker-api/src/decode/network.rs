@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use bollard_stubs::models::{IpamConfig, NetworkCreateRequest};
 use ipnet::IpNet;
 use stack_network::{
-    Driver, FurtherSubnet, GatewayMode, IpvlanMode, IpvlanReach, MacvlanMode, NetworkSettings, USUAL_NETWORK,
+    DEFAULT_NETWORK, Driver, FurtherSubnet, GatewayMode, IpvlanMode, IpvlanReach, MacvlanMode, NetworkSettings,
 };
 
 use super::create::{CreationError, invalid, without};
@@ -15,7 +15,7 @@ use crate::cluster::NewClusterNetwork;
 use crate::error::ApiError;
 
 /// Networks that always exist.
-pub const PREDEFINED: [&str; 4] = [USUAL_NETWORK, "host", "none", "default"];
+pub const PREDEFINED: [&str; 4] = [DEFAULT_NETWORK, "host", "none", "default"];
 
 /// The MTU option, common to all drivers.
 const MTU: &str = "com.docker.network.driver.mtu";
@@ -463,12 +463,12 @@ mod tests {
 
     #[test]
     fn overlay_network() {
-        let between = |document: serde_json::Value| match decode(serde_json::from_value(document).unwrap(), |_| None) {
+        let overlay = |document: serde_json::Value| match decode(serde_json::from_value(document).unwrap(), |_| None) {
             Ok(NewNetwork::Between(network)) => Ok(network),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err((error.status().as_u16(), error.to_string())),
         };
-        let made = between(serde_json::json!({
+        let made = overlay(serde_json::json!({
             "Name": "shared", "Driver": "overlay", "Scope": "swarm", "Attachable": true, "EnableIPv6": true,
             "Options": {"com.docker.network.driver.mtu": "1300", "encrypted": ""}, "Labels": {"a": "b"},
             "IPAM": {"Config": [{"Subnet": "10.1.0.0/24"}, {"Subnet": "fd00::/64"}]}
@@ -487,8 +487,8 @@ mod tests {
                 "a gateway of an overlay network",
             ),
         ] {
-            let refusal = between(wrong).unwrap_err();
-            assert!(refusal.0 == status && refusal.1.contains(text), "{refusal:?}");
+            let rejection = overlay(wrong).unwrap_err();
+            assert!(rejection.0 == status && rejection.1.contains(text), "{rejection:?}");
         }
     }
 
@@ -530,8 +530,8 @@ mod tests {
                 "user specified configurations are not supported",
             ),
         ] {
-            let refusal = made(wrong, Some(kept.clone())).unwrap_err();
-            assert!(refusal.0 == 400 && refusal.1.contains(text), "{refusal:?}");
+            let rejection = made(wrong, Some(kept.clone())).unwrap_err();
+            assert!(rejection.0 == 400 && rejection.1.contains(text), "{rejection:?}");
         }
     }
 
@@ -591,9 +591,9 @@ mod tests {
             gateway: "10.2.0.254".parse().ok(),
         };
         assert_eq!((made.further.len(), &made.further[0]), (2, &further));
-        let refusal = bridge(document("bridge")).unwrap_err();
+        let rejection = bridge(document("bridge")).unwrap_err();
         assert_eq!(
-            (refusal.status().as_u16(), refusal.to_string().as_str()),
+            (rejection.status().as_u16(), rejection.to_string().as_str()),
             (400, "bridge driver doesn't support multiple subnets")
         );
     }
@@ -684,8 +684,12 @@ mod tests {
                 "maybe",
             ),
         ] {
-            let refusal = bridge(wrong).unwrap_err();
-            assert!(refusal.status() == status && refusal.to_string().contains(text), "{} {refusal}", refusal.status());
+            let rejection = bridge(wrong).unwrap_err();
+            assert!(
+                rejection.status() == status && rejection.to_string().contains(text),
+                "{} {rejection}",
+                rejection.status()
+            );
         }
     }
 }

@@ -3,7 +3,7 @@
 mod host_config;
 mod older;
 
-use super::network::between_id;
+use super::network::overlay_id;
 use super::text::{NEVER, identifier, milliseconds, nanoseconds, seconds, signed, span};
 use crate::decode::create::Asked;
 use bollard_stubs::models::{
@@ -24,7 +24,7 @@ use stack_engine::container::{
 };
 use stack_engine::selinux::Relabel;
 use stack_network::overlay::OverlayEndpoint;
-use stack_network::{Attachment, Endpoint, NetworkEndpoint, Protocol, USUAL_NETWORK};
+use stack_network::{Attachment, DEFAULT_NETWORK, Endpoint, NetworkEndpoint, Protocol};
 use stack_units::path::clean_from_root as clean;
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -143,7 +143,7 @@ impl Subject {
 
     /// The id of a requested network. A local network may have the same name as an overlay network.
     fn asked_id(&self, asked: &NetworkEndpoint) -> String {
-        if asked.between_hosts { between_id(&asked.name) } else { self.network_id(&asked.name) }
+        if asked.between_hosts { overlay_id(&asked.name) } else { self.network_id(&asked.name) }
     }
 
     fn networks(&self) -> HashMap<String, EndpointSettings> {
@@ -172,7 +172,7 @@ impl Subject {
                     .collect();
                 // Stack tasks get their overlay endpoints from the cluster.
                 for found in config.overlays.iter().chain(&self.attachment.between) {
-                    let settings = endpoint_between(found, between_id(&found.network), aliases(&found.network));
+                    let settings = overlay_endpoint(found, overlay_id(&found.network), aliases(&found.network));
                     all.insert(found.network.clone(), settings);
                 }
                 // A stopped container still lists its networks.
@@ -195,7 +195,7 @@ impl Subject {
                     }
                 }
                 for (name, settings) in &mut all {
-                    if name != USUAL_NETWORK {
+                    if name != DEFAULT_NETWORK {
                         let asked = config.networks.iter().find(|asked| asked.name == *name);
                         settings.dns_names = Some(dns_names(&self.container, asked));
                     }
@@ -328,7 +328,7 @@ fn endpoint(found: &Endpoint, network_id: String, aliases: Option<Vec<String>>) 
     }
 }
 
-fn endpoint_between(found: &OverlayEndpoint, network_id: String, aliases: Option<Vec<String>>) -> EndpointSettings {
+fn overlay_endpoint(found: &OverlayEndpoint, network_id: String, aliases: Option<Vec<String>>) -> EndpointSettings {
     let mac = found.mac.map(|byte| format!("{byte:02x}")).join(":");
     let address = |is_ipv6: bool| found.addresses.iter().find(|net| net.addr().is_ipv6() == is_ipv6);
     let gateway = |is_ipv6: bool| found.gateways.iter().find(|gateway| gateway.is_ipv6() == is_ipv6);

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use bollard_stubs::models::{EventActor, EventMessage, EventMessageScopeEnum, EventMessageTypeEnum};
 use serde::Serialize;
 use stack_engine::container::{EventKind, Health};
-use stack_engine::events::{Event, Happening, ImageEvent, NetworkEvent, Pruned, VolumeEvent};
+use stack_engine::events::{Event, EventData, ImageEvent, NetworkEvent, Pruned, VolumeEvent};
 
 use super::text::signed;
 use crate::decode::{DecodeError, Filters};
@@ -141,7 +141,7 @@ pub fn messages(event: &Event) -> Vec<Message> {
         vec![message(event.time, typ, action.to_owned(), id, own(attributes))]
     };
     match &event.what {
-        Happening::Container { id, kind, subject } => of_container(kind)
+        EventData::Container { id, kind, subject } => of_container(kind)
             .into_iter()
             .map(|(action, more)| {
                 let mut attributes: HashMap<String, String> = subject.labels.clone().into_iter().collect();
@@ -153,20 +153,20 @@ pub fn messages(event: &Event) -> Vec<Message> {
                 made
             })
             .collect(),
-        Happening::Image { id, name, labels, kind } => {
+        EventData::Image { id, name, labels, kind } => {
             let mut attributes: HashMap<String, String> = labels.clone().into_iter().collect();
             attributes.insert("name".to_owned(), name.clone());
             vec![message(event.time, Type::IMAGE, of_image(*kind).to_owned(), id, attributes)]
         }
-        Happening::Volume { name, kind } => {
+        EventData::Volume { name, kind } => {
             let (action, attributes) = of_volume(kind);
             plain(Type::VOLUME, action, name, attributes)
         }
-        Happening::Network { id, name, driver, kind } => {
+        EventData::Network { id, name, driver, kind } => {
             let (action, attributes) = of_network(name, driver, kind);
             plain(Type::NETWORK, action, id, attributes)
         }
-        Happening::Pruned { of, freed_bytes } => {
+        EventData::Pruned { of, freed_bytes } => {
             let typ = match of {
                 Pruned::Containers => Type::CONTAINER,
                 Pruned::Images => Type::IMAGE,
@@ -298,7 +298,7 @@ mod tests {
         status.oom = oom;
         Event {
             time: TIME * 1_000_000,
-            what: Happening::Container {
+            what: EventData::Container {
                 id: "aa11".parse().unwrap(),
                 kind: EventKind::Exited(status),
                 subject: Arc::new(actor()),
@@ -351,14 +351,14 @@ mod tests {
         ] {
             assert!(!wants(no), "{no}");
         }
-        let refused = |text: &str| {
+        let rejected = |text: &str| {
             let parameters = Parameters::new(vec![("filters".to_owned(), text.to_owned())]);
             EventFilter::decode(parameters.filters().unwrap()).unwrap_err().status()
         };
-        assert_eq!(refused(r#"{"x":["a"]}"#).as_u16(), 400);
+        assert_eq!(rejected(r#"{"x":["a"]}"#).as_u16(), 400);
     }
 
-    fn told(what: Happening) -> Message {
+    fn told(what: EventData) -> Message {
         messages(&Event { time: TIME * 1_000_000, what }).remove(0)
     }
 
@@ -366,22 +366,22 @@ mod tests {
     fn volume_network_and_image_events_match_docker() {
         let container: stack_engine::container::ContainerId = "aa11".parse().unwrap();
         let kind = VolumeEvent::Mounted { container: container.clone(), target: "/x".to_owned(), read_only: true };
-        let volume = told(Happening::Volume { name: "data".to_owned(), kind });
+        let volume = told(EventData::Volume { name: "data".to_owned(), kind });
         let document = serde_json::to_value(&volume).unwrap();
         assert_eq!((&document["Type"], &document["Action"]), (&"volume".into(), &"mount".into()));
         assert_eq!(document["Actor"]["Attributes"]["read/write"], "false");
         assert!(document.get("status").is_none());
         let kind = NetworkEvent::Connected { container };
         let network =
-            told(Happening::Network { id: "ab12".to_owned(), name: "front".to_owned(), driver: "bridge", kind });
-        let image = told(Happening::Image {
+            told(EventData::Network { id: "ab12".to_owned(), name: "front".to_owned(), driver: "bridge", kind });
+        let image = told(EventData::Image {
             id: "made:1".to_owned(),
             name: "made".to_owned(),
             labels: std::collections::BTreeMap::from([("a".to_owned(), "b".to_owned())]),
             kind: ImageEvent::Pulled,
         });
         assert_eq!(serde_json::to_value(&image).unwrap()["status"], "pull");
-        let pruned = told(Happening::Pruned { of: Pruned::Volumes, freed_bytes: 7 });
+        let pruned = told(EventData::Pruned { of: Pruned::Volumes, freed_bytes: 7 });
         assert_eq!(serde_json::to_value(&pruned).unwrap()["Actor"]["Attributes"]["reclaimed"], "7");
         let wants = |text: &str, message: &Message| {
             let parameters = Parameters::new(vec![("filters".to_owned(), text.to_owned())]);

@@ -141,9 +141,11 @@ fn inspect(image: &Image, configuration: Configuration) -> ImageInspect {
 pub fn history(image: &Image, configuration: &Configuration) -> Vec<HistoryResponseItem> {
     let mut sizes = image.layer_bytes.iter().copied();
     let mut steps = configuration.history.clone();
-    let told = steps.iter().filter(|step| !step.empty_layer).count();
+    let reported = steps.iter().filter(|step| !step.empty_layer).count();
     // Also show layers that have no history entry.
-    steps.extend((told..image.layer_bytes.len()).map(|_| Step { created: image.created.clone(), ..Step::default() }));
+    steps.extend(
+        (reported..image.layer_bytes.len()).map(|_| Step { created: image.created.clone(), ..Step::default() }),
+    );
     let mut rows: Vec<_> = steps
         .into_iter()
         .map(|step| HistoryResponseItem {

@@ -7,7 +7,7 @@ use bollard_stubs::models::{
 };
 use ipnet::IpNet;
 use stack_engine::container::{Container, ContainerState, NetworkMode};
-use stack_network::{Attachment, NetworkSettings, NetworkStatus, NetworkTemplate, USUAL_NETWORK};
+use stack_network::{Attachment, DEFAULT_NETWORK, NetworkSettings, NetworkStatus, NetworkTemplate};
 
 use super::container::endpoint_id;
 use super::text::{NEVER, identifier, milliseconds};
@@ -19,8 +19,8 @@ pub fn networks(made: &[NetworkStatus], containers: &[Container]) -> Vec<Network
         containers.iter().map(|container| (container.id.as_str(), container.name.as_str())).collect();
     let mut all: Vec<NetworkInspect> = made.iter().map(|status| of_host(status, &names)).collect();
     // The default network is created with the first container, but clients expect it to always exist.
-    if made.iter().all(|status| status.network.name != USUAL_NETWORK) {
-        all.push(network(USUAL_NETWORK, "bridge"));
+    if made.iter().all(|status| status.network.name != DEFAULT_NETWORK) {
+        all.push(network(DEFAULT_NETWORK, "bridge"));
     }
     for (name, driver, mode) in [("host", "host", NetworkMode::Host), ("none", "null", NetworkMode::None)] {
         let on_it = containers.iter().filter(|container| {
@@ -43,7 +43,7 @@ pub fn networks(made: &[NetworkStatus], containers: &[Container]) -> Vec<Network
 }
 
 /// The id of an overlay network.
-pub fn between_id(name: &str) -> String {
+pub fn overlay_id(name: &str) -> String {
     identifier("network", name)
 }
 
@@ -84,7 +84,7 @@ pub fn between(
     let peers =
         found.peers.iter().map(|(name, address)| PeerInfo { name: Some(name.clone()), ip: Some(address.clone()) });
     NetworkInspect {
-        id: Some(between_id(&found.name)),
+        id: Some(overlay_id(&found.name)),
         scope: Some("swarm".to_owned()),
         enable_ipv6: Some(has_ipv6),
         ipam: Some(Ipam { driver: Some("default".to_owned()), config: Some(pools.collect()), options: None }),
@@ -189,7 +189,7 @@ fn of_host(status: &NetworkStatus, names: &HashMap<&str, &str>) -> NetworkInspec
         Some((user.id.clone(), resource))
     });
     let mut options: HashMap<String, String> = settings.options.clone().into_iter().collect();
-    if record.name == USUAL_NETWORK {
+    if record.name == DEFAULT_NETWORK {
         let usual = |(key, value): (&str, &str)| (format!("com.docker.network.{key}"), value.to_owned());
         let mtu = settings.mtu.unwrap_or(1500).to_string();
         let all = [
@@ -208,7 +208,7 @@ fn of_host(status: &NetworkStatus, names: &HashMap<&str, &str>) -> NetworkInspec
         ipam: Some(Ipam {
             driver: Some("default".to_owned()),
             config: Some(pools.collect()),
-            options: Some(HashMap::new()).filter(|_| record.name != USUAL_NETWORK),
+            options: Some(HashMap::new()).filter(|_| record.name != DEFAULT_NETWORK),
         }),
         enable_ipv4: Some(record.subnet.is_some()),
         enable_ipv6: Some(record.ipv6.is_some()),

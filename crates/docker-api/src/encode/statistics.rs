@@ -14,7 +14,7 @@ pub struct Sample {
 }
 
 /// The stats document for a sample and its predecessor.
-pub fn document(id: &str, name: &str, now: &Sample, before: &Sample, processors: u32, host_memory: u64) -> Value {
+pub fn document(id: &str, name: &str, now: &Sample, before: &Sample, cpus: u32, host_memory: u64) -> Value {
     let memory = memory(&now.statistics, host_memory);
     let devices = |value: &dyn Fn(&stack_engine::cgroup::DeviceTraffic) -> [u64; 2]| -> Vec<Value> {
         let entry = |major: u64, minor: u64, op: &str, value: u64| json!({"major": major, "minor": minor, "op": op, "value": value});
@@ -51,8 +51,8 @@ pub fn document(id: &str, name: &str, now: &Sample, before: &Sample, processors:
         },
         "num_procs": 0,
         "storage_stats": {},
-        "cpu_stats": cpu(now, processors),
-        "precpu_stats": if before.time == 0 { json!({"cpu_usage": {"total_usage": 0}, "throttling_data": {}}) } else { cpu(before, processors) },
+        "cpu_stats": cpu(now, cpus),
+        "precpu_stats": if before.time == 0 { json!({"cpu_usage": {"total_usage": 0}, "throttling_data": {}}) } else { cpu(before, cpus) },
         "memory_stats": memory,
     });
     if !networks.is_empty() {
@@ -61,7 +61,7 @@ pub fn document(id: &str, name: &str, now: &Sample, before: &Sample, processors:
     document
 }
 
-fn cpu(sample: &Sample, processors: u32) -> Value {
+fn cpu(sample: &Sample, cpus: u32) -> Value {
     let (cpu, throttled) = (&sample.statistics.cpu, &sample.statistics.throttled);
     json!({
         "cpu_usage": {
@@ -70,7 +70,7 @@ fn cpu(sample: &Sample, processors: u32) -> Value {
             "usage_in_kernelmode": cpu.system,
         },
         "system_cpu_usage": sample.host_cpu,
-        "online_cpus": processors,
+        "online_cpus": cpus,
         "throttling_data": {
             "periods": throttled.periods,
             "throttled_periods": throttled.throttled_periods,
@@ -85,8 +85,8 @@ fn memory(statistics: &Statistics, host_memory: u64) -> Value {
         "stats": statistics.memory,
         "limit": statistics.memory_limit_bytes.unwrap_or(host_memory).min(host_memory),
     });
-    if let Some(most) = statistics.memory_most_bytes {
-        memory["max_usage"] = most.into();
+    if let Some(max) = statistics.memory_most_bytes {
+        memory["max_usage"] = max.into();
     }
     if let Some(failures) = statistics.memory_failures {
         memory["failcnt"] = failures.into();

@@ -28,10 +28,10 @@ use crate::frame::{Channel, Framing, frame};
 use crate::version::ApiVersion;
 
 /// A client that reads nothing for this long is disconnected.
-const STUCK: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait for a process to exit after its streams have closed.
-const SETTLED: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client's attach options.
 struct AttachRequest {
@@ -44,14 +44,14 @@ struct AttachRequest {
 impl AttachRequest {
     fn decode(parameters: &Parameters, container: &Container) -> Result<Self, ApiError> {
         let logs = parameters.flag("logs");
-        let wanted = Attach {
+        let requested = Attach {
             input: parameters.flag("stdin") && container.config.stdin_open,
             output: parameters.flag("stdout"),
             error: parameters.flag("stderr"),
             replay: logs,
         };
         let keys = DetachKeys::decode(parameters.text("detachKeys").unwrap_or_default())?;
-        Ok(Self { logs, stream: parameters.flag("stream"), wanted, keys })
+        Ok(Self { logs, stream: parameters.flag("stream"), wanted: requested, keys })
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) struct InputRules {
 
 /// How an attach session ended.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Left {
+pub(super) enum AttachEnd {
     /// The process exited or the client disconnected.
     Ended,
     /// The client pressed its detach keys.
@@ -83,7 +83,7 @@ pub(super) async fn carry(
     framing: Framing,
     rules: InputRules,
     ended: impl Future<Output = ()>,
-) -> Left {
+) -> AttachEnd {
     let Attachment { input, output, .. } = attachment;
     let left = tokio::select! {
         left = carry_input(&mut reader, input, rules) => left,
@@ -91,11 +91,11 @@ pub(super) async fn carry(
             if let Err(error) = result {
                 tracing::debug!(%error, "a client's attach streams failed");
             }
-            Left::Ended
+            AttachEnd::Ended
         }
     };
     // A process whose streams were closed may keep running, so do not wait forever.
-    if left == Left::Ended && tokio::time::timeout(SETTLED, ended).await.is_err() {
+    if left == AttachEnd::Ended && tokio::time::timeout(EXIT_TIMEOUT, ended).await.is_err() {
         tracing::debug!("a process closed its streams before exiting");
     }
     // The client may have disconnected.
@@ -126,7 +126,7 @@ async fn carry_output(
 }
 
 async fn write(writer: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
-    let written = tokio::time::timeout(STUCK, async {
+    let written = tokio::time::timeout(WRITE_TIMEOUT, async {
         writer.write_all(bytes).await?;
         writer.flush().await
     });
@@ -135,7 +135,11 @@ async fn write(writer: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Resu
 
 /// Returns when the client leaves, either with the detach keys or by closing its side, unless that only signals EOF on
 /// stdin.
-async fn carry_input(reader: &mut (impl AsyncRead + Unpin), mut input: AttachedInput, mut rules: InputRules) -> Left {
+async fn carry_input(
+    reader: &mut (impl AsyncRead + Unpin),
+    mut input: AttachedInput,
+    mut rules: InputRules,
+) -> AttachEnd {
     let mut buffer = vec![0; 32 * 1024];
     loop {
         match reader.read(&mut buffer).await {
@@ -146,7 +150,7 @@ async fn carry_input(reader: &mut (impl AsyncRead + Unpin), mut input: AttachedI
                     // Close stdin, so that the process does not wait for a disconnected client.
                     let _ = input.end().await;
                 }
-                return Left::Ended;
+                return AttachEnd::Ended;
             }
             Ok(_) if !rules.wanted => {}
             Ok(length) => {
@@ -159,7 +163,7 @@ async fn carry_input(reader: &mut (impl AsyncRead + Unpin), mut input: AttachedI
                     rules.wanted = false;
                 }
                 if detached {
-                    return Left::Detached;
+                    return AttachEnd::Detached;
                 }
             }
         }
@@ -168,7 +172,7 @@ async fn carry_input(reader: &mut (impl AsyncRead + Unpin), mut input: AttachedI
         // The process may have exited.
         let _ = input.end().await;
     } else if rules.wanted {
-        return Left::Ended;
+        return AttachEnd::Ended;
     }
     // Keep forwarding the output.
     std::future::pending().await
@@ -179,7 +183,7 @@ async fn write_log(
     engine: &Engine,
     container: &Container,
     at: Option<u64>,
-    wanted: Attach,
+    requested: Attach,
     framing: Framing,
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
@@ -191,8 +195,8 @@ async fn write_log(
     while let Some(record) = records.next().await {
         let record = record.map_err(io::Error::other)?;
         let (is_wanted, channel) = match record.source {
-            Source::Stdout => (wanted.output, Channel::Output),
-            Source::Stderr => (wanted.error, Channel::Error),
+            Source::Stdout => (requested.output, Channel::Output),
+            Source::Stderr => (requested.error, Channel::Error),
         };
         if is_wanted {
             write(writer, &frame(framing, channel, &[&record.output])).await?;
@@ -236,7 +240,7 @@ pub async fn attach(
             match attachment {
                 Some(attachment) => {
                     let ended = container_ended(&engine, &container);
-                    if carry(reader, writer, attachment, framing, rules, ended).await == Left::Detached {
+                    if carry(reader, writer, attachment, framing, rules, ended).await == AttachEnd::Detached {
                         engine.streams().emit_detached(&container.id);
                     }
                 }
@@ -256,7 +260,7 @@ pub async fn attach_socket(
     parameters: Parameters,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
-    let upgrade = upgrade.map_err(|refused| ApiError::WebSocket { problem: refused.body_text() })?;
+    let upgrade = upgrade.map_err(|rejected| ApiError::WebSocket { problem: rejected.body_text() })?;
     let container = daemon.container(&name)?;
     let asked = AttachRequest::decode(&parameters, &container)?;
     let attachment =
@@ -273,7 +277,7 @@ pub async fn attach_socket(
         let (ours, theirs) = tokio::io::duplex(64 * 1024);
         let (reader, mut writer) = tokio::io::split(ours);
         let messages = tokio::spawn(carry_messages(socket, theirs));
-        let mut left = Left::Ended;
+        let mut left = AttachEnd::Ended;
         let at = attachment.as_ref().and_then(|attachment| attachment.at);
         let logged = if asked.logs {
             write_log(&engine, &container, at, asked.wanted, Framing::Raw, &mut writer).await.is_ok()
@@ -286,7 +290,7 @@ pub async fn attach_socket(
         } else {
             let _ = writer.shutdown().await;
         }
-        if left == Left::Detached {
+        if left == AttachEnd::Detached {
             engine.streams().emit_detached(&container.id);
         }
         if let Err(error) = messages.await {
@@ -319,7 +323,7 @@ async fn carry_messages(socket: WebSocket, streams: tokio::io::DuplexStream) {
         let mut buffer = vec![0; 32 * 1024];
         while let Ok(length @ 1..) = reader.read(&mut buffer).await {
             let message = Message::Binary(Bytes::copy_from_slice(&buffer[..length]));
-            match tokio::time::timeout(STUCK, to.send(message)).await {
+            match tokio::time::timeout(WRITE_TIMEOUT, to.send(message)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) | Err(_) => return,
             }

@@ -24,7 +24,7 @@ use crate::decode::Parameters;
 use crate::decode::build::BuildRequest;
 use crate::decode::image::registry_config;
 use crate::encode::build::{Transcript, built, failed};
-use crate::encode::network::between_id;
+use crate::encode::network::overlay_id;
 use crate::encode::progress::failure;
 use crate::error::ApiError;
 
@@ -77,33 +77,33 @@ pub async fn build(
         privileged: false,
         network,
     };
-    let (events, mut heard) = mpsc::channel(LINES);
+    let (events, mut received) = mpsc::channel(LINES);
     let builder = daemon.builder.clone();
     // Dropping the handle cancels the build.
     let building = AbortOnDropHandle::new(tokio::spawn(async move { builder.build(request, events).await }));
     // A failure before the first event can still be reported with an HTTP status.
-    let mut next = heard.recv().await;
+    let mut next = received.recv().await;
     if next.is_none() {
         let image = building.await.map_err(|_| ApiError::Interrupted)??.image;
         return Ok(documents(tokio_stream::iter(last_lines(&image, &names, quiet))));
     }
     // A client that stops reading blocks its build.
-    let (answer, receiver) = mpsc::channel::<Value>(LINES);
+    let (response, receiver) = mpsc::channel::<Value>(LINES);
     tokio::spawn(async move {
         let tell = async {
             let mut transcript = Transcript::default();
             while let Some(event) = next {
                 for line in transcript.lines(&event).into_iter().filter(|_| !quiet) {
                     // If the client disconnected, the build is cancelled below.
-                    let _ = answer.send(line).await;
+                    let _ = response.send(line).await;
                 }
-                next = heard.recv().await;
+                next = received.recv().await;
             }
             if quiet { Vec::new() } else { transcript.rest() }
         };
         let (outcome, mut last) = tokio::select! {
             both = async { tokio::join!(building, tell) } => both,
-            () = answer.closed() => return,
+            () = response.closed() => return,
         };
         match outcome {
             Ok(Ok(built)) => last.extend(last_lines(&built.image, &names, quiet)),
@@ -111,25 +111,25 @@ pub async fn build(
             Err(_) => last.push(failed(&BuildError::Interrupted)),
         }
         for line in last {
-            let _ = answer.send(line).await;
+            let _ = response.send(line).await;
         }
     });
     Ok(documents(ReceiverStream::new(receiver)))
 }
 
 /// Resolves `--network`: a container, or a network by name, id or id prefix.
-async fn step_network(daemon: &Daemon, wanted: &str) -> Result<StepNetwork, ApiError> {
-    if let Some(name) = wanted.strip_prefix("container:") {
+async fn step_network(daemon: &Daemon, requested: &str) -> Result<StepNetwork, ApiError> {
+    if let Some(name) = requested.strip_prefix("container:") {
         return Ok(StepNetwork::Container(daemon.container(name)?.id));
     }
-    let overlays = daemon.networks_between_hosts().await.into_iter().filter(|network| network.attachable);
+    let overlays = daemon.overlay_networks().await.into_iter().filter(|network| network.attachable);
     let local = daemon.engine.networks().records().into_iter().map(|network| (network.id, network.name, false));
-    let all: Vec<_> = local.chain(overlays.map(|network| (between_id(&network.name), network.name, true))).collect();
-    let by_id: Vec<_> = all.iter().filter(|(id, ..)| id.starts_with(wanted)).collect();
-    let (_, name, between_hosts) = match (all.iter().find(|(_, name, _)| name == wanted), by_id.as_slice()) {
+    let all: Vec<_> = local.chain(overlays.map(|network| (overlay_id(&network.name), network.name, true))).collect();
+    let by_id: Vec<_> = all.iter().filter(|(id, ..)| id.starts_with(requested)).collect();
+    let (_, name, between_hosts) = match (all.iter().find(|(_, name, _)| name == requested), by_id.as_slice()) {
         (Some(found), _) | (None, &[found]) => found.clone(),
-        (None, []) => return Err(ApiError::NoSuchNetwork { name: wanted.chars().take(200).collect() }),
-        (None, _) => return Err(ApiError::AmbiguousNetwork { prefix: wanted.to_owned(), count: by_id.len() }),
+        (None, []) => return Err(ApiError::NoSuchNetwork { name: requested.chars().take(200).collect() }),
+        (None, _) => return Err(ApiError::AmbiguousNetwork { prefix: requested.to_owned(), count: by_id.len() }),
     };
     Ok(StepNetwork::Named(Box::new(NetworkEndpoint { name, between_hosts, ..NetworkEndpoint::default() })))
 }
@@ -138,19 +138,19 @@ async fn step_network(daemon: &Daemon, wanted: &str) -> Result<StepNetwork, ApiE
 fn with_session(daemon: &Daemon, session: String, asked: BuildRequest) -> Response {
     let BuildRequest { file, names, options, pull, quiet, resources, cache_from, network: _, remote: _ } = asked;
     let ask = SessionBuild { session, file, options, names: names.clone(), pull, resources, cache_from };
-    let (buildkit, (answer, receiver)) = (daemon.buildkit.clone(), mpsc::channel::<Value>(LINES));
+    let (buildkit, (response, receiver)) = (daemon.buildkit.clone(), mpsc::channel::<Value>(LINES));
     tokio::spawn(async move {
-        let (messages, mut heard) = mpsc::channel::<Vec<u8>>(LINES);
+        let (messages, mut received) = mpsc::channel::<Vec<u8>>(LINES);
         let tell = async {
-            while let Some(message) = heard.recv().await {
+            while let Some(message) = received.recv().await {
                 let line = json!({ "id": "moby.buildkit.trace", "aux": STANDARD.encode(message) });
                 // If the client disconnected, the build is cancelled below.
-                let _ = answer.send(line).await;
+                let _ = response.send(line).await;
             }
         };
         let (made, ()) = tokio::select! {
             both = async { tokio::join!(buildkit.build(ask, messages), tell) } => both,
-            () = answer.closed() => return,
+            () = response.closed() => return,
         };
         let last = match made {
             Ok(image) if quiet => json!({ "stream": format!("{}\n", image.id) }),
@@ -158,7 +158,7 @@ fn with_session(daemon: &Daemon, session: String, asked: BuildRequest) -> Respon
             Err(problem) => failure(&problem),
         };
         // The client may have disconnected.
-        let _ = answer.send(last).await;
+        let _ = response.send(last).await;
     });
     documents(ReceiverStream::new(receiver))
 }

@@ -40,10 +40,10 @@ pub async fn create(
     let mut own = crate::encode::container::config(subject);
     // A name without a value only unsets a variable in the container.
     own.env.iter_mut().for_each(|variables| variables.retain(|entry| entry.contains('=')));
-    let wanted = changes(&parameters.all("changes"), own.env.as_deref().unwrap_or_default())?;
+    let requested = changes(&parameters.all("changes"), own.env.as_deref().unwrap_or_default())?;
     let made = CommitChanges {
         created_by: own.cmd.clone().unwrap_or_default().join(" "),
-        config: commit::config(own, asked.unwrap_or_default(), &wanted),
+        config: commit::config(own, asked.unwrap_or_default(), &requested),
         author: parameters.text("author").map(str::to_owned),
         message: parameters.text("comment").map(str::to_owned),
         created: jiff::Timestamp::now().to_string(),

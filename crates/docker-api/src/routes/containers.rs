@@ -19,7 +19,7 @@ use super::Name;
 use super::create::container_name;
 use super::exec::bytes;
 use super::images::{blocking, only};
-use crate::decode::create::{World, decode_update};
+use crate::decode::create::{HostContext, decode_update};
 use crate::decode::{Parameters, signal};
 use crate::encode::container::{Subject, inspect as encode, older_inspect, summary};
 use crate::encode::fill;
@@ -256,7 +256,7 @@ pub async fn restart(
 }
 
 /// How long to wait for a killed container to exit.
-const LONGEST_END: Duration = Duration::from_secs(10);
+const MAX_END: Duration = Duration::from_secs(10);
 
 /// `POST /containers/{id}/kill`.
 pub async fn kill(
@@ -272,7 +272,7 @@ pub async fn kill(
     daemon.engine.kill(&container.id, signal).await?;
     if signal == nix::libc::SIGKILL {
         // Wait for the exit, which a following removal depends on. Give up if the process is stuck in the kernel.
-        let _ = tokio::time::timeout(LONGEST_END, daemon.engine.wait(&container.id)).await;
+        let _ = tokio::time::timeout(MAX_END, daemon.engine.wait(&container.id)).await;
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -314,7 +314,7 @@ pub async fn update(
 ) -> Result<Json<ContainerUpdateResponse>, ApiError> {
     let body = bytes(&mut request).await?;
     let container = daemon.container(&name)?;
-    let (change, warnings) = decode_update(&body, &container.config, &World::of_host())?;
+    let (change, warnings) = decode_update(&body, &container.config, &HostContext::of_host())?;
     daemon.engine.update(&container.id, change).await?;
     Ok(Json(ContainerUpdateResponse { warnings: Some(warnings) }))
 }

@@ -13,18 +13,18 @@ use stack_images::{Image, Platform};
 use super::exec::bytes;
 use crate::Daemon;
 use crate::cluster::ClusterNetwork;
-use crate::decode::create::{CreateRequest, Creation, CreationError, KnownNetwork, Reach, World};
+use crate::decode::create::{CreateRequest, Creation, CreationError, HostContext, KnownNetwork, Reach};
 use crate::decode::{DecodeError, Parameters};
 use crate::encode::image::Configuration;
-use crate::encode::network::{between_id, networks};
+use crate::encode::network::{networks, overlay_id};
 use crate::error::ApiError;
 use crate::version::ApiVersion;
 use crate::{names, select};
 
 /// Number of generated names to try before appending a digit.
-const PLAIN_NAMES: u32 = 6;
+const PLAIN_NAME_ATTEMPTS: u32 = 6;
 /// Total number of generated names to try.
-const DRAWN_NAMES: u32 = 24;
+const MAX_NAME_ATTEMPTS: u32 = 24;
 
 /// `POST /containers/create`.
 pub async fn create(
@@ -39,11 +39,11 @@ pub async fn create(
     };
     let asked = CreateRequest::read(&bytes(&mut request).await?)?;
     let platform = parameters.text("platform").map(str::to_owned);
-    let between = daemon.networks_between_hosts().await;
+    let overlay = daemon.overlay_networks().await;
     daemon.fill_data_containers(&asked).await;
     let creation = {
         let daemon = daemon.clone();
-        let work = move || daemon.decide(asked, platform.as_deref(), &between, version);
+        let work = move || daemon.decide(asked, platform.as_deref(), &overlay, version);
         tokio::task::spawn_blocking(work).await.map_err(|_| ApiError::Interrupted)??
     };
     let id = daemon.make(name, &creation).await?;
@@ -79,20 +79,20 @@ impl Daemon {
         &self,
         asked: CreateRequest,
         platform: Option<&str>,
-        between: &[ClusterNetwork],
+        overlay: &[ClusterNetwork],
         version: ApiVersion,
     ) -> Result<Creation, ApiError> {
         let image = self.engine.images().get(asked.image()?)?;
-        if let Some(wanted) = platform {
-            check_platform(&image, asked.image()?, wanted)?;
+        if let Some(requested) = platform {
+            check_platform(&image, asked.image()?, requested)?;
         }
-        let creation = asked.clone().translate(&self.world(&asked, &image, between), version).map_err(needed)?;
+        let creation = asked.clone().translate(&self.world(&asked, &image, overlay), version).map_err(needed)?;
         for mount in &creation.config.mounts {
             if let ContainerMountSource::Bind { path, create_host_path: false, .. } = &mount.source
                 && !path.exists()
             {
                 let problem = "invalid mount config for type \"bind\": bind source path does not exist";
-                return Err(CreationError::Said(format!("{problem}: {}", path.display())).into());
+                return Err(CreationError::DockerMessage(format!("{problem}: {}", path.display())).into());
             }
             if let ContainerMountSource::Image { reference, .. } = &mount.source {
                 self.engine.images().get(reference).map_err(|error| needed(error.into()))?;
@@ -113,7 +113,7 @@ impl Daemon {
     }
 
     /// Collects the host state that a request may refer to.
-    fn world(&self, asked: &CreateRequest, image: &Image, between: &[ClusterNetwork]) -> World {
+    fn world(&self, asked: &CreateRequest, image: &Image, overlay: &[ClusterNetwork]) -> HostContext {
         let containers: Vec<Container> =
             asked.containers().iter().flat_map(|name| self.engine.meant_by(name)).collect();
         let declared = |digest: &str| -> Vec<String> {
@@ -132,31 +132,32 @@ impl Daemon {
         let networks = networks(&known, &[]).into_iter();
         let networks = networks
             .filter_map(|network| Some(KnownNetwork { name: network.name?, id: network.id?, reach: Reach::Host }));
-        let between = between.iter().map(|network| KnownNetwork {
+        let overlay = overlay.iter().map(|network| KnownNetwork {
             name: network.name.clone(),
-            id: between_id(&network.name),
+            id: overlay_id(&network.name),
             reach: Reach::Cluster { attachable: network.attachable },
         });
         let ports = Configuration::read(image).ok().and_then(|found| found.config?.exposed_ports);
-        World {
-            networks: networks.chain(between).collect(),
+        HostContext {
+            networks: networks.chain(overlay).collect(),
             bridges: known.into_iter().map(|status| status.network).collect(),
             containers,
             image_volumes,
             image_ports: ports.unwrap_or_default(),
             runtimes: self.engine.runtimes().keys().cloned().collect(),
             root: self.info.root.clone(),
-            ..World::of_host()
+            ..HostContext::of_host()
         }
     }
 
     /// Creates the container, generating a name if none was given.
     async fn make(&self, name: Option<String>, creation: &Creation) -> Result<ContainerId, ApiError> {
-        let is_drawn = name.is_none();
-        let mut drawn = 0;
+        let is_generated = name.is_none();
+        let mut generated = 0;
         loop {
-            let name = name.clone().unwrap_or_else(|| names::drawn(rand::random(), drawn >= PLAIN_NAMES));
-            drawn += 1;
+            let name =
+                name.clone().unwrap_or_else(|| names::generated(rand::random(), generated >= PLAIN_NAME_ATTEMPTS));
+            generated += 1;
             let mut config = creation.config.clone();
             config.name = Some(name);
             let engine = self.engine.clone();
@@ -164,7 +165,7 @@ impl Daemon {
             let made = tokio::spawn(async move { engine.create(None, config).await });
             match made.await.map_err(|_| ApiError::Interrupted)? {
                 Ok(id) => return Ok(id),
-                Err(CreateError::NameTaken { .. }) if is_drawn && drawn < DRAWN_NAMES => {}
+                Err(CreateError::NameTaken { .. }) if is_generated && generated < MAX_NAME_ATTEMPTS => {}
                 Err(CreateError::NameTaken { name, other }) => {
                     return Err(ApiError::NameTaken { name, other: other.to_string() });
                 }
@@ -220,9 +221,9 @@ const ARCHITECTURES: [&str; 14] = [
 ];
 
 /// Checks that an image matches the requested platform, such as `linux/amd64`, with an optional variant.
-pub(super) fn check_platform(image: &Image, name: &str, wanted: &str) -> Result<(), ApiError> {
+pub(super) fn check_platform(image: &Image, name: &str, requested: &str) -> Result<(), ApiError> {
     let (system, architecture) = (image.config.os().to_string(), image.config.architecture().to_string());
-    let mut parts = wanted.split('/');
+    let mut parts = requested.split('/');
     let fits = |part: Option<&str>, own: &str| part.is_none_or(|part| part.is_empty() || part == own);
     // A platform may be given as a single component.
     let fine = match (parts.next(), parts.next()) {
@@ -234,7 +235,7 @@ pub(super) fn check_platform(image: &Image, name: &str, wanted: &str) -> Result<
     }
     Err(ApiError::Platform {
         image: name.to_owned(),
-        wanted: wanted.chars().take(80).collect(),
+        wanted: requested.chars().take(80).collect(),
         actual: format!("{system}/{architecture}"),
     })
 }

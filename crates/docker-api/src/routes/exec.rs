@@ -14,7 +14,7 @@ use stack_engine::container::{Attach, ContainerState, Exec, ExecConfig, ExecErro
 use tokio::io::AsyncWriteExt as _;
 
 use super::Name;
-use super::attach::{InputRules, Left, carry, exec_id, size};
+use super::attach::{AttachEnd, InputRules, carry, exec_id, size};
 use super::hijack::{Hijack, take_rest};
 use crate::Daemon;
 use crate::decode::create::terminal_size;
@@ -32,7 +32,7 @@ pub struct Made {
 }
 
 /// Maximum body size.
-const LONGEST_BODY: usize = 8 << 20;
+const MAX_BODY: usize = 8 << 20;
 
 /// Parses a JSON body regardless of its content type.
 pub(super) async fn body<T: DeserializeOwned + Default>(request: &mut Request) -> Result<T, ApiError> {
@@ -45,7 +45,7 @@ pub(super) async fn body<T: DeserializeOwned + Default>(request: &mut Request) -
 
 /// Takes the body out of a request, leaving the rest intact.
 pub(super) async fn bytes(request: &mut Request) -> Result<Bytes, ApiError> {
-    let body = http_body_util::Limited::new(std::mem::take(request.body_mut()), LONGEST_BODY);
+    let body = http_body_util::Limited::new(std::mem::take(request.body_mut()), MAX_BODY);
     let collected = body.collect().await;
     Ok(collected.map_err(|error| ApiError::Body { problem: error.to_string() })?.to_bytes())
 }
@@ -140,18 +140,18 @@ pub async fn start(
     // Send raw output only if the client also asked for a TTY.
     let framing = if config.tty && asked.tty.unwrap_or(false) { Framing::Raw } else { Framing::Multiplexed };
     let keys = DetachKeys::decode(config.detach_keys.as_deref().unwrap_or_default())?;
-    let wanted = Attach { input: config.input, output: config.output, error: config.error, replay: false };
+    let requested = Attach { input: config.input, output: config.output, error: config.error, replay: false };
     let rules = InputRules { wanted: config.input, ends: !config.tty, keys: config.tty.then_some(keys) };
     let engine = daemon.engine.clone();
     Ok(Hijack::of(&mut request).serve(framing, version, move |reader, mut writer| {
         Box::pin(async move {
-            match engine.execs().start(&exec.id, Some(wanted), console).await {
+            match engine.execs().start(&exec.id, Some(requested), console).await {
                 Ok(Some(attachment)) => {
                     let ended = async {
                         // An exec that is no longer tracked has exited.
                         let _ = engine.execs().wait(&exec.id).await;
                     };
-                    if carry(reader, writer, attachment, framing, rules, ended).await == Left::Detached {
+                    if carry(reader, writer, attachment, framing, rules, ended).await == AttachEnd::Detached {
                         engine.execs().emit_detached(&exec.id);
                     }
                 }

@@ -22,14 +22,14 @@ use crate::listener::Connection;
 use crate::version::ApiVersion;
 
 /// Since this API version, the content type indicates whether a stream is multiplexed.
-const FRAMES_ARE_SAID: ApiVersion = ApiVersion { major: 1, minor: 42 };
+const MULTIPLEXED_CONTENT_TYPE_SINCE: ApiVersion = ApiVersion { major: 1, minor: 42 };
 /// Timeout for draining a client's input after the output has ended. Closing with unread input resets the connection,
 /// and the client loses output.
-const LONGEST_REST: Duration = Duration::from_secs(10);
+const MAX_REST: Duration = Duration::from_secs(10);
 /// Interval between checks of the socket's send queue.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum number of checks.
-const LOOKS: u32 = 500;
+const MAX_POLLS: u32 = 500;
 
 /// Input from the client.
 pub(super) type Reader = Box<dyn AsyncRead + Send + Unpin>;
@@ -82,7 +82,9 @@ impl Hijack {
         conversation: impl FnOnce(Reader, Writer) -> BoxedFuture + Send + 'static,
     ) -> Response {
         let content = match framing {
-            Framing::Multiplexed if version >= FRAMES_ARE_SAID => "application/vnd.docker.multiplexed-stream",
+            Framing::Multiplexed if version >= MULTIPLEXED_CONTENT_TYPE_SINCE => {
+                "application/vnd.docker.multiplexed-stream"
+            }
             Framing::Multiplexed | Framing::Raw => "application/vnd.docker.raw-stream",
         };
         let Some(upgrade) = self.0 else {
@@ -124,7 +126,7 @@ fn halves(upgraded: Upgraded) -> (Reader, Writer) {
 pub(super) fn take_rest(mut reader: impl AsyncRead + Send + Unpin + 'static) {
     tokio::spawn(async move {
         // The client may have disconnected, or may never stop sending.
-        let _ = tokio::time::timeout(LONGEST_REST, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
+        let _ = tokio::time::timeout(MAX_REST, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
     });
 }
 
@@ -138,7 +140,7 @@ struct AfterHead {
 
 impl AfterHead {
     fn new(writer: OwnedWriteHalf) -> Self {
-        Self { writer, waits: Some((Box::pin(tokio::time::sleep(Duration::ZERO)), LOOKS)) }
+        Self { writer, waits: Some((Box::pin(tokio::time::sleep(Duration::ZERO)), MAX_POLLS)) }
     }
 }
 
@@ -165,7 +167,7 @@ impl AsyncWrite for AfterHead {
                 break;
             }
             ready!(look.as_mut().poll(context));
-            look.as_mut().reset(tokio::time::Instant::now() + LOOK);
+            look.as_mut().reset(tokio::time::Instant::now() + POLL_INTERVAL);
             *left -= 1;
         }
         Pin::new(&mut this.writer).poll_write(context, bytes)

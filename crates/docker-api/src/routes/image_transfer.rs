@@ -28,9 +28,9 @@ use crate::encode::text::familiar;
 use crate::error::{ApiError, full_text};
 
 /// Maximum number of bytes drained from a rejected body.
-const DRAINED: usize = 256 << 20;
+const MAX_DRAIN_BYTES: usize = 256 << 20;
 /// Timeout for draining a rejected body.
-const DRAINING: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A response with one JSON document per line.
 fn lines(receiver: mpsc::UnboundedReceiver<Value>) -> Response {
@@ -121,7 +121,7 @@ async fn pull_all(
         .tags(&reference, credentials.as_ref())
         .await
         .map_err(|error| pull_error(&reference, error))?;
-    let (answer, receiver) = mpsc::unbounded_channel();
+    let (response, receiver) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         for tag in tags {
             let text = format!("{}:{tag}", reference.name());
@@ -129,18 +129,18 @@ async fn pull_all(
                 let one: Reference = text.parse().map_err(|source| ApiError::Reference { text, source })?;
                 let images = daemon.engine.images();
                 let known = images.get(&one.to_string()).ok().map(|image| image.digest);
-                let _ = answer.send(status_of(&tag, &format!("Pulling from {}", one.repository())));
-                let told = |step: PullProgress| {
+                let _ = response.send(status_of(&tag, &format!("Pulling from {}", one.repository())));
+                let reported = |step: PullProgress| {
                     // The pull continues if the client has disconnected.
-                    step_line(&step).into_iter().for_each(|line| drop(answer.send(line)));
+                    step_line(&step).into_iter().for_each(|line| drop(response.send(line)));
                 };
-                let image = images.pull(&one, credentials.as_ref(), &told).await?;
+                let image = images.pull(&one, credentials.as_ref(), &reported).await?;
                 check(&image, &one, platform.as_deref())?;
-                finish(&answer, &one, &image, known.as_ref() == Some(&image.digest));
+                finish(&response, &one, &image, known.as_ref() == Some(&image.digest));
                 Ok::<_, ApiError>(())
             };
             if let Err(error) = pulled.await {
-                let _ = answer.send(failure(&full_text(&error)));
+                let _ = response.send(failure(&full_text(&error)));
                 return;
             }
         }
@@ -155,15 +155,15 @@ async fn pull(
     platform: Option<String>,
 ) -> Result<Response, ApiError> {
     let (sender, mut receiver) = mpsc::unbounded_channel();
-    let (answer, lines_receiver) = mpsc::unbounded_channel();
+    let (response, lines_receiver) = mpsc::unbounded_channel();
     let known = daemon.engine.images().get(&reference.to_string()).ok().map(|image| image.digest);
     let name = reference.clone();
     let work = tokio::spawn(async move {
-        let told = |step: PullProgress| {
+        let reported = |step: PullProgress| {
             // The pull continues if the client has disconnected.
             let _ = sender.send(step);
         };
-        daemon.engine.images().pull(&name, credentials.as_ref(), &told).await
+        daemon.engine.images().pull(&name, credentials.as_ref(), &reported).await
     });
     // A failure before the first progress event can still be reported with an HTTP status.
     let first = receiver.recv().await;
@@ -172,24 +172,24 @@ async fn pull(
     if first.is_none() {
         let image = work.await.map_err(|_| ApiError::Interrupted)?.map_err(|error| pull_error(&reference, error))?;
         check(&image, &reference, platform.as_deref())?;
-        let _ = answer.send(beginning);
-        finish(&answer, &reference, &image, known.as_ref() == Some(&image.digest));
+        let _ = response.send(beginning);
+        finish(&response, &reference, &image, known.as_ref() == Some(&image.digest));
         return Ok(lines(lines_receiver));
     }
-    let _ = answer.send(beginning);
+    let _ = response.send(beginning);
     tokio::spawn(async move {
         let mut step = first;
         while let Some(now) = step {
             if let Some(line) = step_line(&now) {
-                let _ = answer.send(line);
+                let _ = response.send(line);
             }
             step = receiver.recv().await;
         }
         let outcome = work.await.map_err(|_| ApiError::Interrupted).and_then(|pulled| pulled.map_err(ApiError::from));
         match outcome.and_then(|image| check(&image, &reference, platform.as_deref()).map(|()| image)) {
-            Ok(image) => finish(&answer, &reference, &image, known.as_ref() == Some(&image.digest)),
+            Ok(image) => finish(&response, &reference, &image, known.as_ref() == Some(&image.digest)),
             Err(error) => {
-                let _ = answer.send(failure(&full_text(&error)));
+                let _ = response.send(failure(&full_text(&error)));
             }
         }
     });
@@ -200,11 +200,11 @@ fn check(image: &Image, reference: &Reference, platform: Option<&str>) -> Result
     platform.map_or(Ok(()), |platform| check_platform(image, &reference.familiar(), platform))
 }
 
-fn finish(answer: &mpsc::UnboundedSender<Value>, reference: &Reference, image: &Image, is_known: bool) {
+fn finish(response: &mpsc::UnboundedSender<Value>, reference: &Reference, image: &Image, is_known: bool) {
     let digest = reference.digest().or_else(|| image.indexes.first()).unwrap_or(&image.digest);
     let what = if is_known { "Image is up to date for" } else { "Downloaded newer image for" };
-    let _ = answer.send(status(&format!("Digest: {digest}")));
-    let _ = answer.send(status(&format!("Status: {what} {}", reference.familiar())));
+    let _ = response.send(status(&format!("Digest: {digest}")));
+    let _ = response.send(status(&format!("Status: {what} {}", reference.familiar())));
 }
 
 /// Drains the request body, within limits. Docker's clients miss a response that arrives before they have sent
@@ -212,7 +212,7 @@ fn finish(answer: &mpsc::UnboundedSender<Value>, reference: &Reference, image: &
 pub(super) async fn drain(mut body: impl AsyncRead + Unpin) {
     let all = async {
         let mut piece = vec![0; 64 << 10];
-        let mut left = DRAINED;
+        let mut left = MAX_DRAIN_BYTES;
         while let Ok(count @ 1..) = body.read(&mut piece).await {
             left = left.saturating_sub(count);
             if left == 0 {
@@ -221,7 +221,7 @@ pub(super) async fn drain(mut body: impl AsyncRead + Unpin) {
         }
     };
     // A client that exceeds the limits gets a broken connection.
-    let _ = tokio::time::timeout(DRAINING, all).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, all).await;
 }
 
 fn import_request(parameters: &Parameters) -> Result<(Option<Reference>, ImportChanges), ApiError> {
@@ -246,19 +246,19 @@ async fn import(
     body: Body,
 ) -> Result<Response, ApiError> {
     let image = daemon.engine.images().import(reader(body), name.as_ref(), changes).await?;
-    let (answer, receiver) = mpsc::unbounded_channel();
-    let _ = answer.send(status(image.id.as_str()));
+    let (response, receiver) = mpsc::unbounded_channel();
+    let _ = response.send(status(image.id.as_str()));
     Ok(lines(receiver))
 }
 
 /// `POST /images/load`.
 pub async fn load(State(daemon): State<Daemon>, request: Request) -> Result<Response, ApiError> {
-    let (answer, receiver) = mpsc::unbounded_channel();
+    let (response, receiver) = mpsc::unbounded_channel();
     let images = match daemon.engine.images().load(reader(request.into_body())).await {
         Ok(images) => images,
         // Clients expect the error in the stream.
         Err(error) => {
-            let _ = answer.send(failure(&full_text(&ApiError::from(error))));
+            let _ = response.send(failure(&full_text(&ApiError::from(error))));
             return Ok(lines(receiver));
         }
     };
@@ -269,7 +269,7 @@ pub async fn load(State(daemon): State<Daemon>, request: Request) -> Result<Resp
             texts.push(format!("Loaded image ID: {}\n", image.id));
         }
         for text in texts {
-            let _ = answer.send(serde_json::json!({ "stream": text }));
+            let _ = response.send(serde_json::json!({ "stream": text }));
         }
     }
     Ok(lines(receiver))
@@ -287,7 +287,7 @@ pub async fn get(State(daemon): State<Daemon>, parameters: Parameters) -> Result
 /// Rejects a platform that differs from the images' own, since a host stores only one.
 pub(super) fn check_named_platform(daemon: &Daemon, names: &[String], parameters: &Parameters) -> Result<(), ApiError> {
     #[derive(serde::Deserialize)]
-    struct Wanted {
+    struct RequestedPlatform {
         os: String,
         architecture: String,
     }
@@ -296,14 +296,14 @@ pub(super) fn check_named_platform(daemon: &Daemon, names: &[String], parameters
         return Err(ApiError::NotSupported { what: "more than one platform of an image".to_owned() });
     }
     for text in texts {
-        let wanted: Wanted = serde_json::from_str(&text).map_err(|_| DecodeError::Parameter {
+        let requested: RequestedPlatform = serde_json::from_str(&text).map_err(|_| DecodeError::Parameter {
             name: "platform",
             value: text.chars().take(80).collect(),
             expected: r#"JSON such as {"os":"linux","architecture":"arm64"}"#,
         })?;
         for name in names {
             let image = daemon.engine.images().get(name)?;
-            check_platform(&image, name, &format!("{}/{}", wanted.os, wanted.architecture))?;
+            check_platform(&image, name, &format!("{}/{}", requested.os, requested.architecture))?;
         }
     }
     Ok(())
@@ -340,27 +340,27 @@ pub(super) fn push(
     };
     let all = !names_one(&text);
     let reference: Reference = text.parse().map_err(|source| ApiError::Reference { text, source })?;
-    let (answer, receiver) = mpsc::unbounded_channel();
+    let (response, receiver) = mpsc::unbounded_channel();
     // A repository name has no tag to strip.
     let repository = familiar(&reference.name());
-    let _ = answer.send(status(&format!("The push refers to repository [{repository}]")));
+    let _ = response.send(status(&format!("The push refers to repository [{repository}]")));
     tokio::spawn(async move {
-        let told = |step: PushProgress| {
+        let reported = |step: PushProgress| {
             // The push continues if the client has disconnected.
-            let _ = answer.send(push_line(&step));
+            let _ = response.send(push_line(&step));
         };
-        let outcome = daemon.engine.images().push(&reference, all, credentials.as_ref(), &told).await;
+        let outcome = daemon.engine.images().push(&reference, all, credentials.as_ref(), &reported).await;
         match outcome {
             Ok(all) => {
                 for pushed in all {
                     let Pushed { tag, digest, bytes } = pushed;
-                    let _ = answer.send(status(&format!("{tag}: digest: {digest} size: {bytes}")));
+                    let _ = response.send(status(&format!("{tag}: digest: {digest} size: {bytes}")));
                     let aux = serde_json::json!({ "Tag": tag, "Digest": digest.as_str(), "Size": bytes });
-                    let _ = answer.send(serde_json::json!({ "progressDetail": {}, "aux": aux }));
+                    let _ = response.send(serde_json::json!({ "progressDetail": {}, "aux": aux }));
                 }
             }
             Err(error) => {
-                let _ = answer.send(failure(&full_text(&error)));
+                let _ = response.send(failure(&full_text(&error)));
             }
         }
     });

@@ -99,7 +99,7 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
                     patterns.iter().any(|pattern| pattern.is_match(tag) || pattern.is_match(repository))
                 });
             }
-            let fits = dangling.is_none_or(|wanted| wanted == is_dangling)
+            let fits = dangling.is_none_or(|requested| requested == is_dangling)
                 && (patterns.is_empty() || !row.repo_tags.is_empty())
                 && before.is_none_or(|before| created_at(image) < before)
                 && since.is_none_or(|since| created_at(image) > since)
@@ -162,8 +162,8 @@ pub async fn of_one(
     parameters: Parameters,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let refused = || surface::refusal(&Method::GET, &format!("/images/{rest}"));
-    let Some((name, what)) = rest.rsplit_once('/') else { return Err(refused()) };
+    let rejected = || surface::refusal(&Method::GET, &format!("/images/{rest}"));
+    let Some((name, what)) = rest.rsplit_once('/') else { return Err(rejected()) };
     let name = name.to_owned();
     if ["json", "history"].contains(&what) {
         image_transfer::check_named_platform(&daemon, std::slice::from_ref(&name), &parameters)?;
@@ -196,7 +196,7 @@ pub async fn of_one(
         "get" => image_transfer::save(daemon, vec![name], &parameters).await,
         _ => {
             drop(request);
-            Err(refused())
+            Err(rejected())
         }
     }
 }
@@ -208,8 +208,8 @@ pub async fn change(
     parameters: Parameters,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let refused = || surface::refusal(&Method::POST, &format!("/images/{rest}"));
-    let Some((name, what)) = rest.rsplit_once('/') else { return Err(refused()) };
+    let rejected = || surface::refusal(&Method::POST, &format!("/images/{rest}"));
+    let Some((name, what)) = rest.rsplit_once('/') else { return Err(rejected()) };
     let name = name.to_owned();
     match what {
         "tag" => {
@@ -232,7 +232,7 @@ pub async fn change(
             let credentials = registry_auth(header);
             image_transfer::push(daemon, &name, parameters.text("tag"), credentials)
         }
-        _ => Err(refused()),
+        _ => Err(rejected()),
     }
 }
 

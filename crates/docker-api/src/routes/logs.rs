@@ -19,7 +19,7 @@ use crate::frame::{Channel, Framing, HEAD, frame, put};
 use crate::version::ApiVersion;
 
 /// Since this API version, the content type indicates whether a stream is multiplexed.
-const FRAMES_ARE_SAID: ApiVersion = ApiVersion { major: 1, minor: 42 };
+const MULTIPLEXED_CONTENT_TYPE_SINCE: ApiVersion = ApiVersion { major: 1, minor: 42 };
 
 /// Tracks lines that continue across log records.
 #[derive(Debug, Default)]
@@ -31,8 +31,8 @@ struct Lines {
 }
 
 /// Formats labels and variables as Docker does: `a=1,b=2 `, or a single space if there are none.
-fn details_text(details: &BTreeMap<String, String>, wanted: bool) -> String {
-    if !wanted {
+fn details_text(details: &BTreeMap<String, String>, requested: bool) -> String {
+    if !requested {
         return String::new();
     }
     let escape = |text: &str| -> String {
@@ -52,14 +52,14 @@ fn details_text(details: &BTreeMap<String, String>, wanted: bool) -> String {
 impl Lines {
     /// Appends one record in wire format, unless its stream was not requested.
     fn write(&mut self, request: &LogsRequest, framing: Framing, record: &LogRecord, to: &mut BytesMut) {
-        let (wanted, under_way, channel) = match record.source {
+        let (requested, under_way, channel) = match record.source {
             Source::Stdout => (request.output, &mut self.output, Channel::Output),
             Source::Stderr => (request.error, &mut self.error, Channel::Error),
         };
         let begins = !std::mem::replace(under_way, record.partial);
         let stamp = if request.timestamps && begins { format!("{} ", nanoseconds(record.time)) } else { String::new() };
         let details = if begins { self.details.as_bytes() } else { &[] };
-        if wanted {
+        if requested {
             put(framing, channel, &[stamp.as_bytes(), details, &record.output], to);
         }
     }
@@ -101,7 +101,7 @@ pub async fn logs(
             loop {
                 let chunk = match records.next_batch().await? {
                     Ok(batch) => lines.all(&request, framing, &batch),
-                    Err(error) => trouble(framing, &error),
+                    Err(error) => error_frame(framing, &error),
                 };
                 if !chunk.is_empty() {
                     return Some((Ok::<_, std::convert::Infallible>(chunk), (records, lines, request)));
@@ -109,14 +109,16 @@ pub async fn logs(
             }
         });
     let content = match framing {
-        Framing::Multiplexed if version >= FRAMES_ARE_SAID => "application/vnd.docker.multiplexed-stream",
+        Framing::Multiplexed if version >= MULTIPLEXED_CONTENT_TYPE_SINCE => {
+            "application/vnd.docker.multiplexed-stream"
+        }
         Framing::Multiplexed | Framing::Raw => "application/vnd.docker.raw-stream",
     };
     Ok(([(header::CONTENT_TYPE, content)], Body::from_stream(chunks)).into_response())
 }
 
 /// The response has already started, so an error is sent in the stream.
-fn trouble(framing: Framing, error: &LogError) -> Bytes {
+fn error_frame(framing: Framing, error: &LogError) -> Bytes {
     let text = full_text(error);
     tracing::warn!(text, "could not read a log to its end");
     frame(framing, Channel::Daemon, &[format!("Error grabbing logs: {text}\n").as_bytes()])

@@ -18,7 +18,7 @@ mod registry;
 mod system;
 mod usage;
 mod volumes;
-mod waiting;
+mod wait;
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, FromRequestParts, Path, Query, Request};
@@ -51,7 +51,7 @@ pub fn routes(daemon: Daemon) -> Router {
         .route("/exec/{id}/json", get(exec::inspect))
         .route("/containers/{id}/json", get(containers::inspect))
         .route("/containers/{id}/logs", get(logs::logs))
-        .route("/containers/{id}/wait", post(waiting::wait))
+        .route("/containers/{id}/wait", post(wait::wait))
         .route("/containers/{id}/start", post(containers::start))
         .route("/containers/{id}/stop", post(containers::stop))
         .route("/containers/{id}/restart", post(containers::restart))
@@ -99,11 +99,11 @@ pub fn routes(daemon: Daemon) -> Router {
         .route("/distribution/{*rest}", get(registry::inspect))
         .with_state(daemon)
         .merge(swarm)
-        .fallback(refuse)
-        .method_not_allowed_fallback(refuse)
+        .fallback(reject)
+        .method_not_allowed_fallback(reject)
 }
 
-async fn refuse(request: Request) -> Response {
+async fn reject(request: Request) -> Response {
     surface::refusal(request.method(), request.uri().path()).into_response()
 }
 

@@ -17,7 +17,7 @@ use super::exec::bytes;
 use super::images::{only, switch};
 use crate::Daemon;
 use crate::cluster::{ClusterNetwork, Part};
-use crate::decode::create::{endpoint, endpoint_between};
+use crate::decode::create::{endpoint, overlay_endpoint};
 use crate::decode::network::{NewNetwork, PREDEFINED, decode, without_effect};
 use crate::decode::{Filters, Parameters, json};
 use crate::encode::network as encode;
@@ -30,7 +30,7 @@ async fn body<T: DeserializeOwned>(request: &mut Request) -> Result<T, ApiError>
 }
 
 /// A network's document, with the data needed to look it up by name or id.
-struct Found {
+struct NetworkEntry {
     document: NetworkInspect,
     status: Option<NetworkStatus>,
     between: Option<ClusterNetwork>,
@@ -40,7 +40,7 @@ struct Found {
 
 impl Daemon {
     /// The overlay networks. Empty if the cluster is unreachable, so that local networks can still be listed.
-    pub(super) async fn networks_between_hosts(&self) -> Vec<ClusterNetwork> {
+    pub(super) async fn overlay_networks(&self) -> Vec<ClusterNetwork> {
         if self.cluster.part().await == Part::None {
             return Vec::new();
         }
@@ -65,26 +65,26 @@ impl Daemon {
         records.map(|network| NetworkStatus { network, containers: Vec::new() }).collect()
     }
 
-    async fn networks(&self, with_containers: bool) -> Vec<Found> {
+    async fn networks(&self, with_containers: bool) -> Vec<NetworkEntry> {
         let known = if with_containers { self.engine.networks().list() } else { self.empty_networks() };
         let containers = if with_containers { self.engine.list() } else { Vec::new() };
         let documents = encode::networks(&known, &containers);
         let status = |name: Option<&str>| known.iter().find(|status| Some(status.network.name.as_str()) == name);
         documents
             .into_iter()
-            .map(|document| Found {
+            .map(|document| NetworkEntry {
                 status: status(document.name.as_deref()).cloned(),
                 document,
                 between: None,
                 is_template: false,
             })
-            .chain(self.engine.networks().templates().into_iter().map(|template| Found {
+            .chain(self.engine.networks().templates().into_iter().map(|template| NetworkEntry {
                 document: encode::template(&template),
                 status: None,
                 between: None,
                 is_template: true,
             }))
-            .chain(self.networks_between_hosts().await.into_iter().map(|network| Found {
+            .chain(self.overlay_networks().await.into_iter().map(|network| NetworkEntry {
                 document: encode::between(&network, &containers, |id| {
                     self.engine.networks().attachment(id).unwrap_or_default()
                 }),
@@ -97,25 +97,30 @@ impl Daemon {
 
     /// Looks up a network by id, then name, then id prefix, optionally within one scope. If two share a name the local
     /// one wins, so a stack's network never shadows a local one.
-    async fn network(&self, wanted: &str, with_containers: bool, scope: Option<&str>) -> Result<Found, ApiError> {
+    async fn network(
+        &self,
+        requested: &str,
+        with_containers: bool,
+        scope: Option<&str>,
+    ) -> Result<NetworkEntry, ApiError> {
         let mut all = self.networks(with_containers).await;
         all.retain(|found| scope.is_none_or(|scope| found.document.scope.as_deref() == Some(scope)));
-        let id = |found: &Found| found.document.id.clone().unwrap_or_default();
-        let position = |matches: &dyn Fn(&Found) -> bool| all.iter().position(matches);
-        let exact = position(&|found| id(found) == wanted)
-            .or_else(|| position(&|found| found.document.name.as_deref() == Some(wanted)));
+        let id = |found: &NetworkEntry| found.document.id.clone().unwrap_or_default();
+        let position = |matches: &dyn Fn(&NetworkEntry) -> bool| all.iter().position(matches);
+        let exact = position(&|found| id(found) == requested)
+            .or_else(|| position(&|found| found.document.name.as_deref() == Some(requested)));
         let index = match exact {
             Some(index) => index,
             None => {
                 let begun: Vec<usize> = (0..all.len())
                     .filter(|&index| {
-                        !wanted.is_empty() && all.get(index).is_some_and(|found| id(found).starts_with(wanted))
+                        !requested.is_empty() && all.get(index).is_some_and(|found| id(found).starts_with(requested))
                     })
                     .collect();
                 match begun.as_slice() {
                     [index] => *index,
-                    [] => return Err(ApiError::NoSuchNetwork { name: wanted.chars().take(200).collect() }),
-                    _ => return Err(ApiError::AmbiguousNetwork { prefix: wanted.to_owned(), count: begun.len() }),
+                    [] => return Err(ApiError::NoSuchNetwork { name: requested.chars().take(200).collect() }),
+                    _ => return Err(ApiError::AmbiguousNetwork { prefix: requested.to_owned(), count: begun.len() }),
                 }
             }
         };
@@ -123,7 +128,7 @@ impl Daemon {
     }
 }
 
-fn wants(filters: &Filters, found: &Found, dangling: Option<bool>) -> bool {
+fn wants(filters: &Filters, found: &NetworkEntry, dangling: Option<bool>) -> bool {
     let document = &found.document;
     let any = |name: &str, matches: &dyn Fn(&str) -> bool| {
         let values = filters.values(name);
@@ -132,14 +137,15 @@ fn wants(filters: &Filters, found: &Found, dangling: Option<bool>) -> bool {
     let name = document.name.as_deref().unwrap_or_default();
     let is_custom = !PREDEFINED.contains(&name);
     let labels = document.labels.as_ref();
-    any("name", &|wanted| name.contains(wanted))
-        && any("id", &|wanted| document.id.as_deref().unwrap_or_default().contains(wanted))
-        && any("driver", &|wanted| document.driver.as_deref() == Some(wanted))
-        && any("scope", &|wanted| document.scope.as_deref() == Some(wanted))
-        && any("type", &|wanted| (wanted == "custom") == is_custom)
+    any("name", &|requested| name.contains(requested))
+        && any("id", &|requested| document.id.as_deref().unwrap_or_default().contains(requested))
+        && any("driver", &|requested| document.driver.as_deref() == Some(requested))
+        && any("scope", &|requested| document.scope.as_deref() == Some(requested))
+        && any("type", &|requested| (requested == "custom") == is_custom)
         && filters.match_labels(|key| labels.and_then(|labels| labels.get(key)).map(String::as_str))
-        && dangling
-            .is_none_or(|wanted| wanted == (is_custom && document.containers.as_ref().is_none_or(|all| all.is_empty())))
+        && dangling.is_none_or(|requested| {
+            requested == (is_custom && document.containers.as_ref().is_none_or(|all| all.is_empty()))
+        })
 }
 
 /// `GET /networks`.
@@ -199,11 +205,11 @@ pub async fn create(
                 return Err(NetworkError::Exists { name }.into());
             }
             daemon.cluster.make_network(network).await?;
-            let id = encode::between_id(&name);
+            let id = encode::overlay_id(&name);
             return Ok((StatusCode::CREATED, Json(NetworkCreateResponse { id, warning: String::new() })));
         }
     };
-    if daemon.networks_between_hosts().await.iter().any(|network| network.name == name) {
+    if daemon.overlay_networks().await.iter().any(|network| network.name == name) {
         return Err(NetworkError::Exists { name }.into());
     }
     if let Some(parent) = settings.driver.parent().filter(|_| settings.internal) {
@@ -343,15 +349,15 @@ pub async fn connect(
         return Err(ApiError::TemplateAlone { name: network });
     }
     let settings = asked.endpoint_config.unwrap_or_default();
-    let wanted = match network.as_str() {
+    let requested = match network.as_str() {
         "host" => return Err(stack_engine::ConnectError::Host.into()),
         "none" => return Err(stack_engine::ConnectError::Private.into()),
         _ => match &found.between {
-            Some(between) => endpoint_between(&network, &settings, between.attachable)?,
+            Some(overlay) => overlay_endpoint(&network, &settings, overlay.attachable)?,
             None => endpoint(&network, &settings, found.status.as_ref().map(|status| &status.network))?,
         },
     };
-    daemon.engine.networking().connect(&container.id, wanted).await?;
+    daemon.engine.networking().connect(&container.id, requested).await?;
     Ok(StatusCode::OK)
 }
 

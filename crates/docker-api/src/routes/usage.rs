@@ -16,7 +16,7 @@ use futures::StreamExt as _;
 use serde_json::{Value, json};
 use stack_engine::Difference;
 use stack_engine::container::{Container, ContainerId, ContainerState};
-use stack_engine::copying::{PieceWriter, outgoing};
+use stack_engine::copying::{ChunkWriter, outgoing};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -60,11 +60,11 @@ pub async fn stats(
 ) -> Result<Response, ApiError> {
     let container = daemon.container(&name)?;
     let streams = parameters.text("stream").is_none_or(|_| parameters.flag("stream"));
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let processors = u32::try_from(processors).unwrap_or(u32::MAX);
+    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let cpus = u32::try_from(cpus).unwrap_or(u32::MAX);
     let host_memory = crate::host::Host::read().memory_bytes;
     let (id, name) = (container.id.clone(), container.name.clone());
-    let shown = move |now: &Sample, before: &Sample| document(id.as_str(), &name, now, before, processors, host_memory);
+    let shown = move |now: &Sample, before: &Sample| document(id.as_str(), &name, now, before, cpus, host_memory);
     if !streams {
         let mut before = Sample::default();
         // The CPU percentage needs two samples. Clients that want an immediate response set `one-shot`.
@@ -117,7 +117,7 @@ pub async fn top(
 /// `GET /system/df`: disk usage.
 pub async fn disk(State(daemon): State<Daemon>, parameters: Parameters) -> Result<Json<Value>, ApiError> {
     let kinds = parameters.all("type");
-    let wants = move |kind: &str| kinds.is_empty() || kinds.iter().any(|wanted| wanted == kind);
+    let wants = move |kind: &str| kinds.is_empty() || kinds.iter().any(|requested| requested == kind);
     let containers = daemon.engine.list();
     let mut own = Vec::new();
     for container in &containers {
@@ -191,7 +191,7 @@ fn container_row(container: &Container, own: u64) -> Value {
 
 /// Streams the list of changes to a client without holding it in memory.
 struct ChangesWriter {
-    writer: PieceWriter,
+    writer: ChunkWriter,
     /// Signals the first change.
     begun: Option<oneshot::Sender<()>>,
 }
@@ -229,7 +229,7 @@ impl ChangesWriter {
 pub async fn changes(State(daemon): State<Daemon>, Name(name): Name) -> Result<Response, ApiError> {
     let container = daemon.container(&name)?;
     let (writer, stream) = outgoing(CancellationToken::new());
-    let (begun, heard) = oneshot::channel();
+    let (begun, received) = oneshot::channel();
     let changes = Arc::new(Mutex::new(Some(ChangesWriter { writer, begun: Some(begun) })));
     let work = async move {
         let shared = Arc::clone(&changes);
@@ -251,7 +251,7 @@ pub async fn changes(State(daemon): State<Daemon>, Name(name): Name) -> Result<R
     };
     let work = tokio::spawn(work);
     let json = [(header::CONTENT_TYPE, "application/json")];
-    if heard.await.is_ok() {
+    if received.await.is_ok() {
         return Ok((json, Body::from_stream(stream)).into_response());
     }
     work.await.map_err(|_| ApiError::Interrupted)??;

@@ -39,9 +39,9 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
                 let values = filters.values(name);
                 values.is_empty() || values.iter().any(|value| matches(value))
             };
-            if any("name", &|wanted| volume.name.contains(wanted))
-                && any("driver", &|wanted| wanted == "local")
-                && dangling.is_none_or(|wanted| wanted != users.contains_key(&volume.name))
+            if any("name", &|requested| volume.name.contains(requested))
+                && any("driver", &|requested| requested == "local")
+                && dangling.is_none_or(|requested| requested != users.contains_key(&volume.name))
                 && has_labels(&filters, &volume)
             {
                 rows.push(document(&daemon, &volume)?);

@@ -9,7 +9,7 @@ use tokio::net::TcpListener;
 
 use crate::project::{Project, import_box};
 use crate::served::{Served, loopback_up, served, until};
-use crate::support::PATIENCE;
+use crate::support::TIMEOUT;
 
 /// Runs a program in a directory. Returns whether it succeeded, and all its output.
 pub async fn run(served: &Served, directory: &Path, program: &Path, arguments: &[&str]) -> (bool, String) {
@@ -22,7 +22,7 @@ pub async fn run(served: &Served, directory: &Path, program: &Path, arguments: &
     command.env("DOCKER_HOST", format!("unix://{}", served.socket.display())).env("DOCKER_CONFIG", &settings);
     command.env("BUILDKIT_PROGRESS", "plain").env_remove("DOCKER_CONTEXT").env_remove("DOCKER_BUILDKIT");
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let output = tokio::time::timeout(PATIENCE, command.output()).await.expect("the client ends").unwrap();
+    let output = tokio::time::timeout(TIMEOUT, command.output()).await.expect("the client ends").unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.success(), text(&output.stdout) + &text(&output.stderr))
 }
@@ -305,7 +305,7 @@ impl Dockerd {
     async fn stop(mut self) {
         let pid = i32::try_from(self.child.id().unwrap()).unwrap();
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM).unwrap();
-        tokio::time::timeout(PATIENCE, self.child.wait()).await.expect("dockerd ends").unwrap();
+        tokio::time::timeout(TIMEOUT, self.child.wait()).await.expect("dockerd ends").unwrap();
     }
 }
 

@@ -176,12 +176,12 @@ fn a_file_from_a_url_is_fetched_and_verified() {
                 let (mut client, _) = listener.accept().await.unwrap();
                 let mut request = vec![0; 4096];
                 let count = client.read(&mut request).await.unwrap();
-                let answer: &[u8] = if request[..count].starts_with(b"GET /moved") {
+                let response: &[u8] = if request[..count].starts_with(b"GET /moved") {
                     b"HTTP/1.1 302 Found\r\nlocation: /file.txt\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
                 } else {
                     b"HTTP/1.1 200 OK\r\ncontent-length: 6\r\nconnection: close\r\n\r\nwords\n"
                 };
-                client.write_all(answer).await.unwrap();
+                client.write_all(response).await.unwrap();
             }
         });
         let project = Project::new(&served, "url", &[]);

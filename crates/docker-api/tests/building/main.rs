@@ -9,14 +9,14 @@ mod support;
 #[path = "../clients/served.rs"]
 mod served;
 
-mod awkward;
 mod buildkit;
 mod builds;
 mod cached;
 mod classic;
-mod ended;
 mod exchanged;
+mod failures;
 mod language;
+mod limits;
 mod outputs;
 mod platforms;
 mod project;

@@ -10,7 +10,7 @@ use stack_testkit::registry::Registry;
 use crate::buildkit::docker;
 use crate::project::{Project, import_box};
 use crate::served::{loopback_up, served};
-use crate::support::PATIENCE;
+use crate::support::TIMEOUT;
 
 fn read(project: &Project, path: &str) -> Value {
     serde_json::from_slice(&std::fs::read(project.directory.join(path)).unwrap()).unwrap()
@@ -116,7 +116,7 @@ fn an_empty_definition_is_solved() {
         let request = hyper::Request::post("http://docker/moby.buildkit.v1.Control/Solve")
             .header("content-type", "application/grpc");
         let response =
-            tokio::time::timeout(PATIENCE, sender.send_request(request.body(Full::new(SOLVE)).unwrap())).await;
+            tokio::time::timeout(TIMEOUT, sender.send_request(request.body(Full::new(SOLVE)).unwrap())).await;
         let body = response.unwrap().unwrap().into_body().collect().await.unwrap();
         assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
     });

@@ -116,8 +116,8 @@ fn attestations_are_attached_to_images() {
         let project = Project::new(&served, "statements", &[("Dockerfile", SCANNER)]);
         docker(&served, &project, &["build", "-t", "scanner:1", "."]).await;
         project.write("Dockerfile", "FROM box:1 AS base\nFROM scratch\nARG WORD\nCOPY --from=base /bin/true /only\n");
-        let wanted = ["build", "--sbom=generator=scanner:1", "--provenance=mode=max", "--build-arg", "WORD=told"];
-        docker(&served, &project, &[&wanted[..], &["-t", &name, "--push", "."]].concat()).await;
+        let expected = ["build", "--sbom=generator=scanner:1", "--provenance=mode=max", "--build-arg", "WORD=told"];
+        docker(&served, &project, &[&expected[..], &["-t", &name, "--push", "."]].concat()).await;
         let inspect = async |format: &str| -> Value {
             let arguments = ["buildx", "imagetools", "inspect", &name, "--format", format];
             let output = docker(&served, &project, &arguments).await;
@@ -130,7 +130,7 @@ fn attestations_are_attached_to_images() {
         assert!(material.starts_with("pkg:docker/box@1?platform=linux%2F"), "{material}");
         let packages = inspect("{{json .SBOM}}").await;
         assert_eq!(packages["SPDX"]["packages"][0]["name"], "only", "{packages}");
-        docker(&served, &project, &[&wanted[..], &["-o", "out", "."]].concat()).await;
+        docker(&served, &project, &[&expected[..], &["-o", "out", "."]].concat()).await;
         let read = |name: &str| std::fs::read(project.directory.join("out").join(name)).unwrap();
         let statement: Value = serde_json::from_slice(&read("provenance.json")).unwrap();
         assert_eq!(statement["predicateType"], "https://slsa.dev/provenance/v0.2");

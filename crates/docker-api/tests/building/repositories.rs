@@ -39,13 +39,13 @@ async fn serve(directory: PathBuf) -> String {
         if !root.join(&name).is_dir() {
             return Err(StatusCode::NOT_FOUND);
         }
-        let mut answer = b"001e# service=git-upload-pack\n0000".to_vec();
-        answer.extend(upload_pack(root.join(name), &headers, &["--advertise-refs"], b"").await);
-        Ok(([(CONTENT_TYPE, "application/x-git-upload-pack-advertisement")], answer))
+        let mut response = b"001e# service=git-upload-pack\n0000".to_vec();
+        response.extend(upload_pack(root.join(name), &headers, &["--advertise-refs"], b"").await);
+        Ok(([(CONTENT_TYPE, "application/x-git-upload-pack-advertisement")], response))
     };
     let send = async |State(root): State<PathBuf>, Parts(name): Parts<String>, headers: HeaderMap, body: Bytes| {
-        let answer = upload_pack(root.join(name), &headers, &[], &body).await;
-        ([(CONTENT_TYPE, "application/x-git-upload-pack-result")], answer)
+        let response = upload_pack(root.join(name), &headers, &[], &body).await;
+        ([(CONTENT_TYPE, "application/x-git-upload-pack-result")], response)
     };
     let routes = axum::Router::new()
         .route("/{name}/info/refs", get(advertise))

@@ -45,8 +45,8 @@ fn container_is_paused_and_resumed() {
         // Clients use whole seconds.
         let until = (jiff::Timestamp::now().as_second() + 1).to_string();
         let events = run(&served, &["events", "--since", "1h", "--until", &until, "--format", "{{.Action}}"]).await;
-        let told: Vec<&str> = events.lines().filter(|action| action.contains("pause")).collect();
-        assert_eq!(told, ["pause", "unpause", "pause", "unpause", "pause", "unpause"], "{events}");
+        let reported: Vec<&str> = events.lines().filter(|action| action.contains("pause")).collect();
+        assert_eq!(reported, ["pause", "unpause", "pause", "unpause", "pause", "unpause"], "{events}");
     });
 }
 

@@ -41,9 +41,9 @@ async fn compose(served: &Served, client: &PathBuf, arguments: &[&str]) -> Strin
         .env("DOCKER_HOST", format!("unix://{}", served.socket.display()))
         .env("DOCKER_CONFIG", served.root.join("cli"));
     command.env_remove("DOCKER_CONTEXT").env("GREETING", "good day").env("COMPOSE_ANSI", "never");
-    let (fine, said) = program(&mut command).await;
-    assert!(fine, "docker-compose {arguments:?}: {said}");
-    said
+    let (fine, output) = program(&mut command).await;
+    assert!(fine, "docker-compose {arguments:?}: {output}");
+    output
 }
 
 #[test]

@@ -294,8 +294,8 @@ fn a_file_system_is_exported_without_its_volumes() {
             assert!(found.contains_key("data/") && !found.contains_key("data/file") && !found.contains_key("./"));
             run(&served, &["import", &place.display().to_string(), &format!("exported:{name}")]).await;
             let image = format!("exported:{name}");
-            let said = run(&served, &["run", "--rm", "-e", "PATH=/bin", &image, "sh", "-c", "cat /own"]).await;
-            assert_eq!(said, "own\n");
+            let output = run(&served, &["run", "--rm", "-e", "PATH=/bin", &image, "sh", "-c", "cat /own"]).await;
+            assert_eq!(output, "own\n");
         }
     });
 }

@@ -13,7 +13,7 @@ fn docker_py_works() {
         command.args(["-c", SCRIPT]).env("PYTHONPATH", &library);
         command.env("DOCKER_HOST", format!("unix://{}", served.socket.display()));
         command.env("DOCKER_CONFIG", served.root.join("cli"));
-        let (fine, said) = program(&mut command).await;
-        assert!(fine && said.ends_with("all of it works\n"), "{said}");
+        let (fine, output) = program(&mut command).await;
+        assert!(fine && output.ends_with("all of it works\n"), "{output}");
     });
 }

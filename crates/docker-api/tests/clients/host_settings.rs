@@ -56,7 +56,7 @@ fn submounts_of_a_read_only_mount_are_read_only_by_default() {
                 "Type": "bind", "Source": place, "Target": "/srv", "ReadOnly": read_only, "BindOptions": options,
             }]}})
         };
-        for (options, read_only, said) in [
+        for (options, read_only, message) in [
             (json!({"ReadOnlyNonRecursive": true}), false, "ReadOnly"),
             (json!({"ReadOnlyForceRecursive": true}), false, "ReadOnly"),
             (json!({"ReadOnlyForceRecursive": true, "ReadOnlyNonRecursive": true}), true, "conflicts"),
@@ -64,7 +64,7 @@ fn submounts_of_a_read_only_mount_are_read_only_by_default() {
             (json!({"ReadOnlyForceRecursive": true, "Propagation": "rshared"}), true, "rprivate"),
         ] {
             let (status, text) = served.post_json("/containers/create", &body(options, read_only)).await;
-            assert!(status == 400 && text.contains(said), "{status} {text}");
+            assert!(status == 400 && text.contains(message), "{status} {text}");
         }
     });
 }
@@ -136,8 +136,8 @@ fn container_cgroups_are_under_the_requested_parent() {
             let document = served.get(&format!("/containers/{}/json", id.trim())).await;
             assert_eq!(document["HostConfig"]["CgroupParent"], json!(parent));
             let groups_of = fs::read_to_string(format!("/proc/{}/cgroup", document["State"]["Pid"])).unwrap();
-            let wanted = format!("/{}/{}", parent.trim_start_matches('/'), id.trim());
-            let own = groups_of.lines().filter(|line| line.ends_with(&wanted)).count();
+            let expected = format!("/{}/{}", parent.trim_start_matches('/'), id.trim());
+            let own = groups_of.lines().filter(|line| line.ends_with(&expected)).count();
             assert!(
                 own >= 1 && groups_of.lines().filter(|line| line.contains(id.trim())).count() == own,
                 "{groups_of}"

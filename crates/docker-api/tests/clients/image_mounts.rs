@@ -60,14 +60,14 @@ fn image_files_are_visible_in_another_images_container() {
         assert_eq!(seen, "hello from another image\n");
 
         // Errors use Docker's wording.
-        let refused = async |mount: &str| fails(&served, &["run", "--rm", "--mount", mount, "made:1", "true"]).await;
-        let error = refused("type=image,source=absent:9,target=/t").await;
+        let rejected = async |mount: &str| fails(&served, &["run", "--rm", "--mount", mount, "made:1", "true"]).await;
+        let error = rejected("type=image,source=absent:9,target=/t").await;
         assert!(error.contains("No such image: absent:9"), "{error}");
-        let error = refused("type=image,source=tools:1,target=/t,image-subpath=share/nothing").await;
+        let error = rejected("type=image,source=tools:1,target=/t,image-subpath=share/nothing").await;
         assert!(error.contains("`share/nothing` does not exist in the image"), "{error}");
-        let error = refused("type=image,source=tools:1,target=/t,image-subpath=../etc").await;
+        let error = rejected("type=image,source=tools:1,target=/t,image-subpath=../etc").await;
         assert!(error.contains("stays within the image"), "{error}");
-        let error = refused("type=image,target=/t").await;
+        let error = rejected("type=image,target=/t").await;
         assert!(error.contains("ource"), "{error}");
         assert_eq!(served.get("/containers/json?all=1").await, json!([]), "nothing is left of them");
     });

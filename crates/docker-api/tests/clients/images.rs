@@ -95,11 +95,14 @@ fn images_are_pulled_with_progress() {
         let login = ["login", "-u", "teller", "--password-stdin", &address];
         let (fine, output, error) = docker_with(&served, &login, b"open sesame").await;
         assert!(fine && output.contains("Login Succeeded"), "{output}{error}");
-        let told = run(&served, &["pull", &name]).await;
-        assert!(told.contains("Pulling from team/app") && told.contains("Downloaded newer image for"), "{told}");
-        let told = run(&served, &["pull", &name]).await;
-        assert!(told.contains("Image is up to date for"), "{told}");
-        let digest = told.lines().find_map(|line| line.strip_prefix("Digest: ")).expect("its digest").to_owned();
+        let reported = run(&served, &["pull", &name]).await;
+        assert!(
+            reported.contains("Pulling from team/app") && reported.contains("Downloaded newer image for"),
+            "{reported}"
+        );
+        let reported = run(&served, &["pull", &name]).await;
+        assert!(reported.contains("Image is up to date for"), "{reported}");
+        let digest = reported.lines().find_map(|line| line.strip_prefix("Digest: ")).expect("its digest").to_owned();
         run(&served, &["rmi", &name]).await;
         let pinned = format!("{}/team/app@{digest}", registry.address());
         run(&served, &["run", "--rm", &pinned, "sh", "-c", "exit 0"]).await;
@@ -174,14 +177,14 @@ fn a_registry_is_searched() {
             let found: Vec<_> = found.lines().filter_map(|line| line.split(' ').next()).collect();
             assert_eq!(found, names, "{filter}");
         }
-        for (options, said) in [
+        for (options, output) in [
             (["--limit", "101"], "limit 101 is outside the range of [1, 100]"),
             (["--filter", "color=red"], "invalid filter 'color'"),
             (["--filter", "stars=many"], "invalid filter 'stars=many'"),
             (["--filter", "is-official=maybe"], "invalid filter 'is-official=[maybe]'"),
         ] {
             let (fine, _, error) = search(&options, "box").await;
-            assert!(!fine && error.contains(said), "expected `{said}`, got `{error}`");
+            assert!(!fine && error.contains(output), "expected `{output}`, got `{error}`");
         }
         let (_, _, error) = search(&[], "private").await;
         assert!(error.contains("Unexpected status code 401"), "{error}");

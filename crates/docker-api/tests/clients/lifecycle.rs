@@ -11,7 +11,7 @@ use stack_engine::container::{ContainerConfig, ContainerState, NetworkMode};
 use stack_network::{NetworkEndpoint, PortBinding, Protocol};
 
 use crate::served::{docker, served};
-use crate::support::{PATIENCE, shell};
+use crate::support::{TIMEOUT, shell};
 
 const WEB: &str = "aaaa0000000000000000000000000001";
 const WORK: &str = "aaaa0000000000000000000000000002";
@@ -93,7 +93,7 @@ fn container_lifecycle() {
             has(b"\x01\0\0\0\0\0\0\x06ready\n") && has(b"\x02\0\0\0\0\0\0\x08trouble\n")
         };
         while !both(&seen) {
-            let frame = tokio::time::timeout(PATIENCE, followed.frame()).await.expect("both lines are told");
+            let frame = tokio::time::timeout(TIMEOUT, followed.frame()).await.expect("both lines are told");
             seen.extend(frame.unwrap().unwrap().into_data().unwrap());
         }
         let (_, error) = served.bytes(Method::GET, "/v1.41/containers/web/logs?stderr=1&timestamps=1&tail=1").await;
@@ -104,9 +104,9 @@ fn container_lifecycle() {
         assert!(matches!(served.engine.inspect(&id).unwrap().state, ContainerState::Running { .. }));
         assert_eq!(served.refused(Method::DELETE, "/containers/web").await.0, 409);
         assert_eq!(served.post("/containers/web/stop?t=30").await, 204);
-        let told = tokio::time::timeout(PATIENCE, waiting.into_body().collect()).await.unwrap().unwrap().to_bytes();
-        assert_eq!(serde_json::from_slice::<Value>(&told).unwrap(), json!({"StatusCode": 3}));
-        let rest = tokio::time::timeout(PATIENCE, followed.into_body().collect()).await;
+        let reported = tokio::time::timeout(TIMEOUT, waiting.into_body().collect()).await.unwrap().unwrap().to_bytes();
+        assert_eq!(serde_json::from_slice::<Value>(&reported).unwrap(), json!({"StatusCode": 3}));
+        let rest = tokio::time::timeout(TIMEOUT, followed.into_body().collect()).await;
         rest.expect("a followed log ends with its container").unwrap();
         assert_eq!(served.get("/containers/web/json").await["State"]["ExitCode"], 3);
 
@@ -115,8 +115,8 @@ fn container_lifecycle() {
         assert_eq!(served.post("/containers/web/kill?signal=KILL").await, 204);
         assert_eq!(served.json(Method::POST, "/containers/web/wait").await.1, json!({"StatusCode": 137}));
         assert_eq!(served.bytes(Method::DELETE, "/containers/web?v=1").await.0, 204);
-        let told = tokio::time::timeout(PATIENCE, removed.into_body().collect()).await.unwrap().unwrap().to_bytes();
-        assert_eq!(serde_json::from_slice::<Value>(&told).unwrap(), json!({"StatusCode": 137}));
+        let reported = tokio::time::timeout(TIMEOUT, removed.into_body().collect()).await.unwrap().unwrap().to_bytes();
+        assert_eq!(serde_json::from_slice::<Value>(&reported).unwrap(), json!({"StatusCode": 137}));
         assert_eq!(
             served.refused(Method::GET, "/containers/web/json").await,
             (404, "No such container: web".to_owned())
@@ -124,7 +124,7 @@ fn container_lifecycle() {
 
         let mut actions = Vec::new();
         while actions.last().is_none_or(|action| action != "destroy") {
-            let frame = tokio::time::timeout(PATIENCE, events.frame()).await.expect("its end is told");
+            let frame = tokio::time::timeout(TIMEOUT, events.frame()).await.expect("its end is told");
             let line = frame.unwrap().unwrap().into_data().unwrap();
             let event: Value = serde_json::from_slice(&line).unwrap();
             assert_eq!((&event["Actor"]["Attributes"]["name"], &event["id"]), (&json!("web"), &json!(WEB)));

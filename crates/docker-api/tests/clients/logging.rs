@@ -20,17 +20,17 @@ fn drivers_options_and_reading() {
             (&["--log-opt", "max-buffer-size=1m"], "max-buffer-size option is only supported with 'mode=non-blocking'"),
         ] {
             let all = [&["run"], arguments, &["made:1", "sh", "-c", "true"]].concat();
-            let told = fails(&served, &all).await;
-            assert!(told.contains(text), "{told}");
+            let reported = fails(&served, &all).await;
+            assert!(reported.contains(text), "{reported}");
         }
         // With no receiver listening, the start fails, as in Docker.
         let path = served.root.join("receiver");
         let address = format!("syslog-address=unix://{}", path.display());
         let sent = ["--log-driver", "syslog", "--log-opt", &address, "--log-opt", "tag={{.Name}}"];
-        let told =
+        let reported =
             fails(&served, &[&["run", "--name", "web"], &sent[..], &["made:1", "sh", "-c", "echo said"]].concat())
                 .await;
-        assert!(told.contains("failed to initialize logging driver: dial unix://"), "{told}");
+        assert!(reported.contains("failed to initialize logging driver: dial unix://"), "{reported}");
         let listener = UnixListener::bind(&path).unwrap();
         let received = tokio::task::spawn_blocking(move || {
             let mut line = String::new();
@@ -50,8 +50,8 @@ fn drivers_options_and_reading() {
         let hidden = ["run", "--name", "hidden", "--log-driver", "gelf", "--log-opt", "gelf-address=udp://127.0.0.1:9"];
         run(&served, &[&hidden[..], &["--log-opt", "cache-disabled=true", "made:1", "sh", "-c", "true"]].concat())
             .await;
-        let told = fails(&served, &["logs", "hidden"]).await;
-        assert!(told.contains("configured logging driver does not support reading"), "{told}");
+        let reported = fails(&served, &["logs", "hidden"]).await;
+        assert!(reported.contains("configured logging driver does not support reading"), "{reported}");
         let detailed =
             ["run", "--name", "detailed", "--label", "team=blue", "-e", "LEVEL=a b", "--log-opt", "labels=team"];
         run(&served, &[&detailed[..], &["--log-opt", "env=LEVEL", "made:1", "sh", "-c", "echo said"]].concat()).await;

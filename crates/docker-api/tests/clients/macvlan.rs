@@ -55,8 +55,8 @@ fn macvlan_networks_are_created_used_and_pruned() {
         assert_eq!(listed.await.trim(), "lan local");
 
         let web = ["create", "--name", "web", "--network", "lan", "--network-alias", "site", "-p", "8080:80", "made:1"];
-        let (_, _, told) = crate::served::docker(&served, &[&web[..], &["sleep", "300"]].concat()).await;
-        assert!(told.contains("Published ports are discarded on macvlan"), "{told}");
+        let (_, _, reported) = crate::served::docker(&served, &[&web[..], &["sleep", "300"]].concat()).await;
+        assert!(reported.contains("Published ports are discarded on macvlan"), "{reported}");
         run(&served, &["start", "web"]).await;
         let next =
             ["run", "-d", "--name", "next", "--network", "lan", "--ip", "10.214.0.99", "-p", "8080:80", "made:1"];
@@ -71,8 +71,8 @@ fn macvlan_networks_are_created_used_and_pruned() {
         assert_eq!(run(&served, &["port", "web"]).await.trim(), "");
         let own = &inspect(&served, "container", "next").await["NetworkSettings"]["Networks"]["lan"];
         assert_eq!((&own["IPAddress"], &own["Gateway"]), (&"10.214.0.99".into(), &"10.214.0.254".into()));
-        let refusal = fails(&served, &["network", "rm", "lan"]).await;
-        assert!(refusal.contains("network lan has active endpoints"), "{refusal}");
+        let rejection = fails(&served, &["network", "rm", "lan"]).await;
+        assert!(rejection.contains("network lan has active endpoints"), "{rejection}");
 
         // Connect and disconnect running containers.
         run(&served, &["run", "-d", "--name", "third", "-p", "8080:80", "made:1", "sleep", "300"]).await;
@@ -105,8 +105,8 @@ fn invalid_parent_interfaces_are_rejected() {
                 "IPv4 or IPv6 must be enabled",
             ),
         ] {
-            let refusal = fails(&served, &[&["network", "create"], options.as_slice(), &["no"]].concat()).await;
-            assert!(refusal.contains(text), "{refusal}");
+            let rejection = fails(&served, &[&["network", "create"], options.as_slice(), &["no"]].concat()).await;
+            assert!(rejection.contains(text), "{rejection}");
         }
         let subnets = ["--subnet", "10.215.0.0/24", "--subnet", "10.216.0.0/24", "--gateway", "10.216.0.9"];
         run(&served, &[&["network", "create", "-d", "macvlan", "-o", "parent=par0"], &subnets[..], &["wide"]].concat())
@@ -122,12 +122,15 @@ fn invalid_parent_interfaces_are_rejected() {
         run(&served, &["network", "rm", "wide"]).await;
         run(&served, &["network", "create", "-d", "macvlan", "-o", "parent=par0", "lan"]).await;
         let second = ["network", "create", "-d", "macvlan", "-o", "parent=par0", "-o", "macvlan_mode=passthru", "two"];
-        let refusal = fails(&served, &second).await;
-        assert!(refusal.contains("cannot use mode passthru, macvlan network lan is already using parent"), "{refusal}");
+        let rejection = fails(&served, &second).await;
+        assert!(
+            rejection.contains("cannot use mode passthru, macvlan network lan is already using parent"),
+            "{rejection}"
+        );
         run(&served, &["create", "--name", "web", "--network", "lan", "made:1", "sleep", "300"]).await;
         assert!(std::process::Command::new("ip").args(["link", "delete", "par0"]).status().unwrap().success());
-        let refusal = fails(&served, &["start", "web"]).await;
-        assert!(refusal.contains("requested parent interface par0 was not found on this host"), "{refusal}");
+        let rejection = fails(&served, &["start", "web"]).await;
+        assert!(rejection.contains("requested parent interface par0 was not found on this host"), "{rejection}");
         // It comes back with its parent.
         make_parent("par0");
         run(&served, &["start", "web"]).await;
@@ -147,11 +150,11 @@ fn networks_are_created_from_config_only_networks() {
         assert_eq!((&document["ConfigOnly"], &document["Driver"]), (&true.into(), &"null".into()));
         assert_eq!(document["IPAM"]["Config"][0]["Subnet"], "10.215.0.0/24");
         assert_eq!(document["Id"].as_str(), Some(id.trim()));
-        let refusal = fails(&served, &["network", "create", "-d", "macvlan", "--config-from", "absent", "lan"]).await;
-        assert!(refusal.contains("configuration network \"absent\" does not exist"), "{refusal}");
+        let rejection = fails(&served, &["network", "create", "-d", "macvlan", "--config-from", "absent", "lan"]).await;
+        assert!(rejection.contains("configuration network \"absent\" does not exist"), "{rejection}");
         let more = ["network", "create", "-d", "macvlan", "--config-from", "kept", "-o", "parent=par1", "lan"];
-        let refusal = fails(&served, &more).await;
-        assert!(refusal.contains("user specified configurations are not supported"), "{refusal}");
+        let rejection = fails(&served, &more).await;
+        assert!(rejection.contains("user specified configurations are not supported"), "{rejection}");
         run(&served, &["network", "create", "-d", "macvlan", "--config-from", "kept", "--attachable", "lan"]).await;
         let document = inspect(&served, "network", "lan").await;
         assert_eq!((&document["Driver"], &document["ConfigFrom"]["Network"]), (&"macvlan".into(), &"kept".into()));
@@ -166,14 +169,14 @@ fn networks_are_created_from_config_only_networks() {
         }
         let own = &inspect(&served, "container", "web").await["NetworkSettings"]["Networks"]["lan"];
         assert_eq!(own["IPAMConfig"]["LinkLocalIPs"][0], "169.254.7.7");
-        let refusal = fails(&served, &["network", "connect", "kept", "web"]).await;
-        assert!(refusal.contains("create a network from it with --config-from kept"), "{refusal}");
+        let rejection = fails(&served, &["network", "connect", "kept", "web"]).await;
+        assert!(rejection.contains("create a network from it with --config-from kept"), "{rejection}");
         run(&served, &["network", "create", "front"]).await;
-        let refusal = fails(&served, &["network", "connect", "--link-local-ip", "10.0.0.1", "front", "web"]).await;
-        assert!(refusal.contains("expected an address in 169.254.0.0/16 or fe80::/10"), "{refusal}");
+        let rejection = fails(&served, &["network", "connect", "--link-local-ip", "10.0.0.1", "front", "web"]).await;
+        assert!(rejection.contains("expected an address in 169.254.0.0/16 or fe80::/10"), "{rejection}");
 
-        let refusal = fails(&served, &["network", "rm", "kept"]).await;
-        assert!(refusal.contains("configuration network kept is in use"), "{refusal}");
+        let rejection = fails(&served, &["network", "rm", "kept"]).await;
+        assert!(rejection.contains("configuration network kept is in use"), "{rejection}");
         let listed =
             run(&served, &["network", "ls", "--filter", "type=custom", "--format", "{{.Name}} {{.Driver}}"]).await;
         let mut listed: Vec<&str> = listed.lines().collect();

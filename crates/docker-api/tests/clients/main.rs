@@ -11,13 +11,13 @@ mod cluster;
 
 mod changes;
 mod cluster_registry;
-mod committing;
+mod commit;
 mod compose;
 mod copying;
 mod docker_py;
+mod events;
 mod generated;
 mod grpc;
-mod happenings;
 mod host_settings;
 mod hostile_copies;
 mod image_mounts;

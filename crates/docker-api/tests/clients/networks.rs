@@ -80,25 +80,25 @@ fn networks_are_created_listed_and_removed() {
         assert_eq!(names(&format!("id={}", &id[..20])).await, ["front"]);
         assert_eq!(names("driver=null").await, ["none"]);
 
-        let refusal = fails(&served, &["network", "create", "front"]).await;
-        assert!(refusal.contains("network with name front already exists"), "{refusal}");
-        let refusal = fails(&served, &["network", "create", "--subnet", "10.211.5.0/24", "other"]).await;
-        assert!(refusal.contains("Pool overlaps with other one on this address space"), "{refusal}");
-        let refusal = fails(&served, &["network", "create", "--driver", "weave", "other"]).await;
-        assert!(refusal.contains("plugin \"weave\" not found"), "{refusal}");
-        let refusal =
+        let rejection = fails(&served, &["network", "create", "front"]).await;
+        assert!(rejection.contains("network with name front already exists"), "{rejection}");
+        let rejection = fails(&served, &["network", "create", "--subnet", "10.211.5.0/24", "other"]).await;
+        assert!(rejection.contains("Pool overlaps with other one on this address space"), "{rejection}");
+        let rejection = fails(&served, &["network", "create", "--driver", "weave", "other"]).await;
+        assert!(rejection.contains("plugin \"weave\" not found"), "{rejection}");
+        let rejection =
             fails(&served, &["network", "create", "--subnet", "10.9.0.0/24", "--gateway", "10.8.0.1", "other"]).await;
-        assert!(refusal.contains("10.8.0.1"), "{refusal}");
-        let refusal = fails(&served, &["network", "create", "host"]).await;
-        assert!(refusal.contains("operation is not permitted on predefined host network"), "{refusal}");
-        let refusal = fails(&served, &["network", "rm", "none"]).await;
-        assert!(refusal.contains("none is a pre-defined network and cannot be removed"), "{refusal}");
+        assert!(rejection.contains("10.8.0.1"), "{rejection}");
+        let rejection = fails(&served, &["network", "create", "host"]).await;
+        assert!(rejection.contains("operation is not permitted on predefined host network"), "{rejection}");
+        let rejection = fails(&served, &["network", "rm", "none"]).await;
+        assert!(rejection.contains("none is a pre-defined network and cannot be removed"), "{rejection}");
         assert!(fails(&served, &["network", "rm", "absent"]).await.contains("network absent not found"));
 
         run(&served, &["network", "create", "other"]).await;
         run(&served, &["run", "-d", "--name", "user", "--network", "other", "made:1", "sleep", "300"]).await;
-        let refusal = fails(&served, &["network", "rm", "other"]).await;
-        assert!(refusal.contains("network other has active endpoints (name:\"user\" id:"), "{refusal}");
+        let rejection = fails(&served, &["network", "rm", "other"]).await;
+        assert!(rejection.contains("network other has active endpoints (name:\"user\" id:"), "{rejection}");
         let document = inspect(&served, "other").await;
         let user = document["Containers"].as_object().unwrap().values().next().unwrap().clone();
         assert_eq!(user["Name"], "user");
@@ -145,8 +145,8 @@ fn containers_find_each_other_join_and_leave() {
         assert!(resolver.contains("nameserver 127.0.0.11"), "{resolver}");
         let short = run(&served, &["inspect", "--format", "{{.Config.Hostname}}", "db"]).await;
         for name in ["db", "store", short.trim(), "db.front"] {
-            let answer = exec("web", &format!("nslookup {name}")).await;
-            assert!(answer.contains("10.212.0.50"), "{name}: {answer}");
+            let response = exec("web", &format!("nslookup {name}")).await;
+            assert!(response.contains("10.212.0.50"), "{name}: {response}");
         }
         assert!(exec("web", "nslookup 10.212.0.50").await.contains("db.front"));
         run(&served, &["rename", "db", "database"]).await;
@@ -160,17 +160,17 @@ fn containers_find_each_other_join_and_leave() {
             run(&served, &["inspect", "--format", "{{.NetworkSettings.Networks.back.IPAddress}}", "db"]).await;
         assert_eq!(addresses.trim(), "10.213.0.7");
         assert!(exec("db", "ip route").await.contains("default via 10.213.0.1"), "the first by name leads");
-        let refusal = fails(&served, &["network", "connect", "back", "db"]).await;
-        assert!(refusal.contains("endpoint with name db already exists in network back"), "{refusal}");
-        let refusal = fails(&served, &["network", "connect", "--ip", "10.213.0.7", "back", "web"]).await;
-        assert!(refusal.contains("Address already in use"), "{refusal}");
+        let rejection = fails(&served, &["network", "connect", "back", "db"]).await;
+        assert!(rejection.contains("endpoint with name db already exists in network back"), "{rejection}");
+        let rejection = fails(&served, &["network", "connect", "--ip", "10.213.0.7", "back", "web"]).await;
+        assert!(rejection.contains("Address already in use"), "{rejection}");
         run(&served, &["network", "connect", "back", "web"]).await;
         assert!(exec("web", "nslookup vault").await.contains("10.213.0.7"));
         run(&served, &["network", "disconnect", "back", "db"]).await;
         let left = exec("db", "ip addr; ip route; cat /etc/hosts").await;
         assert!(!left.contains("10.213.0.7") && left.contains("default via 10.212.0.1"), "{left}");
-        let refusal = fails(&served, &["network", "disconnect", "back", "db"]).await;
-        assert!(refusal.contains("is not connected to network back"), "{refusal}");
+        let rejection = fails(&served, &["network", "disconnect", "back", "db"]).await;
+        assert!(rejection.contains("is not connected to network back"), "{rejection}");
 
         // While it is stopped.
         run(&served, &["stop", "-t", "0", "db"]).await;
@@ -186,17 +186,23 @@ fn containers_find_each_other_join_and_leave() {
         run(&served, &["network", "connect", "back", "plain"]).await;
         assert!(exec("plain", "cat /etc/resolv.conf").await.contains("127.0.0.11"));
         assert!(exec("plain", "nslookup db").await.contains("10.213.0."));
-        let refusal = fails(&served, &["run", "--rm", "--ip", "10.1.1.1", "made:1", "true"]).await;
-        assert!(refusal.contains("user specified IP address is supported on user defined networks only"), "{refusal}");
-        let refusal = fails(&served, &["network", "connect", "host", "plain"]).await;
-        assert!(refusal.contains("container cannot be disconnected from host network"), "{refusal}");
+        let rejection = fails(&served, &["run", "--rm", "--ip", "10.1.1.1", "made:1", "true"]).await;
+        assert!(
+            rejection.contains("user specified IP address is supported on user defined networks only"),
+            "{rejection}"
+        );
+        let rejection = fails(&served, &["network", "connect", "host", "plain"]).await;
+        assert!(rejection.contains("container cannot be disconnected from host network"), "{rejection}");
         let port = ["run", "-d", "-p", "80", "--name", "one", "made:1", "sleep", "300"];
         run(&served, &port).await;
         let published = run(&served, &["port", "one", "80"]).await;
         let number = published.trim().rsplit(':').next().unwrap().to_owned();
         let again = format!("{number}:80");
-        let refusal = fails(&served, &["run", "-d", "-p", &again, "--name", "two", "made:1", "sleep", "300"]).await;
-        assert!(refusal.contains(&format!("Bind for 0.0.0.0:{number} failed: port is already allocated")), "{refusal}");
+        let rejection = fails(&served, &["run", "-d", "-p", &again, "--name", "two", "made:1", "sleep", "300"]).await;
+        assert!(
+            rejection.contains(&format!("Bind for 0.0.0.0:{number} failed: port is already allocated")),
+            "{rejection}"
+        );
         for name in ["db", "web", "plain", "one", "two"] {
             run(&served, &["rm", "-f", name]).await;
         }
@@ -238,12 +244,12 @@ fn ipv6_port_ranges_and_a_removed_network() {
         let asked = run(&served, &["inspect", "--format", "{{json .HostConfig.PortBindings}}", "web"]).await;
         assert!(asked.contains("18000-18001"), "{asked}");
         let third = ["run", "-d", "--name", "third", "-p", "18000-18001:80", "made:1", "sleep", "300"];
-        let refusal = fails(&served, &third).await;
-        assert!(refusal.contains("18000-18001 failed: all ports are allocated"), "{refusal}");
+        let rejection = fails(&served, &third).await;
+        assert!(rejection.contains("18000-18001 failed: all ports are allocated"), "{rejection}");
         run(&served, &["rm", "-f", "third"]).await;
-        let refusal =
+        let rejection =
             fails(&served, &["network", "create", "--subnet", "10.1.0.0/24", "--subnet", "10.2.0.0/24", "n"]).await;
-        assert!(refusal.contains("bridge driver doesn't support multiple subnets"), "{refusal}");
+        assert!(rejection.contains("bridge driver doesn't support multiple subnets"), "{rejection}");
 
         run(&served, &["network", "create", "-o", "com.docker.network.bridge.gateway_mode_ipv4=routed", "routed"])
             .await;
@@ -259,8 +265,8 @@ fn ipv6_port_ranges_and_a_removed_network() {
         run(&served, &["network", "create", "passing"]).await;
         run(&served, &["create", "--name", "left", "--network", "passing", "made:1", "sleep", "300"]).await;
         run(&served, &["network", "rm", "passing"]).await;
-        let refusal = fails(&served, &["start", "left"]).await;
-        assert!(refusal.contains("network passing not found"), "{refusal}");
+        let rejection = fails(&served, &["start", "left"]).await;
+        assert!(rejection.contains("network passing not found"), "{rejection}");
         for name in ["web", "next", "routed", "left"] {
             run(&served, &["rm", "-f", name]).await;
         }
@@ -288,8 +294,8 @@ fn a_network_without_ipv4_is_made_and_used() {
         assert!(exec("nslookup -type=aaaa web").await.contains("fd00:217::2"));
         let ports = run(&served, &["port", "web"]).await;
         assert_eq!(ports.lines().collect::<Vec<_>>(), ["80/tcp -> 127.0.0.1:18010", "80/tcp -> [::]:18010"]);
-        let refusal = fails(&served, &["network", "create", "--ipv4=false", "none-of-both"]).await;
-        assert!(refusal.contains("IPv4 or IPv6 must be enabled"), "{refusal}");
+        let rejection = fails(&served, &["network", "create", "--ipv4=false", "none-of-both"]).await;
+        assert!(rejection.contains("IPv4 or IPv6 must be enabled"), "{rejection}");
         run(&served, &["rm", "-f", "web"]).await;
         run(&served, &["network", "rm", "six"]).await;
     });

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
 
-use crate::support::{Host, PATIENCE, config, shell, with_host};
+use crate::support::{Host, TIMEOUT, config, shell, with_host};
 use http_body_util::{BodyExt as _, Empty};
 use hyper::body::{Bytes, Incoming};
 use hyper::{Method, Request, Response};
@@ -102,7 +102,7 @@ impl Served {
         tokio::spawn(connection);
         let request = Request::builder().method(method).uri(path).header("host", "docker");
         let request = request.body(Empty::<Bytes>::new()).unwrap();
-        tokio::time::timeout(PATIENCE, sender.send_request(request)).await.unwrap().unwrap()
+        tokio::time::timeout(TIMEOUT, sender.send_request(request)).await.unwrap().unwrap()
     }
 
     /// Sends a body and returns the status and message.
@@ -111,9 +111,9 @@ impl Served {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
         tokio::spawn(connection);
         let request = Request::put(path).header("host", "docker").body(http_body_util::Full::new(body.into())).unwrap();
-        let response = tokio::time::timeout(PATIENCE, sender.send_request(request)).await.unwrap().unwrap();
+        let response = tokio::time::timeout(TIMEOUT, sender.send_request(request)).await.unwrap().unwrap();
         let status = response.status().as_u16();
-        let body = tokio::time::timeout(PATIENCE, response.into_body().collect()).await.unwrap().unwrap().to_bytes();
+        let body = tokio::time::timeout(TIMEOUT, response.into_body().collect()).await.unwrap().unwrap().to_bytes();
         let message =
             serde_json::from_slice::<Value>(&body).ok().and_then(|found| Some(found["message"].as_str()?.to_owned()));
         (status, message.unwrap_or_default())
@@ -126,16 +126,16 @@ impl Served {
         tokio::spawn(connection);
         let request = Request::post(path).header("host", "docker").header("content-type", "application/json");
         let request = request.body(http_body_util::Full::new(Bytes::from(body.to_string()))).unwrap();
-        let response = tokio::time::timeout(PATIENCE, sender.send_request(request)).await.unwrap().unwrap();
+        let response = tokio::time::timeout(TIMEOUT, sender.send_request(request)).await.unwrap().unwrap();
         let status = response.status().as_u16();
-        let body = tokio::time::timeout(PATIENCE, response.into_body().collect()).await.unwrap().unwrap().to_bytes();
+        let body = tokio::time::timeout(TIMEOUT, response.into_body().collect()).await.unwrap().unwrap().to_bytes();
         (status, String::from_utf8_lossy(&body).into_owned())
     }
 
     pub async fn bytes(&self, method: Method, path: &str) -> (u16, Bytes) {
         let response = self.send(method, path).await;
         let status = response.status().as_u16();
-        let body = tokio::time::timeout(PATIENCE, response.into_body().collect()).await.unwrap().unwrap();
+        let body = tokio::time::timeout(TIMEOUT, response.into_body().collect()).await.unwrap().unwrap();
         (status, body.to_bytes())
     }
 
@@ -231,7 +231,7 @@ pub async fn docker_with(served: &Served, arguments: &[&str], input: &[u8]) -> (
         // The client may have closed its stdin.
         let _ = stdin.write_all(&input).await;
     });
-    let output = tokio::time::timeout(PATIENCE, child.wait_with_output()).await.expect("the CLI ends").unwrap();
+    let output = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await.expect("the CLI ends").unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.success(), text(&output.stdout), text(&output.stderr))
 }
@@ -239,7 +239,7 @@ pub async fn docker_with(served: &Served, arguments: &[&str], input: &[u8]) -> (
 /// Runs a program with stdin closed. Returns whether it succeeded, and its stdout followed by stderr.
 pub async fn program(command: &mut tokio::process::Command) -> (bool, String) {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    let output = tokio::time::timeout(2 * PATIENCE, command.output()).await.expect("it ends").expect("it runs");
+    let output = tokio::time::timeout(2 * TIMEOUT, command.output()).await.expect("it ends").expect("it runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.success(), text(&output.stdout) + &text(&output.stderr))
 }
@@ -266,7 +266,7 @@ pub fn loopback_up() {
 
 /// Waits until a condition holds.
 pub async fn until(what: &str, condition: impl AsyncFn() -> bool) {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     while !condition().await {
         assert!(tokio::time::Instant::now() < deadline, "{what}");
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;

@@ -88,14 +88,14 @@ fn container_changes_are_reported() {
         let line = "B=/t/busybox; echo > /bin/new; $B rm /bin/seq; $B ln -s /etc /link; echo > /own; $B mv /own /mine; \
                     $B mkdir /made; echo > /made/file; echo > /gone; $B rm /gone; $B chmod 700 /bin/sleep";
         let seen = changes("one", &["-v", &busybox], line).await;
-        let wanted =
+        let expected =
             "C /bin\nA /bin/new\nD /bin/seq\nC /bin/sh\nA /link\nA /made\nA /made/file\nA /mine\nA /t\nA /t/busybox\n";
-        assert_eq!(seen, wanted);
+        assert_eq!(seen, expected);
         // A recreated directory hides the image's.
         let line = "B=/t/busybox; $B mv /bin /old; $B mkdir /bin; echo > /bin/sh";
         let seen = changes("two", &["-v", &busybox], line).await;
-        for wanted in ["C /bin\n", "C /bin/sh\n", "D /bin/seq\n", "A /old\n", "A /old/sh\n"] {
-            assert!(seen.contains(wanted), "{wanted} in {seen}");
+        for expected in ["C /bin\n", "C /bin/sh\n", "D /bin/seq\n", "A /old\n", "A /old/sh\n"] {
+            assert!(seen.contains(expected), "{expected} in {seen}");
         }
         assert_eq!(served.refused(Method::GET, "/containers/absent/changes").await.0, 404);
         run(&served, &["rm", "none", "one", "two"]).await;

@@ -89,8 +89,8 @@ fn a_daemon_gives_containers_user_namespaces() {
             ("--network=host", "cannot share the host's network namespace when user namespaces are enabled"),
             ("--pid=host", "cannot share the host PID namespace when user namespaces are enabled"),
         ] {
-            let said = fails(&served, &["run", "--rm", option, "made:1", "true"]).await;
-            assert!(said.contains(words), "{said}");
+            let message = fails(&served, &["run", "--rm", option, "made:1", "true"]).await;
+            assert!(message.contains(words), "{message}");
             run(&served, &["run", "--rm", "--userns=host", option, "made:1", "true"]).await;
         }
         // Sharing namespaces with another container.
@@ -113,9 +113,9 @@ fn a_daemon_gives_containers_user_namespaces() {
         )
         .await;
         assert_eq!(map(&served, "side").await, map(&served, "web").await);
-        let said =
+        let message =
             fails(&served, &["run", "--rm", "--userns=host", "--network", "container:web", "made:1", "true"]).await;
-        assert!(said.contains("has a user namespace"), "{said}");
+        assert!(message.contains("has a user namespace"), "{message}");
         // Input and output streams.
         let (done, output, error) =
             docker_with(&served, &["run", "-i", "--rm", "made:1", "cat"], b"through the pipe").await;
@@ -168,8 +168,8 @@ fn files_are_copied_with_container_side_owners() {
             let (_, archive) = served.bytes(Method::GET, &format!("/containers/web/archive?path={path}")).await;
             assert_eq!(owners(&archive), BTreeMap::from([(name, (33, 44))]));
         }
-        let (status, said) = served.put("/containers/web/archive?path=/", archive_with("too-far", 70_000)).await;
-        assert!(status >= 400 && said.contains("user namespace"), "{status} {said}");
+        let (status, output) = served.put("/containers/web/archive?path=/", archive_with("too-far", 70_000)).await;
+        assert!(status >= 400 && output.contains("user namespace"), "{status} {output}");
         // Copy in and out with the CLI.
         let local = served.root.join("local");
         fs::write(&local, "from the host").unwrap();

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
 use super::served::{Served, served};
-use super::support::PATIENCE;
+use super::support::TIMEOUT;
 
 /// Creates a container that runs a shell command without a network.
 async fn create(served: &Served, name: &str, line: &str, more: Value) {
@@ -16,8 +16,8 @@ async fn create(served: &Served, name: &str, line: &str, more: Value) {
     for (key, value) in more.as_object().unwrap() {
         body[key] = value.clone();
     }
-    let (status, answer) = served.ask(Method::POST, &format!("/containers/create?name={name}"), Some(body)).await;
-    assert_eq!(status, 201, "{answer}");
+    let (status, response) = served.ask(Method::POST, &format!("/containers/create?name={name}"), Some(body)).await;
+    assert_eq!(status, 201, "{response}");
 }
 
 async fn start(served: &Served, name: &str) {
@@ -41,13 +41,13 @@ fn peak_memory(pid: i32) -> i64 {
 /// One frame of a multiplexed stream: its channel and content.
 async fn frame(stream: &mut UnixStream) -> Option<(u8, String)> {
     let mut head = [0; 8];
-    let read = tokio::time::timeout(PATIENCE, stream.read_exact(&mut head)).await.expect("a frame comes");
+    let read = tokio::time::timeout(TIMEOUT, stream.read_exact(&mut head)).await.expect("a frame comes");
     if read.is_err() {
         return None;
     }
     let length = u32::from_be_bytes(head[4..].try_into().unwrap());
     let mut content = vec![0; usize::try_from(length).unwrap()];
-    tokio::time::timeout(PATIENCE, stream.read_exact(&mut content)).await.expect("its content comes").unwrap();
+    tokio::time::timeout(TIMEOUT, stream.read_exact(&mut content)).await.expect("its content comes").unwrap();
     Some((head[0], String::from_utf8(content).unwrap()))
 }
 
@@ -175,7 +175,7 @@ fn detach_keys_work_from_any_client() {
         until_shown(&mut one, "got b").await;
         one.write_all(b"a\x02more\n").await.unwrap();
         let mut left = Vec::new();
-        tokio::time::timeout(PATIENCE, one.read_to_end(&mut left)).await.expect("it is left").unwrap();
+        tokio::time::timeout(TIMEOUT, one.read_to_end(&mut left)).await.expect("it is left").unwrap();
         let (_, found) = served.ask(Method::GET, "/containers/web/json", None).await;
         assert_eq!(found["State"]["Running"], true);
         let (_, mut two) = served.hijack(&format!("/containers/web/attach?{ALL}"), &Value::Null).await;
@@ -187,7 +187,7 @@ fn detach_keys_work_from_any_client() {
 async fn until_shown(stream: &mut UnixStream, text: &str) {
     let mut all = Vec::new();
     while !String::from_utf8_lossy(&all).contains(text) {
-        let read = tokio::time::timeout(PATIENCE, stream.read_buf(&mut all)).await;
+        let read = tokio::time::timeout(TIMEOUT, stream.read_buf(&mut all)).await;
         assert!(read.expect("something comes").unwrap() > 0, "`{text}` in {:?}", String::from_utf8_lossy(&all));
     }
 }
@@ -195,7 +195,7 @@ async fn until_shown(stream: &mut UnixStream, text: &str) {
 /// Reads one WebSocket message from the daemon (RFC 6455): its opcode and payload.
 async fn message(stream: &mut UnixStream) -> (u8, Vec<u8>) {
     let mut head = [0; 2];
-    tokio::time::timeout(PATIENCE, stream.read_exact(&mut head)).await.expect("a message comes").unwrap();
+    tokio::time::timeout(TIMEOUT, stream.read_exact(&mut head)).await.expect("a message comes").unwrap();
     let length = match head[1] {
         126 => usize::from(stream.read_u16().await.unwrap()),
         127 => usize::try_from(stream.read_u64().await.unwrap()).unwrap(),
@@ -218,7 +218,7 @@ fn websocket_client_can_attach() {
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
-            head.push(tokio::time::timeout(PATIENCE, stream.read_u8()).await.expect("it answers").unwrap());
+            head.push(tokio::time::timeout(TIMEOUT, stream.read_u8()).await.expect("it answers").unwrap());
         }
         let head = String::from_utf8(head).unwrap().to_ascii_lowercase();
         // The accept value for the sample key in RFC 6455, section 1.3.

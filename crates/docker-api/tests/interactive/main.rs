@@ -6,9 +6,9 @@
 mod support;
 
 mod attaching;
-mod executing;
-mod habits;
-mod hosting;
+mod compatibility;
+mod exec;
+mod host_options;
 mod requests;
 mod runs;
 mod served;

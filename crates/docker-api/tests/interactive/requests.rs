@@ -6,7 +6,7 @@ use hyper::Method;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::hosting::run;
+use super::host_options::run;
 use super::served::{Served, served};
 
 /// Sends a request with an unescaped URL and returns the response.
@@ -14,9 +14,9 @@ async fn plainly(served: &Served, address: &str) -> String {
     let mut stream = tokio::net::UnixStream::connect(&served.socket).await.unwrap();
     let request = format!("GET {address} HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 #[test]
@@ -36,8 +36,8 @@ fn handwritten_requests_are_accepted() {
 
         // A network may be created between a container's creation and its start.
         served.fine(&["create", "--name", "two", "--network", "a b", "box:1", "true"]).await;
-        let refused = served.docker(&["start", "two"]).await;
-        assert!(refused.code == 1 && refused.error.contains("network a b not found"), "{refused:?}");
+        let rejected = served.docker(&["start", "two"]).await;
+        assert!(rejected.code == 1 && rejected.error.contains("network a b not found"), "{rejected:?}");
         served.fine(&["network", "create", "a b"]).await;
         served.fine(&["start", "-a", "two"]).await;
         let six = json!({"Name": "four", "IPAM": {"Config": [{"Subnet": "fd00:77::/64"}]}, "Options": {"com.docker.network.x": ""}});
@@ -48,12 +48,12 @@ fn handwritten_requests_are_accepted() {
             "{made}"
         );
 
-        let refused = served.docker(&["run", "--log-driver", "asdf", "box:1", "true"]).await;
-        assert!(refused.error.contains("logger: no log driver named 'asdf' is registered"), "{refused:?}");
-        let refused = served.docker(&["tag", "box:1", "sha256:x"]).await;
-        assert!(refused.error.contains("ambiguous tag"), "{refused:?}");
-        let refused = served.ask(Method::POST, "/images/create?fromImage=box&tag=1&platform=nonsense", None).await;
-        assert!(refused.0 == 400 && refused.1["message"].as_str().unwrap().contains("nonsense"), "{refused:?}");
+        let rejected = served.docker(&["run", "--log-driver", "asdf", "box:1", "true"]).await;
+        assert!(rejected.error.contains("logger: no log driver named 'asdf' is registered"), "{rejected:?}");
+        let rejected = served.docker(&["tag", "box:1", "sha256:x"]).await;
+        assert!(rejected.error.contains("ambiguous tag"), "{rejected:?}");
+        let rejected = served.ask(Method::POST, "/images/create?fromImage=box&tag=1&platform=nonsense", None).await;
+        assert!(rejected.0 == 400 && rejected.1["message"].as_str().unwrap().contains("nonsense"), "{rejected:?}");
         let empty = json!({"Image": "box:1", "Cmd": [""]});
         assert_eq!(served.ask(Method::POST, "/containers/create?name=three", Some(empty)).await.0, 201);
         assert_eq!(served.docker(&["start", "three"]).await.code, 1);
@@ -70,8 +70,8 @@ fn tty_exec_started_without_tty_is_multiplexed() {
         {
             let (_, made) = served.ask(Method::POST, "/containers/one/exec", Some(exec.clone())).await;
             let path = format!("/exec/{}/start", made["Id"].as_str().unwrap());
-            let answer = served.send(Method::POST, &path, Some(start)).await;
-            let output = http_body_util::BodyExt::collect(answer.into_body()).await.unwrap().to_bytes();
+            let response = served.send(Method::POST, &path, Some(start)).await;
+            let output = http_body_util::BodyExt::collect(response.into_body()).await.unwrap().to_bytes();
             assert_eq!(&output[..], expected);
         }
         served.fine(&["rm", "-f", "one"]).await;
@@ -151,10 +151,10 @@ fn link_provides_names_and_variables() {
             ])
             .await;
         let seen = served.fine(&["start", "-a", "web"]).await;
-        for wanted in
+        for expected in
             ["DB_PORT=tcp://", "_PORT_3306_TCP_PROTO=tcp\n", "DB_NAME=/web/db\n", "DB_ENV_USER=me\n", " db1\n"]
         {
-            assert!(seen.contains(wanted), "{wanted}: {seen}");
+            assert!(seen.contains(expected), "{expected}: {seen}");
         }
         let (_, document) = served.ask(Method::GET, "/containers/web/json", None).await;
         assert_eq!(document["HostConfig"]["Links"], json!(["/db1:/web/db"]));

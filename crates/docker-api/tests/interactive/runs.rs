@@ -18,9 +18,9 @@ fn docker_run_in_its_everyday_forms() {
         let missing = served.docker(&["run", "--rm", "box:1", "no-such-program"]).await;
         assert_eq!(missing.code, 127, "{missing:?}");
         assert!(missing.error.contains("executable file not found in $PATH"), "{missing:?}");
-        let refused = served.docker(&["run", "--rm", "box:1", "/not-executable"]).await;
-        assert_eq!(refused.code, 126, "{refused:?}");
-        assert!(refused.error.contains("permission denied"), "{refused:?}");
+        let rejected = served.docker(&["run", "--rm", "box:1", "/not-executable"]).await;
+        assert_eq!(rejected.code, 126, "{rejected:?}");
+        assert!(rejected.error.contains("permission denied"), "{rejected:?}");
         // The client chooses its exit code based on this text.
         let device = served.docker(&["run", "--rm", "--device", "/dev/nosuch", "box:1", "true"]).await;
         assert_eq!(device.code, 127, "{device:?}");
@@ -33,11 +33,11 @@ fn docker_run_in_its_everyday_forms() {
         let taken = served.docker(&["run", "-d", "--name", "web", "box:1", "true"]).await;
         assert_eq!(taken.code, 125);
         assert!(taken.error.contains("The container name \"/web\" is already in use by container"), "{taken:?}");
-        let drawn = served.fine(&["create", "box:1", "true"]).await;
-        let name = served.fine(&["inspect", "--format", "{{.Name}}", drawn.trim()]).await;
+        let generated = served.fine(&["create", "box:1", "true"]).await;
+        let name = served.fine(&["inspect", "--format", "{{.Name}}", generated.trim()]).await;
         assert!(name.starts_with('/') && name.contains('_'), "{name}");
         assert_eq!(served.fine(&["ps", "--format", "{{.Names}}"]).await, "web\n");
-        served.fine(&["rm", "-f", "web", drawn.trim()]).await;
+        served.fine(&["rm", "-f", "web", generated.trim()]).await;
         assert!(served.engine.list().is_empty(), "those with --rm are gone: {:?}", served.engine.list());
     });
 }

@@ -22,7 +22,7 @@ use stack_network::NetworkConfig;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{UnixListener, UnixStream};
 
-use super::support::{Host, PATIENCE, config, with_host};
+use super::support::{Host, TIMEOUT, config, with_host};
 
 /// An engine and its API.
 pub struct Served {
@@ -116,14 +116,14 @@ impl Served {
         let request = request.header("content-type", "application/json");
         let body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
         let request = request.body(Full::new(body)).unwrap();
-        tokio::time::timeout(PATIENCE, sender.send_request(request)).await.unwrap().unwrap()
+        tokio::time::timeout(TIMEOUT, sender.send_request(request)).await.unwrap().unwrap()
     }
 
     /// Sends a request and returns the response status and JSON body.
     pub async fn ask(&self, method: Method, path: &str, body: Option<Value>) -> (u16, Value) {
         let response = self.send(method, path, body).await;
         let status = response.status().as_u16();
-        let body = tokio::time::timeout(PATIENCE, response.into_body().collect()).await.unwrap().unwrap().to_bytes();
+        let body = tokio::time::timeout(TIMEOUT, response.into_body().collect()).await.unwrap().unwrap().to_bytes();
         (status, if body.is_empty() { Value::Null } else { serde_json::from_slice(&body).unwrap() })
     }
 
@@ -140,7 +140,7 @@ impl Served {
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
-            let byte = tokio::time::timeout(PATIENCE, stream.read_u8()).await.expect("it answers").unwrap();
+            let byte = tokio::time::timeout(TIMEOUT, stream.read_u8()).await.expect("it answers").unwrap();
             head.push(byte);
         }
         (String::from_utf8(head).unwrap(), stream)
@@ -167,7 +167,7 @@ impl Served {
             // A program need not read its input.
             let _ = to.write_all(&input).await;
         });
-        let output = tokio::time::timeout(PATIENCE, child.wait_with_output()).await;
+        let output = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await;
         let output = output.unwrap_or_else(|_| panic!("docker {arguments:?} does not end")).unwrap();
         writer.abort();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -232,16 +232,16 @@ impl Terminal {
         drop(command);
         let controlling = File::from(pair.master);
         let mut reader = controlling.try_clone().unwrap();
-        let (told, heard) = std::sync::mpsc::channel();
+        let (reported, received) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(length @ 1..) = reader.read(&mut buffer) {
-                if told.send(buffer[..length].to_vec()).is_err() {
+                if reported.send(buffer[..length].to_vec()).is_err() {
                     return;
                 }
             }
         });
-        Self { child, controlling, heard, shown: String::new() }
+        Self { child, controlling, heard: received, shown: String::new() }
     }
 
     /// Types input.
@@ -259,7 +259,7 @@ impl Terminal {
 
     /// Waits until the output contains `text`.
     pub fn shows(&mut self, text: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !self.shown.contains(text) {
             match self.heard.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 Ok(bytes) => self.shown.push_str(&String::from_utf8_lossy(&bytes)),
@@ -272,7 +272,7 @@ impl Terminal {
 
     /// Repeats the input until the output contains `text`.
     pub fn asks_until(&mut self, typed: &str, text: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !self.shown.contains(text) {
             assert!(Instant::now() < deadline, "`{text}` is not shown in: {}", self.shown);
             self.types(typed);
@@ -284,7 +284,7 @@ impl Terminal {
 
     /// Waits for the program to exit and returns its exit code.
     pub fn ends(&mut self) -> i32 {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 // Its last output may still be in flight. The TTY closes with its last user.
@@ -334,5 +334,5 @@ pub async fn until(what: &str, mut check: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     };
-    assert!(tokio::time::timeout(PATIENCE, waiting).await.is_ok(), "{what}");
+    assert!(tokio::time::timeout(TIMEOUT, waiting).await.is_ok(), "{what}");
 }

@@ -76,7 +76,7 @@ pub(super) fn globals(
                 }
             };
             size += value.len();
-            if size > super::state::MOST_ENVIRONMENT {
+            if size > super::state::MAX_ENVIRONMENT {
                 return Err(Located { span: instruction.span, error: PlanError::Environment });
             }
             globals.values.insert(argument.name.clone(), value);

@@ -14,9 +14,9 @@ use crate::parse::Dockerfile;
 use crate::position::Span;
 
 /// Maximum total size of all expanded strings, which could otherwise grow without bound.
-const MOST_BYTES: usize = 64 << 20;
+const MAX_BYTES: usize = 64 << 20;
 /// Maximum number of warnings.
-const MOST_WARNINGS: usize = 1000;
+const MAX_WARNINGS: usize = 1000;
 /// Shorter secrets are not redacted, because they would match inside other words.
 const SHORTEST_SECRET: usize = 4;
 
@@ -38,7 +38,7 @@ impl Inputs {
 }
 
 /// Step metadata that is not part of its definition.
-pub(super) struct About {
+pub(super) struct StepInfo {
     pub description: String,
     pub span: Span,
     pub ignore_cache: bool,
@@ -83,7 +83,7 @@ impl<'a> Builder<'a> {
             warnings: BTreeSet::new(),
             found: 0,
             checks,
-            left: MOST_BYTES,
+            left: MAX_BYTES,
             secrets,
         })
     }
@@ -108,7 +108,7 @@ impl<'a> Builder<'a> {
 
     /// Whether more warnings are accepted for a rule. Computing suggestions is expensive.
     pub(super) fn wants(&self, rule: Rule) -> bool {
-        self.found < MOST_WARNINGS && self.checks.runs(rule)
+        self.found < MAX_WARNINGS && self.checks.runs(rule)
     }
 
     /// Fails if `error=true` is set and there are warnings.
@@ -167,7 +167,7 @@ impl<'a> Builder<'a> {
     }
 
     /// Adds a step, or returns an identical existing one.
-    pub(super) fn add(&mut self, step: Step, inputs: Inputs, about: About) -> Result<NodeId, PlanError> {
+    pub(super) fn add(&mut self, step: Step, inputs: Inputs, about: StepInfo) -> Result<NodeId, PlanError> {
         let definition = self.definition(&step);
         // Account for the step, its definition and the intermediate copy.
         self.spend(definition.len().saturating_mul(2) + 256)?;
@@ -203,7 +203,7 @@ impl<'a> Builder<'a> {
             MAIN_CONTEXT => "[internal] load build context".to_owned(),
             _ => format!("[context {name}] load from client"),
         };
-        let about = About { description, span: Span::default(), ignore_cache: false };
+        let about = StepInfo { description, span: Span::default(), ignore_cache: false };
         self.add(Step::Context { name: name.to_owned() }, Inputs::default(), about)
     }
 
@@ -227,7 +227,7 @@ impl<'a> Builder<'a> {
             Some(digest) if !request.reference.contains('@') => format!("{}@{digest}", request.reference),
             _ => request.reference.clone(),
         };
-        let about = About { description: describe(format!("FROM {name}")), span, ignore_cache: false };
+        let about = StepInfo { description: describe(format!("FROM {name}")), span, ignore_cache: false };
         let source = ImageSource { reference: request.reference.clone(), digest, platform: request.platform.clone() };
         self.add(Step::Image(source), Inputs::default(), about).map(Some)
     }

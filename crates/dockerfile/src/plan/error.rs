@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use stack_oci::ParseReferenceError;
 
-use super::state::MOST_ENVIRONMENT;
+use super::state::MAX_ENVIRONMENT;
 use crate::check::Warning;
 use crate::error::ParseError;
 use crate::expand::ExpandError;
@@ -91,7 +91,7 @@ pub enum PlanError {
     #[error("BUILDKIT_DOCKERFILE_CHECK has no option `{0}`")]
     CheckOption(String),
     /// The environment exceeds what the kernel accepts.
-    #[error("the variables of a stage exceed {} MiB", MOST_ENVIRONMENT >> 20)]
+    #[error("the variables of a stage exceed {} MiB", MAX_ENVIRONMENT >> 20)]
     Environment,
     /// Expansion exceeded the limit that bounds memory and time.
     #[error("the build is too large: its variables are repeated too often")]

@@ -60,7 +60,7 @@ pub fn outline(dockerfile: &Dockerfile, options: &Options) -> Result<Outline, Lo
     let globals = globals(dockerfile, options, platform, true)?;
     let stages = Stages::new(&mut builder, &globals, platform)?;
     let selection = stages.select(&builder)?;
-    let mut found = Found { dockerfile, options, globals: &globals, parameters: BTreeSet::new() };
+    let mut found = ArgumentCollector { dockerfile, options, globals: &globals, parameters: BTreeSet::new() };
     let (mut secrets, mut agents) = (BTreeMap::new(), BTreeMap::new());
     for stage in selection.stages.iter().filter_map(|index| dockerfile.stages.get(*index)) {
         found.of_base(stage);
@@ -103,14 +103,14 @@ pub fn outline(dockerfile: &Dockerfile, options: &Options) -> Result<Outline, Lo
 }
 
 /// The build arguments collected so far.
-struct Found<'a> {
+struct ArgumentCollector<'a> {
     dockerfile: &'a Dockerfile,
     options: &'a Options,
     globals: &'a Globals,
     parameters: BTreeSet<Parameter>,
 }
 
-impl Found<'_> {
+impl ArgumentCollector<'_> {
     /// Collects the arguments used in a `FROM`.
     fn of_base(&mut self, stage: &Stage) {
         let rules = Rules::arguments(self.dockerfile.directives.escape);

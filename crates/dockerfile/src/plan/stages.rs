@@ -18,7 +18,7 @@ use crate::position::{Located, Span};
 use crate::suggest::suggest;
 
 /// Maximum total size of `ONBUILD` triggers, since many stages can share a base.
-const MOST_TRIGGER_BYTES: usize = 16 << 20;
+const MAX_TRIGGER_BYTES: usize = 16 << 20;
 
 /// Where files come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -177,7 +177,7 @@ impl Stages {
             let triggers = triggers(builder, base)
                 .and_then(|triggers| {
                     trigger_bytes += triggers.iter().map(|text| text.len() + 100).sum::<usize>();
-                    if trigger_bytes > MOST_TRIGGER_BYTES {
+                    if trigger_bytes > MAX_TRIGGER_BYTES {
                         return Err(PlanError::TooLarge);
                     }
                     let parse = |text: &String| trigger(text).map_err(PlanError::Trigger);

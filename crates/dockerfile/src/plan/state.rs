@@ -4,7 +4,7 @@ use indexmap::IndexMap;
 use stack_oci::Platform;
 
 use super::arguments::Globals;
-use super::builder::{About, Builder, Inputs};
+use super::builder::{Builder, Inputs, StepInfo};
 use super::error::PlanError;
 use super::git::without_passwords;
 use super::stages::{Selection, Source, Stages};
@@ -19,7 +19,7 @@ use crate::position::{Located, Span};
 use crate::suggest::suggest;
 
 /// Maximum size of a stage's environment, just below the kernel's limit.
-pub(super) const MOST_ENVIRONMENT: usize = 1 << 20;
+pub(super) const MAX_ENVIRONMENT: usize = 1 << 20;
 /// The default `PATH`, used if the base image does not set one.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Tools that parse image history recognize this comment and the entry format that it implies.
@@ -85,7 +85,7 @@ impl State {
         if let Some(before) = before {
             self.environment_bytes -= name.len() + before.len() + 2;
         }
-        if self.environment_bytes > MOST_ENVIRONMENT { Err(PlanError::Environment) } else { Ok(()) }
+        if self.environment_bytes > MAX_ENVIRONMENT { Err(PlanError::Environment) } else { Ok(()) }
     }
 
     /// Approximate size of a clone in bytes.
@@ -233,7 +233,7 @@ impl<'a, 'b> StagePlan<'a, 'b> {
             }
             Source::Files(name) => {
                 let description = format!("[context {name}] FROM {name}");
-                let root = context_layer(builder, name, About { description, span: stage.span, ignore_cache })?;
+                let root = context_layer(builder, name, StepInfo { description, span: stage.span, ignore_cache })?;
                 let mut state = State::scratch(Some(root), platform)?;
                 state.layers.push(root);
                 state.image.history.push(History {
@@ -365,8 +365,8 @@ impl<'a, 'b> StagePlan<'a, 'b> {
         describe(&platform, &self.name, self.step, self.steps, text.trim_end())
     }
 
-    pub(super) fn about(&self, instruction: &Instruction, description: String) -> About {
-        About { description, span: instruction.span, ignore_cache: self.ignore_cache }
+    pub(super) fn about(&self, instruction: &Instruction, description: String) -> StepInfo {
+        StepInfo { description, span: instruction.span, ignore_cache: self.ignore_cache }
     }
 
     /// Adds an entry to the history of the image.
@@ -423,7 +423,7 @@ impl<'a, 'b> StagePlan<'a, 'b> {
 }
 
 /// A layer with all files of a named context.
-fn context_layer(builder: &mut Builder<'_>, name: &str, about: About) -> Result<NodeId, PlanError> {
+fn context_layer(builder: &mut Builder<'_>, name: &str, about: StepInfo) -> Result<NodeId, PlanError> {
     let mut inputs = Inputs::default();
     let from = inputs.add(Some(builder.context(name, "/")?));
     let step = CopyStep {

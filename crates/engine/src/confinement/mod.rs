@@ -12,7 +12,7 @@ use stack_shim::launch::DeviceNode;
 
 /// A resolved host device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FoundDevice {
+pub struct ResolvedDevice {
     /// The device node in the container.
     pub node: DeviceNode,
     /// Any of `r`, `w`, `m`.

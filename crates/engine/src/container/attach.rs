@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use bytes::{Buf, Bytes, BytesMut};
 use stack_shim::log_record::Stream;
 use stack_shim::protocol::{Request, Response};
-use stack_shim::stream::{HEADER, LONGEST_PACKET, Packet, header, read_header};
+use stack_shim::stream::{HEADER, MAX_PACKET, Packet, header, read_header};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::oneshot;
@@ -82,7 +82,7 @@ impl AttachedOutput {
                     return Ok(Some(Chunk { source, bytes: self.received.split_to(length).freeze() }));
                 }
             }
-            self.received.reserve(LONGEST_PACKET / 2);
+            self.received.reserve(MAX_PACKET / 2);
             match from.read_buf(&mut self.received).await {
                 Ok(0) => return Ok(None),
                 Ok(_) => {}
@@ -114,7 +114,7 @@ impl AttachedInput {
     /// # Errors
     /// Fails if the process has exited.
     pub async fn write(&mut self, input: &[u8]) -> io::Result<()> {
-        for part in input.chunks(LONGEST_PACKET) {
+        for part in input.chunks(MAX_PACKET) {
             self.send(Packet::Input, part).await?;
         }
         Ok(())

@@ -175,8 +175,8 @@ mod tests {
 
     #[test]
     fn an_id_is_64_digits() {
-        let drawn = ExecId::draw();
-        assert_eq!(drawn.as_str().parse::<ExecId>().unwrap(), drawn);
+        let generated = ExecId::draw();
+        assert_eq!(generated.as_str().parse::<ExecId>().unwrap(), generated);
         for bad in ["", "..", &"g".repeat(64), &"A".repeat(64), &"a".repeat(63)] {
             assert!(bad.parse::<ExecId>().is_err(), "{bad}");
         }

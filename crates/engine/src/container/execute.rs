@@ -12,7 +12,7 @@ use tokio::net::UnixStream;
 
 use super::errors::ExecError;
 use super::exec::ExecConfig;
-use super::launch::{Launcher, confinement_beside};
+use super::launch::{Launcher, exec_confinement};
 use super::record::Record;
 use super::shim::{receive, send};
 use super::spec;
@@ -109,9 +109,9 @@ pub(crate) fn request(
     adjusted.environment.extend(config.environment.clone());
     adjusted.environment_removed.retain(|name| !config.environment.contains_key(name));
     adjusted.environment_removed.extend(config.environment_removed.clone());
-    let refused = |source| ExecError::Spec { id: id.clone(), source };
+    let rejected = |source| ExecError::Spec { id: id.clone(), source };
     if config.arguments.is_empty() {
-        return Err(refused(spec::SpecError::NoCommand { image: container.image.clone() }));
+        return Err(rejected(spec::SpecError::NoCommand { image: container.image.clone() }));
     }
     let filter = launcher.filter_of(&adjusted).map_err(|source| ExecError::Filter { id: id.clone(), source })?;
     let first = launcher.process_of(id).map_err(|source| ExecError::Shim {
@@ -120,13 +120,13 @@ pub(crate) fn request(
         source,
     })?;
     let arguments = config.arguments.clone();
-    let confinement = confinement_beside(first.confinement);
-    let mut process = spec::process(id, &adjusted, &record.image, arguments, filter, confinement).map_err(refused)?;
+    let confinement = exec_confinement(first.confinement);
+    let mut process = spec::process(id, &adjusted, &record.image, arguments, filter, confinement).map_err(rejected)?;
     process.label = first.label;
     process.make_working_dir = false;
-    let runtime = match launcher.runtime(id, container).map_err(refused)? {
+    let runtime = match launcher.runtime(id, container).map_err(rejected)? {
         Some(runtime) => {
-            let process = super::oci::further_process(&process).map_err(|error| ExecError::Shim {
+            let process = super::oci::exec_process(&process).map_err(|error| ExecError::Shim {
                 id: id.clone(),
                 what: "build the command's specification",
                 source: error.into(),

@@ -7,7 +7,7 @@ use crate::config::ContainerConfig;
 
 /// A container's network settings, as inputs to these files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Surroundings {
+pub struct NetworkContext {
     /// Its own addresses.
     pub addresses: Vec<IpAddr>,
     /// The host's address as the container sees it.
@@ -18,7 +18,7 @@ pub struct Surroundings {
 
 /// `/etc/hosts`.
 #[must_use]
-pub fn hosts(hostname: &str, config: &ContainerConfig, around: &Surroundings) -> String {
+pub fn hosts(hostname: &str, config: &ContainerConfig, around: &NetworkContext) -> String {
     let mut text = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\n\
                     ff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n"
         .to_owned();
@@ -40,11 +40,11 @@ pub fn hosts_of_host(host: &str, config: &ContainerConfig) -> String {
     if !text.is_empty() && !text.ends_with('\n') {
         text.push('\n');
     }
-    add_extra(&mut text, config, &Surroundings::default());
+    add_extra(&mut text, config, &NetworkContext::default());
     text
 }
 
-fn add_extra(text: &mut String, config: &ContainerConfig, around: &Surroundings) {
+fn add_extra(text: &mut String, config: &ContainerConfig, around: &NetworkContext) {
     for (name, address) in &config.extra_hosts {
         let address = match (address.as_str(), around.gateway) {
             ("host-gateway", Some(gateway)) => gateway.to_string(),
@@ -85,7 +85,7 @@ pub fn hosts_without(text: &str, address: IpAddr) -> String {
 /// Generates `/etc/resolv.conf`. `host` is the host's file, or systemd-resolved's upstream file. Loopback nameservers
 /// are omitted, since another network namespace cannot reach them.
 #[must_use]
-pub fn resolv_conf(host: &str, config: &ContainerConfig, around: &Surroundings, own_network: bool) -> String {
+pub fn resolv_conf(host: &str, config: &ContainerConfig, around: &NetworkContext, own_network: bool) -> String {
     let words = |key: &str| -> Vec<String> {
         host.lines()
             .filter_map(|line| line.trim().strip_prefix(key)?.strip_prefix([' ', '\t']))
@@ -131,7 +131,7 @@ mod tests {
             extra_hosts: vec![("db".to_owned(), "10.1.1.1".to_owned()), ("me".to_owned(), "host-gateway".to_owned())],
             ..ContainerConfig::default()
         };
-        let around = Surroundings {
+        let around = NetworkContext {
             addresses: vec![address("172.30.0.2")],
             gateway: Some(address("172.30.0.1")),
             name_servers: vec![],
@@ -159,7 +159,7 @@ mod tests {
     fn loopback_nameservers_are_omitted() {
         let host = "# made by somebody\nnameserver 127.0.0.53\nnameserver 10.0.0.2\nsearch a b\noptions edns0\n";
         let config = ContainerConfig::default();
-        let around = Surroundings::default();
+        let around = NetworkContext::default();
         assert_eq!(resolv_conf(host, &config, &around, true), "nameserver 10.0.0.2\nsearch a b\noptions edns0\n");
         assert!(resolv_conf(host, &config, &around, false).contains("127.0.0.53"));
         let chosen = ContainerConfig {

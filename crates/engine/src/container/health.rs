@@ -34,7 +34,7 @@ pub struct ProbeOutcome {
 }
 
 /// The number of probe results to keep.
-const REMEMBERED: usize = 5;
+const LOG_LENGTH: usize = 5;
 
 /// A container's effective health check settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,7 +88,7 @@ impl HealthState {
         let last_output = outcome.output.clone();
         let mut log = self.log.clone();
         log.push(outcome);
-        log.drain(..log.len().saturating_sub(REMEMBERED));
+        log.drain(..log.len().saturating_sub(LOG_LENGTH));
         if succeeded {
             return Self { health: Health::Healthy, failing_streak: 0, last_output, log };
         }

@@ -39,7 +39,7 @@ use stack_network::dns::NameServers;
 use stack_network::overlay::Overlay;
 use stack_network::{Networks, OverlayAccess};
 
-pub(crate) use attaching::{as_set, guest_names, name_client};
+pub(crate) use attaching::{effective_endpoint, name_client, overlay_names};
 use devices::with_device_numbers;
 pub(crate) use preparing::Prepared;
 
@@ -73,7 +73,7 @@ pub(crate) struct Confining {
     /// The user namespace settings for containers.
     pub users: UserNamespaces,
     /// Why this host does not support user namespaces, if it does not.
-    pub users_refusal: Option<String>,
+    pub users_error: Option<String>,
 }
 
 /// The shared dependencies of all container starts.
@@ -107,7 +107,7 @@ impl Launcher {
     }
 
     /// A marker file that exists while a container is paused for a commit.
-    pub fn held_file(&self, id: &ContainerId) -> PathBuf {
+    pub fn commit_pause_file(&self, id: &ContainerId) -> PathBuf {
         self.run_directory(id).join("held")
     }
 
@@ -123,11 +123,11 @@ impl Launcher {
     fn write_bundle(&self, record: &Record, prepared: &Prepared) -> Result<(), StartError> {
         let Some(runtime) = &prepared.launch.runtime else { return Ok(()) };
         let id = &record.id;
-        let refused = |source| StartError::Runtime { id: id.clone(), source };
+        let rejected = |source| StartError::Runtime { id: id.clone(), source };
         let filter = self.uncompiled_filter_of(record)?;
-        let groups = self.hierarchies.common_path(&prepared.plan.cgroups).ok_or(OciError::Groups).map_err(refused)?;
+        let groups = self.hierarchies.common_path(&prepared.plan.cgroups).ok_or(OciError::Groups).map_err(rejected)?;
         let Prepared { launch, resources, rules, .. } = prepared;
-        let document = oci::bundle(launch, resources, rules, filter.as_ref(), &groups).map_err(refused)?;
+        let document = oci::bundle(launch, resources, rules, filter.as_ref(), &groups).map_err(rejected)?;
         runtimes::write_bundle(runtime, &document).map_err(|source| StartError::Shim {
             id: id.clone(),
             what: "write its bundle",
@@ -206,14 +206,14 @@ impl Launcher {
         let mut conversation = match Shim::connect(&run).await {
             // The shim failed and exited before we connected. Its exit record has the reason.
             Err(error) if shim::is_absent(&error) || shim::is_gone(&error) => {
-                return Err(self.shim_refused(record, None));
+                return Err(self.shim_rejected(record, None));
             }
             result => result.map_err(failed("reach its shim"))?,
         };
         let created = conversation.ask(&Request::Describe).await.map_err(failed("query its shim"))?;
         let pid = match created {
             Some(Response::State(State::Created { pid })) => pid,
-            other => return Err(self.shim_refused(record, other.as_ref())),
+            other => return Err(self.shim_rejected(record, other.as_ref())),
         };
         crash_point!("start.described");
         phases.done("make");
@@ -222,8 +222,8 @@ impl Launcher {
             // If the shim died, that is the real cause of the attach error.
             Err(error) => match conversation.ask(&Request::Describe).await {
                 Ok(Some(Response::State(State::Created { .. }))) => return Err(error),
-                Ok(answer) => return Err(self.shim_refused(record, answer.as_ref())),
-                Err(_) => return Err(self.shim_refused(record, None)),
+                Ok(response) => return Err(self.shim_rejected(record, response.as_ref())),
+                Err(_) => return Err(self.shim_rejected(record, None)),
             },
         };
         crash_point!("start.attached");
@@ -238,20 +238,20 @@ impl Launcher {
                 phases.done("program");
                 Ok(Launched { pid, started_at, child })
             }
-            other => Err(self.shim_refused(record, other.as_ref())),
+            other => Err(self.shim_rejected(record, other.as_ref())),
         }
     }
 
     /// Converts a shim's response, or its exit, to an error.
-    fn shim_refused(&self, record: &Record, answer: Option<&Response>) -> StartError {
+    fn shim_rejected(&self, record: &Record, response: Option<&Response>) -> StartError {
         let id = record.id.clone();
-        if let Some(Response::Failed(failure)) = answer {
+        if let Some(Response::Failed(failure)) = response {
             return StartError::Container { id, source: failure.clone() };
         }
         if let Some(failure) = self.records.exit(&id, record.starts).and_then(|exit| exit.failure) {
             return StartError::Container { id, source: failure };
         }
-        let complaint = fs::read_to_string(self.run_directory(&id).join(stack_shim::launch::COMPLAINTS_FILE))
+        let complaint = fs::read_to_string(self.run_directory(&id).join(stack_shim::launch::STDERR_FILE))
             .ok()
             .map(|text| text.trim().chars().take(500).collect::<String>())
             .filter(|text| !text.is_empty())
@@ -302,7 +302,7 @@ impl Launcher {
 
 /// The AppArmor confinement for an exec. The default profile can be applied immediately, but a custom one may only
 /// allow applying it on exec.
-pub(super) fn confinement_beside(confinement: Option<Confinement>) -> Option<Confinement> {
+pub(super) fn exec_confinement(confinement: Option<Confinement>) -> Option<Confinement> {
     confinement.map(|confinement| Confinement {
         moment: if confinement.profile == DEFAULT_PROFILE {
             ConfinementMoment::Now

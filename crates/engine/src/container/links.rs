@@ -31,8 +31,8 @@ impl Linked<'_> {
 
     /// Its exposed ports, in order.
     fn ports(&self) -> Vec<(u16, &str)> {
-        let said = self.image.exposed_ports.iter().chain(&self.config.exposed_ports);
-        let mut ports: Vec<(u16, &str)> = said
+        let message = self.image.exposed_ports.iter().chain(&self.config.exposed_ports);
+        let mut ports: Vec<(u16, &str)> = message
             .filter_map(|text| {
                 let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
                 Some((number.parse().ok()?, protocol))

@@ -27,7 +27,7 @@ pub use crate::config::{
     ContainerMount, ContainerMountSource, Logging, NamespaceMode, NetworkMode, Resources, SeccompChoice, TerminalSize,
     UserNamespaceMode,
 };
-pub use crate::confinement::{FoundDevice, capability};
+pub use crate::confinement::{ResolvedDevice, capability};
 pub use attach::{AttachedInput, AttachedOutput, Attachment, Chunk};
 pub(crate) use attach::{Waiting, connect as attach};
 pub use errors::{
@@ -39,21 +39,23 @@ pub use execute::{ExecCommand, ExecOutcome};
 pub(crate) use execute::{request as exec_request, run as run_command, started};
 pub use health::{HealthState, ProbeOutcome};
 pub(crate) use image_roots::ImageRoots;
-pub(crate) use launch::{Confining, Launched, Launcher, Networking, as_set, guest_names, name_client};
+pub(crate) use launch::{Confining, Launched, Launcher, Networking, effective_endpoint, name_client, overlay_names};
 pub(crate) use phases::Phases;
 pub(crate) use probe::Prober;
-pub(crate) use record::{MountedImage, Record, RecordedState, Records, exit_status, is_own_want};
-pub(crate) use restart::pause_after;
+pub(crate) use record::{MountedImage, Record, RecordedState, Records, exit_status, is_resource_exhaustion};
+pub(crate) use restart::next_backoff;
 pub use roots::{BoxFuture, OverlayDirectories, RootError, RootImage, Roots};
 pub use runtimes::{RuntimeProgram, Runtimes};
 pub(crate) use shim::{Shim, ShimProgram, is_absent, kill_shims_of, spawn as spawn_shim, try_user_namespace};
-pub use spec::{ContainerVolume, SpecError, USUAL_MASKED_PATHS, USUAL_READ_ONLY_PATHS, check, stop_signal, volumes};
+pub use spec::{
+    ContainerVolume, DEFAULT_MASKED_PATHS, DEFAULT_READ_ONLY_PATHS, SpecError, check, stop_signal, volumes,
+};
 pub(crate) use spec::{arguments, environment, hostname};
 pub use stack_oci::{DeviceMapping, Health, Healthcheck, ImageDefaults, Ulimit, image_defaults};
 pub use stack_shim::launch::IdRange;
 pub use stack_shim::protocol::Attach;
-pub use users::{FEWEST_IDS, LOWEST_ID, UserNamespaces};
-pub(crate) use users::{check as check_users, is_wanted as is_user_namespace_wanted, joins_others};
+pub use users::{LOWEST_ID, MIN_ID_COUNT, UserNamespaces};
+pub(crate) use users::{check as check_users, is_wanted as is_user_namespace_requested, joins_others};
 
 use std::net::IpAddr;
 

@@ -4,18 +4,18 @@ use std::fs;
 use std::io;
 use std::net::IpAddr;
 
-use super::files::{self, Surroundings};
+use super::files::{self, NetworkContext};
 use super::launch::Launcher;
 use super::links::Linked;
 use super::record::Record;
 use super::spec;
 use crate::config::{ContainerConfig, ContainerId, NetworkMode};
-use stack_network::USUAL_NETWORK;
+use stack_network::DEFAULT_NETWORK;
 use stack_network::dns::{ResolverFile, ResolverOverrides, container_resolver_file};
 
 impl Launcher {
     /// Writes the files for a start.
-    pub(super) fn fill_network_files(&self, record: &Record, around: &Surroundings) -> io::Result<()> {
+    pub(super) fn fill_network_files(&self, record: &Record, around: &NetworkContext) -> io::Result<()> {
         let (id, config) = (&record.id, &record.config);
         let state = self.records.directory(id);
         let hostname = spec::hostname(id, config);
@@ -42,9 +42,9 @@ impl Launcher {
     pub(super) fn link_variables(&self, record: &Record) -> Vec<String> {
         let own = record.config.name.clone().unwrap_or_else(|| record.id.to_string());
         let mut all = Vec::new();
-        if record.config.networks.iter().any(|network| network.name == USUAL_NETWORK) {
+        if record.config.networks.iter().any(|network| network.name == DEFAULT_NETWORK) {
             self.each_link(&record.config, |link, network| {
-                if network == USUAL_NETWORK && link.address.is_ipv4() {
+                if network == DEFAULT_NETWORK && link.address.is_ipv4() {
                     all.extend(link.variables(&own));
                 }
             });

@@ -16,7 +16,7 @@ use crate::seccomp::{Action, Comparison, Filter};
 const GROUPS: &str = "/sys/fs/cgroup";
 
 /// The version that all runtimes accept.
-const UNDERSTOOD_BY_ALL: &str = "1.0.2";
+const COMPATIBLE_VERSION: &str = "1.0.2";
 
 /// A setting that the OCI specification cannot express.
 #[derive(Debug, thiserror::Error)]
@@ -77,12 +77,12 @@ pub(crate) fn bundle(
     let mut document = serde_json::to_value(whole(launch, resources, rules, filter, Users::Later)?)?;
     document["linux"]["cgroupsPath"] = groups.into();
     // Older runtimes reject unknown versions, regardless of the content.
-    document["ociVersion"] = UNDERSTOOD_BY_ALL.into();
+    document["ociVersion"] = COMPATIBLE_VERSION.into();
     Ok(document)
 }
 
 /// The OCI process specification of an exec. The shim fills in the user.
-pub(crate) fn further_process(process: &Process) -> Result<Value, serde_json::Error> {
+pub(crate) fn exec_process(process: &Process) -> Result<Value, serde_json::Error> {
     let document = process_document(process, None, Users::Later).unwrap_or_default();
     let document: oci_spec::runtime::Process = serde_json::from_value(document)?;
     serde_json::to_value(document)

@@ -20,7 +20,7 @@ use stack_faults::crash_point;
 use stack_oci::ImageDefaults;
 
 /// The prefix of a record file that is still being written.
-const UNNAMED: &str = ".record-";
+const TEMPORARY_PREFIX: &str = ".record-";
 
 /// The marker files of a container that is being removed, and whether each keeps its anonymous volumes.
 const REMOVING: [(&str, bool); 2] = [("removing", false), ("removing-without-volumes", true)];
@@ -121,8 +121,8 @@ impl Records {
         let path = directory.join("record.json");
         let write = || -> io::Result<()> {
             let is_new = !path.exists();
-            let file =
-                Replacement::concurrent(&path, stack_durable::PRIVATE, UNNAMED)?.with(&serde_json::to_vec(record)?)?;
+            let file = Replacement::concurrent(&path, stack_durable::PRIVATE, TEMPORARY_PREFIX)?
+                .with(&serde_json::to_vec(record)?)?;
             file.file().sync_all()?;
             crash_point!("record.written");
             file.rename()?;
@@ -198,7 +198,7 @@ impl Records {
                                 (record.state, record.keeps_volumes) = (RecordedState::Removing, keeps_volumes);
                             }
                         }
-                        loaded.warnings.extend(sweep_unnamed(&directory));
+                        loaded.warnings.extend(remove_partial_records(&directory));
                         loaded.records.push(record);
                         continue;
                     }
@@ -209,7 +209,7 @@ impl Records {
                     loaded.unfinished.push(id);
                     continue;
                 }
-                Err(error) if is_own_want(&error) => return Err(disk(&path, error)),
+                Err(error) if is_resource_exhaustion(&error) => return Err(disk(&path, error)),
                 Err(error) => format!("{} cannot be read: {error}", path.display()),
             };
             loaded.damaged.push((id, problem));
@@ -233,9 +233,9 @@ impl Records {
 }
 
 /// Removes partial records that a killed process left. Returns a warning for each that could not be removed.
-fn sweep_unnamed(directory: &Path) -> Vec<String> {
+fn remove_partial_records(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).into_iter().flatten().filter_map(Result::ok);
-    let unnamed = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(UNNAMED.as_bytes()));
+    let unnamed = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(TEMPORARY_PREFIX.as_bytes()));
     let removed = unnamed.map(|entry| (entry.path(), fs::remove_file(entry.path())));
     removed
         .filter_map(|(path, outcome)| Some(format!("{} cannot be removed: {}", path.display(), outcome.err()?)))
@@ -255,7 +255,7 @@ pub(crate) struct Loaded {
 }
 
 /// Whether the error is resource exhaustion in this process or on the host.
-pub(crate) fn is_own_want(error: &io::Error) -> bool {
+pub(crate) fn is_resource_exhaustion(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
 
@@ -278,17 +278,17 @@ impl Record {
     }
 
     /// The exit status of a container whose shim did not respond within this time.
-    pub fn silent_end(now: u64, patience: Duration) -> ExitStatus {
+    pub fn unresponsive_exit(now: u64, timeout: Duration) -> ExitStatus {
         let error = format!(
             "its shim did not respond for {} s after the daemon restarted, so the container was unmanageable and \
              was killed",
-            patience.as_secs()
+            timeout.as_secs()
         );
-        ExitStatus { error: Some(error), ..Self::unknown_end(now) }
+        ExitStatus { error: Some(error), ..Self::unknown_exit(now) }
     }
 
     /// The exit status when neither a shim nor an exit record is left.
-    pub fn unknown_end(now: u64) -> ExitStatus {
+    pub fn unknown_exit(now: u64) -> ExitStatus {
         ExitStatus {
             code: 137,
             signal: None,

@@ -8,11 +8,11 @@ use super::ExitStatus;
 use crate::config::RestartPolicy;
 
 /// The initial restart backoff.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// The maximum backoff.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// A run of this length resets the backoff.
-const RECOVERED: Duration = Duration::from_secs(10);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 
 impl RestartPolicy {
     /// Whether to restart a container after this exit. `restarts` counts the restarts since the last manual start;
@@ -21,7 +21,7 @@ impl RestartPolicy {
     pub const fn restarts_after(self, status: &ExitStatus, restarts: u32, stopped: bool) -> bool {
         match self {
             Self::No => false,
-            Self::OnFailure { most } => !stopped && status.code != 0 && (most == 0 || restarts < most),
+            Self::OnFailure { most: max } => !stopped && status.code != 0 && (max == 0 || restarts < max),
             Self::Always | Self::UnlessStopped => !stopped,
         }
     }
@@ -39,10 +39,10 @@ impl RestartPolicy {
 
 /// The next backoff, given the previous one and the length of the last run.
 #[must_use]
-pub fn pause_after(before: Option<Duration>, ran: Duration) -> Duration {
+pub fn next_backoff(before: Option<Duration>, ran: Duration) -> Duration {
     match before {
-        Some(before) if ran < RECOVERED => (before * 2).min(LONGEST_PAUSE),
-        _ => FIRST_PAUSE,
+        Some(before) if ran < BACKOFF_RESET_AFTER => (before * 2).min(MAX_BACKOFF),
+        _ => INITIAL_BACKOFF,
     }
 }
 
@@ -74,12 +74,12 @@ mod tests {
         let mut pause = None;
         let mut all = Vec::new();
         for _ in 0..12 {
-            let next = pause_after(pause, Duration::from_secs(1));
+            let next = next_backoff(pause, Duration::from_secs(1));
             all.push(next.as_millis());
             pause = Some(next);
         }
         assert_eq!(all[..4], [100, 200, 400, 800]);
         assert_eq!(all[11], 60_000);
-        assert_eq!(pause_after(pause, Duration::from_secs(10)), FIRST_PAUSE);
+        assert_eq!(next_backoff(pause, Duration::from_secs(10)), INITIAL_BACKOFF);
     }
 }

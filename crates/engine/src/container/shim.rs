@@ -13,8 +13,8 @@ use nix::cmsg_space;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, UnixAddr, recvmsg, sendmsg};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use stack_shim::launch::{COMPLAINTS_FILE, IdRange, SOCKET_FILE};
-use stack_shim::protocol::{MOST_DESCRIPTORS, Request, Response, announced_length, encode};
+use stack_shim::launch::{IdRange, SOCKET_FILE, STDERR_FILE};
+use stack_shim::protocol::{MAX_DESCRIPTORS, Request, Response, announced_length, encode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -56,12 +56,12 @@ impl ShimProgram {
 /// immediately.
 pub(crate) fn spawn(program: &ShimProgram, verb: &str, directory: &Path) -> io::Result<Child> {
     let listener = std::os::unix::net::UnixListener::bind(ShortPath::of(directory)?.socket())?;
-    let complaints = File::create(directory.join(COMPLAINTS_FILE))?;
+    let complaints = File::create(directory.join(STDERR_FILE))?;
     program.command().arg(verb).arg(directory).stdin(OwnedFd::from(listener)).stderr(complaints).spawn()
 }
 
 /// Timeout for the user namespace probe.
-const TRIED: Duration = Duration::from_secs(30);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Probes whether containers can use user namespaces with these ids on the file system of `place`. Returns the reason
 /// if not.
@@ -71,16 +71,20 @@ pub(crate) async fn try_user_namespace(program: &ShimProgram, place: &Path, ids:
     let mut command = program.command();
     command.arg("users").arg(directory.path()).args([ids.first.to_string(), ids.count.to_string()]);
     command.stdin(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
-    let tried = match tokio::time::timeout(TRIED, command.output()).await {
+    let tried = match tokio::time::timeout(PROBE_TIMEOUT, command.output()).await {
         Ok(tried) => tried.map_err(|error| format!("cannot run the shim: {error}"))?,
-        Err(_) => return Err(format!("the shim did not respond within {} s", TRIED.as_secs())),
+        Err(_) => return Err(format!("the shim did not respond within {} s", PROBE_TIMEOUT.as_secs())),
     };
     if tried.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&tried.stderr);
-    let said = said.trim().trim_start_matches("stack-shim: ");
-    Err(if said.is_empty() { format!("the shim failed: {}", tried.status) } else { said.chars().take(500).collect() })
+    let message = String::from_utf8_lossy(&tried.stderr);
+    let message = message.trim().trim_start_matches("stack-shim: ");
+    Err(if message.is_empty() {
+        format!("the shim failed: {}", tried.status)
+    } else {
+        message.chars().take(500).collect()
+    })
 }
 
 /// Addresses a directory through its file descriptor, since a socket path is limited to 107 bytes.
@@ -178,7 +182,7 @@ fn announced(frame: &[u8]) -> io::Result<usize> {
 /// Receives some bytes and any accompanying file descriptors.
 fn receive_part(socket: RawFd, descriptors: &mut Vec<OwnedFd>) -> io::Result<Vec<u8>> {
     let mut buffer = [0; 1024];
-    let mut beside = cmsg_space!([RawFd; MOST_DESCRIPTORS]);
+    let mut beside = cmsg_space!([RawFd; MAX_DESCRIPTORS]);
     let mut parts = [IoSliceMut::new(&mut buffer)];
     let message = recvmsg::<UnixAddr>(socket, &mut parts, Some(&mut beside), MsgFlags::MSG_CMSG_CLOEXEC)?;
     for control in message.cmsgs()? {
@@ -200,7 +204,7 @@ pub(super) fn is_gone(error: &io::Error) -> bool {
 /// arguments.
 pub(crate) fn kill_shims_of(verb: &str, directory: &Path) {
     let Ok(processes) = std::fs::read_dir("/proc") else { return };
-    let wanted: Vec<u8> = ["stack-shim", verb]
+    let requested: Vec<u8> = ["stack-shim", verb]
         .iter()
         .map(|word| word.as_bytes())
         .chain([directory.as_os_str().as_bytes()])
@@ -209,7 +213,7 @@ pub(crate) fn kill_shims_of(verb: &str, directory: &Path) {
     for process in processes.filter_map(Result::ok) {
         let Some(pid) = process.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
         // Both reads fail for a process that has exited meanwhile.
-        let is_ours = std::fs::read(process.path().join("cmdline")).is_ok_and(|words| words == wanted)
+        let is_ours = std::fs::read(process.path().join("cmdline")).is_ok_and(|words| words == requested)
             && std::fs::read_link(process.path().join("exe"))
                 .is_ok_and(|program| program.as_os_str().as_bytes().starts_with(b"/memfd:stack-shim"));
         if is_ours {

@@ -15,7 +15,7 @@ use crate::cgroup::{DeviceRule, Hierarchies};
 use crate::config::{
     AppArmorChoice, ContainerConfig, ContainerId, ContainerMountSource, Logging, NamespaceMode, NetworkMode,
 };
-use crate::confinement::FoundDevice;
+use crate::confinement::ResolvedDevice;
 use crate::confinement::capability;
 use crate::selinux::SelinuxLabels;
 pub use mounts::{ContainerVolume, volumes};
@@ -26,7 +26,7 @@ use stack_oci::linux::{ULIMITS, signal_number};
 /// Docker's `PATH` for a container whose image sets none.
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Docker's masked paths, except the per-CPU ones.
-pub const USUAL_MASKED_PATHS: [&str; 12] = [
+pub const DEFAULT_MASKED_PATHS: [&str; 12] = [
     "/proc/asound",
     "/proc/acpi",
     "/proc/interrupts",
@@ -42,11 +42,12 @@ pub const USUAL_MASKED_PATHS: [&str; 12] = [
 ];
 
 /// The per-CPU thermal throttle counters, a side channel between containers.
-fn masked_of_processors(processors: usize) -> impl Iterator<Item = String> {
-    (0..processors).map(|number| format!("/sys/devices/system/cpu/cpu{number}/thermal_throttle"))
+fn masked_cpu_paths(cpus: usize) -> impl Iterator<Item = String> {
+    (0..cpus).map(|number| format!("/sys/devices/system/cpu/cpu{number}/thermal_throttle"))
 }
 /// Docker's read-only paths.
-pub const USUAL_READ_ONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+pub const DEFAULT_READ_ONLY_PATHS: [&str; 5] =
+    ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 /// A configuration that is invalid on any host.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -144,7 +145,7 @@ pub struct Host<'a> {
     /// The layers of mounted images, by target.
     pub images: BTreeMap<String, Vec<PathBuf>>,
     /// The requested devices, or all host devices if privileged.
-    pub devices: Vec<FoundDevice>,
+    pub devices: Vec<ResolvedDevice>,
     /// The edits from its CDI devices.
     pub injection: Injection,
     /// The host directory with `hosts`, `hostname` and `resolv.conf`. `None` keeps the image's files.
@@ -279,15 +280,15 @@ fn limits(config: &ContainerConfig) -> Result<Vec<Limit>, SpecError> {
         .ulimits
         .iter()
         .map(|(name, limit)| {
-            let refuse = |reason| SpecError::Ulimit { name: name.clone(), reason };
+            let reject = |reason| SpecError::Ulimit { name: name.clone(), reason };
             let resource = ULIMITS
                 .iter()
                 .position(|known| known == name)
                 .and_then(|position| u32::try_from(position).ok())
-                .ok_or_else(|| refuse("unknown limit"))?;
+                .ok_or_else(|| reject("unknown limit"))?;
             let (soft, hard) = (number(limit.soft), number(limit.hard));
             if soft > hard {
-                return Err(refuse("the soft limit exceeds the hard limit"));
+                return Err(reject("the soft limit exceeds the hard limit"));
             }
             Ok(Limit { resource, name: name.clone(), soft, hard })
         })
@@ -308,20 +309,20 @@ fn sysctls(config: &ContainerConfig, users: Option<IdRange>) -> Result<BTreeMap<
     ];
     let own_network = matches!(config.network_mode, NetworkMode::Networks | NetworkMode::None);
     for (name, value) in &config.sysctls {
-        let refuse = |reason| Err(SpecError::Sysctl { name: name.clone(), reason });
+        let reject = |reason| Err(SpecError::Sysctl { name: name.clone(), reason });
         if name.contains(['/', '\0']) || name.split('.').any(str::is_empty) || value.contains('\0') {
-            return refuse("must use dots as separators");
+            return reject("must use dots as separators");
         }
         if name.starts_with("net.") {
             if config.network_mode == NetworkMode::Host {
-                return refuse("would affect the host, whose network namespace this container shares");
+                return reject("would affect the host, whose network namespace this container shares");
             }
         } else if ipc.contains(&name.as_str()) || name.starts_with("fs.mqueue.") {
             if config.ipc_mode == NamespaceMode::Host {
-                return refuse("would affect the host, whose IPC namespace this container shares");
+                return reject("would affect the host, whose IPC namespace this container shares");
             }
         } else {
-            return refuse("is not namespaced");
+            return reject("is not namespaced");
         }
     }
     let mut all = config.sysctls.clone();
@@ -340,20 +341,20 @@ fn sysctls(config: &ContainerConfig, users: Option<IdRange>) -> Result<BTreeMap<
 
 /// Parses a rule in the cgroup v1 format: `c 10:* rwm`.
 fn device_rule(text: &str) -> Result<DeviceRule, SpecError> {
-    let refuse = || SpecError::DeviceRule { rule: text.to_owned() };
+    let reject = || SpecError::DeviceRule { rule: text.to_owned() };
     let mut words = text.split_whitespace();
     let (Some(kind @ ("a" | "b" | "c")), Some(numbers), Some(access), None) =
         (words.next(), words.next(), words.next(), words.next())
     else {
-        return Err(refuse());
+        return Err(reject());
     };
-    let (major, minor) = numbers.split_once(':').ok_or_else(refuse)?;
+    let (major, minor) = numbers.split_once(':').ok_or_else(reject)?;
     let number = |text: &str| match text {
         "*" => Ok(None),
-        text => text.parse().map(Some).map_err(|_| refuse()),
+        text => text.parse().map(Some).map_err(|_| reject()),
     };
     if access.is_empty() || !access.chars().all(|character| matches!(character, 'r' | 'w' | 'm')) {
-        return Err(refuse());
+        return Err(reject());
     }
     Ok(DeviceRule {
         kind: kind.chars().next().unwrap_or('c'),
@@ -379,7 +380,7 @@ fn default_devices() -> Vec<DeviceNode> {
 
 /// A container's device allow-list.
 #[must_use]
-pub fn device_rules(config: &ContainerConfig, devices: &[FoundDevice]) -> Vec<DeviceRule> {
+pub fn device_rules(config: &ContainerConfig, devices: &[ResolvedDevice]) -> Vec<DeviceRule> {
     let rule = |kind, major, minor, access: &str| DeviceRule { kind, major, minor, access: access.to_owned() };
     if config.privileged {
         return vec![rule('a', None, None, "rwm")];
@@ -614,11 +615,11 @@ pub fn launch(
         if config.privileged { Vec::new() } else { paths.iter().map(|path| (*path).to_owned()).collect() }
     };
     let masked = config.masked_paths.clone().unwrap_or_else(|| {
-        let mut usual = listed(&USUAL_MASKED_PATHS);
-        usual.extend(masked_of_processors(host.processors).filter(|_| !config.privileged));
+        let mut usual = listed(&DEFAULT_MASKED_PATHS);
+        usual.extend(masked_cpu_paths(host.processors).filter(|_| !config.privileged));
         usual
     });
-    let read_only = config.read_only_paths.clone().unwrap_or_else(|| listed(&USUAL_READ_ONLY_PATHS));
+    let read_only = config.read_only_paths.clone().unwrap_or_else(|| listed(&DEFAULT_READ_ONLY_PATHS));
     let mut devices = if has_devices { Vec::new() } else { default_devices() };
     for device in host.devices.iter().chain(&injection.devices).filter(|_| !has_devices) {
         devices.retain(|other| other.path != device.node.path);

@@ -269,8 +269,8 @@ fn the_same_for_another_runtime() {
     document["linux"]["sysctl"].as_object_mut().unwrap().sort_keys();
     insta::assert_json_snapshot!(document);
     let by_name = launch(&id(), &ContainerConfig::default(), &image(), &host).unwrap();
-    let refused = oci::runtime_spec(&by_name, &resources, &rules, None).unwrap_err();
-    assert!(refused.to_string().contains("`web` is not numeric"), "{refused}");
+    let rejected = oci::runtime_spec(&by_name, &resources, &rules, None).unwrap_err();
+    assert!(rejected.to_string().contains("`web` is not numeric"), "{rejected}");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::spec::SpecError;
 use crate::config::{ContainerConfig, NamespaceMode, NetworkMode, UserNamespaceMode};
 
 /// The minimum size of an id range. Images use ids up to 65534 (`nobody`).
-pub const FEWEST_IDS: u32 = 65_536;
+pub const MIN_ID_COUNT: u32 = 65_536;
 /// The lowest host id for a container's root user. Lower ids belong to the host's users.
 pub const LOWEST_ID: u32 = 65_536;
 
@@ -21,7 +21,7 @@ pub struct UserNamespaces {
 
 impl Default for UserNamespaces {
     fn default() -> Self {
-        Self { by_default: false, ids: IdRange { first: 1_000_000, count: FEWEST_IDS } }
+        Self { by_default: false, ids: IdRange { first: 1_000_000, count: MIN_ID_COUNT } }
     }
 }
 
@@ -44,25 +44,25 @@ pub(crate) fn joins_others(config: &ContainerConfig) -> bool {
 
 /// Rejects settings that are incompatible with a user namespace. Uses Docker's messages where they exist.
 pub(crate) fn check(config: &ContainerConfig) -> Result<(), SpecError> {
-    let refuse = |reason| Err(SpecError::UserNamespace { reason });
+    let reject = |reason| Err(SpecError::UserNamespace { reason });
     if config.privileged {
-        return refuse(
+        return reject(
             "privileged mode is incompatible with user namespaces.  You must run the container in the host namespace when \
              running privileged mode",
         );
     }
     if config.network_mode == NetworkMode::Host {
-        return refuse("cannot share the host's network namespace when user namespaces are enabled");
+        return reject("cannot share the host's network namespace when user namespaces are enabled");
     }
     if config.pid_mode == NamespaceMode::Host {
-        return refuse("cannot share the host PID namespace when user namespaces are enabled");
+        return reject("cannot share the host PID namespace when user namespaces are enabled");
     }
     let is_shared = |mount: &crate::config::ContainerMount| {
         matches!(&mount.source, crate::config::ContainerMountSource::Bind { propagation: Some(propagation), .. }
             if matches!(propagation.as_str(), "shared" | "rshared"))
     };
     if config.mounts.iter().any(is_shared) {
-        return refuse(
+        return reject(
             "cannot share mounts with the host (propagation `shared`) when user namespaces are enabled: use `rslave`, or \
              run the container in the host namespace",
         );
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     const SETTINGS: UserNamespaces =
-        UserNamespaces { by_default: true, ids: IdRange { first: 200_000, count: FEWEST_IDS } };
+        UserNamespaces { by_default: true, ids: IdRange { first: 200_000, count: MIN_ID_COUNT } };
 
     #[test]
     fn user_namespace_is_used_by_default_or_on_request() {
@@ -108,14 +108,16 @@ mod tests {
 
     #[test]
     fn incompatible_settings_are_rejected_with_docker_messages() {
-        let said = |config: ContainerConfig| check(&config).unwrap_err().to_string();
+        let message = |config: ContainerConfig| check(&config).unwrap_err().to_string();
         let plain = ContainerConfig::default;
         assert_eq!(check(&plain()), Ok(()));
-        assert!(said(ContainerConfig { privileged: true, ..plain() }).starts_with("privileged mode is incompatible"));
+        assert!(
+            message(ContainerConfig { privileged: true, ..plain() }).starts_with("privileged mode is incompatible")
+        );
         let network = ContainerConfig { network_mode: NetworkMode::Host, ..plain() };
-        assert_eq!(said(network), "cannot share the host's network namespace when user namespaces are enabled");
+        assert_eq!(message(network), "cannot share the host's network namespace when user namespaces are enabled");
         let processes = ContainerConfig { pid_mode: NamespaceMode::Host, ..plain() };
-        assert_eq!(said(processes), "cannot share the host PID namespace when user namespaces are enabled");
+        assert_eq!(message(processes), "cannot share the host PID namespace when user namespaces are enabled");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use stack_shim::accounts;
 use stack_shim::mount_calls::{c_string, openat2};
 use stack_shim::root_path::{self, Links};
 
-use super::path::{NoExtraction, clean, extraction_point};
+use super::path::{ExtractionPointError, clean, extraction_point};
 use stack_images::tar_reader::TarReader;
 use stack_images::unpack::{Extraction, UnpackError, UnpackLimits, extract};
 
@@ -131,8 +131,8 @@ impl<'a> Files<'a> {
     ) -> Result<(), UnpackError> {
         let failed = |source| UnpackError::Io { action: "open", path: directory.into(), source };
         let place = extraction_point(self.root, directory).map_err(|error| match error {
-            NoExtraction::NotADirectory => failed(io::ErrorKind::NotADirectory.into()),
-            NoExtraction::Io(source) => failed(source),
+            ExtractionPointError::NotADirectory => failed(io::ErrorKind::NotADirectory.into()),
+            ExtractionPointError::Io(source) => failed(source),
         })?;
         let root = self.root.try_clone_to_owned().map_err(failed)?;
         let into = Extraction { directory: place, ..extraction };

@@ -13,8 +13,8 @@ use std::io;
 use std::path::PathBuf;
 
 pub use files::Files;
-pub(crate) use path::{Found, NoExtraction, examine, extraction_point};
-pub use transfer::{ArchiveStream, PieceWriter, outgoing};
+pub(crate) use path::{ExtractionPointError, Resolved, examine, extraction_point};
+pub use transfer::{ArchiveStream, ChunkWriter, outgoing};
 pub(crate) use view::{Base, View, ViewMount, ViewPlan, ViewSource};
 
 use crate::container::ContainerId;

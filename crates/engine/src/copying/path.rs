@@ -15,7 +15,7 @@ use stack_shim::root_path::{self, Links};
 use super::PathStat;
 
 /// A resolved path.
-pub(crate) struct Found {
+pub(crate) struct Resolved {
     /// An `O_PATH` descriptor of the file itself.
     pub held: OwnedFd,
     pub stat: PathStat,
@@ -42,7 +42,7 @@ fn base(path: &str) -> &str {
 }
 
 /// Resolves a path. A final symlink is only followed if it has a trailing slash.
-pub(crate) fn examine(root: BorrowedFd<'_>, path: &str) -> io::Result<Found> {
+pub(crate) fn examine(root: BorrowedFd<'_>, path: &str) -> io::Result<Resolved> {
     let path = absolute(path);
     let held = root_path::open(root, &path, libc::O_PATH | libc::O_NOFOLLOW, Links::Follow)?;
     let status = fstat(&held)?;
@@ -56,7 +56,7 @@ pub(crate) fn examine(root: BorrowedFd<'_>, path: &str) -> io::Result<Found> {
         modified: (status.st_mtime, u32::try_from(status.st_mtime_nsec).unwrap_or(0)),
         link_target,
     };
-    Ok(Found { held, stat, archived: name })
+    Ok(Resolved { held, stat, archived: name })
 }
 
 /// Resolves a symlink as far as possible.
@@ -84,19 +84,20 @@ fn place(root: BorrowedFd<'_>, found: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
 }
 
 /// Why an archive cannot be extracted at a path.
-pub(crate) enum NoExtraction {
+pub(crate) enum ExtractionPointError {
     NotADirectory,
     Io(io::Error),
 }
 
 /// The canonical path of the directory to extract into, without a leading slash. Follows symlinks.
-pub(crate) fn extraction_point(root: BorrowedFd<'_>, path: &str) -> Result<Vec<u8>, NoExtraction> {
-    let found = root_path::open(root, &absolute(path), libc::O_PATH, Links::Follow).map_err(NoExtraction::Io)?;
-    let status = fstat(&found).map_err(|errno| NoExtraction::Io(errno.into()))?;
+pub(crate) fn extraction_point(root: BorrowedFd<'_>, path: &str) -> Result<Vec<u8>, ExtractionPointError> {
+    let found =
+        root_path::open(root, &absolute(path), libc::O_PATH, Links::Follow).map_err(ExtractionPointError::Io)?;
+    let status = fstat(&found).map_err(|errno| ExtractionPointError::Io(errno.into()))?;
     if status.st_mode & libc::S_IFMT != libc::S_IFDIR {
-        return Err(NoExtraction::NotADirectory);
+        return Err(ExtractionPointError::NotADirectory);
     }
-    let place = place(root, found.as_fd()).map_err(NoExtraction::Io)?;
+    let place = place(root, found.as_fd()).map_err(ExtractionPointError::Io)?;
     Ok(place.strip_prefix(b"/").unwrap_or(&place).to_vec())
 }
 
@@ -154,7 +155,7 @@ mod tests {
         assert_eq!(found("/etc/file/").err().unwrap().raw_os_error(), Some(libc::ENOTDIR));
         assert!(found("/missing").is_err());
         assert!(matches!(extraction_point(fd.as_fd(), "/directory/deep/"), Ok(place) if place == b"etc/deep"));
-        assert!(matches!(extraction_point(fd.as_fd(), "/etc/file"), Err(NoExtraction::NotADirectory)));
+        assert!(matches!(extraction_point(fd.as_fd(), "/etc/file"), Err(ExtractionPointError::NotADirectory)));
         assert!(is_within(b"data/x", "/data/") && is_within(b"data", "/data") && !is_within(b"database", "/data"));
     }
 }

@@ -42,15 +42,15 @@ impl Stream for ArchiveStream {
     }
 }
 
-/// The blocking writer side. Dropping it without [`PieceWriter::finish`] makes the stream fail.
-pub struct PieceWriter {
+/// The blocking writer side. Dropping it without [`ChunkWriter::finish`] makes the stream fail.
+pub struct ChunkWriter {
     sender: mpsc::Sender<Option<Bytes>>,
     buffer: Vec<u8>,
 }
 
 /// Creates both sides of an archive stream. Cancellation aborts it even if the reader or writer is stalled.
 #[must_use]
-pub fn outgoing(cancelled: CancellationToken) -> (PieceWriter, ArchiveStream) {
+pub fn outgoing(cancelled: CancellationToken) -> (ChunkWriter, ArchiveStream) {
     let (sender, mut written) = mpsc::channel(PIECES);
     let (out, receiver) = mpsc::channel(1);
     tokio::spawn(cancelled.run_until_cancelled_owned(async move {
@@ -60,10 +60,10 @@ pub fn outgoing(cancelled: CancellationToken) -> (PieceWriter, ArchiveStream) {
             }
         }
     }));
-    (PieceWriter { sender, buffer: Vec::with_capacity(PIECE) }, ArchiveStream { receiver, over: false })
+    (ChunkWriter { sender, buffer: Vec::with_capacity(PIECE) }, ArchiveStream { receiver, over: false })
 }
 
-impl PieceWriter {
+impl ChunkWriter {
     fn send(&self, piece: Option<Bytes>) -> io::Result<()> {
         self.sender.blocking_send(piece).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
@@ -78,7 +78,7 @@ impl PieceWriter {
     }
 }
 
-impl Write for PieceWriter {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.buffer.extend_from_slice(bytes);
         if self.buffer.len() >= PIECE {

@@ -15,16 +15,17 @@ use super::Supervisor;
 use super::{RemoveOptions, Slot, locked, now, report};
 use crate::cgroup;
 use crate::container::{
-    ContainerId, ContainerState, OpenError, Record, RecordedState, Resources, Shim, is_absent, is_own_want, name_client,
+    ContainerId, ContainerState, OpenError, Record, RecordedState, Resources, Shim, is_absent, is_resource_exhaustion,
+    name_client,
 };
 use stack_network::overlay::OverlayContainer;
 
 /// Delay before retrying a shim query.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The result of querying a shim.
 #[derive(Debug)]
-enum Found {
+enum ShimStatus {
     Running {
         shim: Shim,
         pid: i32,
@@ -34,7 +35,7 @@ enum Found {
     /// There is no shim, or an interrupted start left one that never ran its program.
     Ended,
     /// The shim exists but does not respond.
-    Silent,
+    Unresponsive,
 }
 
 impl Supervisor<'_> {
@@ -74,32 +75,32 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Determines the actual state of every recorded container. A shim that does not respond within `patience` is
+    /// Determines the actual state of every recorded container. A shim that does not respond within `timeout` is
     /// unmanageable, so its container is killed with an explanatory error.
     ///
     /// # Errors
     /// Fails if this process lacks the resources to query a shim, such as file descriptors. The container keeps
     /// running.
-    pub(super) async fn adopt(self, known: Vec<Record>, patience: Duration) -> Result<(), OpenError> {
-        let deadline = Instant::now() + patience;
+    pub(super) async fn adopt(self, known: Vec<Record>, timeout: Duration) -> Result<(), OpenError> {
+        let deadline = Instant::now() + timeout;
         let questions = known.into_iter().map(|record| async move {
             let found = match &record.state {
                 RecordedState::Started => find(&self.engine.inner.launcher.run_directory(&record.id), deadline)
                     .await
                     .map_err(|source| OpenError::Shim { id: record.id.clone(), source })?,
-                RecordedState::Created | RecordedState::Exited(_) | RecordedState::Removing => Found::Ended,
+                RecordedState::Created | RecordedState::Exited(_) | RecordedState::Removing => ShimStatus::Ended,
             };
             Ok::<_, OpenError>((record, found))
         });
         let (mut live, mut ended, mut silent) = (Vec::new(), Vec::new(), BTreeSet::<ContainerId>::new());
-        for answer in join_all(questions).await {
-            match answer? {
-                (record, Found::Running { shim, pid, started_at }) => live.push((record, shim, pid, started_at)),
-                (record, Found::Ended) => ended.push(record),
-                (record, Found::Silent) => {
+        for response in join_all(questions).await {
+            match response? {
+                (record, ShimStatus::Running { shim, pid, started_at }) => live.push((record, shim, pid, started_at)),
+                (record, ShimStatus::Ended) => ended.push(record),
+                (record, ShimStatus::Unresponsive) => {
                     tracing::error!(
                         container = %record.id,
-                        seconds = patience.as_secs(),
+                        seconds = timeout.as_secs(),
                         "its shim is not responding; killing the container"
                     );
                     crate::container::kill_shims_of("run", &self.engine.inner.launcher.run_directory(&record.id));
@@ -171,8 +172,8 @@ impl Supervisor<'_> {
             if record.state == RecordedState::Started {
                 let status = match self.engine.inner.launcher.records.exit(&record.id, record.starts) {
                     Some(exit) => crate::container::exit_status(&exit),
-                    None if silent.contains(&record.id) => Record::silent_end(now(), patience),
-                    None => Record::unknown_end(now()),
+                    None if silent.contains(&record.id) => Record::unresponsive_exit(now(), timeout),
+                    None => Record::unknown_exit(now()),
                 };
                 record.state = RecordedState::Exited(status);
             }
@@ -218,7 +219,7 @@ impl Supervisor<'_> {
                 let error = full_text(&error);
                 tracing::warn!(container = %id, error, "could not apply its recorded limits");
             }
-            let held = launcher.held_file(id);
+            let held = launcher.commit_pause_file(id);
             if held.exists() {
                 match cgroup::freeze(&record.cgroups, false).and_then(|()| std::fs::remove_file(&held)) {
                     Ok(()) => tracing::info!(container = %id, "resumed: it was paused for a commit"),
@@ -236,33 +237,33 @@ impl Supervisor<'_> {
 
 /// Queries the shim in a run directory until it responds or the deadline passes. Only a missing socket or a refused
 /// connection proves that there is no shim.
-async fn find(run: &Path, deadline: Instant) -> io::Result<Found> {
+async fn find(run: &Path, deadline: Instant) -> io::Result<ShimStatus> {
     loop {
         let failure = match timeout_at(deadline, ask(run)).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) => error,
-            Err(_elapsed) => return Ok(Found::Silent),
+            Err(_elapsed) => return Ok(ShimStatus::Unresponsive),
         };
-        if Instant::now() + ASK_AGAIN >= deadline {
+        if Instant::now() + RETRY_DELAY >= deadline {
             // Local resource exhaustion says nothing about the shim. Any other error counts as no response.
-            return if is_own_want(&failure) { Err(failure) } else { Ok(Found::Silent) };
+            return if is_resource_exhaustion(&failure) { Err(failure) } else { Ok(ShimStatus::Unresponsive) };
         }
         tracing::warn!(run = %run.display(), error = %failure, "could not query a shim; retrying");
-        sleep(ASK_AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
-async fn ask(run: &Path) -> io::Result<Found> {
+async fn ask(run: &Path) -> io::Result<ShimStatus> {
     let mut shim = match Shim::connect(run).await {
         Ok(shim) => shim,
-        Err(error) if is_absent(&error) => return Ok(Found::Ended),
+        Err(error) if is_absent(&error) => return Ok(ShimStatus::Ended),
         Err(error) => return Err(error),
     };
     match shim.ask(&Request::Describe).await? {
-        Some(Response::State(State::Running { pid, started_at })) => Ok(Found::Running { shim, pid, started_at }),
+        Some(Response::State(State::Running { pid, started_at })) => Ok(ShimStatus::Running { shim, pid, started_at }),
         // It exited during the query. The next attempt will find no shim.
         None => Err(io::ErrorKind::ConnectionReset.into()),
-        Some(_) => Ok(Found::Ended),
+        Some(_) => Ok(ShimStatus::Ended),
     }
 }
 
@@ -275,25 +276,25 @@ mod tests {
 
     use super::*;
 
-    async fn found(run: &Path) -> Found {
+    async fn found(run: &Path) -> ShimStatus {
         find(run, Instant::now() + Duration::from_millis(500)).await.unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn shim_is_only_gone_if_nothing_listens() {
         let place = tempfile::tempdir().unwrap();
-        assert!(matches!(found(place.path()).await, Found::Ended), "no socket");
+        assert!(matches!(found(place.path()).await, ShimStatus::Ended), "no socket");
         let listener = UnixListener::bind(place.path().join(SOCKET_FILE)).unwrap();
-        assert!(matches!(found(place.path()).await, Found::Silent), "nobody takes the connection");
+        assert!(matches!(found(place.path()).await, ShimStatus::Unresponsive), "nobody takes the connection");
         // An invalid response counts as no response.
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let _ = stream.and_then(|mut stream| stream.write_all(b"\0\0\0\x07garbage"));
             }
         });
-        assert!(matches!(found(place.path()).await, Found::Silent), "garbage");
+        assert!(matches!(found(place.path()).await, ShimStatus::Unresponsive), "garbage");
         let place = tempfile::tempdir().unwrap();
         drop(UnixListener::bind(place.path().join(SOCKET_FILE)).unwrap());
-        assert!(matches!(found(place.path()).await, Found::Ended), "a socket that nobody has open");
+        assert!(matches!(found(place.path()).await, ShimStatus::Ended), "a socket that nobody has open");
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use stack_oci::Digest;
 
 use super::Engine;
-use super::committing::pack;
+use super::commit::pack;
 use super::difference::Ignored;
 use crate::container::{CommitError, ContainerId, ContainerState, OverlayDirectories};
 use stack_images::pack::Packer;

@@ -7,7 +7,7 @@ use super::{Data, Engine, Slot, locked};
 use crate::cgroup;
 use crate::container::{
     ChangeError, ContainerId, ContainerState, EventKind, ExitStatus, NetworkMode, PauseError, Record, RecordedState,
-    RenameError, Resources, RestartError, RestartPolicy, SpecError, StopError, pause_after,
+    RenameError, Resources, RestartError, RestartPolicy, SpecError, StopError, next_backoff,
 };
 use stack_faults::crash_point;
 
@@ -238,8 +238,8 @@ impl Engine {
         }
         let ran = status.started_at.map_or(0, |started| status.finished_at.saturating_sub(started));
         let mut data = locked(&slot.data);
-        let pause = pause_after(data.last_pause, Duration::from_millis(ran));
-        data.last_pause = Some(pause);
+        let pause = next_backoff(data.last_backoff, Duration::from_millis(ran));
+        data.last_backoff = Some(pause);
         self.start_later(slot, &mut data, pause);
     }
 

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::locked;
 
 /// How long a start waits for copies before cancelling them.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The copies in progress for one container.
 #[derive(Default)]
@@ -43,9 +43,9 @@ impl Copies {
 
     /// Waits for all copies to finish, cancelling them after the timeout. No new copy starts until the guard is
     /// dropped.
-    pub async fn end(&self, patience: Duration) -> OwnedRwLockWriteGuard<()> {
+    pub async fn end(&self, timeout: Duration) -> OwnedRwLockWriteGuard<()> {
         let mut alone = Box::pin(Arc::clone(&self.lock).write_owned());
-        if let Ok(alone) = tokio::time::timeout(patience, &mut alone).await {
+        if let Ok(alone) = tokio::time::timeout(timeout, &mut alone).await {
             return alone;
         }
         self.cancelled().cancel();

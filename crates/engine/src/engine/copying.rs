@@ -14,14 +14,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::Files;
 use super::copies::CopyGuard;
-use super::ending::ended_within;
+use super::stop::ended_within;
 use super::{Engine, Slot};
 use crate::container::{
     ContainerId, ContainerMountSource, ContainerState, EventKind, NetworkMode, Record, Shim, volumes,
 };
 use crate::copying::{
-    ArchiveStream, Base, CopyError, ExtractOptions, NoExtraction, PathStat, PieceWriter, View, ViewMount, ViewPlan,
-    ViewSource, examine, extraction_point, outgoing,
+    ArchiveStream, Base, ChunkWriter, CopyError, ExtractOptions, ExtractionPointError, PathStat, View, ViewMount,
+    ViewPlan, ViewSource, examine, extraction_point, outgoing,
 };
 use stack_faults::crash_point;
 use stack_images::compression::decoder;
@@ -32,7 +32,7 @@ use stack_images::tar_reader::TarReader;
 use stack_images::unpack::{Extraction, UnpackLimits, extract};
 
 /// How long to wait for an exiting container.
-const ENDING: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a copy reads or writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,24 +80,24 @@ impl Files<'_> {
     pub async fn archive(self, id: &ContainerId, path: &str) -> Result<(PathStat, ArchiveStream), CopyError> {
         let job = self.copy_job(id, Access::Read, true).await?;
         let (writer, stream) = outgoing(job.cancelled.clone());
-        let (told, heard) = oneshot::channel();
+        let (reported, received) = oneshot::channel();
         let (container, path) = (id.clone(), path.to_owned());
         let work = move |view: &View, _: &Record| {
             let found = match find(&container, view.root()?, &path) {
                 Ok(found) => found,
                 Err(error) => {
                     // The caller may be gone.
-                    let _ = told.send(Err(error));
+                    let _ = reported.send(Err(error));
                     return Ok(());
                 }
             };
-            if told.send(Ok(found.stat)).is_ok() {
+            if reported.send(Ok(found.stat)).is_ok() {
                 let outcome = write(writer, view.owners(), |packer| packer.tree(found.held.as_fd(), &found.archived));
                 report(&container, outcome);
             }
             Ok(())
         };
-        let stat = begun(on_view(job, work), heard).await?;
+        let stat = begun(on_view(job, work), received).await?;
         self.engine.emitter().emit(id, EventKind::Archived);
         Ok((stat, stream))
     }
@@ -109,16 +109,16 @@ impl Files<'_> {
     pub async fn export(self, id: &ContainerId) -> Result<ArchiveStream, CopyError> {
         let job = self.copy_job(id, Access::Read, false).await?;
         let (writer, stream) = outgoing(job.cancelled.clone());
-        let (told, heard) = oneshot::channel();
+        let (reported, received) = oneshot::channel();
         let container = id.clone();
         let work = move |view: &View, _: &Record| {
             let root = view.root()?;
-            if told.send(Ok(())).is_ok() {
+            if reported.send(Ok(())).is_ok() {
                 report(&container, write(writer, view.owners(), |packer| packer.contents(root, b"")));
             }
             Ok(())
         };
-        begun(on_view(job, work), heard).await?;
+        begun(on_view(job, work), received).await?;
         self.engine.emitter().emit(id, EventKind::Exported);
         Ok(stream)
     }
@@ -144,8 +144,8 @@ impl Files<'_> {
             crash_point!("copy.viewed");
             let root = view.root()?;
             let directory = extraction_point(root, &path).map_err(|error| match error {
-                NoExtraction::NotADirectory => CopyError::ExtractionPoint,
-                NoExtraction::Io(source) => path_error(&container, &path, source),
+                ExtractionPointError::NotADirectory => CopyError::ExtractionPoint,
+                ExtractionPointError::Io(source) => path_error(&container, &path, source),
             })?;
             view.check_writable(&directory, record.config.read_only)?;
             let user = record.config.user.as_deref().unwrap_or(&record.image.user);
@@ -195,7 +195,7 @@ impl Files<'_> {
                     None => {
                         // It is exiting, so its files will be available shortly.
                         drop(guard);
-                        if !ended_within(&slot, ENDING).await {
+                        if !ended_within(&slot, EXIT_TIMEOUT).await {
                             let source = std::io::Error::other("its shim is not responding");
                             return Err(CopyError::View { action: "reach its processes", id: id.clone(), source });
                         }
@@ -369,7 +369,7 @@ fn user_name() -> String {
     format!("copy {}", COPIES.fetch_add(1, Ordering::Relaxed))
 }
 
-fn find(id: &ContainerId, root: BorrowedFd<'_>, path: &str) -> Result<crate::copying::Found, CopyError> {
+fn find(id: &ContainerId, root: BorrowedFd<'_>, path: &str) -> Result<crate::copying::Resolved, CopyError> {
     examine(root, path).map_err(|source| path_error(id, path, source))
 }
 
@@ -383,9 +383,9 @@ fn path_error(id: &ContainerId, path: &str, source: std::io::Error) -> CopyError
 }
 
 fn write(
-    writer: PieceWriter,
+    writer: ChunkWriter,
     owners: Owners,
-    pack: impl FnOnce(&mut Packer<PieceWriter>) -> Result<(), PackError>,
+    pack: impl FnOnce(&mut Packer<ChunkWriter>) -> Result<(), PackError>,
 ) -> Result<(), PackError> {
     let mut packer = Packer::with_owners(writer, owners);
     pack(&mut packer)?;
@@ -410,7 +410,7 @@ async fn on_view<T: Send + 'static>(
     job: Job,
     work: impl FnOnce(&View, &Record) -> Result<T, CopyError> + Send + 'static,
 ) -> Result<T, CopyError> {
-    let (answer, answered) = oneshot::channel();
+    let (response, answered) = oneshot::channel();
     let id = job.plan.id.clone();
     let run = move || {
         let Job { plan, record, guard, cancelled: _, volumes } = job;
@@ -422,7 +422,7 @@ async fn on_view<T: Send + 'static>(
         drop(volumes);
         drop(guard);
         // The caller may be gone.
-        let _ = answer.send(outcome);
+        let _ = response.send(outcome);
     };
     let spawned = std::thread::Builder::new().name("container-files".to_owned()).spawn(run);
     spawned.map_err(|source| CopyError::View { action: "start a thread", id, source })?;
@@ -432,10 +432,10 @@ async fn on_view<T: Send + 'static>(
 /// Runs a copy in the background, and returns once it has started or failed.
 async fn begun<T: Send + 'static>(
     copy: impl Future<Output = Result<(), CopyError>> + Send + 'static,
-    heard: oneshot::Receiver<Result<T, CopyError>>,
+    received: oneshot::Receiver<Result<T, CopyError>>,
 ) -> Result<T, CopyError> {
     let copy = tokio::spawn(copy);
-    match heard.await {
+    match received.await {
         Ok(begun) => begun,
         // It ended before reporting its start.
         Err(_) => match copy.await {

@@ -27,12 +27,12 @@ pub enum Difference {
 }
 
 /// Maximum directory depth. Each level holds a file descriptor.
-const DEEPEST: usize = 256;
+const MAX_DEPTH: usize = 256;
 /// Maximum number of names in memory across all directories on the current path, at about a megabyte per ten thousand.
 /// A directory that exceeds its share is read in several passes.
 const NAMES: usize = 128 << 10;
 /// The minimum share of a directory, however many names its ancestors hold.
-const FEWEST_NAMES: usize = 128;
+const MIN_NAMES: usize = 128;
 /// Mountpoints that a container's start creates. They do not count as changes.
 const MOUNTED: [&str; 11] = [
     "/dev",
@@ -68,7 +68,7 @@ impl Files<'_> {
         };
         Some(match tokio::task::spawn_blocking(work).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(Ended::Read(error) | Ended::Told(error))) => Err(error),
+            Ok(Err(Ended::Read(error) | Ended::Callback(error))) => Err(error),
             Err(error) => Err(io::Error::other(error)),
         })
     }
@@ -79,7 +79,7 @@ impl Files<'_> {
 pub(super) enum Ended<E> {
     Read(io::Error),
     /// The callback returned an error.
-    Told(E),
+    Callback(E),
 }
 
 impl<E> From<io::Error> for Ended<E> {
@@ -96,7 +96,7 @@ pub(super) fn differences<E>(
     tell: &mut dyn FnMut(&Path, Difference) -> Result<(), E>,
 ) -> Result<(), Ended<E>> {
     let root = OwnedFd::from(fs::File::open(upper)?);
-    let mut walk = Walk { lower, ignored, untold: Vec::new(), free: NAMES, tell };
+    let mut walk = Walk { lower, ignored, unreported: Vec::new(), free: NAMES, tell };
     walk.directory(&root, Path::new(""), Above::default(), 0)
 }
 
@@ -121,7 +121,7 @@ struct Walk<'a, E> {
     lower: &'a [PathBuf],
     ignored: Ignored<'a>,
     /// Ancestor directories that are only reported once something in them is.
-    untold: Vec<(PathBuf, Difference)>,
+    unreported: Vec<(PathBuf, Difference)>,
     /// The remaining budget of names in memory.
     free: usize,
     tell: &'a mut dyn FnMut(&Path, Difference) -> Result<(), E>,
@@ -138,16 +138,16 @@ struct Above {
 
 impl<E> Walk<'_, E> {
     fn tell(&mut self, path: &Path, difference: Difference) -> Result<(), Ended<E>> {
-        for (above, difference) in self.untold.drain(..) {
-            (self.tell)(&Path::new("/").join(above), difference).map_err(Ended::Told)?;
+        for (above, difference) in self.unreported.drain(..) {
+            (self.tell)(&Path::new("/").join(above), difference).map_err(Ended::Callback)?;
         }
-        (self.tell)(&Path::new("/").join(path), difference).map_err(Ended::Told)
+        (self.tell)(&Path::new("/").join(path), difference).map_err(Ended::Callback)
     }
 
     fn directory(&mut self, directory: &OwnedFd, path: &Path, is: Above, depth: usize) -> Result<(), Ended<E>> {
-        if depth > DEEPEST {
+        if depth > MAX_DEPTH {
             return Err(Ended::Read(io::Error::other(format!(
-                "the directories in {} are nested more than {DEEPEST} deep",
+                "the directories in {} are nested more than {MAX_DEPTH} deep",
                 path.display()
             ))));
         }
@@ -160,12 +160,12 @@ impl<E> Walk<'_, E> {
         }
         // Use half of the remaining budget, leaving the rest for subdirectories.
         let free = self.free;
-        let most = (free / 2).max(FEWEST_NAMES);
+        let max = (free / 2).max(MIN_NAMES);
         let mut last = None;
         loop {
-            let names = next_names(&all, last.as_deref(), most)?;
+            let names = next_names(&all, last.as_deref(), max)?;
             self.free = free.saturating_sub(names.len());
-            let is_end = names.len() < most;
+            let is_end = names.len() < max;
             for name in &names {
                 let one = path.join(name);
                 match present(fs::symlink_metadata(own.join(name)))? {
@@ -223,7 +223,7 @@ impl<E> Walk<'_, E> {
         if counts {
             self.tell(path, difference)?;
         } else {
-            self.untold.push((path.to_owned(), difference));
+            self.unreported.push((path.to_owned(), difference));
         }
         let is = Above {
             // Opacity is inherited by subdirectories.
@@ -231,8 +231,8 @@ impl<E> Walk<'_, E> {
             replaces: before.as_ref().is_some_and(Metadata::is_dir),
         };
         self.directory(&directory, path, is, depth + 1)?;
-        if self.untold.last().is_some_and(|(untold, _)| untold == path) {
-            self.untold.pop();
+        if self.unreported.last().is_some_and(|(unreported, _)| unreported == path) {
+            self.unreported.pop();
         }
         Ok(())
     }
@@ -268,19 +268,19 @@ impl<E> Walk<'_, E> {
 }
 
 /// The first `most` names after `last` in the union of the directories, sorted. Missing directories are skipped.
-fn next_names(directories: &[PathBuf], last: Option<&OsStr>, most: usize) -> io::Result<BTreeSet<OsString>> {
+fn next_names(directories: &[PathBuf], last: Option<&OsStr>, max: usize) -> io::Result<BTreeSet<OsString>> {
     let mut names = BTreeSet::new();
     for directory in directories {
         let Some(entries) = present(fs::read_dir(directory))? else { continue };
         for entry in entries {
             let name = entry?.file_name();
             let is_passed = last.is_some_and(|last| name.as_os_str() <= last);
-            let is_late = names.len() >= most && names.last().is_some_and(|greatest| name >= *greatest);
+            let is_late = names.len() >= max && names.last().is_some_and(|greatest| name >= *greatest);
             if is_passed || is_late {
                 continue;
             }
             names.insert(name);
-            if names.len() > most {
+            if names.len() > max {
                 names.pop_last();
             }
         }
@@ -332,7 +332,7 @@ mod tests {
             }
         }
         let all = [one, place.path().join("none"), two];
-        let next = |last: Option<&str>, most| next_names(&all, last.map(OsStr::new), most).unwrap();
+        let next = |last: Option<&str>, max| next_names(&all, last.map(OsStr::new), max).unwrap();
         assert_eq!(next(None, 3), ["a", "b", "c"].map(OsString::from).into());
         assert_eq!(next(Some("c"), 3), ["d", "e", "f"].map(OsString::from).into());
         assert_eq!(next(Some("f"), 3), ["g"].map(OsString::from).into());
@@ -361,21 +361,22 @@ mod tests {
                 fs::File::open(place.join(directory)).unwrap().set_times(times).unwrap();
             }
         }
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         let mut tell = |path: &Path, difference| {
-            told.push((path.to_str().unwrap().to_owned(), difference));
+            reported.push((path.to_str().unwrap().to_owned(), difference));
             Ok::<_, io::Error>(())
         };
         differences(&upper, std::slice::from_ref(&lower), Ignored::default(), &mut tell).unwrap();
-        assert_eq!(told.len(), 1 + count + 4);
-        assert!(told.is_sorted_by(|one, other| Path::new(&one.0) < Path::new(&other.0)));
-        assert_eq!(told[0], ("/many".to_owned(), Difference::Added));
-        let rest: Vec<_> = told[count + 1..].iter().map(|(path, difference)| (path.as_str(), *difference)).collect();
+        assert_eq!(reported.len(), 1 + count + 4);
+        assert!(reported.is_sorted_by(|one, other| Path::new(&one.0) < Path::new(&other.0)));
+        assert_eq!(reported[0], ("/many".to_owned(), Difference::Added));
+        let rest: Vec<_> =
+            reported[count + 1..].iter().map(|(path, difference)| (path.as_str(), *difference)).collect();
         let changed = ["/same", "/same/deep", "/same/deep/er"].map(|path| (path, Difference::Changed));
         assert_eq!(rest[..3], changed);
         assert_eq!(rest[3], ("/same/deep/er/new", Difference::Added));
 
         let mut tell = |_: &Path, _| Err(io::Error::other("enough"));
-        assert!(matches!(differences(&upper, &[lower], Ignored::default(), &mut tell), Err(Ended::Told(_))));
+        assert!(matches!(differences(&upper, &[lower], Ignored::default(), &mut tell), Err(Ended::Callback(_))));
     }
 }

@@ -22,11 +22,11 @@ use crate::container::{
 use stack_faults::crash_point;
 
 /// How long an exec's exit status is retained.
-const KEPT: Duration = Duration::from_secs(300);
+const RETENTION: Duration = Duration::from_secs(300);
 const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a starting engine waits for a helper to respond.
-const HELPER_ANSWERS: Duration = Duration::from_secs(5);
+const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The in-memory state of one exec.
 pub(super) struct ExecSlot {
@@ -59,7 +59,7 @@ impl ExecSlot {
     /// Whether the exec has expired. One that never started expires with its container.
     fn is_forgotten(&self, has_container: bool) -> bool {
         match *locked(&self.ended_at) {
-            Some(at) => at.elapsed() > KEPT,
+            Some(at) => at.elapsed() > RETENTION,
             None => !has_container,
         }
     }
@@ -164,7 +164,7 @@ impl Execs<'_> {
     pub async fn start(
         self,
         id: &ExecId,
-        wanted: Option<Attach>,
+        requested: Option<Attach>,
         size: Option<TerminalSize>,
     ) -> Result<Option<Attachment>, ExecError> {
         let exec = self.exec_slot(id)?;
@@ -181,7 +181,7 @@ impl Execs<'_> {
         }
         // Use a separate task, so that a cancelled caller does not leave a start half done.
         let (engine, slot) = (self.engine.clone(), Arc::clone(&exec));
-        let started = tokio::spawn(async move { engine.execs().start_now(&slot, wanted, size).await }).await;
+        let started = tokio::spawn(async move { engine.execs().start_now(&slot, requested, size).await }).await;
         let container = exec.container.clone();
         let result = started.unwrap_or_else(|error| {
             Err(ExecError::Shim { id: container, what: "start the command", source: io::Error::other(error) })
@@ -202,7 +202,7 @@ impl Execs<'_> {
     async fn start_now(
         self,
         exec: &Arc<ExecSlot>,
-        wanted: Option<Attach>,
+        requested: Option<Attach>,
         size: Option<TerminalSize>,
     ) -> Result<Option<Attachment>, ExecError> {
         let container = &exec.container;
@@ -232,9 +232,9 @@ impl Execs<'_> {
             spawn_shim(&self.engine.inner.launcher.program, "exec", &directory).map_err(failed("start the helper"))?;
         let mut conversation = Shim::connect(&directory).await.map_err(failed("reach the helper"))?;
         crash_point!("exec.spawned");
-        let attachment = match wanted {
-            Some(wanted) => {
-                let attached = attach(&directory, Request::AttachPatiently(wanted)).await;
+        let attachment = match requested {
+            Some(requested) => {
+                let attached = attach(&directory, Request::AttachPatiently(requested)).await;
                 Some(attached.map_err(failed("reach the helper"))?)
             }
             None => None,
@@ -264,20 +264,20 @@ impl Execs<'_> {
     fn supervise_exec(self, exec: Arc<ExecSlot>, mut shim: Shim, child: Option<Child>) {
         let engine = self.engine.clone();
         tokio::spawn(async move {
-            let told = match shim.ask(&Request::Wait).await {
+            let reported = match shim.ask(&Request::Wait).await {
                 Ok(Some(Response::State(State::Exited(record)))) => Some(record),
                 // The helper exited without responding, but may have written an exit record.
                 _ => exec::ended(&engine.execs().exec_directory(&exec)),
             };
-            engine.execs().exec_ended(&exec, told);
+            engine.execs().exec_ended(&exec, reported);
             if let Some(child) = child {
                 reap(child);
             }
         });
     }
 
-    fn exec_ended(self, exec: &ExecSlot, told: Option<ExitRecord>) {
-        let code = told.map(|record| record.code);
+    fn exec_ended(self, exec: &ExecSlot, reported: Option<ExitRecord>) {
+        let code = reported.map(|record| record.code);
         exec.end(code);
         self.engine.emitter().emit(&exec.container, EventKind::ExecEnded { exec: exec.id.clone(), code });
     }
@@ -293,7 +293,7 @@ impl Execs<'_> {
             }
             let directory = self.exec_directory(&exec);
             match Shim::connect(&directory).await {
-                Ok(mut shim) => match timeout(HELPER_ANSWERS, shim.ask(&Request::Describe)).await {
+                Ok(mut shim) => match timeout(HELPER_TIMEOUT, shim.ask(&Request::Describe)).await {
                     Ok(Ok(Some(Response::State(State::Running { pid, .. })))) => {
                         exec.state.send_replace(ExecState::Running { pid });
                         self.supervise_exec(exec, shim, None);
@@ -414,7 +414,7 @@ mod tests {
         assert!(exec.is_forgotten(false));
         exec.end(Some(3));
         assert!(!exec.is_forgotten(false), "whoever started it still asks how it ended");
-        *exec.ended_at.lock().unwrap() = Instant::now().checked_sub(KEPT + Duration::from_secs(1));
+        *exec.ended_at.lock().unwrap() = Instant::now().checked_sub(RETENTION + Duration::from_secs(1));
         assert!(exec.is_forgotten(true));
     }
 }

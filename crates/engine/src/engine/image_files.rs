@@ -95,7 +95,7 @@ impl ImageFiles {
         let found = images.get(image.as_str())?;
         let lower = found.lower_directories();
         images.mount_layers(lower.iter().chain(&found.root_template))?;
-        let root = apart(|| mount(directory.path(), found.root_template.as_deref(), &lower));
+        let root = in_private_mounts(|| mount(directory.path(), found.root_template.as_deref(), &lower));
         let root = root.map_err(|source| ImageFilesError::Mount { image: image.clone(), source })?;
         crash_point!("image.files");
         let [upper, work] = ["upper", "work"].map(|name| directory.path().join(name));
@@ -116,7 +116,7 @@ impl ImageFiles {
 }
 
 /// Runs `work` in a private mount namespace, since older kernels need a temporary mountpoint.
-fn apart(work: impl FnOnce() -> io::Result<OwnedFd> + Send) -> io::Result<OwnedFd> {
+fn in_private_mounts(work: impl FnOnce() -> io::Result<OwnedFd> + Send) -> io::Result<OwnedFd> {
     let work = || {
         unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS)?;
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use super::Networking;
 use super::locked;
 use crate::container::{
-    ContainerConfig, ContainerId, ContainerState, NetworkMode, RecordError, Shim, as_set, guest_names, name_client,
+    ContainerConfig, ContainerId, ContainerState, NetworkMode, RecordError, Shim, effective_endpoint, name_client,
+    overlay_names,
 };
 use stack_faults::crash_point;
 use stack_network::dns::ServeError;
-use stack_network::{AttachError, Failures, GrantError, NetworkEndpoint, OverlayAccess, USUAL_NETWORK};
+use stack_network::{AttachError, DEFAULT_NETWORK, Failures, GrantError, NetworkEndpoint, OverlayAccess};
 
 /// An error connecting or disconnecting a container.
 #[derive(Debug, thiserror::Error)]
@@ -106,7 +107,7 @@ impl Networking<'_> {
             let joined = self.join(&record, &netns, &endpoint).await;
             if let Err(error) = joined {
                 if endpoint.between_hosts {
-                    if let Err(left) = self.engine.inner.launcher.leave_between(id, &endpoint.name).await {
+                    if let Err(left) = self.engine.inner.launcher.leave_overlay(id, &endpoint.name).await {
                         tracing::warn!(container = %id, %left, "could not clean up after a failed connect");
                     }
                 } else if let Err(left) =
@@ -133,12 +134,12 @@ impl Networking<'_> {
         let id = &record.id;
         let launcher = &self.engine.inner.launcher;
         let addresses: Vec<IpAddr> = if endpoint.between_hosts {
-            launcher.join_between(record, netns, endpoint).await?
+            launcher.join_overlay(record, netns, endpoint).await?
         } else {
             launcher
                 .networking
                 .networks
-                .connect(id.as_str(), netns, &as_set(&record.config, endpoint))
+                .connect(id.as_str(), netns, &effective_endpoint(&record.config, endpoint))
                 .await?
                 .addresses()
                 .collect()
@@ -184,7 +185,7 @@ impl Networking<'_> {
             (NetworkMode::Networks, _) => {}
             (NetworkMode::Host | NetworkMode::None | NetworkMode::Container(_), _) => return Err(not_connected()),
         }
-        let between = record.config.networks.iter().any(|endpoint| endpoint.name == network && endpoint.between_hosts);
+        let overlay = record.config.networks.iter().any(|endpoint| endpoint.name == network && endpoint.between_hosts);
         let count = record.config.networks.len();
         record.config.networks.retain(|endpoint| endpoint.name != network);
         if record.config.networks.len() == count {
@@ -197,8 +198,8 @@ impl Networking<'_> {
         let launcher = &self.engine.inner.launcher;
         let attached = launcher.networking.networks.attachment(id.as_str()).unwrap_or_default();
         let gone = attached.endpoints.iter().find(|endpoint| endpoint.network == network).cloned();
-        let gone: Option<Vec<IpAddr>> = if between {
-            Some(launcher.leave_between(id, network).await?)
+        let gone: Option<Vec<IpAddr>> = if overlay {
+            Some(launcher.leave_overlay(id, network).await?)
         } else {
             launcher.networking.networks.disconnect(id.as_str(), Some(&netns), network).await?;
             gone.map(|endpoint| endpoint.addresses().collect())
@@ -207,7 +208,7 @@ impl Networking<'_> {
         // A container that left its last network with DNS keeps its server, which then has no local names.
         launcher.networking.names.update(id.as_str(), name_client(&record.config).unwrap_or_default());
         let Some(gone) = gone else { return Ok(()) };
-        self.engine.emitter().network(network, between, id, false);
+        self.engine.emitter().network(network, overlay, id, false);
         launcher.forget_addresses(id, &gone).map_err(|source| ConnectError::System {
             id: id.clone(),
             what: "write its network files",
@@ -229,9 +230,9 @@ impl Networking<'_> {
         let renamed = networks.rename(id, config.name.as_deref().unwrap_or(id));
         failures.extend(renamed.err().map(|error| stack_faults::full_text(&error)));
         let between_alone = config.networks.iter().all(|endpoint| endpoint.between_hosts);
-        let wanted = |name: &str| {
+        let requested = |name: &str| {
             // The default network publishes the ports of a container that is only on overlay networks.
-            config.networks.iter().any(|endpoint| endpoint.name == name) || (between_alone && name == USUAL_NETWORK)
+            config.networks.iter().any(|endpoint| endpoint.name == name) || (between_alone && name == DEFAULT_NETWORK)
         };
         let mut gone = match networks.without_links(id, &netns) {
             Ok(names) => names,
@@ -241,7 +242,7 @@ impl Networking<'_> {
             }
         };
         let attached = networks.attachment(id).unwrap_or_default().endpoints;
-        gone.extend(attached.into_iter().map(|endpoint| endpoint.network).filter(|name| !wanted(name)));
+        gone.extend(attached.into_iter().map(|endpoint| endpoint.network).filter(|name| !requested(name)));
         for name in gone {
             failures.extend(networks.disconnect(id, Some(&netns), &name).await.err().map(|error| error.to_string()));
         }
@@ -255,14 +256,14 @@ impl Networking<'_> {
                 failures.push(stack_faults::full_text(&error));
             }
         }
-        let routed = networks.settle_route(id, &netns).await;
+        let routed = networks.restore_default_route(id, &netns).await;
         failures.extend(routed.err().map(|error| stack_faults::full_text(&error)));
         failures
     }
 
     /// Enables overlay networks for containers, once this host has joined a cluster.
-    pub fn apply_overlay(self, between: Arc<dyn OverlayAccess>) {
-        *locked(&self.engine.inner.launcher.networking.access) = Some(between);
+    pub fn apply_overlay(self, overlay: Arc<dyn OverlayAccess>) {
+        *locked(&self.engine.inner.launcher.networking.access) = Some(overlay);
     }
 
     /// Called when this host leaves its cluster: drops its overlay networks and image peers.
@@ -285,7 +286,7 @@ impl Networking<'_> {
             });
             let endpoints: Vec<NetworkEndpoint> = endpoints.collect();
             if !endpoints.is_empty() {
-                guests.push((record.id.to_string(), guest_names(&record), endpoints));
+                guests.push((record.id.to_string(), overlay_names(&record), endpoints));
             }
         }
         guests
@@ -296,10 +297,10 @@ impl Networking<'_> {
         let attached = self.engine.networks().attachment(id.as_str()).unwrap_or_default().between;
         let is_on = |endpoint: &&NetworkEndpoint| attached.iter().any(|found| found.network == endpoint.name);
         let endpoints: Vec<NetworkEndpoint> = record.config.networks.iter().filter(is_on).cloned().collect();
-        if let Some(between) = self.engine.inner.launcher.networking.access()
+        if let Some(overlay) = self.engine.inner.launcher.networking.access()
             && !endpoints.is_empty()
         {
-            between.rename(id.as_str(), &guest_names(record), &endpoints);
+            overlay.rename(id.as_str(), &overlay_names(record), &endpoints);
         }
     }
 

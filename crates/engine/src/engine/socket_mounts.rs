@@ -41,8 +41,8 @@ impl Engine {
 fn renew(pid: i32, socket: &Path, mount: &ContainerMount, mapped: bool) -> io::Result<()> {
     let root = File::open(format!("/proc/{pid}/root"))?;
     let target = || root_path::open(root.as_fd(), &mount.target, libc::O_PATH, Links::Follow);
-    let former = target()?;
-    let status = fstat(&former)?;
+    let previous = target()?;
+    let status = fstat(&previous)?;
     if status.st_mode & libc::S_IFMT != libc::S_IFSOCK || status.st_nlink > 0 {
         return Ok(());
     }
@@ -59,6 +59,6 @@ fn renew(pid: i32, socket: &Path, mount: &ContainerMount, mapped: bool) -> io::R
     // Nothing can be mounted on a deleted file. Address it by descriptor, so that the container cannot redirect the
     // path.
     fchdir(&descriptors)?;
-    umount2(former.as_raw_fd().to_string().as_str(), MntFlags::MNT_DETACH)?;
+    umount2(previous.as_raw_fd().to_string().as_str(), MntFlags::MNT_DETACH)?;
     move_mount(tree.as_fd(), target()?.as_fd())
 }

@@ -17,13 +17,17 @@ impl Streams<'_> {
     ///
     /// # Errors
     /// Fails if the container does not exist or its shim is unreachable.
-    pub async fn attach(self, id: &ContainerId, wanted: Attach) -> Result<Attachment, AttachError> {
-        self.attach_by(id, Request::Attach(wanted)).await
+    pub async fn attach(self, id: &ContainerId, requested: Attach) -> Result<Attachment, AttachError> {
+        self.attach_by(id, Request::Attach(requested)).await
     }
 
     /// Like [`Self::attach`], for a container's dedicated client: the container waits for it, however slowly it reads.
-    pub async fn attach_with_backpressure(self, id: &ContainerId, wanted: Attach) -> Result<Attachment, AttachError> {
-        self.attach_by(id, Request::AttachPatiently(wanted)).await
+    pub async fn attach_with_backpressure(
+        self,
+        id: &ContainerId,
+        requested: Attach,
+    ) -> Result<Attachment, AttachError> {
+        self.attach_by(id, Request::AttachPatiently(requested)).await
     }
 
     async fn attach_by(self, id: &ContainerId, request: Request) -> Result<Attachment, AttachError> {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use stack_shim::protocol::Request;
 
 use super::Supervisor;
-use super::telling::subject_of;
-use super::verdict::VerdictFile;
+use super::events::subject_of;
+use super::health_store::HealthFile;
 use super::{RemoveOptions, Slot, locked, now, report};
 use crate::cgroup;
 use crate::container::{
@@ -29,7 +29,7 @@ impl Supervisor<'_> {
         let record = slot.record();
         let running_for = Duration::from_millis(now().saturating_sub(started / 1_000_000));
         // The previous engine's health status for the same start stays valid until the next probe.
-        let verdict = VerdictFile {
+        let verdict = HealthFile {
             path: self.engine.inner.launcher.run_directory(&record.id).join("health.json"),
             start: record.starts,
         };
@@ -86,7 +86,7 @@ impl Supervisor<'_> {
             // The shim died without a record, so kill the container rather than leave it unsupervised.
             cgroup::kill_all(&record.cgroups);
         }
-        let status = exit.map_or_else(|| Record::unknown_end(now()), |exit| crate::container::exit_status(&exit));
+        let status = exit.map_or_else(|| Record::unknown_exit(now()), |exit| crate::container::exit_status(&exit));
         self.engine.inner.metrics.exits.inc();
         if status.oom {
             self.engine.inner.metrics.out_of_memory.inc();
@@ -138,7 +138,7 @@ impl Supervisor<'_> {
             self.engine.volumes().note_use(&volume.name);
         }
         let subject = subject_of(&record);
-        slot.set_and_tell(ContainerState::Exited(status.clone()), || {
+        slot.set_and_emit(ContainerState::Exited(status.clone()), || {
             self.engine.emitter().emit_for(&id, EventKind::Exited(status), subject);
         });
         if let Err(error) = self.engine.save(&record).await {

@@ -7,7 +7,7 @@ use stack_shim::launch::{Joined, Peer, Users};
 use super::Isolation;
 use crate::container::{
     ContainerConfig, ContainerId, NamespaceMode, NetworkMode, Record, SpecError, UserNamespaceMode, UserNamespaces,
-    UsersError, check_users, is_user_namespace_wanted, joins_others,
+    UsersError, check_users, is_user_namespace_requested, joins_others,
 };
 
 impl<'a> Isolation<'a> {
@@ -20,14 +20,14 @@ impl<'a> Isolation<'a> {
     /// Why this host does not support user namespaces, if it does not.
     #[must_use]
     pub fn user_namespaces_error(self) -> Option<&'a str> {
-        self.engine.inner.launcher.confining.users_refusal.as_deref()
+        self.engine.inner.launcher.confining.users_error.as_deref()
     }
 
     /// Rejects settings that are incompatible with a container's user namespace. For a container that joins others,
     /// that is only known at start.
     pub(super) fn check_users(self, config: &ContainerConfig) -> Result<(), SpecError> {
         let is_open = joins_others(config) && config.user_namespace != UserNamespaceMode::Private;
-        if is_open || !is_user_namespace_wanted(config, self.user_namespaces()) {
+        if is_open || !is_user_namespace_requested(config, self.user_namespaces()) {
             return Ok(());
         }
         check_users(config)
@@ -38,7 +38,7 @@ impl<'a> Isolation<'a> {
         let config = &record.config;
         let mut others = self.others(config, joined).into_iter();
         let users = match others.next() {
-            None if is_user_namespace_wanted(config, self.user_namespaces()) => {
+            None if is_user_namespace_requested(config, self.user_namespaces()) => {
                 Some(Users { ids: self.user_namespaces().ids, shared: None, layers: Vec::new() })
             }
             None => None,
@@ -54,7 +54,7 @@ impl<'a> Isolation<'a> {
                 }
             }
         };
-        match &self.engine.inner.launcher.confining.users_refusal {
+        match &self.engine.inner.launcher.confining.users_error {
             Some(reason) if users.is_some() => Err(UsersError::Unsupported { reason: reason.clone() }),
             Some(_) | None => Ok(users),
         }

@@ -13,14 +13,14 @@ use tokio_util::sync::CancellationToken;
 use super::Engine;
 use super::VolumeData;
 use crate::container::{ContainerId, ContainerState, volumes};
-use crate::copying::{ArchiveStream, PieceWriter, outgoing};
-use crate::volume::{AloneClaim, Origin, ReadClaim, VolumeDataError, VolumeError, write_archive};
+use crate::copying::{ArchiveStream, ChunkWriter, outgoing};
+use crate::volume::{ExclusiveClaim, Origin, ReadClaim, VolumeDataError, VolumeError, write_archive};
 use stack_images::compression::compressor;
 use stack_images::pack::{PackError, Reading};
 use stack_images::stream::{channel, pump};
 
 /// How long a stalled client may keep containers paused.
-const STALLED: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The consistency guarantee while a volume is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub enum Form {
 
 /// A writer that counts bytes.
 struct Counted {
-    writer: PieceWriter,
+    writer: ChunkWriter,
     bytes: Arc<AtomicU64>,
 }
 
@@ -63,7 +63,7 @@ impl Write for Counted {
 async fn watch(bytes: Arc<AtomicU64>, cancelled: CancellationToken) {
     let mut before = None;
     loop {
-        tokio::time::sleep(STALLED).await;
+        tokio::time::sleep(STALL_TIMEOUT).await;
         let now = bytes.load(Ordering::Relaxed);
         if before == Some(now) {
             tracing::warn!("a client stopped reading an archive; aborting it and resuming the paused containers");
@@ -145,7 +145,7 @@ impl VolumeData<'_> {
     ///
     /// # Errors
     /// Fails if one is running, or the data is being read or replaced.
-    pub fn lock_volume(self, name: &str) -> Result<AloneClaim, VolumeDataError> {
+    pub fn lock_volume(self, name: &str) -> Result<ExclusiveClaim, VolumeDataError> {
         let claim = self.engine.volumes().claim_alone(name).ok_or_else(|| busy(name))?;
         self.check_stopped(name).map(|()| claim)
     }

@@ -35,7 +35,7 @@ pub struct TlsFiles {
     /// The client certificate and its key.
     pub identity: Option<(PathBuf, PathBuf)>,
     /// Skip server verification.
-    pub trusts_anybody: bool,
+    pub skip_verify: bool,
 }
 
 impl Endpoint {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-pub use stack_shim::log_record::{LONGEST_OUTPUT, Stream as Source};
+pub use stack_shim::log_record::{MAX_OUTPUT, Stream as Source};
 use tokio::sync::{mpsc, watch};
 
 pub use self::options::DRIVERS;
@@ -24,7 +24,7 @@ use self::reader::{Reader, numbers, tail};
 pub use self::stream::{Batch, LogStream};
 
 /// The poll interval for a followed log. The shim appends lines without notifying readers.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Selects part of a log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -186,7 +186,7 @@ pub(crate) fn read(
                 return;
             }
             tokio::select! {
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
                 changed = running.changed() => if changed.is_err() { return },
                 () = sender.closed() => return,
             }

@@ -52,7 +52,7 @@ pub struct Remote {
     pub endpoint: Endpoint,
     pub format: Format,
     /// Fail a manual start if the server is unreachable.
-    pub must_answer: bool,
+    pub must_respond: bool,
     /// The initial retry delay.
     pub retry_wait: Duration,
     /// Output is dropped after this many retries. `None`: retry forever.
@@ -116,7 +116,7 @@ pub enum GelfCompression {
 type Options = BTreeMap<String, String>;
 
 const ATTRIBUTES: [&str; 5] = ["env", "env-regex", "labels", "labels-regex", "tag"];
-const EVERYBODYS: [&str; 2] = ["mode", "max-buffer-size"];
+const COMMON_OPTIONS: [&str; 2] = ["mode", "max-buffer-size"];
 const CACHE: [&str; 4] = ["cache-disabled", "cache-max-size", "cache-max-file", "cache-compress"];
 const SYSLOG: [&str; 7] = [
     "syslog-address",
@@ -161,7 +161,7 @@ fn unknown(driver: &str, key: &str) -> String {
 
 fn known(driver: &str, key: &str) -> bool {
     let sent = |own: &[&str]| own.contains(&key) || ATTRIBUTES.contains(&key) || CACHE.contains(&key);
-    EVERYBODYS.contains(&key)
+    COMMON_OPTIONS.contains(&key)
         || match driver {
             "json-file" => ["max-size", "max-file", "compress"].contains(&key) || ATTRIBUTES.contains(&key),
             "local" => ["max-size", "max-file", "compress"].contains(&key),
@@ -296,11 +296,11 @@ fn local_files(options: &Options, prefix: &str) -> Result<Files, String> {
     Ok(Files { max_bytes, max_files, compress, buffer_bytes: None })
 }
 
-fn remote(endpoint: Endpoint, format: Format, must_answer: bool) -> Remote {
+fn remote(endpoint: Endpoint, format: Format, must_respond: bool) -> Remote {
     Remote {
         endpoint,
         format,
-        must_answer,
+        must_respond,
         retry_wait: Duration::from_millis(500),
         max_retries: None,
         chunk: 64 * 1024,
@@ -348,8 +348,8 @@ fn syslog(options: &Options) -> Result<Remote, String> {
         Some("rfc5424micro") => SyslogLayout::Rfc5424Micro,
         Some(_) => return Err("Invalid syslog format".to_owned()),
     };
-    let must_answer = !matches!(endpoint, Endpoint::Udp(_));
-    Ok(remote(endpoint, Format::Syslog { facility, layout }, must_answer))
+    let must_respond = !matches!(endpoint, Endpoint::Udp(_));
+    Ok(remote(endpoint, Format::Syslog { facility, layout }, must_respond))
 }
 
 const FACILITIES: [(&str, u8); 20] = [
@@ -389,12 +389,12 @@ fn syslog_tls(options: &Options) -> Result<TlsFiles, String> {
         (None, None) => None,
         _ => return Err("log opts 'syslog-tls-cert' and 'syslog-tls-key' must be set together".to_owned()),
     };
-    let trusts_anybody = match options.get("syslog-tls-skip-verify").map(String::as_str) {
+    let skip_verify = match options.get("syslog-tls-skip-verify").map(String::as_str) {
         None => false,
         Some("") => true,
         Some(value) => values::boolean(value).map_err(|why| format!("log opt 'syslog-tls-skip-verify': {why}"))?,
     };
-    Ok(TlsFiles { authorities: file("syslog-tls-ca-cert")?, identity, trusts_anybody })
+    Ok(TlsFiles { authorities: file("syslog-tls-ca-cert")?, identity, skip_verify })
 }
 
 fn journald() -> Remote {

@@ -138,13 +138,13 @@ fn remote_drivers_get_their_endpoint_and_format() {
     );
     let Endpoint::Tls(address, files) = &tls.endpoint else { panic!("{:?}", tls.endpoint) };
     assert_eq!(address.to_string(), "log.example:514");
-    assert!(files.trusts_anybody && files.identity.is_some() && files.authorities.is_none());
+    assert!(files.skip_verify && files.identity.is_some() && files.authorities.is_none());
     assert_eq!(tls.format, Format::Syslog { facility: 23, layout: SyslogLayout::Rfc5424Micro });
-    assert!(tls.must_answer);
-    assert!(!sent("syslog", &[("syslog-address", "udp://h:1")]).must_answer);
+    assert!(tls.must_respond);
+    assert!(!sent("syslog", &[("syslog-address", "udp://h:1")]).must_respond);
     let fluentd = sent("fluentd", &[]);
     assert_eq!(fluentd.endpoint.to_string(), "tcp://127.0.0.1:24224");
-    assert!(fluentd.must_answer && fluentd.max_retries.is_none());
+    assert!(fluentd.must_respond && fluentd.max_retries.is_none());
     let fluentd = sent(
         "fluentd",
         &[
@@ -161,12 +161,12 @@ fn remote_drivers_get_their_endpoint_and_format() {
     );
     assert_eq!(fluentd.endpoint.to_string(), "tcp://host:24224");
     assert_eq!(fluentd.format, Format::Fluentd { sub_second: true, acknowledged: true });
-    assert_eq!((fluentd.must_answer, fluentd.max_retries, fluentd.chunk), (false, Some(4), 128 * 1024));
+    assert_eq!((fluentd.must_respond, fluentd.max_retries, fluentd.chunk), (false, Some(4), 128 * 1024));
     assert_eq!((fluentd.retry_wait, fluentd.timeout), (Duration::from_millis(200), Duration::from_secs(5)));
     assert_eq!(fluentd.reconnect_after, Some(Duration::from_secs(1)));
     let gelf = sent("gelf", &[("gelf-address", "udp://host:12201"), ("gelf-compression-level", "-1")]);
     assert_eq!(gelf.format, Format::Gelf { compression: GelfCompression::Gzip, level: 6 });
     let gelf = sent("gelf", &[("gelf-address", "tcp://host:12201"), ("gelf-tcp-reconnect-delay", "3")]);
-    assert_eq!((gelf.retry_wait, gelf.must_answer), (Duration::from_secs(3), true));
+    assert_eq!((gelf.retry_wait, gelf.must_respond), (Duration::from_secs(3), true));
     assert_eq!(sent("journald", &[]).endpoint.to_string(), "unixgram:///run/systemd/journal/socket");
 }

@@ -63,15 +63,15 @@ impl Content {
         Ok(None)
     }
 
-    fn read(&mut self, most: u64, to: &mut Vec<u8>) -> io::Result<usize> {
+    fn read(&mut self, max: u64, to: &mut Vec<u8>) -> io::Result<usize> {
         match self {
             Self::Plain(file) => {
                 // Reserve the space up front, to avoid repeated reallocation.
-                let left = file.metadata()?.len().saturating_sub(file.stream_position()?).min(most);
+                let left = file.metadata()?.len().saturating_sub(file.stream_position()?).min(max);
                 to.reserve(usize::try_from(left).unwrap_or(0));
-                file.take(most).read_to_end(to)
+                file.take(max).read_to_end(to)
             }
-            Self::Compressed(content) => content.take(most).read_to_end(to),
+            Self::Compressed(content) => content.take(max).read_to_end(to),
         }
     }
 }
@@ -270,7 +270,7 @@ pub(super) fn tail(directory: &Path, count: usize) -> Result<(VecDeque<LogRecord
     let mut found: VecDeque<LogRecord> = VecDeque::new();
     let mut reader = Reader::at(directory, newest, 0);
     for &number in all.iter().rev() {
-        let wanted = count - found.len();
+        let requested = count - found.len();
         let (mut records, mut file) = (VecDeque::new(), Reader::at(directory, number, 0));
         loop {
             match file.read_file(&mut records) {
@@ -283,7 +283,7 @@ pub(super) fn tail(directory: &Path, count: usize) -> Result<(VecDeque<LogRecord
                 Err(error) => return Err(error),
             }
             // Keep only as many records as are needed.
-            records.drain(..records.len().saturating_sub(wanted));
+            records.drain(..records.len().saturating_sub(requested));
         }
         if number == newest {
             reader = file;

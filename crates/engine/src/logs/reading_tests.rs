@@ -7,7 +7,7 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use proptest::prelude::*;
-use stack_shim::log_record::{LONGEST_OUTPUT, Record, compressed_name, encode, file_name};
+use stack_shim::log_record::{MAX_OUTPUT, Record, compressed_name, encode, file_name};
 use tokio_stream::StreamExt;
 
 use super::*;
@@ -191,7 +191,7 @@ async fn corrupt_compressed_file_yields_its_intact_records() {
 fn outputs() -> impl Strategy<Value = Vec<(bool, u64, Vec<u8>)>> {
     let text = prop_oneof![
         proptest::collection::vec(any::<u8>(), 0..40),
-        (0..3 * LONGEST_OUTPUT).prop_map(|length| vec![b'x'; length]),
+        (0..3 * MAX_OUTPUT).prop_map(|length| vec![b'x'; length]),
     ];
     proptest::collection::vec((any::<bool>(), 0u64..4, text), 0..30)
 }
@@ -215,7 +215,7 @@ proptest! {
             let source = if error { Source::Stderr } else { Source::Stdout };
             let mut rest = &output[..];
             while !rest.is_empty() {
-                let window = &rest[..rest.len().min(LONGEST_OUTPUT)];
+                let window = &rest[..rest.len().min(MAX_OUTPUT)];
                 let length = window.iter().position(|&byte| byte == b'\n').map_or(window.len(), |end| end + 1);
                 if files.last().unwrap().len() >= limit {
                     files.push(Vec::new());

@@ -160,10 +160,11 @@ impl Attributes {
             subject.environment.iter().filter_map(|entry| entry.split_once('=')).collect();
         let labels = subject.labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));
         let matching = |pattern: &Option<Regex>, key: &str| pattern.as_ref().is_some_and(|regex| regex.is_match(key));
-        let wanted_labels = labels
-            .filter(|(key, _)| self.labels.iter().any(|wanted| wanted == key) || matching(&self.labels_matching, key));
+        let wanted_labels = labels.filter(|(key, _)| {
+            self.labels.iter().any(|requested| requested == key) || matching(&self.labels_matching, key)
+        });
         let wanted_variables = variables.into_iter().filter(|(key, _)| {
-            self.variables.iter().any(|wanted| wanted == key) || matching(&self.variables_matching, key)
+            self.variables.iter().any(|requested| requested == key) || matching(&self.variables_matching, key)
         });
         // A variable overrides a label of the same name.
         wanted_labels.chain(wanted_variables).map(|(key, value)| (name(key), value.to_owned())).collect()

@@ -32,7 +32,7 @@ pub(crate) struct ReadClaim {
 
 /// An exclusive claim: no container that uses the volume can start.
 #[derive(Debug)]
-pub struct AloneClaim {
+pub struct ExclusiveClaim {
     claims: Arc<Claims>,
     volume: String,
 }
@@ -58,14 +58,14 @@ impl Claims {
     }
 
     /// Returns `None` if the volume has any other claim.
-    pub fn alone(self: &Arc<Self>, volume: &str) -> Option<AloneClaim> {
+    pub fn alone(self: &Arc<Self>, volume: &str) -> Option<ExclusiveClaim> {
         let mut all = self.all();
         let claimed = all.entry(volume.to_owned()).or_default();
         if claimed.alone || !claimed.readers.is_empty() {
             return None;
         }
         claimed.alone = true;
-        Some(AloneClaim { claims: Arc::clone(self), volume: volume.to_owned() })
+        Some(ExclusiveClaim { claims: Arc::clone(self), volume: volume.to_owned() })
     }
 
     /// Called when a container that uses the volume starts. Returns false if it must not start now.
@@ -76,7 +76,7 @@ impl Claims {
         !claimed.alone
     }
 
-    fn give_back(&self, volume: &str, change: impl FnOnce(&mut Claimed)) {
+    fn release(&self, volume: &str, change: impl FnOnce(&mut Claimed)) {
         let mut all = self.all();
         let Some(claimed) = all.get_mut(volume) else { return };
         change(claimed);
@@ -89,13 +89,13 @@ impl Claims {
 impl Drop for ReadClaim {
     fn drop(&mut self) {
         // Do not cancel: the last chunks of a complete archive may still be in flight.
-        self.claims.give_back(&self.volume, |claimed| drop(claimed.readers.remove(&self.number)));
+        self.claims.release(&self.volume, |claimed| drop(claimed.readers.remove(&self.number)));
     }
 }
 
-impl Drop for AloneClaim {
+impl Drop for ExclusiveClaim {
     fn drop(&mut self) {
-        self.claims.give_back(&self.volume, |claimed| claimed.alone = false);
+        self.claims.release(&self.volume, |claimed| claimed.alone = false);
     }
 }
 

@@ -78,7 +78,7 @@ pub enum VolumeDataError {
 }
 
 /// A volume's new data, staged next to it. Removed on drop.
-pub(crate) struct Arrival {
+pub(crate) struct StagedData {
     directory: tempfile::TempDir,
     /// The archive includes the owner and mode of the root directory.
     describes_root: bool,
@@ -194,7 +194,7 @@ impl Volumes {
     }
 
     /// Unpacks an archive next to the volumes, and returns once it is complete and synced.
-    pub(crate) fn receive(&self, name: &str, archive: impl Read + Send) -> Result<Arrival, VolumeDataError> {
+    pub(crate) fn receive(&self, name: &str, archive: impl Read + Send) -> Result<StagedData, VolumeDataError> {
         let failed = |source| VolumeDataError::Disk { action: "create a directory", name: name.to_owned(), source };
         let directory = tempfile::Builder::new().prefix(NEW).tempdir_in(&self.root).map_err(failed)?;
         let data = directory.path().join("_data");
@@ -207,7 +207,7 @@ impl Volumes {
         }
         let sync = || Ok(nix::unistd::syncfs(File::open(&data)?)?);
         sync().map_err(|source| VolumeDataError::Disk { action: "sync the data", name: name.to_owned(), source })?;
-        Ok(Arrival { directory, describes_root, source_id })
+        Ok(StagedData { directory, describes_root, source_id })
     }
 
     fn rename_durably(&self, from: &Path, to: &Path, flags: RenameFlags) -> io::Result<()> {
@@ -273,7 +273,7 @@ impl Volumes {
     pub(crate) fn replace(
         &self,
         name: &str,
-        arrival: Arrival,
+        arrival: StagedData,
         labels: &BTreeMap<String, String>,
         generation: u64,
         origin: Origin,

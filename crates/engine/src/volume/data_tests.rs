@@ -175,8 +175,8 @@ fn archive_paths_cannot_escape_the_volume() {
         attributes: BTreeMap::new(),
     };
     writer.entry(&entry).unwrap();
-    let refused = restore(&volumes, "rows", &writer.finish().unwrap()).unwrap_err();
-    assert!(matches!(refused, VolumeDataError::Unpack(_)), "{refused:?}");
+    let rejected = restore(&volumes, "rows", &writer.finish().unwrap()).unwrap_err();
+    assert!(matches!(rejected, VolumeDataError::Unpack(_)), "{rejected:?}");
     assert_eq!(fs::read(place.path().join("outside")).unwrap(), b"mine");
     assert!(volumes.list().is_empty());
 }

@@ -19,9 +19,9 @@ mod options;
 mod seal;
 mod usage;
 
-use crate::events::{Events, Happening, Teller, VolumeEvent};
-pub use claims::AloneClaim;
+use crate::events::{EventData, EventEmitter, Events, VolumeEvent};
 use claims::Claims;
+pub use claims::ExclusiveClaim;
 pub(crate) use claims::ReadClaim;
 pub use data::Origin;
 pub use data::VolumeDataError;
@@ -162,7 +162,7 @@ pub struct Volumes {
     mounts: Arc<Mounts>,
     claims: Arc<Claims>,
     tracking: Arc<Tracking>,
-    teller: Teller,
+    teller: EventEmitter,
 }
 
 /// Whether an entry in a volume's directory is part of its data.
@@ -205,7 +205,7 @@ impl Volumes {
             mounts: Arc::default(),
             claims: Arc::default(),
             tracking: Arc::default(),
-            teller: Teller::default(),
+            teller: EventEmitter::default(),
         })
     }
 
@@ -216,7 +216,7 @@ impl Volumes {
 
     fn tell(&self, name: &str, kind: VolumeEvent) {
         self.note_change(name);
-        self.teller.tell(|| Happening::Volume { name: name.to_owned(), kind });
+        self.teller.tell(|| EventData::Volume { name: name.to_owned(), kind });
     }
 
     /// Creates a volume unless it exists, and returns its data directory.
@@ -346,7 +346,7 @@ impl Volumes {
     }
 
     /// Prevents containers that use the volume from starting. `None` if its data is being read, replaced or moved.
-    pub(crate) fn claim_alone(&self, name: &str) -> Option<AloneClaim> {
+    pub(crate) fn claim_alone(&self, name: &str) -> Option<ExclusiveClaim> {
         self.claims.alone(name)
     }
 
@@ -462,7 +462,7 @@ impl Volumes {
     pub(crate) fn remove_on_purpose(&self, name: &str, users: Vec<String>) -> Result<(), VolumeError> {
         self.delete(name, users)?;
         self.note_removal(name);
-        self.teller.tell(|| Happening::Volume { name: name.to_owned(), kind: VolumeEvent::Removed });
+        self.teller.tell(|| EventData::Volume { name: name.to_owned(), kind: VolumeEvent::Removed });
         Ok(())
     }
 

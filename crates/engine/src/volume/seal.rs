@@ -83,8 +83,8 @@ impl<R: Read> Unsealing<R> {
 
     /// Verifies the seal. Call it right after reading the first block of the end marker.
     pub fn finish(self) -> Seal {
-        let Some(said) = said(&self.tail) else { return Seal::Absent };
-        if said == self.hasher.finish() { Seal::Whole } else { Seal::Broken }
+        let Some(recorded) = recorded_digest(&self.tail) else { return Seal::Absent };
+        if recorded == self.hasher.finish() { Seal::Whole } else { Seal::Broken }
     }
 }
 
@@ -100,7 +100,7 @@ impl<R: Read> Read for Unsealing<R> {
 }
 
 /// The digest in the last bytes of an archive.
-fn said(tail: &[u8]) -> Option<Digest> {
+fn recorded_digest(tail: &[u8]) -> Option<Digest> {
     let record = tail.get(BLOCK..2 * BLOCK).filter(|_| tail.len() == LENGTH)?;
     let record = record.split(|&byte| byte == b'\n').next()?;
     let (_length, comment) = std::str::from_utf8(record).ok()?.split_once(' ')?;

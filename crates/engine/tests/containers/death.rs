@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use crate::support::{Host, PATIENCE, config, open, processes_with, shell, with_host};
+use crate::support::{Host, TIMEOUT, config, open, processes_with, shell, with_host};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use stack_engine::RemoveOptions;
@@ -69,7 +69,7 @@ impl Drop for Engine {
 }
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     while !condition() {
         assert!(tokio::time::Instant::now() < deadline, "{what}");
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
@@ -134,8 +134,8 @@ fn containers_survive_a_killed_engine_and_are_adopted_by_the_next() {
         adopted.execs().start(&parsed("unstarted"), None, None).await.unwrap();
         assert_eq!(adopted.execs().wait(&parsed("unstarted")).await.unwrap(), Some(0));
         // A client that attaches now receives new output.
-        let wanted = Attach { output: true, ..Attach::default() };
-        let mut attached = adopted.streams().attach(&id("talker"), wanted).await.unwrap();
+        let expected = Attach { output: true, ..Attach::default() };
+        let mut attached = adopted.streams().attach(&id("talker"), expected).await.unwrap();
         assert!(attached.output.next().await.unwrap().unwrap().bytes.starts_with(b"number "));
         until("the passing one is removed", || adopted.inspect(&id("passing")).is_none()).await;
         assert!(adopted.inspect(&id("staying")).is_some());
@@ -165,7 +165,7 @@ fn unresponsive_shim_times_out_and_its_container_is_killed() {
         };
         kill(Pid::from_raw(silent), Signal::SIGSTOP).unwrap();
         let mut short = config(&place, &host.cgroup);
-        short.shim_patience = std::time::Duration::from_secs(3);
+        short.shim_timeout = std::time::Duration::from_secs(3);
         let adopted = open(&place, short).await;
         let id = |name: &str| name.parse::<ContainerId>().unwrap();
         let ContainerState::Exited(status) = adopted.inspect(&id("waiter")).unwrap().state else {
@@ -263,7 +263,7 @@ fn engine_cleans_up_after_an_interrupted_start() {
         // A container directory without a record.
         std::fs::create_dir(place.join("state/containers/half")).unwrap();
         let mut again = None;
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         while again.is_none() {
             assert!(tokio::time::Instant::now() < deadline, "the first engine holds its store");
             if stack_images::ImageStore::open(&settings.root.join("images"), stack_images::RegistryConfig::default())

@@ -83,20 +83,20 @@ fn missing_device_is_reported_with_its_reason() {
     with_host("cdi-not", async |host| {
         describe(&host, "etc", "vendor.yaml", &description(Path::new("/")));
         describe(&host, "run", "bad.json", "{\"cdiVersion\": \"0.7.0\", \"colour\": 1}");
-        let refusal = async |names: &[&str]| -> String {
+        let rejection = async |names: &[&str]| -> String {
             let id = host.engine.create(None, with_devices("true", names)).await.unwrap();
             host.engine.start(&id).await.unwrap_err().full_text()
         };
-        let told = refusal(&["zero", "one"]).await;
+        let reported = rejection(&["zero", "one"]).await;
         assert!(
-            told.contains("CDI device injection failed: unresolvable CDI devices vendor.com/device=one ("),
-            "{told}"
+            reported.contains("CDI device injection failed: unresolvable CDI devices vendor.com/device=one ("),
+            "{reported}"
         );
-        assert!(told.contains("cdi/run/bad.json: unknown field `colour`"), "{told}");
-        let told = refusal(&["gone"]).await;
+        assert!(reported.contains("cdi/run/bad.json: unknown field `colour`"), "{reported}");
+        let reported = rejection(&["gone"]).await;
         assert!(
-            told.contains("cdi/etc/vendor.yaml: vendor.com/device=gone: deviceNodes `/dev/stack-test-absent`: "),
-            "{told}"
+            reported.contains("cdi/etc/vendor.yaml: vendor.com/device=gone: deviceNodes `/dev/stack-test-absent`: "),
+            "{reported}"
         );
         // A spec in another directory takes precedence, and is read on demand.
         let other = "{\"cdiVersion\": \"0.5.0\", \"kind\": \"vendor.com/device\", \"devices\": [\
@@ -147,13 +147,13 @@ fn hooks_change_the_container_before_its_program_runs() {
         assert!(state["pid"].as_i64().unwrap() > 1, "as the host knows it: {state}");
         assert!(lines.contains(&"kept"), "the root is read-only after the hooks alone: {output}");
 
-        for (name, told) in [
+        for (name, reported) in [
             ("fails", "run the device hook /bin/sh: it exited with exit status: 3: it has no card"),
             ("hangs", "run the device hook /bin/sh: it timed out after 1 s and was killed"),
         ] {
             let id = host.engine.create(None, with_devices("true", &[name])).await.unwrap();
-            let refusal = host.engine.start(&id).await.unwrap_err().full_text();
-            assert!(refusal.contains(told), "{refusal}");
+            let rejection = host.engine.start(&id).await.unwrap_err().full_text();
+            assert!(rejection.contains(reported), "{rejection}");
         }
     });
 }

@@ -15,7 +15,7 @@ fn command(words: &[&str]) -> ExecCommand {
     ExecCommand {
         arguments: words.iter().map(|word| (*word).to_owned()).collect(),
         output_limit: 100_000,
-        timeout: Some(crate::support::PATIENCE),
+        timeout: Some(crate::support::TIMEOUT),
         ..ExecCommand::default()
     }
 }

@@ -9,7 +9,7 @@ use stack_engine::container::{
     ContainerConfig, ContainerMount, ContainerMountSource, ExecCommand, Health, Healthcheck, NamespaceMode, Resources,
     SeccompChoice,
 };
-use stack_engine::events::Happening;
+use stack_engine::events::EventData;
 use stack_network::NetworkEndpoint;
 
 #[test]
@@ -219,7 +219,7 @@ fn init_reaps_orphans_and_forwards_signals() {
             output_limit: 1000,
             ..ExecCommand::default()
         };
-        let deadline = tokio::time::Instant::now() + crate::support::PATIENCE;
+        let deadline = tokio::time::Instant::now() + crate::support::TIMEOUT;
         while host.engine.exec(&id, zombies.clone()).await.unwrap().stdout != b"0\n" {
             assert!(tokio::time::Instant::now() < deadline);
         }
@@ -285,7 +285,7 @@ fn exec_shares_the_confinement_but_exits_independently() {
         let endless = ExecCommand { timeout: Some(Duration::from_millis(100)), ..command("exec sleep 1000") };
         assert_eq!(host.engine.exec(&id, endless).await.unwrap().code, None);
         let gone = command("ps | grep -c '[s]leep 1000' || true");
-        let deadline = tokio::time::Instant::now() + crate::support::PATIENCE;
+        let deadline = tokio::time::Instant::now() + crate::support::TIMEOUT;
         while host.engine.exec(&id, gone.clone()).await.unwrap().stdout != b"0\n" {
             assert!(tokio::time::Instant::now() < deadline, "the command outlives its timeout");
         }
@@ -308,17 +308,17 @@ fn health_follows_the_probe() {
         };
         let mut events = host.engine.events().listen();
         let id = host.start("patient", config).await;
-        let mut health_event = async |wanted: Health| {
-            let found = tokio::time::timeout(crate::support::PATIENCE, async {
+        let mut health_event = async |expected: Health| {
+            let found = tokio::time::timeout(crate::support::TIMEOUT, async {
                 loop {
                     let what = events.recv().await.unwrap().what;
-                    let Happening::Container { kind: EventKind::Health(health), .. } = what else { continue };
-                    if health == wanted {
+                    let EventData::Container { kind: EventKind::Health(health), .. } = what else { continue };
+                    if health == expected {
                         return;
                     }
                 }
             });
-            assert!(found.await.is_ok(), "{wanted:?}");
+            assert!(found.await.is_ok(), "{expected:?}");
         };
         health_event(Health::Unhealthy).await;
         let state = host.engine.inspect(&id).unwrap().health.unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::support::{shell, with_host};
 use stack_engine::container::{ContainerConfig, ContainerState, EventKind, RestartPolicy, StartError};
-use stack_engine::events::Happening;
+use stack_engine::events::EventData;
 use stack_engine::{RemoveOptions, logs::LogQuery};
 use tokio_stream::StreamExt;
 
@@ -46,8 +46,8 @@ fn events_are_in_causal_order() {
         futures::future::join_all(ends).await;
         while seen.values().zip([3, 5].into_iter().cycle()).any(|(seen, count)| seen.len() < count) {
             let event =
-                tokio::time::timeout(crate::support::PATIENCE, events.recv()).await.expect("all is told").unwrap();
-            let Happening::Container { id, kind, .. } = event.what else { continue };
+                tokio::time::timeout(crate::support::TIMEOUT, events.recv()).await.expect("all is told").unwrap();
+            let EventData::Container { id, kind, .. } = event.what else { continue };
             let name = match kind {
                 EventKind::Started => "start",
                 EventKind::Killed { .. } => "kill",
@@ -148,7 +148,7 @@ fn logs_follow_to_the_end_and_keep_long_and_binary_lines() {
         let id = host.start("talker", shell(line)).await;
         let query = LogQuery { follow: true, ..LogQuery::default() };
         let records: Vec<_> =
-            tokio::time::timeout(crate::support::PATIENCE, host.engine.logs(&id, query).collect::<Vec<_>>())
+            tokio::time::timeout(crate::support::TIMEOUT, host.engine.logs(&id, query).collect::<Vec<_>>())
                 .await
                 .expect("it ends with the container");
         let records: Vec<_> = records.into_iter().map(Result::unwrap).collect();

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::net::UnixListener;
 use std::time::Instant;
 
-use crate::support::{PATIENCE, config, open, shell, with_host};
+use crate::support::{TIMEOUT, config, open, shell, with_host};
 use stack_engine::container::{ContainerConfig, ContainerId, StartError};
 use stack_engine::{RemoveOptions, logs::LogQuery};
 use tokio_stream::StreamExt as _;
@@ -28,7 +28,7 @@ fn rotated_files_are_compressed_and_stay_readable() {
             let entries = std::fs::read_dir(&logs).unwrap();
             entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
         };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while names().len() < 3 || !names().iter().any(|name| name.ends_with(".log.gz")) {
             assert!(Instant::now() < deadline, "{:?}", names());
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
@@ -70,14 +70,14 @@ fn log_forwarding_survives_engine_restart_and_container_exit() {
         let line = "echo one; while ! [ -e /data/go ]; do sleep 0.05; done; echo two >&2; exit 3";
         let options = [("syslog-address", url.as_str()), ("tag", "{{.Name}}")];
         let id: ContainerId = "talker".parse().unwrap();
-        let (settings, wanted, name) = (config(&place, &host.cgroup), logging(line, "syslog", &options), id.clone());
+        let (settings, expected, name) = (config(&place, &host.cgroup), logging(line, "syslog", &options), id.clone());
         // Drop the engine with its runtime, as if it were killed.
         let (at, made) = (place.clone(), settings.clone());
         let first = tokio::task::spawn_blocking(move || {
             let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().worker_threads(2).build().unwrap();
             runtime.block_on(async {
                 let engine = open(&at, made).await;
-                engine.create(Some(name.clone()), wanted).await.unwrap();
+                engine.create(Some(name.clone()), expected).await.unwrap();
                 engine.start(&name).await.unwrap();
             });
             let (stream, _) = listener.accept().unwrap();
@@ -87,7 +87,7 @@ fn log_forwarding_survives_engine_restart_and_container_exit() {
             stream.read_line(&mut line).unwrap();
             assert!(line.starts_with("<30>") && line.ends_with(": one\n") && line.contains(" talker["), "{line}");
             let cursor = at.join("state/containers/talker/shipped.json");
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + TIMEOUT;
             while !cursor.exists() {
                 assert!(Instant::now() < deadline, "no cursor is written");
                 std::thread::yield_now();
@@ -103,13 +103,13 @@ fn log_forwarding_survives_engine_restart_and_container_exit() {
         std::fs::remove_file(&path).unwrap();
         std::fs::write(format!("/proc/{}/root/data/go", children.trim()), "").unwrap();
         let exit = place.join("state/containers/talker/exit.json");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !exit.exists() {
             assert!(Instant::now() < deadline, "it does not end");
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
         let engine = open(&place, settings).await;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while engine.warnings().is_empty() {
             assert!(Instant::now() < deadline, "it is not told");
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
@@ -121,9 +121,9 @@ fn log_forwarding_survives_engine_restart_and_container_exit() {
         );
         assert_eq!(engine.inspect(&id).unwrap().notes.len(), 1);
         // A manual start reports the error; its policy or the cluster would start it anyway.
-        let refused = engine.log_forwarding().check_endpoint(&id).await.unwrap_err();
-        assert!(matches!(refused, StartError::Logging { .. }));
-        let text = refused.full_text();
+        let rejected = engine.log_forwarding().check_endpoint(&id).await.unwrap_err();
+        assert!(matches!(rejected, StartError::Logging { .. }));
+        let text = rejected.full_text();
         assert!(text.starts_with("failed to initialize logging driver: dial unix://"), "{text}");
         // The end of its log still arrives after it is removed.
         engine.remove(&id, RemoveOptions::default()).await.unwrap();
@@ -134,7 +134,7 @@ fn log_forwarding_survives_engine_restart_and_container_exit() {
             stream.read_to_string(&mut text).unwrap();
             text
         });
-        let text = tokio::time::timeout(PATIENCE, text).await.unwrap().unwrap();
+        let text = tokio::time::timeout(TIMEOUT, text).await.unwrap().unwrap();
         assert!(text.starts_with("<27>") && text.ends_with(": two\n") && text.lines().count() == 1, "{text}");
     });
 }

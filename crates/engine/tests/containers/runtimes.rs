@@ -116,7 +116,7 @@ fn networks_and_names() {
         let config = ContainerConfig {
             network_mode: NetworkMode::Networks,
             networks: vec![NetworkEndpoint {
-                name: stack_network::USUAL_NETWORK.to_owned(),
+                name: stack_network::DEFAULT_NETWORK.to_owned(),
                 ..NetworkEndpoint::default()
             }],
             ..by_runc("ip -o -4 address show eth0; cat /etc/resolv.conf; echo ready; sleep 1000")

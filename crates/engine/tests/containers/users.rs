@@ -273,10 +273,10 @@ fn give_net_raw(path: &Path) {
     let path = std::ffi::CString::new(path.as_os_str().as_encoded_bytes()).unwrap();
     let value = [&[1_u8, 0, 0, 2, 0, 0x20, 0, 0][..], &[0; 12]].concat();
     // SAFETY: both strings are NUL-terminated, and the length matches the value.
-    let answer = unsafe {
+    let response = unsafe {
         libc::setxattr(path.as_ptr(), c"security.capability".as_ptr(), value.as_ptr().cast(), value.len(), 0)
     };
-    assert_eq!(answer, 0, "{}", std::io::Error::last_os_error());
+    assert_eq!(response, 0, "{}", std::io::Error::last_os_error());
 }
 
 #[test]
@@ -310,10 +310,13 @@ fn try_on(kind: &'static str) -> std::process::Output {
 
 #[test]
 fn file_system_without_idmapped_mounts_is_reported() {
-    let refused = try_on("ramfs");
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success(), "{said}");
-    assert!(said.contains("does not support idmapped mounts on this file system") && said.contains("5.19"), "{said}");
+    let rejected = try_on("ramfs");
+    let output = String::from_utf8_lossy(&rejected.stderr).into_owned();
+    assert!(!rejected.status.success(), "{output}");
+    assert!(
+        output.contains("does not support idmapped mounts on this file system") && output.contains("5.19"),
+        "{output}"
+    );
 }
 
 #[test]
@@ -340,14 +343,14 @@ fn joining_a_container_shares_its_user_namespace() {
         let (code, output) = host.run("third", own_processes).await;
         assert_eq!(code, 0);
         assert!(output.starts_with("pid 1\n"), "{output}");
-        let refused = ContainerConfig { user_namespace: UserNamespaceMode::Host, ..joining("true") };
-        let id = host.create("refused", refused).await;
+        let rejected = ContainerConfig { user_namespace: UserNamespaceMode::Host, ..joining("true") };
+        let id = host.create("refused", rejected).await;
         let error = host.engine.start(&id).await.unwrap_err();
         assert!(error.full_text().contains("has a user namespace") && !error.is_retryable(), "{}", error.full_text());
         let of_host = host.start("of-host", shell("echo ready; exec sleep 1000")).await;
         host.says(&of_host, "ready").await;
-        let refused = ContainerConfig { network_mode: NetworkMode::Container(of_host), ..private("true") };
-        let id = host.create("refused-too", refused).await;
+        let rejected = ContainerConfig { network_mode: NetworkMode::Container(of_host), ..private("true") };
+        let id = host.create("refused-too", rejected).await;
         let error = host.engine.start(&id).await.unwrap_err();
         assert!(error.full_text().contains("which has no user namespace"), "{}", error.full_text());
     });
@@ -399,7 +402,7 @@ fn a_container_keeps_its_users_when_another_engine_with_another_default_takes_ov
             .env(GROUP, &host.cgroup)
             .spawn()
             .unwrap();
-        let deadline = tokio::time::Instant::now() + crate::support::PATIENCE;
+        let deadline = tokio::time::Instant::now() + crate::support::TIMEOUT;
         while !place.join("ready").exists() {
             assert!(child.try_wait().unwrap().is_none() && tokio::time::Instant::now() < deadline, "it is ready");
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;

@@ -29,7 +29,7 @@ use stack_network::{NetworkConfig, Networks};
 use tokio_stream::StreamExt;
 
 /// The timeout for every wait in these tests, generous enough for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An image of two layers. The upper one hides files of the lower.
 pub struct BusyboxImage {
@@ -139,7 +139,7 @@ pub fn config(root: &Path, cgroup: &str) -> ContainersConfig {
         shim: shim(),
         cgroup_parent: PathBuf::from("/").join(cgroup),
         cdi_directories: ["etc", "run"].map(|name| root.join("cdi").join(name)).to_vec(),
-        shim_patience: ContainersConfig::SHIM_PATIENCE,
+        shim_timeout: ContainersConfig::SHIM_TIMEOUT,
         runtimes: [("runc".to_owned(), runc())].into(),
         users: stack_engine::container::UserNamespaces::default(),
     }
@@ -183,7 +183,7 @@ fn clear(cgroup: &str) -> Vec<PathBuf> {
             let path = entry.path();
             if path.is_dir() {
                 left.push(path.clone());
-                let deadline = Instant::now() + PATIENCE;
+                let deadline = Instant::now() + TIMEOUT;
                 while path.exists() && fs::remove_dir(&path).is_err() && Instant::now() < deadline {
                     // Frozen processes cannot exit.
                     let _ = fs::write(path.join("freezer.state"), "THAWED");
@@ -261,7 +261,7 @@ where
         resume_unwind(panic);
     }
     assert!(left.is_empty(), "control groups are left: {left:?}");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !processes_with(root.to_str().unwrap()).is_empty() {
         assert!(Instant::now() < deadline, "shims are left");
         thread::yield_now();
@@ -296,7 +296,7 @@ impl Host {
     }
 
     pub async fn wait(&self, id: &ContainerId) -> ExitStatus {
-        tokio::time::timeout(PATIENCE, self.engine.wait(id)).await.expect("it ends").unwrap()
+        tokio::time::timeout(TIMEOUT, self.engine.wait(id)).await.expect("it ends").unwrap()
     }
 
     /// Runs a container to completion. Returns its exit code and its combined stdout and stderr.
@@ -317,7 +317,7 @@ impl Host {
         let query = LogQuery { follow: true, ..LogQuery::default() };
         let mut stream = self.engine.logs(id, query);
         let mut all = String::new();
-        let found = tokio::time::timeout(PATIENCE, async {
+        let found = tokio::time::timeout(TIMEOUT, async {
             while let Some(record) = stream.next().await {
                 all.push_str(&String::from_utf8_lossy(&record.unwrap().output));
                 if all.contains(text) {

@@ -9,6 +9,6 @@ pub mod uploads;
 
 pub use deferred::{Deferred, Writing};
 pub use lease::{Lease, Leases};
-pub use reachability::{Everything, Garbage, ImageLinks, garbage};
-pub use store::{BlobAside, BlobStore, BlobWriter, ContentError};
+pub use reachability::{Garbage, ImageLinks, StoredContent, garbage};
+pub use store::{BlobStore, BlobWriter, ContentError, StagedBlob};
 pub use uploads::{Upload, UploadError, Uploads};

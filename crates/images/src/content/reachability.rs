@@ -15,7 +15,7 @@ pub struct ImageLinks {
 
 /// All stored content.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Everything {
+pub struct StoredContent {
     pub blobs: BTreeSet<Digest>,
     pub layers: BTreeSet<Digest>,
 }
@@ -31,7 +31,7 @@ pub struct Garbage {
 
 /// Returns the stored content that no image or lease references. A lease covers both blobs and layers.
 #[must_use]
-pub fn garbage(stored: Everything, images: &[ImageLinks], leased: &BTreeSet<Digest>) -> Garbage {
+pub fn garbage(stored: StoredContent, images: &[ImageLinks], leased: &BTreeSet<Digest>) -> Garbage {
     let unneeded = |stored: BTreeSet<Digest>, links: fn(&ImageLinks) -> &BTreeSet<Digest>| {
         stored
             .into_iter()
@@ -63,7 +63,7 @@ mod tests {
             leased in digests(),
         ) {
             let images: Vec<_> = images.into_iter().map(|(blobs, layers)| ImageLinks { blobs, layers }).collect();
-            let found = garbage(Everything { blobs: blobs.clone(), layers: layers.clone() }, &images, &leased);
+            let found = garbage(StoredContent { blobs: blobs.clone(), layers: layers.clone() }, &images, &leased);
             for digest in &blobs {
                 let needed = leased.contains(digest) || images.iter().any(|image| image.blobs.contains(digest));
                 prop_assert_eq!(found.blobs.contains(digest), !needed);

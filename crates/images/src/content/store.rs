@@ -71,13 +71,13 @@ pub struct BlobWriter {
 
 /// A finished but uncommitted blob. It holds no file descriptor, so many can exist at once. Dropping it deletes the
 /// temporary file.
-pub struct BlobAside {
+pub struct StagedBlob {
     pub(super) file: TempPath,
     pub(super) digest: Digest,
     pub(super) bytes: u64,
 }
 
-impl BlobAside {
+impl StagedBlob {
     #[must_use]
     pub fn digest(&self) -> &Digest {
         &self.digest
@@ -189,11 +189,11 @@ impl BlobStore {
     /// # Errors
     /// Fails on a digest mismatch, or if the fsync or rename fails.
     pub fn commit(&self, writer: BlobWriter, expected: Option<&Digest>) -> Result<Digest, ContentError> {
-        self.commit_aside(writer.set_aside(), expected)
+        self.commit_staged(writer.set_aside(), expected)
     }
 
     /// Like `commit`, for a blob that was set aside.
-    pub fn commit_aside(&self, blob: BlobAside, expected: Option<&Digest>) -> Result<Digest, ContentError> {
+    pub fn commit_staged(&self, blob: StagedBlob, expected: Option<&Digest>) -> Result<Digest, ContentError> {
         File::open(&blob.file)
             .and_then(|file| file.sync_all())
             .map_err(ContentError::io("sync", blob.file.to_path_buf()))?;
@@ -221,8 +221,8 @@ impl BlobStore {
         Ok(())
     }
 
-    fn name(&self, blob: BlobAside, expected: Option<&Digest>) -> Result<Digest, ContentError> {
-        let BlobAside { file, digest, .. } = blob;
+    fn name(&self, blob: StagedBlob, expected: Option<&Digest>) -> Result<Digest, ContentError> {
+        let StagedBlob { file, digest, .. } = blob;
         if let Some(expected) = expected
             && *expected != digest
         {
@@ -270,9 +270,9 @@ impl BlobWriter {
 
     /// Closes the file so that it can be committed later.
     #[must_use]
-    pub fn set_aside(self) -> BlobAside {
+    pub fn set_aside(self) -> StagedBlob {
         let bytes = self.hasher.bytes();
-        BlobAside { file: self.file.into_temp_path(), digest: self.hasher.finish(), bytes }
+        StagedBlob { file: self.file.into_temp_path(), digest: self.hasher.finish(), bytes }
     }
 
     /// The digest of the data written so far.

@@ -8,20 +8,20 @@ use std::time::{Duration, SystemTime};
 
 use tempfile::TempPath;
 
-use super::store::{BlobAside, BlobStore, ContentError};
+use super::store::{BlobStore, ContentError, StagedBlob};
 use stack_oci::{Digest, Hasher};
 
 /// Maximum number of in-progress uploads.
-const MOST: usize = 1000;
+const MAX_UPLOADS: usize = 1000;
 /// Read chunk size in bytes.
-const PIECE: usize = 256 << 10;
+const CHUNK_SIZE: usize = 256 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum UploadError {
     /// The upload finished, was cancelled or expired.
     #[error("there is no such upload")]
     Missing,
-    #[error("this host has {MOST} unfinished uploads; cancel some, or wait until they expire")]
+    #[error("this host has {MAX_UPLOADS} unfinished uploads; cancel some, or wait until they expire")]
     TooMany,
     #[error(transparent)]
     Content(#[from] ContentError),
@@ -64,7 +64,7 @@ impl Uploads {
     /// Fails if there are too many uploads or the file cannot be created.
     pub fn start(&self) -> Result<String, UploadError> {
         let present = fs::read_dir(&self.directory).map_err(ContentError::io("list", &self.directory))?.count();
-        if present >= MOST {
+        if present >= MAX_UPLOADS {
             return Err(UploadError::TooMany);
         }
         let id = format!("{:032x}", rand::random::<u128>());
@@ -97,7 +97,7 @@ impl Uploads {
             Some(known) => known,
             None => {
                 let mut hasher = Hasher::new();
-                let mut piece = vec![0; PIECE];
+                let mut piece = vec![0; CHUNK_SIZE];
                 loop {
                     let count = file.read(&mut piece).map_err(ContentError::io("read", &path))?;
                     if count == 0 {
@@ -119,7 +119,7 @@ impl Uploads {
         drop(file);
         let bytes = hasher.bytes();
         let file = TempPath::try_from_path(&path).map_err(ContentError::io("find", path))?;
-        self.blobs.commit_aside(BlobAside { file, digest: hasher.finish(), bytes }, Some(expected)).map(drop)
+        self.blobs.commit_staged(StagedBlob { file, digest: hasher.finish(), bytes }, Some(expected)).map(drop)
     }
 
     /// Removes an upload.
@@ -258,7 +258,7 @@ mod tests {
     fn old_uploads_expire_and_their_number_is_limited() {
         let root = tempfile::tempdir().unwrap();
         let (_, uploads) = open(root.path());
-        let ids: Vec<_> = (0..MOST).map(|_| uploads.start().unwrap()).collect();
+        let ids: Vec<_> = (0..MAX_UPLOADS).map(|_| uploads.start().unwrap()).collect();
         assert!(matches!(uploads.start(), Err(UploadError::TooMany)));
         assert!(uploads.expire(Duration::from_secs(3600)).unwrap().is_empty());
         assert_eq!(uploads.expire(Duration::ZERO).unwrap().len(), ids.len());

@@ -11,7 +11,7 @@ pub(super) type Attributes = BTreeMap<Vec<u8>, Vec<u8>>;
 /// Maximum xattr name length (`XATTR_NAME_MAX`).
 const NAME_LIMIT: usize = 255;
 /// ACL xattr format version (`POSIX_ACL_XATTR_VERSION`).
-const LIST_VERSION: u32 = 2;
+const ACL_VERSION: u32 = 2;
 /// The access ACL, which refines the mode of a file or directory.
 const ACCESS: &[u8] = b"system.posix_acl_access";
 /// A directory's default ACL, which new files inherit.
@@ -36,7 +36,7 @@ pub(super) fn set(mode: &mut u16, attributes: &mut Attributes, name: &[u8], valu
             if *mode & TYPE == 0o120_000 {
                 return Err(Errno::EOPNOTSUPP);
             }
-            let list = AccessList::parse(value)?;
+            let list = Acl::parse(value)?;
             let kept = if name == DEFAULT {
                 if !list.0.is_empty() && !is_directory {
                     return Err(Errno::EACCES);
@@ -85,13 +85,13 @@ const MASK: u16 = 0x10;
 const OTHERS: u16 = 0x20;
 
 /// The tags and permissions of an ACL.
-struct AccessList(Vec<(u16, u16)>);
+struct Acl(Vec<(u16, u16)>);
 
-impl AccessList {
+impl Acl {
     /// Validates an ACL as the kernel does: owner, users, owning group, groups, a mask if required, and others.
     fn parse(value: &[u8]) -> Result<Self, Errno> {
         let (version, entries) = value.split_first_chunk::<4>().ok_or(Errno::EINVAL)?;
-        if u32::from_le_bytes(*version) != LIST_VERSION {
+        if u32::from_le_bytes(*version) != ACL_VERSION {
             return Err(Errno::EOPNOTSUPP);
         }
         if entries.len() % 8 != 0 {
@@ -127,7 +127,7 @@ impl AccessList {
 
     /// Updates the permission bits of `mode`. Returns whether the ACL holds more information than the mode.
     fn apply_to(&self, mode: &mut u16) -> bool {
-        let of = |wanted: u16| self.0.iter().find(|(tag, _)| *tag == wanted).map(|(_, permissions)| *permissions);
+        let of = |requested: u16| self.0.iter().find(|(tag, _)| *tag == requested).map(|(_, permissions)| *permissions);
         let group = of(MASK).or_else(|| of(GROUP_OF_FILE)).unwrap_or(0);
         *mode = (*mode & !0o777) | (of(OWNER).unwrap_or(0) << 6) | (group << 3) | of(OTHERS).unwrap_or(0);
         self.0.iter().any(|(tag, _)| matches!(*tag, USER | GROUP | MASK))
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     fn list(entries: &[(u16, u16)]) -> Vec<u8> {
-        let mut value = LIST_VERSION.to_le_bytes().to_vec();
+        let mut value = ACL_VERSION.to_le_bytes().to_vec();
         for (tag, permissions) in entries {
             value.extend([tag.to_le_bytes(), permissions.to_le_bytes(), [255, 255], [255, 255]].concat());
         }

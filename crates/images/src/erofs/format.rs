@@ -139,14 +139,14 @@ pub(super) fn attributes(attributes: &Attributes) -> Vec<u8> {
 
 /// Splits an xattr name into its prefix index and the suffix.
 fn name_of(name: &[u8]) -> (u8, &[u8]) {
-    const BEGINNINGS: [(&[u8], u8); 5] = [
+    const PREFIXES: [(&[u8], u8); 5] = [
         (b"user.", 1),
         (b"system.posix_acl_access", 2),
         (b"system.posix_acl_default", 3),
         (b"trusted.", 4),
         (b"security.", 6),
     ];
-    BEGINNINGS
+    PREFIXES
         .iter()
         .find_map(|(beginning, index)| name.strip_prefix(*beginning).map(|rest| (*index, rest)))
         .unwrap_or((0, name))
@@ -164,12 +164,12 @@ pub(super) fn directory_size(names: &[Name<'_>]) -> u64 {
     let mut blocks = 0;
     let mut used = 0;
     for name in names {
-        let wanted = ENTRY + name.name.len();
-        if used + wanted > BLOCK {
+        let requested = ENTRY + name.name.len();
+        if used + requested > BLOCK {
             blocks += 1;
             used = 0;
         }
-        used += wanted;
+        used += requested;
     }
     blocks * BLOCK as u64 + used as u64
 }

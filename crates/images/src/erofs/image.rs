@@ -63,8 +63,8 @@ impl ImageWriter {
     pub fn fill(&mut self, source: &mut impl Read, length: u64) -> Result<(), FillError> {
         let mut left = length;
         while left > 0 {
-            let wanted = usize::try_from(left).unwrap_or(usize::MAX).min(BUFFER - self.filled);
-            match source.read(&mut self.buffer[self.filled..][..wanted]) {
+            let requested = usize::try_from(left).unwrap_or(usize::MAX).min(BUFFER - self.filled);
+            match source.read(&mut self.buffer[self.filled..][..requested]) {
                 Ok(0) => return Err(FillError::Ended),
                 Ok(count) => {
                     left -= count as u64;
@@ -194,7 +194,7 @@ impl ImageWriter {
 }
 
 /// The on-disk placement of an inode and its data.
-struct Place {
+struct Placement {
     layout: Layout,
     /// Data size in bytes.
     size: u64,
@@ -207,22 +207,22 @@ struct Place {
 /// The on-disk layout of all inodes.
 struct Plan {
     /// In on-disk order.
-    places: Vec<(Id, Place)>,
+    places: Vec<(Id, Placement)>,
     /// The slot of each inode, indexed by node id.
     slots: Vec<u64>,
 }
 
 /// Marks an entry in `slots` as unassigned.
-const NOWHERE: u64 = u64::MAX;
+const UNASSIGNED: u64 = u64::MAX;
 
 impl Plan {
     /// Allocates blocks for directories and symlinks starting at `next_block`.
     fn new(tree: &Tree, mut next_block: u32) -> io::Result<Self> {
-        let mut plan = Self { places: Vec::new(), slots: vec![NOWHERE; tree.len()] };
+        let mut plan = Self { places: Vec::new(), slots: vec![UNASSIGNED; tree.len()] };
         let mut at = u64::from(ROOT_SLOT) * SLOT;
         let mut left = vec![ROOT];
         while let Some(id) = left.pop() {
-            if plan.slots[id as usize] != NOWHERE {
+            if plan.slots[id as usize] != UNASSIGNED {
                 continue;
             }
             let node = tree.node(id);
@@ -273,27 +273,32 @@ impl Plan {
     }
 }
 
-fn place(tree: &Tree, id: Id, attributes: usize, next_block: u32) -> Place {
+fn place(tree: &Tree, id: Id, attributes: usize, next_block: u32) -> Placement {
     let size = match &tree.node(id).content {
         Content::Directory { .. } => format::directory_size(&names(tree, id)),
         Content::Symlink(target) => target.len() as u64,
         Content::File { size, first_block } => {
-            return Place { layout: Layout::Plain(*first_block), size: *size, own_blocks: 0, inlined: 0 };
+            return Placement { layout: Layout::Plain(*first_block), size: *size, own_blocks: 0, inlined: 0 };
         }
         Content::Sparse(sparse) => {
-            return Place { layout: Layout::Chunks(sparse.chunk_bits), size: sparse.size, own_blocks: 0, inlined: 0 };
+            return Placement {
+                layout: Layout::Chunks(sparse.chunk_bits),
+                size: sparse.size,
+                own_blocks: 0,
+                inlined: 0,
+            };
         }
         Content::Special(device) => {
-            return Place { layout: Layout::Plain(*device), size: 0, own_blocks: 0, inlined: 0 };
+            return Placement { layout: Layout::Plain(*device), size: 0, own_blocks: 0, inlined: 0 };
         }
     };
     let rest = (size % BLOCK as u64) as usize;
     // The root cannot move to the next block, because the superblock refers to its slot.
     let before = if id == ROOT { usize::from(ROOT_SLOT) * SLOT as usize } else { 0 };
     if rest > 0 && before + INODE + attributes + rest <= BLOCK {
-        Place { layout: Layout::Inline(next_block), size, own_blocks: size / BLOCK as u64, inlined: rest }
+        Placement { layout: Layout::Inline(next_block), size, own_blocks: size / BLOCK as u64, inlined: rest }
     } else {
-        Place { layout: Layout::Plain(next_block), size, own_blocks: size.div_ceil(BLOCK as u64), inlined: 0 }
+        Placement { layout: Layout::Plain(next_block), size, own_blocks: size.div_ceil(BLOCK as u64), inlined: 0 }
     }
 }
 

@@ -11,7 +11,7 @@ pub(crate) mod mount;
 mod tree;
 mod unpack;
 
-pub(super) use unpack::{ImageNote, is_whole, unpack};
+pub(super) use unpack::{ImageChecksum, is_whole, unpack};
 
 #[cfg(test)]
 mod tests;

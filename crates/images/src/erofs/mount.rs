@@ -95,7 +95,7 @@ fn loop_device(image: &Path) -> io::Result<(File, PathBuf)> {
 pub(crate) fn unmount(target: &Path) -> io::Result<()> {
     match umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
         Err(Errno::EINVAL | Errno::ENOENT) => Ok(()),
-        answer => Ok(answer?),
+        response => Ok(response?),
     }
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn unmount(target: &Path) -> io::Result<()> {
 pub(crate) fn unmount_below(directory: &Path) -> io::Result<()> {
     let directory = match directory.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        answer => answer?,
+        response => response?,
     };
     let mounts = fs::read("/proc/thread-self/mountinfo")?;
     let mut outcome = Ok(());

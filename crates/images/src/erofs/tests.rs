@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use tar::EntryType;
 
 use super::mount::{mount_image, unmount};
-use super::{ImageNote, is_whole, unpack};
+use super::{ImageChecksum, is_whole, unpack};
 use crate::tar_reader::TarReader;
 use crate::unpack::tests::{Archive, hostile_path, refused_archives};
 use crate::unpack::{UnpackError, UnpackLimits, Unpacked};
@@ -22,7 +22,7 @@ const NOW: (i64, u32) = (4_000_000_000, 0);
 /// An image in its own temporary directory, mounted until dropped.
 struct Mounted {
     directory: tempfile::TempDir,
-    note: ImageNote,
+    note: ImageChecksum,
 }
 
 impl Mounted {
@@ -122,14 +122,14 @@ fn compare(archive: &Archive) -> Result<(), TestCaseError> {
             prop_assert!(is_whole(&File::open(mounted.image()).unwrap(), mounted.note).unwrap());
             check(&mounted.image());
         }
-        (Err(expected), Err(refused)) => {
-            prop_assert_eq!(stack_faults::full_text(&expected), stack_faults::full_text(&refused));
+        (Err(expected), Err(rejected)) => {
+            prop_assert_eq!(stack_faults::full_text(&expected), stack_faults::full_text(&rejected));
         }
-        (Ok(_), Err(refused)) => {
-            prop_assert!(false, "only the image was refused: {}", stack_faults::full_text(&refused))
+        (Ok(_), Err(rejected)) => {
+            prop_assert!(false, "only the image was refused: {}", stack_faults::full_text(&rejected))
         }
-        (Err(refused), Ok(_)) => {
-            prop_assert!(false, "only the directory was refused: {}", stack_faults::full_text(&refused));
+        (Err(rejected), Ok(_)) => {
+            prop_assert!(false, "only the directory was refused: {}", stack_faults::full_text(&rejected));
         }
     }
     Ok(())
@@ -292,9 +292,9 @@ fn sparse_files_keep_their_holes() {
 
 #[test]
 fn image_and_directory_reject_the_same_archives() {
-    for (archive, told) in refused_archives() {
+    for (archive, reported) in refused_archives() {
         if let Err(error) = compare(&archive) {
-            panic!("{told}: {error}");
+            panic!("{reported}: {error}");
         }
     }
 }

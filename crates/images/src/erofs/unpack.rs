@@ -25,7 +25,7 @@ const CHUNK_BITS_LIMIT: u8 = 20;
 
 /// Metadata recorded to detect corruption of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct ImageNote {
+pub(crate) struct ImageChecksum {
     /// Image size in bytes.
     pub length: u64,
     /// CRC-32 of everything after the first block, followed by the first block.
@@ -43,7 +43,7 @@ pub(crate) fn unpack<R: Read>(
     uuid: [u8; 16],
     now: (i64, u32),
     limits: UnpackLimits,
-) -> Result<(Unpacked, ImageNote), UnpackError> {
+) -> Result<(Unpacked, ImageChecksum), UnpackError> {
     let mut unpacker = Unpacker {
         tree: Tree::new(now),
         image: ImageWriter::new(file),
@@ -61,7 +61,7 @@ pub(crate) fn unpack<R: Read>(
     }
     let (length, checksum) =
         unpacker.image.finish(&unpacker.tree, uuid).map_err(|source| io_failure("write the image of", b"/", source))?;
-    Ok((unpacker.unpacked, ImageNote { length, checksum }))
+    Ok((unpacker.unpacked, ImageChecksum { length, checksum }))
 }
 
 struct Unpacker {
@@ -405,7 +405,7 @@ pub(crate) fn probe(file: File) -> Result<(), UnpackError> {
 }
 
 /// Whether a file matches the recorded size and checksum.
-pub(crate) fn is_whole(file: &File, note: ImageNote) -> io::Result<bool> {
+pub(crate) fn is_whole(file: &File, note: ImageChecksum) -> io::Result<bool> {
     use std::os::unix::fs::FileExt as _;
     if file.metadata()?.len() != note.length {
         return Ok(false);

@@ -96,7 +96,7 @@ pub(super) enum Trust {
     /// Certificates signed by a trusted CA.
     Authorities,
     /// Any certificate. Used for insecure registries.
-    Anybody,
+    AnyCertificate,
 }
 
 /// A set of clients with the same read timeout.
@@ -114,13 +114,13 @@ impl Clients {
     fn new(
         config: &RegistryConfig,
         tls: &ClientConfig,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Result<Self, RegistryConfigError> {
         Ok(Self {
-            proxied: client(config, tls, patience, false, Trust::Authorities)?,
-            direct: client(config, tls, patience, true, Trust::Authorities)?,
-            trusting_proxied: client(config, tls, patience, false, Trust::Anybody)?,
-            trusting_direct: client(config, tls, patience, true, Trust::Anybody)?,
+            proxied: client(config, tls, timeout, false, Trust::Authorities)?,
+            direct: client(config, tls, timeout, true, Trust::Authorities)?,
+            trusting_proxied: client(config, tls, timeout, false, Trust::AnyCertificate)?,
+            trusting_direct: client(config, tls, timeout, true, Trust::AnyCertificate)?,
         })
     }
 
@@ -128,8 +128,8 @@ impl Clients {
         match (is_direct, trust) {
             (false, Trust::Authorities) => &self.proxied,
             (true, Trust::Authorities) => &self.direct,
-            (false, Trust::Anybody) => &self.trusting_proxied,
-            (true, Trust::Anybody) => &self.trusting_direct,
+            (false, Trust::AnyCertificate) => &self.trusting_proxied,
+            (true, Trust::AnyCertificate) => &self.trusting_direct,
         }
     }
 }
@@ -187,7 +187,7 @@ impl Registries {
 fn client(
     config: &RegistryConfig,
     tls: &ClientConfig,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
     direct: bool,
     trust: Trust,
 ) -> Result<reqwest::Client, RegistryConfigError> {
@@ -197,13 +197,13 @@ fn client(
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(config.connect_timeout)
         .pool_idle_timeout(Duration::from_secs(30));
-    let builder = match patience {
-        Some(patience) => builder.read_timeout(patience),
+    let builder = match timeout {
+        Some(timeout) => builder.read_timeout(timeout),
         None => builder,
     };
     let builder = match trust {
         Trust::Authorities => builder.tls_backend_preconfigured(tls.clone()),
-        Trust::Anybody => builder.tls_danger_accept_invalid_certs(true),
+        Trust::AnyCertificate => builder.tls_danger_accept_invalid_certs(true),
     };
     let builder = if direct { builder.no_proxy() } else { builder };
     builder.build().map_err(RegistryConfigError::Client)

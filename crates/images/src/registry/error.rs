@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::credential_program::HelperError;
-use super::session::LONGEST_PAUSE;
+use super::credential_helper::HelperError;
+use super::session::MAX_BACKOFF;
 use crate::content::store::ContentError;
 use crate::layer::LayerError;
 use crate::records::RecordError;
@@ -157,7 +157,7 @@ impl PullError {
 
     /// Whether this is a rate limit error that was returned without retrying, so that another request is cheap.
     pub(crate) fn is_prompt_rate_limit(&self) -> bool {
-        matches!(self, Self::RateLimited { retry_after, .. } if retry_after.is_zero() || *retry_after > LONGEST_PAUSE)
+        matches!(self, Self::RateLimited { retry_after, .. } if retry_after.is_zero() || *retry_after > MAX_BACKOFF)
     }
 
     /// A suggested remedy.

@@ -66,17 +66,17 @@ impl ImageStore {
             let is_first = url.origin() == first;
             let headers = ask.headers.iter().filter(|(name, _)| is_first || *name != "authorization");
             let request = headers.fold(request, |request, (name, value)| request.header(*name, value));
-            let mut answer = request.send().await.map_err(failed)?;
-            if answer.status().is_redirection()
-                && let Some(target) = answer.headers().get(LOCATION).and_then(|target| target.to_str().ok())
+            let mut response = request.send().await.map_err(failed)?;
+            if response.status().is_redirection()
+                && let Some(target) = response.headers().get(LOCATION).and_then(|target| target.to_str().ok())
             {
                 url = url.join(target).map_err(|_| FetchError::Address)?;
                 continue;
             }
-            if !answer.status().is_success() {
-                return Err(FetchError::Status(answer.status().as_u16()));
+            if !response.status().is_success() {
+                return Err(FetchError::Status(response.status().as_u16()));
             }
-            while let Some(piece) = answer.chunk().await.map_err(failed)? {
+            while let Some(piece) = response.chunk().await.map_err(failed)? {
                 to.write_all(&piece)?;
             }
             return Ok(url.into());

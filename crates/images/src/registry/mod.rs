@@ -3,7 +3,7 @@
 
 mod challenge;
 mod config;
-mod credential_program;
+mod credential_helper;
 mod error;
 mod fetch;
 mod mirror_backoff;

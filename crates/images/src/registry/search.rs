@@ -28,7 +28,7 @@ pub struct FoundImage {
 }
 
 #[derive(Deserialize)]
-struct Found {
+struct SearchResponse {
     #[serde(default)]
     results: Option<Vec<FoundImage>>,
 }
@@ -61,8 +61,8 @@ pub(crate) async fn search(
         return Err(PullError::NoRegistry { registry: registry.to_owned() });
     }
     let session = Session::of_registry(registries, registry, credentials);
-    let answer = session.search(term, limit, RESULTS_LIMIT).await?;
-    let found: Found = serde_json::from_slice(&answer).map_err(|source| PullError::Registry {
+    let response = session.search(term, limit, RESULTS_LIMIT).await?;
+    let found: SearchResponse = serde_json::from_slice(&response).map_err(|source| PullError::Registry {
         registry: format!("the registry {registry}"),
         what: format!("search for {term}"),
         status: 200,

@@ -15,7 +15,7 @@ use reqwest::{Method, Response, StatusCode, Url};
 
 use super::challenge::{self, Challenge};
 use super::config::{Registries, Trust};
-use super::credential_program::Helper;
+use super::credential_helper::Helper;
 use super::error::PullError;
 use super::mirror_backoff::MirrorBackoff;
 use crate::stream::ChannelWriter;
@@ -28,11 +28,11 @@ const DEFAULT_REGISTRY_HOST: &str = "registry-1.docker.io";
 /// Maximum number of redirects to follow.
 const REDIRECT_LIMIT: usize = 6;
 /// Maximum size of a token response or an error body.
-const ANSWER_LIMIT: u64 = 1 << 20;
+const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 /// Maximum number of pages in a paginated list.
-const MOST_PAGES: usize = 1000;
+const MAX_PAGES: usize = 1000;
 /// Maximum `Retry-After` delay that is honored.
-pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// The response header that carries the content digest.
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
@@ -90,7 +90,7 @@ pub(super) struct Endpoint {
 /// A failed request attempt.
 pub(super) enum Failure {
     /// Transient: retry after at least this delay.
-    Passing(PullError, Duration),
+    Transient(PullError, Duration),
     /// Permanent: do not retry.
     Final(PullError),
 }
@@ -113,7 +113,7 @@ impl<'a> Session<'a> {
         // A reference's registry is always a host and port, so these URLs always parse.
         let bases = bases.iter().filter_map(|scheme| Url::parse(&format!("{scheme}://{host}")).ok()).collect();
         let own = Endpoint::new(format!("the registry {registry}"), bases, credentials.cloned());
-        endpoints.push(own.helped_by(registries.config.credential_helpers.get(registry), registry));
+        endpoints.push(own.with_helper(registries.config.credential_helpers.get(registry), registry));
         Self { registries, endpoints, repository: reference.repository().to_owned() }
     }
 
@@ -123,7 +123,7 @@ impl<'a> Session<'a> {
         let bases = if is_plain_allowed(registries, registry) { &["https", "http"][..] } else { &["https"] };
         let bases = bases.iter().filter_map(|scheme| Url::parse(&format!("{scheme}://{host}")).ok()).collect();
         let endpoint = Endpoint::new(format!("the registry {registry}"), bases, credentials.cloned());
-        let endpoint = endpoint.helped_by(registries.config.credential_helpers.get(registry), registry);
+        let endpoint = endpoint.with_helper(registries.config.credential_helpers.get(registry), registry);
         Self { registries, endpoints: vec![endpoint], repository: String::new() }
     }
 
@@ -176,8 +176,8 @@ impl<'a> Session<'a> {
         let (path, what) = (&path, &what);
         self.first(|endpoint| {
             let ask = async move {
-                let answer = self.request(endpoint, Method::HEAD, path, Some(&manifest_types()), None, what).await?;
-                Ok(answer.headers().get(CONTENT_DIGEST).and_then(|value| value.to_str().ok()?.parse().ok()))
+                let response = self.request(endpoint, Method::HEAD, path, Some(&manifest_types()), None, what).await?;
+                Ok(response.headers().get(CONTENT_DIGEST).and_then(|value| value.to_str().ok()?.parse().ok()))
             };
             ask.boxed()
         })
@@ -189,8 +189,8 @@ impl<'a> Session<'a> {
         let (path, what) = (&format!("blobs/{digest}"), &format!("content {digest} of {}", self.repository));
         self.first(|endpoint| {
             let ask = async move {
-                let answer = self.request(endpoint, Method::HEAD, path, None, None, what).await?;
-                let length = answer.headers().get(reqwest::header::CONTENT_LENGTH);
+                let response = self.request(endpoint, Method::HEAD, path, None, None, what).await?;
+                let length = response.headers().get(reqwest::header::CONTENT_LENGTH);
                 Ok(length.and_then(|value| value.to_str().ok()?.parse().ok()))
             };
             ask.boxed()
@@ -207,8 +207,8 @@ impl<'a> Session<'a> {
         let (path, what, expected) = (&path, &what, &expected);
         self.first(|endpoint| {
             let ask = async move {
-                let answer = self.document(endpoint, path, Some(&manifest_types()), MANIFEST_LIMIT, what).await?;
-                let (content, stated) = answer;
+                let response = self.document(endpoint, path, Some(&manifest_types()), MANIFEST_LIMIT, what).await?;
+                let (content, stated) = response;
                 let actual = Digest::of(&content);
                 match expected.as_ref().or(stated.as_ref()) {
                     Some(expected) if *expected != actual => Err(PullError::DigestMismatch {
@@ -236,7 +236,7 @@ impl<'a> Session<'a> {
     /// All tags of the repository.
     pub(crate) async fn tags(&self) -> Result<Vec<String>, PullError> {
         #[derive(serde::Deserialize)]
-        struct Answer {
+        struct TagList {
             tags: Option<Vec<String>>,
         }
         let what = format!("the tags of {}", self.repository);
@@ -244,18 +244,18 @@ impl<'a> Session<'a> {
         self.first(|endpoint| {
             let ask = async move {
                 let (mut tags, mut path) = (Vec::new(), "tags/list".to_owned());
-                for _ in 0..MOST_PAGES {
-                    let answer = self.request(endpoint, Method::GET, &path, None, None, what).await?;
-                    let next = next_page(answer.headers());
+                for _ in 0..MAX_PAGES {
+                    let response = self.request(endpoint, Method::GET, &path, None, None, what).await?;
+                    let next = next_page(response.headers());
                     let unclear = |detail: &str| PullError::Registry {
                         registry: endpoint.shown.clone(),
                         what: what.clone(),
                         status: 200,
                         detail: detail.to_owned(),
                     };
-                    let content = read_limited(answer, ANSWER_LIMIT).await.ok().flatten();
+                    let content = read_limited(response, MAX_RESPONSE_BYTES).await.ok().flatten();
                     let content = content.ok_or_else(|| unclear("the response is too long or was truncated"))?;
-                    let page: Answer =
+                    let page: TagList =
                         serde_json::from_slice(&content).map_err(|_| unclear("the response is not a tag list"))?;
                     tags.extend(page.tags.unwrap_or_default());
                     match next {
@@ -263,7 +263,11 @@ impl<'a> Session<'a> {
                         None => return Ok(tags),
                     }
                 }
-                Err(PullError::TooLarge { registry: endpoint.shown.clone(), what: what.clone(), limit: ANSWER_LIMIT })
+                Err(PullError::TooLarge {
+                    registry: endpoint.shown.clone(),
+                    what: what.clone(),
+                    limit: MAX_RESPONSE_BYTES,
+                })
             };
             ask.boxed()
         })
@@ -328,20 +332,20 @@ impl<'a> Session<'a> {
         while *done < size || size == 0 {
             let before = *done;
             let range = (*done > 0).then(|| format!("bytes={done}-"));
-            let mut answer = self.request(endpoint, Method::GET, &path, None, range.as_deref(), &what).await?;
+            let mut response = self.request(endpoint, Method::GET, &path, None, range.as_deref(), &what).await?;
             // A registry without range support restarts from the beginning, so skip the bytes already received.
-            let start = starts_at(&answer).unwrap_or(0);
+            let start = starts_at(&response).unwrap_or(0);
             if start > *done {
                 return Err(PullError::Registry {
                     registry: endpoint.shown.clone(),
                     what,
-                    status: answer.status().as_u16(),
+                    status: response.status().as_u16(),
                     detail: "the response skips part of the requested range".to_owned(),
                 });
             }
             let mut skip = *done - start;
             let source = loop {
-                match answer.chunk().await {
+                match response.chunk().await {
                     Ok(Some(mut piece)) => {
                         let skipped = usize::try_from(skip).unwrap_or(usize::MAX).min(piece.len());
                         skip -= skipped as u64;
@@ -386,7 +390,7 @@ impl<'a> Session<'a> {
         let mut last = PullError::Interrupted;
         for endpoint in &self.endpoints {
             match ask(endpoint).await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error) => {
                     tracing::debug!(error = &error as &dyn std::error::Error, endpoint = endpoint.shown, "no response");
                     last = error;
@@ -406,9 +410,9 @@ impl<'a> Session<'a> {
     ) -> Result<(Vec<u8>, Option<Digest>), PullError> {
         let mut failures = 0;
         loop {
-            let answer = self.request(endpoint, Method::GET, path, accept, None, what).await?;
-            let stated = answer.headers().get(CONTENT_DIGEST).and_then(|value| value.to_str().ok()?.parse().ok());
-            match read_limited(answer, limit).await {
+            let response = self.request(endpoint, Method::GET, path, accept, None, what).await?;
+            let stated = response.headers().get(CONTENT_DIGEST).and_then(|value| value.to_str().ok()?.parse().ok());
+            match read_limited(response, limit).await {
                 Ok(Some(content)) => return Ok((content, stated)),
                 Ok(None) => {
                     return Err(PullError::TooLarge { registry: endpoint.shown.clone(), what: what.to_owned(), limit });
@@ -450,9 +454,9 @@ impl<'a> Session<'a> {
         let (config, started, mut failures) = (&self.registries.config, Instant::now(), 0);
         let error = loop {
             let (error, pause) = match self.ask(endpoint, &method, path, &headers, None, what).await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(Failure::Final(error)) => break error,
-                Err(Failure::Passing(error, pause)) => (error, pause),
+                Err(Failure::Transient(error, pause)) => (error, pause),
             };
             failures += 1;
             // A mirror has a fallback, so spend at most one timeout on it.
@@ -478,7 +482,7 @@ impl<'a> Session<'a> {
     }
 
     pub(super) fn pause(&self, failures: u32) -> Duration {
-        let pause = self.registries.config.first_pause.saturating_mul(1 << (failures - 1).min(10)).min(LONGEST_PAUSE);
+        let pause = self.registries.config.first_pause.saturating_mul(1 << (failures - 1).min(10)).min(MAX_BACKOFF);
         // Add jitter so that hosts do not all retry at the same time.
         pause.mul_f64(rand::random_range(0.75..1.25))
     }
@@ -503,12 +507,12 @@ impl<'a> Session<'a> {
             url.set_query(query);
             match self.ask_authorized(endpoint, method, url, headers, body, what).await {
                 // The connection failed with this scheme, so try the next one.
-                Err(Failure::Passing(error @ PullError::Unreachable { .. }, pause)) => {
-                    last = Some(Failure::Passing(error, pause));
+                Err(Failure::Transient(error @ PullError::Unreachable { .. }, pause)) => {
+                    last = Some(Failure::Transient(error, pause));
                 }
-                answer => {
+                response => {
                     *lock(&endpoint.bases) = vec![base.clone()];
-                    return answer;
+                    return response;
                 }
             }
         }
@@ -527,10 +531,10 @@ impl<'a> Session<'a> {
         let mut authorized = false;
         loop {
             let authorization = lock(&endpoint.authorization).clone();
-            let answer = self.follow(endpoint, method, url.clone(), headers, body, authorization).await?;
-            if answer.status() == StatusCode::UNAUTHORIZED && !authorized {
+            let response = self.follow(endpoint, method, url.clone(), headers, body, authorization).await?;
+            if response.status() == StatusCode::UNAUTHORIZED && !authorized {
                 // No credentials were sent yet, or the token expired.
-                let demands = answer.headers().get_all(WWW_AUTHENTICATE);
+                let demands = response.headers().get_all(WWW_AUTHENTICATE);
                 let challenge = challenge::parse(demands.iter().filter_map(|value| value.to_str().ok()));
                 if let Some(challenge) = challenge
                     && let Some(value) = self.authorize(endpoint, &challenge, what).await?
@@ -540,21 +544,27 @@ impl<'a> Session<'a> {
                     continue;
                 }
             }
-            return self.judge(endpoint, answer, what).await;
+            return self.check_status(endpoint, response, what).await;
         }
     }
 
-    pub(super) async fn judge(&self, endpoint: &Endpoint, answer: Response, what: &str) -> Result<Response, Failure> {
+    pub(super) async fn check_status(
+        &self,
+        endpoint: &Endpoint,
+        response: Response,
+        what: &str,
+    ) -> Result<Response, Failure> {
         let (registry, what) = (endpoint.shown.clone(), what.to_owned());
-        let status = answer.status();
+        let status = response.status();
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let pause = retry_after(answer.headers()).unwrap_or_default();
+        let pause = retry_after(response.headers()).unwrap_or_default();
         // Give up if the requested delay is too long, because an earlier retry would fail again.
         let passing =
-            |error| if pause > LONGEST_PAUSE { Failure::Final(error) } else { Failure::Passing(error, pause) };
-        let detail = async || readable(&read_limited(answer, ANSWER_LIMIT).await.ok().flatten().unwrap_or_default());
+            |error| if pause > MAX_BACKOFF { Failure::Final(error) } else { Failure::Transient(error, pause) };
+        let detail =
+            async || readable(&read_limited(response, MAX_RESPONSE_BYTES).await.ok().flatten().unwrap_or_default());
         Err(match status.as_u16() {
             401 => Failure::Final(PullError::Unauthorized {
                 registry,
@@ -592,7 +602,7 @@ impl<'a> Session<'a> {
                 && body.as_ref().and_then(reqwest::Body::as_bytes).is_some_and(|bytes| !bytes.is_empty());
             let clients = if is_long { &self.registries.sending } else { &self.registries.receiving };
             let trust = match is_plain_allowed(self.registries, &host_and_port(&url)) {
-                true => Trust::Anybody,
+                true => Trust::AnyCertificate,
                 false => Trust::Authorities,
             };
             let mut request = clients
@@ -606,14 +616,14 @@ impl<'a> Session<'a> {
                 request = request.body(body);
             }
             // Strip the URL from errors, because it may contain a signature.
-            let answer = request.send().await.map_err(|error| {
+            let response = request.send().await.map_err(|error| {
                 let source = error.without_url().into();
-                Failure::Passing(PullError::Unreachable { registry: endpoint.shown.clone(), source }, Duration::ZERO)
+                Failure::Transient(PullError::Unreachable { registry: endpoint.shown.clone(), source }, Duration::ZERO)
             })?;
-            if !matches!(answer.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
-                return Ok(answer);
+            if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
+                return Ok(response);
             }
-            let target = answer.headers().get(LOCATION).and_then(|value| value.to_str().ok());
+            let target = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
             let target = target
                 .and_then(|target| url.join(target).ok())
                 .ok_or_else(|| bad("the location is not a valid URL".into()))?;
@@ -667,7 +677,7 @@ impl<'a> Session<'a> {
         }
         let usual = (!self.repository.is_empty()).then(|| format!("repository:{}:pull", self.repository));
         let scope = scope.clone().or(usual).unwrap_or_default();
-        let answer = match identity {
+        let response = match identity {
             None => {
                 // The challenge lists all scopes in one string, but each is sent as a separate parameter.
                 let scopes = scope.split_whitespace().map(|scope| ("scope", scope));
@@ -696,10 +706,10 @@ impl<'a> Session<'a> {
                 self.follow(endpoint, &Method::POST, url, &headers, Some(&body), None).await?
             }
         };
-        let answer = self.judge(endpoint, answer, what).await?;
-        let text = read_limited(answer, ANSWER_LIMIT).await.map_err(|error| {
+        let response = self.check_status(endpoint, response, what).await?;
+        let text = read_limited(response, MAX_RESPONSE_BYTES).await.map_err(|error| {
             let source = error.without_url().into();
-            Failure::Passing(PullError::Unreachable { registry: endpoint.shown.clone(), source }, Duration::ZERO)
+            Failure::Transient(PullError::Unreachable { registry: endpoint.shown.clone(), source }, Duration::ZERO)
         })?;
         #[derive(serde::Deserialize)]
         struct Token {
@@ -732,7 +742,7 @@ impl Endpoint {
         }
     }
 
-    fn helped_by(self, program: Option<&String>, registry: &str) -> Self {
+    fn with_helper(self, program: Option<&String>, registry: &str) -> Self {
         Self { helper: program.map(|program| Helper::new(program, registry)), ..self }
     }
 
@@ -806,18 +816,18 @@ pub(super) fn is_plain_allowed(registries: &Registries, registry: &str) -> bool 
 }
 
 /// The start offset of a partial response.
-fn starts_at(answer: &Response) -> Option<u64> {
-    if answer.status() != StatusCode::PARTIAL_CONTENT {
+fn starts_at(response: &Response) -> Option<u64> {
+    if response.status() != StatusCode::PARTIAL_CONTENT {
         return None;
     }
-    let range = answer.headers().get("content-range")?.to_str().ok()?;
+    let range = response.headers().get("content-range")?.to_str().ok()?;
     range.strip_prefix("bytes ")?.split('-').next()?.parse().ok()
 }
 
 /// Reads the whole body, or returns `None` if it exceeds the limit.
-async fn read_limited(mut answer: Response, limit: u64) -> Result<Option<Vec<u8>>, reqwest::Error> {
+async fn read_limited(mut response: Response, limit: u64) -> Result<Option<Vec<u8>>, reqwest::Error> {
     let mut content = Vec::new();
-    while let Some(piece) = answer.chunk().await? {
+    while let Some(piece) = response.chunk().await? {
         if content.len() as u64 + piece.len() as u64 > limit {
             return Ok(None);
         }

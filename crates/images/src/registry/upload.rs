@@ -9,14 +9,14 @@ use reqwest::{Method, Response, StatusCode, Url};
 use tokio_util::io::ReaderStream;
 
 use super::error::PullError;
-use super::session::{Endpoint, Failure, LONGEST_PAUSE, MakeBody, Session, host_and_port, is_plain_allowed, lock};
+use super::session::{Endpoint, Failure, MAX_BACKOFF, MakeBody, Session, host_and_port, is_plain_allowed, lock};
 use stack_oci::Digest;
 
 /// Read chunk size in bytes.
-const PIECE: usize = 128 << 10;
+const CHUNK_SIZE: usize = 128 << 10;
 
 /// Time allowed for the registry to store an uploaded blob, as a multiple of the stall timeout.
-const STORING: u32 = 20;
+const COMMIT_TIMEOUT_FACTOR: u32 = 20;
 
 /// How a blob got into the repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,12 +77,12 @@ impl Session<'_> {
         for other in others {
             let path = format!("blobs/uploads/?mount={digest}&from={other}");
             match self.send(&Method::POST, &path, Some(empty), &HeaderMap::new(), what).await {
-                Ok(answer) if answer.status() == StatusCode::CREATED => {
+                Ok(response) if response.status() == StatusCode::CREATED => {
                     return Ok(Placed::Mounted { from: other.clone() });
                 }
                 // The mount failed and the registry started a regular upload instead.
-                Ok(answer) => {
-                    started = Some(answer);
+                Ok(response) => {
+                    started = Some(response);
                     break;
                 }
                 // Without read access to the other repository, fall back to uploading.
@@ -90,21 +90,21 @@ impl Session<'_> {
                 Err(error) => return Err(error),
             }
         }
-        let answer = match started {
-            Some(answer) => answer,
+        let response = match started {
+            Some(response) => response,
             None => self.send(&Method::POST, "blobs/uploads/", Some(empty), &HeaderMap::new(), what).await?,
         };
-        let mut url = self.location(&answer, what)?;
+        let mut url = self.location(&response, what)?;
         url.query_pairs_mut().append_pair("digest", digest.as_str());
-        let (told, mut heard) = tokio::sync::watch::channel(0);
+        let (reported, mut received) = tokio::sync::watch::channel(0);
         // Each attempt creates a new body from the start of the file.
         let body = || {
-            let (told, mut sent) = (told.clone(), 0);
+            let (reported, mut sent) = (reported.clone(), 0);
             let opened = futures::stream::once(tokio::fs::File::open(file.to_owned()));
-            let pieces = opened.map_ok(|file| ReaderStream::with_capacity(file, PIECE)).try_flatten();
+            let pieces = opened.map_ok(|file| ReaderStream::with_capacity(file, CHUNK_SIZE)).try_flatten();
             reqwest::Body::wrap_stream(pieces.inspect_ok(move |piece| {
                 sent += piece.len() as u64;
-                told.send_replace(sent);
+                reported.send_replace(sent);
             }))
         };
         let mut headers = HeaderMap::new();
@@ -116,20 +116,20 @@ impl Session<'_> {
         let mut sent = 0;
         loop {
             // After the upload the registry still has to verify and store the blob, which is slow for large layers.
-            let patience = if sent < size { stall } else { stall * STORING };
+            let timeout = if sent < size { stall } else { stall * COMMIT_TIMEOUT_FACTOR };
             tokio::select! {
-                answer = &mut sending => {
-                    return match answer {
+                response = &mut sending => {
+                    return match response {
                         Ok(_) => Ok(Placed::Sent),
-                        Err(Failure::Passing(error, _) | Failure::Final(error)) => Err(error),
+                        Err(Failure::Transient(error, _) | Failure::Final(error)) => Err(error),
                     };
                 }
-                Ok(()) = heard.changed() => {
-                    sent = *heard.borrow_and_update();
+                Ok(()) = received.changed() => {
+                    sent = *received.borrow_and_update();
                     progress(sent);
                 }
-                () = tokio::time::sleep(patience) => {
-                    let problem = format!("the upload to the registry stalled for {} s", patience.as_secs());
+                () = tokio::time::sleep(timeout) => {
+                    let problem = format!("the upload to the registry stalled for {} s", timeout.as_secs());
                     let source = std::io::Error::new(std::io::ErrorKind::TimedOut, problem).into();
                     return Err(PullError::Unreachable { registry: self.registry()?.shown.clone(), source });
                 }
@@ -155,13 +155,13 @@ impl Session<'_> {
     }
 
     /// The upload URL from the Location header.
-    fn location(&self, answer: &Response, what: &str) -> Result<Url, PullError> {
+    fn location(&self, response: &Response, what: &str) -> Result<Url, PullError> {
         let registry = self.registry()?.shown.clone();
-        let location = answer.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-        location.and_then(|location| answer.url().join(location).ok()).ok_or_else(|| PullError::Registry {
+        let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
+        location.and_then(|location| response.url().join(location).ok()).ok_or_else(|| PullError::Registry {
             registry,
             what: what.to_owned(),
-            status: answer.status().as_u16(),
+            status: response.status().as_u16(),
             detail: "the response has no valid Location header".to_owned(),
         })
     }
@@ -178,15 +178,15 @@ impl Session<'_> {
         let mut failures = 0;
         loop {
             let (error, pause) = match self.ask(self.registry()?, method, path, headers, body, what).await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(Failure::Final(error)) => return Err(error),
-                Err(Failure::Passing(error, pause)) => (error, pause),
+                Err(Failure::Transient(error, pause)) => (error, pause),
             };
             failures += 1;
             if failures >= self.registries.config.attempts.max(1) {
                 return Err(error);
             }
-            tokio::time::sleep(self.pause(failures).max(pause.min(LONGEST_PAUSE))).await;
+            tokio::time::sleep(self.pause(failures).max(pause.min(MAX_BACKOFF))).await;
         }
     }
 
@@ -212,7 +212,7 @@ impl Session<'_> {
             "http" => return Err(bad(format!("{} would be accessed without TLS", host_and_port(url)))),
             other => return Err(bad(format!("unsupported scheme `{other}`"))),
         }
-        let answer = self.follow(endpoint, method, url.clone(), headers, body, None).await?;
-        self.judge(endpoint, answer, what).await
+        let response = self.follow(endpoint, method, url.clone(), headers, body, None).await?;
+        self.check_status(endpoint, response, what).await
     }
 }

@@ -46,7 +46,7 @@ fn empty(directory: &OwnedFd, top: &OwnedFd, level: usize, moved: &mut u64) -> i
                 match renameat(directory, name, top, format!("deep-{moved}").as_str()) {
                     // The name is already taken, so try the next one.
                     Err(Errno::EEXIST | Errno::ENOTEMPTY | Errno::ENOTDIR) => {}
-                    answer => break answer?,
+                    response => break response?,
                 }
             }
             complete = false;

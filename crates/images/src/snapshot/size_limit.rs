@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The first project id to allocate. Lower ids are left to administrators and other container engines.
-const FIRST: u32 = 1_000_000;
+const FIRST_PROJECT_ID: u32 = 1_000_000;
 /// Files in which administrators reserve project ids (projid(5), projects(5)), each with the index of the id field.
-const DECLARED: [(&str, usize); 2] = [("/etc/projid", 1), ("/etc/projects", 0)];
+const RESERVED_ID_FILES: [(&str, usize); 2] = [("/etc/projid", 1), ("/etc/projects", 0)];
 /// New files in a directory inherit its project (`FS_XFLAG_PROJINHERIT`, ioctl_xfs_fsgetxattr(2)).
 const INHERITED: u32 = 0x200;
 /// `Q_XGETQSTAT` flags: project quota accounting and enforcement are enabled.
-const IN_FORCE: u16 = 0x30;
+const ENFORCED: u16 = 0x30;
 /// `Q_XGETQSTAT` from <linux/dqblk_xfs.h>, which ext4 also supports.
 const STATE: libc::c_int = 0x5805;
 /// `PRJQUOTA` of quotactl(2).
@@ -86,10 +86,10 @@ fn attributes(directory: &File) -> io::Result<Attributes> {
 fn quotactl<T>(directory: &File, command: libc::c_int, project: u32, data: &mut T) -> io::Result<()> {
     let command = (command << 8) | PROJECTS;
     // SAFETY: every caller passes `data` that is at least as large as the struct its command accesses.
-    let answer = unsafe {
+    let response = unsafe {
         libc::syscall(libc::SYS_quotactl_fd, directory.as_raw_fd(), command, project, std::ptr::from_mut(data))
     };
-    if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if response < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Project quotas on the file system that containers write to. Clones share the same state.
@@ -152,7 +152,7 @@ impl ProjectQuotas {
         // Larger than `struct fs_quota_stat`, whose second field holds the flags.
         let mut state = [0_u16; 128];
         match quotactl(&self.inner.directory, STATE, 0, &mut state) {
-            Ok(()) if state[1] & IN_FORCE == IN_FORCE => Ok(()),
+            Ok(()) if state[1] & ENFORCED == ENFORCED => Ok(()),
             Ok(()) | Err(_) => {
                 let kind = kind_of(&self.inner.directory);
                 Err(SizeLimitError::NotSupported { path: self.inner.path.clone(), kind })
@@ -167,10 +167,10 @@ impl ProjectQuotas {
         self.set(project.number, bytes).map_err(self.failed("set a project quota under"))?;
         for directory in directories {
             let given = File::open(directory).and_then(|directory| {
-                let mut wanted = attributes(&directory)?;
-                (wanted.project, wanted.flags) = (project.number, wanted.flags | INHERITED);
+                let mut requested = attributes(&directory)?;
+                (requested.project, requested.flags) = (project.number, requested.flags | INHERITED);
                 // SAFETY: the struct outlives the call, which only reads it.
-                unsafe { calls::set_attributes(directory.as_raw_fd(), &raw const wanted) }?;
+                unsafe { calls::set_attributes(directory.as_raw_fd(), &raw const requested) }?;
                 Ok(())
             });
             given.map_err(|source| SizeLimitError::Kernel {
@@ -184,12 +184,12 @@ impl ProjectQuotas {
 
     /// Allocates a project id that neither a snapshot nor anything else on the file system uses.
     fn allocate(&self) -> Result<NewProject, SizeLimitError> {
-        let declared: BTreeSet<u32> = DECLARED
+        let declared: BTreeSet<u32> = RESERVED_ID_FILES
             .iter()
             .flat_map(|(file, field)| declared(&fs::read_to_string(file).unwrap_or_default(), *field))
             .collect();
         let mut taken = self.taken();
-        for number in FIRST..u32::MAX {
+        for number in FIRST_PROJECT_ID..u32::MAX {
             if !taken.contains(&number)
                 && !declared.contains(&number)
                 && self.is_unused(number).map_err(self.failed("find a free project id on"))?

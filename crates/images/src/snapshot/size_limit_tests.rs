@@ -30,7 +30,7 @@ fn missing_project_quota_support_suggests_a_remedy() {
     assert!(text.contains("prjquota") && text.contains("tune2fs"), "{text}");
     // A snapshot without a limit has no project of its own and can be released.
     assert_eq!(quotas.of_snapshot(place.path()).unwrap(), None);
-    quotas.release(FIRST).unwrap();
+    quotas.release(FIRST_PROJECT_ID).unwrap();
 }
 
 /// Creates an ext4 image and mounts it in this thread's mount namespace. `None` if the kernel lacks project quotas.
@@ -52,8 +52,8 @@ fn mounted(place: &Path) -> Option<PathBuf> {
 fn write(path: &Path, kibibytes: u32) -> bool {
     let (to, count) = (format!("of={}", path.display()), format!("count={kibibytes}"));
     let done = Command::new("dd").args(["if=/dev/zero", "bs=1k", &to, &count]).uid(65534).gid(65534).output().unwrap();
-    let said = String::from_utf8_lossy(&done.stderr).into_owned();
-    assert!(done.status.success() || said.contains("quota exceeded") || said.contains("No space left"), "{said}");
+    let output = String::from_utf8_lossy(&done.stderr).into_owned();
+    assert!(done.status.success() || output.contains("quota exceeded") || output.contains("No space left"), "{output}");
     done.status.success()
 }
 
@@ -85,7 +85,7 @@ fn a_limit_is_enforced_recovered_and_released() {
             limit(&one).keep();
             limit(&two).keep();
             let number = |home: &Path| quotas.of_snapshot(home).unwrap();
-            assert_eq!((number(&one), number(&two)), (Some(FIRST), Some(FIRST + 1)));
+            assert_eq!((number(&one), number(&two)), (Some(FIRST_PROJECT_ID), Some(FIRST_PROJECT_ID + 1)));
             // A snapshot's two directories share one quota, separate from other snapshots.
             assert!(write(&one.join("work/half"), 512));
             assert!(!write(&one.join("upper/large"), 600));
@@ -94,13 +94,17 @@ fn a_limit_is_enforced_recovered_and_released() {
 
             // A new instance finds the existing projects, and released ids are free.
             let again = ProjectQuotas::open(&root).unwrap();
-            assert_eq!(again.of_snapshot(&one).unwrap(), Some(FIRST));
+            assert_eq!(again.of_snapshot(&one).unwrap(), Some(FIRST_PROJECT_ID));
             drop(again.limit(&[], 1 << 20).unwrap());
-            assert_eq!(again.limit(&[], 1 << 20).unwrap().number, FIRST + 2, "those with files are nobody else's");
-            again.release(FIRST).unwrap();
+            assert_eq!(
+                again.limit(&[], 1 << 20).unwrap().number,
+                FIRST_PROJECT_ID + 2,
+                "those with files are nobody else's"
+            );
+            again.release(FIRST_PROJECT_ID).unwrap();
             assert!(write(&one.join("upper/large"), 2048));
             fs::remove_dir_all(&one).unwrap();
-            assert_eq!(again.limit(&[], 1 << 20).unwrap().number, FIRST);
+            assert_eq!(again.limit(&[], 1 << 20).unwrap().number, FIRST_PROJECT_ID);
             drop((quotas, again));
             umount2(&root, MntFlags::MNT_DETACH).unwrap();
         });

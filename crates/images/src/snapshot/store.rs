@@ -202,7 +202,7 @@ impl Snapshots {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(SnapshotError::Missing { id: id.to_owned() });
             }
-            answer => answer.map_err(SnapshotError::io("read", &note))?,
+            response => response.map_err(SnapshotError::io("read", &note))?,
         };
         serde_json::from_slice(&text).map_err(|error| SnapshotError::io("understand", &note)(error.into()))
     }

@@ -35,7 +35,7 @@ fn with_mounted<T: Send>(mount: &OverlayMount, work: impl FnOnce(&Path) -> T + S
             work(target.path())
         });
         match thread.join() {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(panic) => std::panic::resume_unwind(panic),
         }
     })
@@ -45,23 +45,23 @@ fn with_mounted<T: Send>(mount: &OverlayMount, work: impl FnOnce(&Path) -> T + S
 fn mount_overlay(mount: &OverlayMount, target: &Path) {
     const FSCONFIG_SET_STRING: c_int = 1;
     const FSCONFIG_CMD_CREATE: c_int = 6;
-    let answer = |answer: i64| c_int::try_from(nix::errno::Errno::result(answer).unwrap()).unwrap();
+    let response = |response: i64| c_int::try_from(nix::errno::Errno::result(response).unwrap()).unwrap();
     let none = std::ptr::null::<c_char>();
     let text = |path: &Path| CString::new(path.as_os_str().as_bytes()).unwrap();
     // SAFETY: every string is NUL-terminated and outlives its call, and unused pointers are null as required.
     unsafe {
-        let context = answer(libc::syscall(libc::SYS_fsopen, c"overlay".as_ptr(), 0));
+        let context = response(libc::syscall(libc::SYS_fsopen, c"overlay".as_ptr(), 0));
         let set = |key: &std::ffi::CStr, path: &Path| {
             let path = text(path);
-            answer(libc::syscall(libc::SYS_fsconfig, context, FSCONFIG_SET_STRING, key.as_ptr(), path.as_ptr(), 0));
+            response(libc::syscall(libc::SYS_fsconfig, context, FSCONFIG_SET_STRING, key.as_ptr(), path.as_ptr(), 0));
         };
         for lower in &mount.lower {
             set(c"lowerdir+", lower);
         }
         set(c"upperdir", &mount.upper);
         set(c"workdir", &mount.work);
-        answer(libc::syscall(libc::SYS_fsconfig, context, FSCONFIG_CMD_CREATE, none, std::ptr::null::<c_void>(), 0));
-        let mounted = answer(libc::syscall(libc::SYS_fsmount, context, 0, 0));
+        response(libc::syscall(libc::SYS_fsconfig, context, FSCONFIG_CMD_CREATE, none, std::ptr::null::<c_void>(), 0));
+        let mounted = response(libc::syscall(libc::SYS_fsmount, context, 0, 0));
         let target = text(target);
         const MOVE_MOUNT_F_EMPTY_PATH: c_int = 4;
         let moved = libc::syscall(
@@ -72,7 +72,7 @@ fn mount_overlay(mount: &OverlayMount, target: &Path) {
             target.as_ptr(),
             MOVE_MOUNT_F_EMPTY_PATH,
         );
-        answer(moved);
+        response(moved);
         libc::close(mounted);
         libc::close(context);
     }
@@ -484,7 +484,7 @@ async fn invalid_archives_are_rejected_and_leave_nothing() {
     let hostile = hostile.into_inner().unwrap();
     let hostile = image("hostile", &[(hostile.clone(), &hostile)]);
     let missing = archive(&[("manifest.json", br#"[{"Config":"x.json","RepoTags":null,"Layers":[]}]"#)]);
-    for (archive, told) in [
+    for (archive, reported) in [
         (b"not an archive at all, whatever one may think of it".to_vec(), "cannot read the archive"),
         (archive(&[("etc/passwd", b"root")]), "use import instead of load"),
         (missing, "is missing `x.json`"),
@@ -495,7 +495,7 @@ async fn invalid_archives_are_rejected_and_leave_nothing() {
         (docker_archive(&hostile, &["a"]), "cannot unpack layer"),
     ] {
         let error = load(&store, archive).await.unwrap_err().to_string();
-        assert!(error.contains(told), "expected `{told}`, got `{error}`");
+        assert!(error.contains(reported), "expected `{reported}`, got `{error}`");
     }
     assert_eq!(store.list().unwrap().len(), 0);
     store.prune(PruneScope::Unnamed, &nobody).await.unwrap();

@@ -35,7 +35,7 @@ fn fake(images: &[&TestImage]) -> FakeRegistry {
     FakeRegistry::start(contents(images))
 }
 
-fn contents(images: &[&TestImage]) -> impl Fn(&Request) -> Answer + Send + Sync + 'static {
+fn contents(images: &[&TestImage]) -> impl Fn(&Request) -> FakeResponse + Send + Sync + 'static {
     let manifests = images.iter().map(|image| (OCI_MANIFEST.to_owned(), image.manifest.clone())).collect();
     let blobs = images.iter().flat_map(|image| image.layers.iter().chain([&image.config])).cloned().collect();
     FakeRegistry::of(manifests, blobs)
@@ -70,8 +70,8 @@ async fn pulls_by_tag_and_digest_from_a_real_authenticated_registry() {
     assert!(!format!("{right:?}").contains("hunter2"));
     let digest = store.resolve(&name, Some(&right)).await.unwrap();
     assert_eq!(digest, Digest::of(&image.manifest));
-    let heard = Mutex::new(Vec::new());
-    let pulled = store.pull(&name, Some(&right), &|progress| heard.lock().unwrap().push(progress)).await.unwrap();
+    let received = Mutex::new(Vec::new());
+    let pulled = store.pull(&name, Some(&right), &|progress| received.lock().unwrap().push(progress)).await.unwrap();
     assert_eq!((&pulled.digest, pulled.origin), (&digest, Origin::Registry));
     assert_eq!(pulled.references, [name.to_string()]);
     assert_eq!(pulled.repository_digests, [format!("{}/team/app@{digest}", registry.address())]);
@@ -81,9 +81,9 @@ async fn pulls_by_tag_and_digest_from_a_real_authenticated_registry() {
         std::fs::read(files_of(&store, &pulled, 0).join("bin/busybox")).unwrap(),
         std::fs::read(stack_testenv::busybox()).unwrap()
     );
-    let heard = heard.into_inner().unwrap();
-    assert!(matches!(&heard[0], PullProgress::Resolved { digest: found, .. } if *found == digest));
-    assert_eq!(heard.iter().filter(|progress| matches!(progress, PullProgress::Unpacked { .. })).count(), 3);
+    let received = received.into_inner().unwrap();
+    assert!(matches!(&received[0], PullProgress::Resolved { digest: found, .. } if *found == digest));
+    assert_eq!(received.iter().filter(|progress| matches!(progress, PullProgress::Unpacked { .. })).count(), 3);
 
     let missing: Reference = format!("{}/team/app:2", registry.address()).parse().unwrap();
     let error = store.pull(&missing, Some(&right), &silent).await.unwrap_err();
@@ -147,7 +147,7 @@ async fn interrupted_transfer_resumes() {
         let count = Arc::clone(&asked);
         let layer = Digest::of(&plain).to_string();
         let registry = FakeRegistry::start(move |request| {
-            let mut answer = inner(request);
+            let mut response = inner(request);
             if request.path.ends_with(&layer) {
                 let tries = count.fetch_add(1, Ordering::SeqCst);
                 let start: usize = match request.headers.get("range") {
@@ -155,14 +155,14 @@ async fn interrupted_transfer_resumes() {
                     _ => 0,
                 };
                 if start > 0 {
-                    answer.status = 206;
-                    let last = answer.body.len() - 1;
-                    answer.headers.push(("Content-Range".into(), format!("bytes {start}-{last}/{}", last + 1)));
-                    answer.body.drain(..start);
+                    response.status = 206;
+                    let last = response.body.len() - 1;
+                    response.headers.push(("Content-Range".into(), format!("bytes {start}-{last}/{}", last + 1)));
+                    response.body.drain(..start);
                 }
-                answer.cut_after = (tries < 3).then_some(150_000 * if knows_ranges { 1 } else { tries + 1 });
+                response.cut_after = (tries < 3).then_some(150_000 * if knows_ranges { 1 } else { tries + 1 });
             }
-            answer
+            response
         });
         let root = tempfile::tempdir().unwrap();
         let store = store(root.path());
@@ -185,11 +185,11 @@ async fn transfer_without_progress_fails() {
     let image = small_image("stuck");
     let (inner, layer) = (contents(&[&image]), Digest::of(&image.layers[0]).to_string());
     let registry = FakeRegistry::start(move |request| {
-        let mut answer = inner(request);
+        let mut response = inner(request);
         if request.path.ends_with(&layer) {
-            answer.cut_after = Some(0);
+            response.cut_after = Some(0);
         }
-        answer
+        response
     });
     let root = tempfile::tempdir().unwrap();
     let store = store(root.path());
@@ -230,13 +230,13 @@ async fn mismatched_content_is_rejected_and_not_stored() {
     for (number, (image, replaced, is_right)) in cases.into_iter().enumerate() {
         let inner = contents(&[image]);
         let registry = FakeRegistry::start(move |request| {
-            let mut answer = inner(request);
+            let mut response = inner(request);
             if let Some((digest, content)) = &replaced
-                && (request.path.ends_with(digest.as_str()) && answer.status == 200)
+                && (request.path.ends_with(digest.as_str()) && response.status == 200)
             {
-                answer.body.clone_from(content);
+                response.body.clone_from(content);
             }
-            answer
+            response
         });
         let root = tempfile::tempdir().unwrap();
         let store = store(root.path());
@@ -255,11 +255,11 @@ async fn mirror_is_tried_first_and_verified() {
     let origin = fake(&[&image]);
     let (inner, layer) = (contents(&[&image]), Digest::of(&image.layers[0]).to_string());
     let mirror = FakeRegistry::start(move |request| {
-        let mut answer = inner(request);
+        let mut response = inner(request);
         if request.path.ends_with(&layer) {
-            answer.body[10] ^= 1;
+            response.body[10] ^= 1;
         }
-        answer
+        response
     });
     let dead = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
     let mut config = quick();
@@ -283,32 +283,40 @@ async fn token_is_cached_renewed_on_expiry_and_not_leaked() {
     let image = small_image("token");
     let storage = {
         let layer = image.layers[0].clone();
-        FakeRegistry::start(move |_| Answer { status: 200, body: layer.clone(), ..Answer::default() })
+        FakeRegistry::start(move |_| FakeResponse { status: 200, body: layer.clone(), ..FakeResponse::default() })
     };
     let tokens = {
         let issued = AtomicUsize::new(0);
         FakeRegistry::start(move |request| {
             // me:secret
             if request.headers.get("authorization").map(String::as_str) != Some("Basic bWU6c2VjcmV0") {
-                return Answer { status: 401, ..Answer::default() };
+                return FakeResponse { status: 401, ..FakeResponse::default() };
             }
             let number = issued.fetch_add(1, Ordering::SeqCst);
-            Answer { status: 200, body: format!(r#"{{"token":"token-{number}"}}"#).into_bytes(), ..Answer::default() }
+            FakeResponse {
+                status: 200,
+                body: format!(r#"{{"token":"token-{number}"}}"#).into_bytes(),
+                ..FakeResponse::default()
+            }
         })
     };
     let (inner, layer) = (contents(&[&image]), Digest::of(&image.layers[0]).to_string());
     let (realm, target) = (tokens.address, storage.address);
     let registry = FakeRegistry::start(move |request| {
         // The first token is valid only for manifests.
-        let wanted = if request.path.contains("/blobs/") { "Bearer token-1" } else { "Bearer token-0" };
-        if request.headers.get("authorization").map(String::as_str) != Some(wanted) {
+        let expected = if request.path.contains("/blobs/") { "Bearer token-1" } else { "Bearer token-0" };
+        if request.headers.get("authorization").map(String::as_str) != Some(expected) {
             let challenge =
                 format!(r#"Bearer realm="http://{realm}/token",service="registry",scope="repository:app:pull""#);
-            return Answer { status: 401, headers: vec![("WWW-Authenticate".into(), challenge)], ..Answer::default() };
+            return FakeResponse {
+                status: 401,
+                headers: vec![("WWW-Authenticate".into(), challenge)],
+                ..FakeResponse::default()
+            };
         }
         if request.path.ends_with(&layer) {
             let place = format!("http://{target}/stored?signature=abc");
-            return Answer { status: 307, headers: vec![("Location".into(), place)], ..Answer::default() };
+            return FakeResponse { status: 307, headers: vec![("Location".into(), place)], ..FakeResponse::default() };
         }
         inner(request)
     });
@@ -338,7 +346,11 @@ async fn transient_failures_are_retried_and_rejections_are_not() {
     let registry = FakeRegistry::start(move |request| {
         if asked.fetch_add(1, Ordering::SeqCst) % 3 < 2 {
             let status = if request.method == "HEAD" { 503 } else { 429 };
-            return Answer { status, headers: vec![("Retry-After".into(), "0".into())], ..Answer::default() };
+            return FakeResponse {
+                status,
+                headers: vec![("Retry-After".into(), "0".into())],
+                ..FakeResponse::default()
+            };
         }
         inner(request)
     });
@@ -346,20 +358,20 @@ async fn transient_failures_are_retried_and_rejections_are_not() {
     let store = store(root.path());
     pull(&store, &format!("{}/app", registry.address)).await.unwrap();
 
-    let refusing = FakeRegistry::start(|_| Answer {
+    let refusing = FakeRegistry::start(|_| FakeResponse {
         status: 403,
         body: br#"{"errors":[{"code":"DENIED","message":"no"}]}"#.to_vec(),
-        ..Answer::default()
+        ..FakeResponse::default()
     });
     let error = pull(&store, &format!("{}/app", refusing.address)).await.unwrap_err();
     assert!(matches!(error, PullError::Denied { .. }), "{error}");
-    let broken = FakeRegistry::start(|_| Answer { status: 500, ..Answer::default() });
+    let broken = FakeRegistry::start(|_| FakeResponse { status: 500, ..FakeResponse::default() });
     let error = pull(&store, &format!("{}/app", broken.address)).await.unwrap_err();
     assert!(matches!(error, PullError::Registry { status: 500, .. }) && error.is_retryable(), "{error}");
-    let circling = FakeRegistry::start(|request| Answer {
+    let circling = FakeRegistry::start(|request| FakeResponse {
         status: 302,
         headers: vec![("Location".into(), request.path.clone())],
-        ..Answer::default()
+        ..FakeResponse::default()
     });
     let error = pull(&store, &format!("{}/app", circling.address)).await.unwrap_err();
     assert!(matches!(error, PullError::BadRedirect { .. }), "{error}");
@@ -376,8 +388,8 @@ async fn plain_http_is_used_only_if_allowed() {
     let outside = std::net::SocketAddr::from((Ipv4Addr::UNSPECIFIED, listener.local_addr().unwrap().port()));
     let (inside, stop) = (registry.address, Arc::new(std::sync::atomic::AtomicBool::new(false)));
     let stopped = Arc::clone(&stop);
-    let heard = Arc::new(Mutex::new(Vec::new()));
-    let hears = Arc::clone(&heard);
+    let received = Arc::new(Mutex::new(Vec::new()));
+    let hears = Arc::clone(&received);
     let relay = std::thread::spawn(move || {
         for stream in listener.incoming() {
             if stopped.load(Ordering::SeqCst) {
@@ -387,28 +399,28 @@ async fn plain_http_is_used_only_if_allowed() {
         }
     });
     let name = format!("{outside}/app");
-    let refused = pull(&store, &name).await;
-    let plain: Vec<u8> = heard.lock().unwrap().clone();
+    let rejected = pull(&store, &name).await;
+    let plain: Vec<u8> = received.lock().unwrap().clone();
     let elsewhere = tempfile::tempdir().unwrap();
     let config = RegistryConfig { insecure: [outside.to_string()].into(), ..quick() };
     let allowed = pull(&ImageStore::open(elsewhere.path(), config).unwrap(), &name).await;
     stop.store(true, Ordering::SeqCst);
     drop(TcpStream::connect(outside));
     relay.join().unwrap();
-    let error = refused.unwrap_err();
+    let error = rejected.unwrap_err();
     assert!(matches!(error, PullError::Unreachable { .. }), "{error}");
     assert!(!plain.is_empty() && plain.iter().all(|&first| first == 0x16), "only TLS handshakes were tried: {plain:?}");
     assert_eq!(allowed.unwrap().digest, Digest::of(&image.manifest));
 }
 
 /// Proxies one connection and records its first byte.
-fn relay(mut client: TcpStream, to: std::net::SocketAddr, heard: Arc<Mutex<Vec<u8>>>) {
+fn relay(mut client: TcpStream, to: std::net::SocketAddr, received: Arc<Mutex<Vec<u8>>>) {
     std::thread::spawn(move || {
         let mut first = [0];
         if client.read_exact(&mut first).is_err() {
             return;
         }
-        heard.lock().unwrap().push(first[0]);
+        received.lock().unwrap().push(first[0]);
         let mut server = TcpStream::connect(to).unwrap();
         server.write_all(&first).unwrap();
         let (mut from_server, mut to_client) = (server.try_clone().unwrap(), client.try_clone().unwrap());
@@ -422,12 +434,12 @@ fn relay(mut client: TcpStream, to: std::net::SocketAddr, heard: Arc<Mutex<Vec<u
 
 #[tokio::test(flavor = "multi_thread")]
 async fn private_ca_is_trusted_only_if_configured() {
-    let authority_key = rcgen::KeyPair::generate().unwrap();
+    let ca_key = rcgen::KeyPair::generate().unwrap();
     let mut parameters = rcgen::CertificateParams::new(Vec::new()).unwrap();
     parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let authority = parameters.self_signed(&authority_key).unwrap();
+    let authority = parameters.self_signed(&ca_key).unwrap();
     let key = rcgen::KeyPair::generate().unwrap();
-    let issuer = rcgen::Issuer::new(parameters, authority_key);
+    let issuer = rcgen::Issuer::new(parameters, ca_key);
     // Use a non-loopback address that Linux still routes to this host, because any certificate is accepted on loopback.
     let names = vec!["0.0.0.0".to_owned()];
     let certificate = rcgen::CertificateParams::new(names).unwrap().signed_by(&key, &issuer).unwrap();
@@ -460,18 +472,18 @@ async fn private_ca_is_trusted_only_if_configured() {
     assert_eq!(pull(&store, &name).await.unwrap().digest, Digest::of(&image.manifest));
 
     std::fs::write(&file, "no PEM certificate").unwrap();
-    let refused = |config| match ImageStore::open(&root.path().join("other"), config) {
+    let rejected = |config| match ImageStore::open(&root.path().join("other"), config) {
         Err(OpenError::Registries(error)) => error,
         Err(error) => panic!("another error: {error}"),
         Ok(_) => panic!("it was accepted"),
     };
-    assert!(matches!(refused(config), RegistryConfigError::NoCertificate { .. }));
+    assert!(matches!(rejected(config), RegistryConfigError::NoCertificate { .. }));
     let config = RegistryConfig { certificate_authorities: vec!["/missing.pem".into()], ..quick() };
-    assert!(matches!(refused(config), RegistryConfigError::Unreadable { .. }));
+    assert!(matches!(rejected(config), RegistryConfigError::Unreadable { .. }));
     for mirror in ["mirror.example", "ftp://mirror.example", "https://me:secret@mirror.example", "https://a?b=c"] {
         let mut config = quick();
         config.mirrors.insert("docker.io".into(), vec![mirror.into()]);
-        let error = refused(config);
+        let error = rejected(config);
         assert!(matches!(error, RegistryConfigError::BadMirror { .. }), "{mirror}");
         assert!(!error.to_string().contains("secret"), "{error}");
     }
@@ -534,12 +546,12 @@ async fn cancelled_pull_leaves_no_partial_state() {
     let name: Reference = format!("{}/app", registry.address).parse().unwrap();
     let started = tokio::sync::Notify::new();
     {
-        let told = |progress| {
+        let reported = |progress| {
             if matches!(progress, PullProgress::Transferred { .. }) {
                 started.notify_one();
             }
         };
-        let pull = store.pull(&name, None, &told);
+        let pull = store.pull(&name, None, &reported);
         tokio::select! {
             biased;
             () = started.notified() => {}
@@ -623,10 +635,10 @@ async fn credential_helper_and_identity_token_authenticate() {
     use std::os::unix::fs::PermissionsExt as _;
     let image = small_image("helped");
     let inner = contents(&[&image]);
-    let tokens = FakeRegistry::start(|_| Answer {
+    let tokens = FakeRegistry::start(|_| FakeResponse {
         status: 200,
         body: br#"{"access_token":"short"}"#.to_vec(),
-        ..Answer::default()
+        ..FakeResponse::default()
     });
     let realm = tokens.address;
     let registry = FakeRegistry::start(move |request| {
@@ -634,14 +646,18 @@ async fn credential_helper_and_identity_token_authenticate() {
             let challenge = format!(
                 r#"Bearer realm="http://{realm}/token",service="s",scope="repository:a:pull repository:b:pull""#
             );
-            return Answer { status: 401, headers: vec![("WWW-Authenticate".into(), challenge)], ..Answer::default() };
+            return FakeResponse {
+                status: 401,
+                headers: vec![("WWW-Authenticate".into(), challenge)],
+                ..FakeResponse::default()
+            };
         }
         if request.path.contains("/tags/list") {
             let page = if request.path.contains("last=a") { "b" } else { "a" };
             let next =
                 (page == "a").then(|| ("Link".to_owned(), r#"</v2/app/tags/list?last=a>; rel="next""#.to_owned()));
             let body = format!(r#"{{"name":"app","tags":["{page}"]}}"#).into_bytes();
-            return Answer { status: 200, headers: next.into_iter().collect(), body, ..Answer::default() };
+            return FakeResponse { status: 200, headers: next.into_iter().collect(), body, ..FakeResponse::default() };
         }
         inner(request)
     });
@@ -675,22 +691,22 @@ read registry; [ "$1" = get ] && printf '{"ServerURL":"%s","Username":"<token>",
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refresh_token_is_not_redirected_to_another_host() {
-    let other = FakeRegistry::start(|_| Answer {
+    let other = FakeRegistry::start(|_| FakeResponse {
         status: 200,
         body: br#"{"access_token":"short"}"#.to_vec(),
-        ..Answer::default()
+        ..FakeResponse::default()
     });
     let target = format!("http://{}/token", other.address);
-    let tokens = FakeRegistry::start(move |_| Answer {
+    let tokens = FakeRegistry::start(move |_| FakeResponse {
         status: 307,
         headers: vec![("Location".into(), target.clone())],
-        ..Answer::default()
+        ..FakeResponse::default()
     });
     let challenge = format!(r#"Bearer realm="http://{}/token",service="s""#, tokens.address);
-    let registry = FakeRegistry::start(move |_| Answer {
+    let registry = FakeRegistry::start(move |_| FakeResponse {
         status: 401,
         headers: vec![("WWW-Authenticate".into(), challenge.clone())],
-        ..Answer::default()
+        ..FakeResponse::default()
     });
     let root = tempfile::tempdir().unwrap();
     let store = store(root.path());
@@ -723,11 +739,11 @@ async fn long_rate_limit_is_reported_immediately_with_its_message() {
     let root = tempfile::tempdir().unwrap();
     let store = store(root.path());
     for retry_after in ["21600", "Fri, 01 Jan 2100 00:00:00 GMT"] {
-        let registry = FakeRegistry::start(move |_| Answer {
+        let registry = FakeRegistry::start(move |_| FakeResponse {
             status: 429,
             headers: vec![("Retry-After".into(), retry_after.into())],
             body: br#"{"errors":[{"code":"TOOMANYREQUESTS","message":"100 pulls a day"}]}"#.to_vec(),
-            ..Answer::default()
+            ..FakeResponse::default()
         });
         let error = pull(&store, &format!("{}/app", registry.address)).await.unwrap_err().to_string();
         assert!(error.contains("retry in") && error.contains("100 pulls a day"), "{error}");
@@ -737,16 +753,20 @@ async fn long_rate_limit_is_reported_immediately_with_its_message() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_token_falls_back_to_the_access_token() {
-    let tokens = FakeRegistry::start(|_| Answer {
+    let tokens = FakeRegistry::start(|_| FakeResponse {
         status: 200,
         body: br#"{"token":"","access_token":"good"}"#.to_vec(),
-        ..Answer::default()
+        ..FakeResponse::default()
     });
     let (inner, challenge) =
         (contents(&[&small_image("token")]), format!("Bearer realm=\"http://{}\"", tokens.address));
     let registry = FakeRegistry::start(move |request| match request.headers.get("authorization") {
         Some(given) if given == "Bearer good" => inner(request),
-        _ => Answer { status: 401, headers: vec![("WWW-Authenticate".into(), challenge.clone())], ..Answer::default() },
+        _ => FakeResponse {
+            status: 401,
+            headers: vec![("WWW-Authenticate".into(), challenge.clone())],
+            ..FakeResponse::default()
+        },
     });
     let root = tempfile::tempdir().unwrap();
     pull(&store(root.path()), &format!("{}/app", registry.address)).await.unwrap();

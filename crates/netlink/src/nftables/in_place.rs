@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Change, DELETE_CHAIN, DELETE_ELEMENT, DELETE_RULE, DELETE_SET, ELEMENTS_PER_MESSAGE, Found, GET_SET, HEADER,
+    Change, DELETE_CHAIN, DELETE_ELEMENT, DELETE_RULE, DELETE_SET, ELEMENTS_PER_MESSAGE, ElementValue, GET_SET, HEADER,
     LIST_ELEMENT, Map, NEW_TABLE, Nftables, TABLE_FLAGS, Table, VALUE, chain, lowering, new_chain, new_rule, new_set,
-    of_table, say, set,
+    of_table, push_change, set,
 };
 use crate::error::Error;
 use crate::message::{Message, at, find, flag, text, text_of};
@@ -72,7 +72,7 @@ impl Nftables {
             let mut missing = Vec::new();
             for (key, value) in &map.elements {
                 let bytes = lowering::bytes_of(key);
-                if stale.get(&bytes) == Some(&Found::of(value)) {
+                if stale.get(&bytes) == Some(&ElementValue::of(value)) {
                     stale.remove(&bytes);
                 } else {
                     missing.push((key, value));
@@ -80,7 +80,7 @@ impl Nftables {
             }
             let stale: Vec<_> = stale.keys().collect();
             requests.extend(stale.chunks(ELEMENTS_PER_MESSAGE).map(|keys| delete_elements(table, map, keys)));
-            say(&mut requests, table, &Change::AddElements(map, missing));
+            push_change(&mut requests, table, &Change::AddElements(map, missing));
         }
         requests.extend(sets.keys().map(|name| of_table(DELETE_SET, 0, table).with(set::NAME, text(name))));
         let unwanted = chains.iter().filter(|found| table.chain(&found.name).is_none());

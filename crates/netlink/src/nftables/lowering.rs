@@ -17,7 +17,7 @@ use crate::message::{Message, octets, text};
 /// free register.
 type Register = u32;
 /// The number of the first register (`NFT_REG32_00`), and the verdict register.
-const FIRST_PLACE: u32 = 8;
+const FIRST_REGISTER: u32 = 8;
 const TO_VERDICT: Option<Register> = None;
 /// Registers that nothing else uses, for client addresses.
 const LAST_REGISTERS: Register = 12;
@@ -61,7 +61,7 @@ fn be(number: u32) -> [u8; 4] {
 }
 
 fn register(place: Option<Register>) -> [u8; 4] {
-    be(place.map_or(0, |place| FIRST_PLACE + place))
+    be(place.map_or(0, |place| FIRST_REGISTER + place))
 }
 
 fn expression(rule: Message, name: &str, data: impl FnOnce(Message) -> Message) -> Message {
@@ -136,7 +136,7 @@ fn reject(rule: Message, by_reset: bool) -> Message {
 }
 
 /// The source offset, destination offset and length of the addresses in an IP header.
-const fn address_places(family: AddressFamily) -> (u32, u32, u32) {
+const fn address_offsets(family: AddressFamily) -> (u32, u32, u32) {
     match family {
         AddressFamily::Ipv4 => (12, 16, 4),
         AddressFamily::Ipv6 => (8, 24, 16),
@@ -152,9 +152,9 @@ const fn family_number(family: AddressFamily) -> u8 {
 }
 
 /// The address family that the rule has already matched, so that it is not checked twice.
-type Known = Option<AddressFamily>;
+type MatchedFamily = Option<AddressFamily>;
 
-fn of_family(rule: Message, family: AddressFamily, known: &mut Known) -> Message {
+fn of_family(rule: Message, family: AddressFamily, known: &mut MatchedFamily) -> Message {
     if known.replace(family) == Some(family) {
         return rule;
     }
@@ -162,12 +162,12 @@ fn of_family(rule: Message, family: AddressFamily, known: &mut Known) -> Message
 }
 
 fn source(rule: Message, family: AddressFamily, to: Register) -> Message {
-    let (source, _, length) = address_places(family);
+    let (source, _, length) = address_offsets(family);
     payload(rule, Layer::Network, source, length, to)
 }
 
 fn destination(rule: Message, family: AddressFamily, to: Register) -> Message {
-    let (_, destination, length) = address_places(family);
+    let (_, destination, length) = address_offsets(family);
     payload(rule, Layer::Network, destination, length, to)
 }
 
@@ -196,7 +196,7 @@ fn has_bits(rule: Message, key: Tracked, bits: u32) -> Message {
     compare(mask(tracked(rule, key, 0), 0, &bits.to_ne_bytes()), 0, false, [0; 4])
 }
 
-fn chance(rule: Message, count: u32, to: Register) -> Message {
+fn random_number(rule: Message, count: u32, to: Register) -> Message {
     const RANDOM: u32 = 1;
     expression(rule, "numgen", |data| {
         data.with(1, register(Some(to))).with(2, be(count)).with(3, be(RANDOM)).with(4, be(0))
@@ -206,9 +206,9 @@ fn chance(rule: Message, count: u32, to: Register) -> Message {
 /// Loads a number below `count`.
 fn choose(rule: Message, family: AddressFamily, choice: Choice, count: u32, to: Register) -> Message {
     match choice {
-        Choice::Random => chance(rule, count, to),
+        Choice::Random => random_number(rule, count, to),
         Choice::Source => {
-            let (.., length) = address_places(family);
+            let (.., length) = address_offsets(family);
             expression(source(rule, family, LAST_REGISTERS), "hash", |data| {
                 data.with(1, register(Some(LAST_REGISTERS)))
                     .with(2, register(Some(to)))
@@ -252,7 +252,7 @@ pub fn expressions(list: Message, table: Family, rule: &Rule) -> Message {
     action(list, &rule.action, &mut known)
 }
 
-fn condition(rule: Message, condition: &Condition, known: &mut Known) -> Message {
+fn condition(rule: Message, condition: &Condition, known: &mut MatchedFamily) -> Message {
     match condition {
         Condition::Input(link) => compare(meta(rule, Meta::InputName, 0), 0, true, name(link)),
         Condition::InputNot(link) => compare(meta(rule, Meta::InputName, 0), 0, false, name(link)),
@@ -292,11 +292,11 @@ fn condition(rule: Message, condition: &Condition, known: &mut Known) -> Message
         Condition::New => has_bits(rule, Tracked::State, NEW),
         Condition::Established => has_bits(rule, Tracked::State, ESTABLISHED | RELATED),
         Condition::DestinationTranslated => has_bits(rule, Tracked::Status, DESTINATION_TRANSLATED),
-        Condition::OneIn(count) => compare(chance(rule, *count, 0), 0, true, [0; 4]),
+        Condition::OneIn(count) => compare(random_number(rule, *count, 0), 0, true, [0; 4]),
     }
 }
 
-fn action(rule: Message, action: &Action, known: &mut Known) -> Message {
+fn action(rule: Message, action: &Action, known: &mut MatchedFamily) -> Message {
     match action {
         Action::Accept => verdict(rule, ACCEPT, None),
         Action::Drop => verdict(rule, DROP, None),
@@ -378,7 +378,7 @@ pub fn type_of(parts: &[PartType]) -> (u32, u32) {
 }
 
 /// Whether a key is in native byte order.
-pub const fn is_of_this_processor(parts: &[PartType]) -> bool {
+pub const fn is_native_endian(parts: &[PartType]) -> bool {
     matches!(parts, [PartType::Number | PartType::Interface])
 }
 

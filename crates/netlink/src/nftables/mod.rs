@@ -15,7 +15,7 @@ pub use table::{
     Value, ValueType, difference,
 };
 
-use crate::error::{Error, was_there};
+use crate::error::{Error, ignore_absent};
 use crate::message::{Message, at, attributes, find, flag, text as text_bytes, text_of};
 use crate::socket::Socket;
 
@@ -71,7 +71,7 @@ mod rule {
     pub const CHAIN: u16 = 2;
     pub const HANDLE: u16 = 3;
     pub const EXPRESSIONS: u16 = 4;
-    pub const NOTES: u16 = 7;
+    pub const USER_DATA: u16 = 7;
     /// The comment type in a rule's user data, which is a list of type-length-value entries.
     pub const COMMENT: u8 = 0;
 }
@@ -85,7 +85,7 @@ mod set {
     pub const DATA_TYPE: u16 = 6;
     pub const DATA_LENGTH: u16 = 7;
     pub const NUMBER: u16 = 10;
-    pub const NOTES: u16 = 13;
+    pub const USER_DATA: u16 = 13;
     /// The flag that marks a set as a map.
     pub const MAP: u32 = 8;
     pub const ELEMENTS: u16 = 3;
@@ -102,7 +102,7 @@ const NATIVE_KEYS: [u8; 6] = {
 /// Maximum elements per message. The list is a single attribute, limited to 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 500;
 /// Maximum transaction size in bytes. A table of about 100,000 elements must fit into one.
-const LARGEST_TRANSACTION: usize = 64 * 1024 * 1024;
+const MAX_TRANSACTION: usize = 64 * 1024 * 1024;
 
 /// An nftables socket for one network namespace.
 ///
@@ -113,7 +113,7 @@ pub struct Nftables(Socket);
 
 /// A chain listed by the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FoundChain {
+pub struct ListedChain {
     /// The family of its table.
     pub family: Family,
     pub table: String,
@@ -124,7 +124,7 @@ pub struct FoundChain {
 
 /// A rule listed by the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FoundRule {
+pub struct ListedRule {
     pub chain: String,
     /// Identifies the rule within its table.
     pub handle: u64,
@@ -135,13 +135,13 @@ pub struct FoundRule {
 
 /// The value of an element listed by the kernel.
 #[derive(Debug, PartialEq, Eq)]
-enum Found {
+enum ElementValue {
     Member,
     Goto(String),
     Data(Vec<u8>),
 }
 
-impl Found {
+impl ElementValue {
     fn of(value: &Value) -> Self {
         match value {
             Value::Member => Self::Member,
@@ -168,7 +168,7 @@ fn new_rule(family: Family, table: &str, in_chain: &str, new: &Rule, comment: &s
         .with(TABLE, text_bytes(table))
         .with(rule::CHAIN, text_bytes(in_chain))
         .nest(rule::EXPRESSIONS, |list| lowering::expressions(list, family, new))
-        .with_some(rule::NOTES, notes)
+        .with_some(rule::USER_DATA, notes)
 }
 
 fn new_chain(table: &Table, new: &Chain) -> Message {
@@ -195,7 +195,7 @@ fn new_set(table: &Table, map: &Map) -> Message {
         .with_some(set::DATA_TYPE, value.map(|(kind, _)| kind.to_be_bytes()))
         .with_some(set::DATA_LENGTH, value.filter(|(_, length)| *length > 0).map(|(_, length)| length.to_be_bytes()))
         .with(set::NUMBER, lowering::number_of(map, &table.maps).to_be_bytes())
-        .with_some(set::NOTES, lowering::is_of_this_processor(map.key).then_some(NATIVE_KEYS))
+        .with_some(set::USER_DATA, lowering::is_native_endian(map.key).then_some(NATIVE_KEYS))
 }
 
 fn elements(kind: u16, flags: u16, table: &Table, map: &Map, some: &[(&Key, &Value)]) -> Message {
@@ -206,7 +206,7 @@ fn elements(kind: u16, flags: u16, table: &Table, map: &Map, some: &[(&Key, &Val
 }
 
 /// Appends the messages for one change to a table.
-fn say(messages: &mut Vec<Message>, table: &Table, change: &Change<'_>) {
+fn push_change(messages: &mut Vec<Message>, table: &Table, change: &Change<'_>) {
     let flush = |chain: &Chain| of_table(DELETE_RULE, 0, table).with(rule::CHAIN, text_bytes(&chain.name));
     match change {
         Change::RemoveElements(map, gone) => {
@@ -230,19 +230,19 @@ fn say(messages: &mut Vec<Message>, table: &Table, change: &Change<'_>) {
 }
 
 /// Appends the messages that create a whole table.
-fn say_whole(messages: &mut Vec<Message>, table: &Table) {
+fn push_table(messages: &mut Vec<Message>, table: &Table) {
     messages.push(of_table(NEW_TABLE, flag::CREATE, table));
     messages.extend(table.chains.iter().map(|chain| new_chain(table, chain)));
     messages.extend(table.maps.iter().map(|map| new_set(table, map)));
     for map in &table.maps {
-        say(messages, table, &Change::AddElements(map, map.elements.iter().collect()));
+        push_change(messages, table, &Change::AddElements(map, map.elements.iter().collect()));
     }
     for chain in &table.chains {
         messages.extend(chain.rules.iter().map(|rule| new_rule(table.family, &table.name, &chain.name, rule, "")));
     }
 }
 
-fn read_chain(body: &[u8]) -> Option<FoundChain> {
+fn read_chain(body: &[u8]) -> Option<ListedChain> {
     let [family, ..]: [u8; HEADER] = at(body, 0)?;
     let family =
         [Family::Inet, Family::Ip, Family::Ip6].into_iter().find(|one| lowering::table_family(*one) == family)?;
@@ -250,7 +250,7 @@ fn read_chain(body: &[u8]) -> Option<FoundChain> {
     let number = |value: &[u8]| at(value, 0).map(u32::from_be_bytes);
     let hook = find(rest, chain::HOOK).and_then(|hook| find(hook, chain::HOOK_NUMBER)).and_then(number);
     let policy = find(rest, chain::POLICY).and_then(number);
-    Some(FoundChain {
+    Some(ListedChain {
         family,
         table: text_of(find(rest, TABLE)?),
         name: text_of(find(rest, chain::NAME)?),
@@ -258,9 +258,9 @@ fn read_chain(body: &[u8]) -> Option<FoundChain> {
     })
 }
 
-fn read_rule(body: &[u8]) -> Option<FoundRule> {
+fn read_rule(body: &[u8]) -> Option<ListedRule> {
     let rest = body.get(HEADER..)?;
-    let mut notes = find(rest, rule::NOTES).unwrap_or_default();
+    let mut notes = find(rest, rule::USER_DATA).unwrap_or_default();
     let mut comment = String::new();
     while let [kind, length, more @ ..] = notes {
         let (value, next) = more.split_at_checked((*length).into())?;
@@ -269,7 +269,7 @@ fn read_rule(body: &[u8]) -> Option<FoundRule> {
         }
         notes = next;
     }
-    Some(FoundRule {
+    Some(ListedRule {
         chain: text_of(find(rest, rule::CHAIN)?),
         handle: at(find(rest, rule::HANDLE)?, 0).map(u64::from_be_bytes)?,
         comment,
@@ -277,15 +277,15 @@ fn read_rule(body: &[u8]) -> Option<FoundRule> {
     })
 }
 
-fn read_elements(body: &[u8]) -> Option<Vec<(Vec<u8>, Found)>> {
+fn read_elements(body: &[u8]) -> Option<Vec<(Vec<u8>, ElementValue)>> {
     let list = find(body.get(HEADER..)?, set::ELEMENTS).unwrap_or_default();
     let element = |element: &[u8]| {
         let key = find(find(element, set::ELEMENT_KEY)?, VALUE)?.to_vec();
         let data = find(element, set::ELEMENT_DATA);
         let value = match data.map(|data| (find(data, VALUE), find(data, VERDICT))) {
-            None => Found::Member,
-            Some((Some(value), _)) => Found::Data(value.to_vec()),
-            Some((None, verdict)) => Found::Goto(text_of(find(verdict?, VERDICT_CHAIN)?)),
+            None => ElementValue::Member,
+            Some((Some(value), _)) => ElementValue::Data(value.to_vec()),
+            Some((None, verdict)) => ElementValue::Goto(text_of(find(verdict?, VERDICT_CHAIN)?)),
         };
         Some((key, value))
     };
@@ -306,8 +306,8 @@ impl Nftables {
     fn open_at(netns: Option<BorrowedFd<'_>>) -> Result<Self, Error> {
         let socket = Socket::open(SockProtocol::NetlinkNetFilter, netns)?;
         // With `CAP_NET_ADMIN`, the `net.core.wmem_max` limit can be exceeded.
-        setsockopt(&socket, sockopt::SndBufForce, &LARGEST_TRANSACTION)
-            .or_else(|_refused| setsockopt(&socket, sockopt::SndBuf, &LARGEST_TRANSACTION))?;
+        setsockopt(&socket, sockopt::SndBufForce, &MAX_TRANSACTION)
+            .or_else(|_refused| setsockopt(&socket, sockopt::SndBuf, &MAX_TRANSACTION))?;
         Ok(Self(socket))
     }
 
@@ -328,7 +328,7 @@ impl Nftables {
     /// Creates a new table. Unlike [`Nftables::replace`] it deletes nothing, so closing the socket does not block.
     pub fn make(&self, table: &Table) -> Result<(), Error> {
         let mut requests = Vec::new();
-        say_whole(&mut requests, table);
+        push_table(&mut requests, table);
         self.commit(requests)
     }
 
@@ -344,7 +344,7 @@ impl Nftables {
         }
         // Create the table first so that the deletion cannot fail. An idempotent deletion exists only since Linux 6.3.
         let mut requests = vec![of_table(NEW_TABLE, flag::CREATE, table), of_table(DELETE_TABLE, 0, table)];
-        say_whole(&mut requests, table);
+        push_table(&mut requests, table);
         self.commit(requests)
     }
 
@@ -358,7 +358,7 @@ impl Nftables {
         }
         let mut requests = Vec::new();
         for change in changes {
-            say(&mut requests, table, change);
+            push_change(&mut requests, table, change);
         }
         self.commit(requests)
     }
@@ -366,7 +366,7 @@ impl Nftables {
     /// Removes a table and its contents. Returns whether it existed.
     pub fn remove(&self, family: Family, name: &str) -> Result<bool, Error> {
         let table = Table { family, name: name.to_owned(), ..Table::default() };
-        was_there(self.commit(vec![of_table(DELETE_TABLE, 0, &table)]))
+        ignore_absent(self.commit(vec![of_table(DELETE_TABLE, 0, &table)]))
     }
 
     /// The names of a family's tables.
@@ -377,12 +377,12 @@ impl Nftables {
     }
 
     /// The chains of all tables.
-    pub fn chains(&self) -> Result<Vec<FoundChain>, Error> {
+    pub fn chains(&self) -> Result<Vec<ListedChain>, Error> {
         self.0.list(&Message::new(GET_CHAIN, flag::DUMP, [0; HEADER]), read_chain)
     }
 
     /// A table's rules, in order within each chain.
-    pub fn rules(&self, family: Family, table: &str) -> Result<Vec<FoundRule>, Error> {
+    pub fn rules(&self, family: Family, table: &str) -> Result<Vec<ListedRule>, Error> {
         let request = Message::new(GET_RULE, flag::DUMP, header(family)).with(TABLE, text_bytes(table));
         match self.0.list(&request, read_rule) {
             Err(error) if error.is_absent() => Ok(Vec::new()),
@@ -393,17 +393,18 @@ impl Nftables {
     /// Whether the kernel has exactly this map's elements.
     pub fn has_elements(&self, table: &Table, map: &Map) -> Result<bool, Error> {
         let found = self.elements(table, map)?;
-        let is_there = |(key, value): (&Key, &Value)| found.get(&lowering::bytes_of(key)) == Some(&Found::of(value));
+        let is_there =
+            |(key, value): (&Key, &Value)| found.get(&lowering::bytes_of(key)) == Some(&ElementValue::of(value));
         Ok(found.len() == map.elements.len() && map.elements.iter().all(is_there))
     }
 
-    fn elements(&self, table: &Table, map: &Map) -> Result<BTreeMap<Vec<u8>, Found>, Error> {
+    fn elements(&self, table: &Table, map: &Map) -> Result<BTreeMap<Vec<u8>, ElementValue>, Error> {
         let request = of_table(GET_ELEMENT, flag::DUMP, table).with(set::NAME, text_bytes(map.name));
         Ok(self.0.list(&request, read_elements)?.into_iter().flatten().collect())
     }
 
     /// Atomically edits a chain in a foreign table: deletes rules by handle, and appends new ones with comments.
-    pub fn amend(&self, of: &FoundChain, gone: &[u64], new: &[(Rule, String)]) -> Result<(), Error> {
+    pub fn amend(&self, of: &ListedChain, gone: &[u64], new: &[(Rule, String)]) -> Result<(), Error> {
         let removals = gone.iter().map(|handle| {
             Message::new(DELETE_RULE, 0, header(of.family))
                 .with(TABLE, text_bytes(&of.table))

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::Rtnetlink;
-use crate::error::{Error, was_there};
+use crate::error::{Error, ignore_absent};
 use crate::message::{self, Message, at, family, find, flag, octets};
 
 const NEW: u16 = 20;
@@ -64,6 +64,6 @@ impl Rtnetlink {
 
     /// Removes an address from a link. Returns whether it was there.
     pub fn remove_address(&self, link: u32, address: impl Into<IpNet>) -> Result<bool, Error> {
-        was_there(self.0.request(&request(DELETE, 0, link, address.into())))
+        ignore_absent(self.0.request(&request(DELETE, 0, link, address.into())))
     }
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::{MacAddress, Rtnetlink};
-use crate::error::{Error, was_there};
+use crate::error::{Error, ignore_absent};
 use crate::message::{self, Message, at, attributes, find, flag, number, text, text_of};
 
 const NEW: u16 = 16;
@@ -252,6 +252,6 @@ impl Rtnetlink {
 
     /// Removes a link. Returns whether it existed.
     pub fn remove_link(&self, name: &str) -> Result<bool, Error> {
-        was_there(self.0.request(&Message::new(DELETE, 0, header(0, 0, 0)).with(attribute::NAME, text(name))))
+        ignore_absent(self.0.request(&Message::new(DELETE, 0, header(0, 0, 0)).with(attribute::NAME, text(name))))
     }
 }

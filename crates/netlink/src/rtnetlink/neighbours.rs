@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::{MacAddress, Rtnetlink};
-use crate::error::{Error, was_there};
+use crate::error::{Error, ignore_absent};
 use crate::message::{self, Message, at, family, find, flag, octets};
 
 const NEW: u16 = 28;
@@ -108,6 +108,6 @@ impl Rtnetlink {
 
     /// Removes an entry. Returns whether it existed.
     pub fn remove_neighbour(&self, entry: &Neighbour) -> Result<bool, Error> {
-        was_there(self.0.request(&entry.message(DELETE, 0)))
+        ignore_absent(self.0.request(&entry.message(DELETE, 0)))
     }
 }

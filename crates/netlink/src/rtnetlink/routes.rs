@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::Rtnetlink;
-use crate::error::{Error, was_there};
+use crate::error::{Error, ignore_absent};
 use crate::message::{self, Message, at, attributes, family, flag, number, octets};
 
 const NEW: u16 = 24;
@@ -185,7 +185,7 @@ impl Rtnetlink {
         let mut header = [0; HEADER];
         header[0] = family(address);
         header[1] = IpNet::from(address).prefix_len();
-        let answer = self.0.get(&Message::new(GET, 0, header).with(DESTINATION, octets(address)), |body| {
+        let response = self.0.get(&Message::new(GET, 0, header).with(DESTINATION, octets(address)), |body| {
             let attributes = body.get(HEADER..)?;
             let mut route = Route::to(address);
             route.link = message::find(attributes, LINK).and_then(number);
@@ -193,7 +193,7 @@ impl Rtnetlink {
             route.gateway = message::find(attributes, GATEWAY).and_then(message::address);
             Some(route)
         });
-        match answer {
+        match response {
             Err(error) if matches!(error.errno(), nix::errno::Errno::ENETUNREACH | nix::errno::Errno::EHOSTUNREACH) => {
                 Ok(None)
             }
@@ -213,6 +213,6 @@ impl Rtnetlink {
 
     /// Removes a route that matches this one's destination and set fields. Returns whether there was one.
     pub fn remove_route(&self, route: &Route) -> Result<bool, Error> {
-        was_there(self.0.request(&route.message(DELETE, 0, 0, ANY_SCOPE)))
+        ignore_absent(self.0.request(&route.message(DELETE, 0, 0, ANY_SCOPE)))
     }
 }

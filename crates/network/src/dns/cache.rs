@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{DNSClass, Name, RData, RecordType};
 
-use super::message::{Asked, Reply};
+use super::message::{ParsedQuery, Reply};
 
 /// Upper bound on the cache lifetime, regardless of the TTL.
-const LONGEST: Duration = Duration::from_secs(300);
+const MAX_TTL: Duration = Duration::from_secs(300);
 /// Upper bound on the cache lifetime of negative responses.
-const LONGEST_NEGATIVE: Duration = Duration::from_secs(30);
+const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(30);
 /// Responses with more records are not cached.
-const MOST_RECORDS: usize = 128;
+const MAX_RECORDS: usize = 128;
 
 /// A query and its upstream scope. Names are compared case-insensitively.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -29,7 +29,7 @@ pub(crate) struct Key {
 }
 
 impl Key {
-    pub fn new(scope: u64, asked: &Asked) -> Self {
+    pub fn new(scope: u64, asked: &ParsedQuery) -> Self {
         Self {
             scope,
             name: asked.name.clone(),
@@ -42,7 +42,7 @@ impl Key {
 }
 
 #[derive(Debug)]
-struct Kept {
+struct CacheEntry {
     reply: Arc<Reply>,
     since: Instant,
     until: Instant,
@@ -52,7 +52,7 @@ struct Kept {
 #[derive(Debug)]
 pub(crate) struct Cache {
     capacity: usize,
-    kept: HashMap<Key, Kept>,
+    kept: HashMap<Key, CacheEntry>,
     /// Keys in insertion order. A replaced key appears only once.
     order: VecDeque<Key>,
 }
@@ -76,7 +76,7 @@ impl Cache {
     /// Stores a response if it is cacheable.
     pub fn put(&mut self, key: Key, reply: &Arc<Reply>, now: Instant) {
         let Some(lifetime) = lifetime(reply) else { return };
-        let kept = Kept { reply: Arc::clone(reply), since: now, until: now + lifetime };
+        let kept = CacheEntry { reply: Arc::clone(reply), since: now, until: now + lifetime };
         if self.kept.insert(key.clone(), kept).is_none() {
             self.order.push_back(key);
         }
@@ -94,20 +94,20 @@ impl Cache {
 
 /// How long a response may be cached (RFC 2308 for negative responses).
 fn lifetime(reply: &Reply) -> Option<Duration> {
-    if reply.answers.len() + reply.authorities.len() + reply.additionals.len() > MOST_RECORDS {
+    if reply.answers.len() + reply.authorities.len() + reply.additionals.len() > MAX_RECORDS {
         return None;
     }
     let seconds = match reply.code {
         ResponseCode::NoError if !reply.answers.is_empty() => {
             let shortest = reply.answers.iter().map(|record| record.ttl).min()?;
-            Duration::from_secs(shortest.into()).min(LONGEST)
+            Duration::from_secs(shortest.into()).min(MAX_TTL)
         }
         ResponseCode::NoError | ResponseCode::NXDomain => {
             let shortest = reply.authorities.iter().find_map(|record| match &record.data {
                 RData::SOA(authority) => Some(record.ttl.min(authority.minimum)),
                 _ => None,
             })?;
-            Duration::from_secs(shortest.into()).min(LONGEST_NEGATIVE)
+            Duration::from_secs(shortest.into()).min(MAX_NEGATIVE_TTL)
         }
         _ => return None,
     };

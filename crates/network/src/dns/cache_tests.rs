@@ -4,8 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn asked(name: &str) -> Asked {
-    Asked {
+fn asked(name: &str) -> ParsedQuery {
+    ParsedQuery {
         id: 0,
         name: Name::from_ascii(name).unwrap(),
         key: None,
@@ -26,8 +26,8 @@ fn address(ttl: u32) -> Record {
 }
 
 fn positive(ttls: &[u32]) -> Arc<Reply> {
-    let answers = ttls.iter().map(|&ttl| address(ttl)).collect();
-    Arc::new(Reply { answers, ..Reply::empty(ResponseCode::NoError) })
+    let responses = ttls.iter().map(|&ttl| address(ttl)).collect();
+    Arc::new(Reply { answers: responses, ..Reply::empty(ResponseCode::NoError) })
 }
 
 fn negative(code: ResponseCode, ttl: u32, minimum: u32) -> Arc<Reply> {
@@ -52,14 +52,14 @@ fn response_expires_with_its_lowest_ttl_and_ages() {
 
 #[test]
 fn lifetimes_are_bounded() {
-    assert_eq!(lifetime(&positive(&[86400])), Some(LONGEST));
+    assert_eq!(lifetime(&positive(&[86400])), Some(MAX_TTL));
     assert_eq!(lifetime(&positive(&[0])), None);
-    assert_eq!(lifetime(&negative(ResponseCode::NXDomain, 3600, 3600)), Some(LONGEST_NEGATIVE));
+    assert_eq!(lifetime(&negative(ResponseCode::NXDomain, 3600, 3600)), Some(MAX_NEGATIVE_TTL));
     assert_eq!(lifetime(&negative(ResponseCode::NoError, 3600, 5)), Some(seconds(5)));
     assert_eq!(lifetime(&negative(ResponseCode::NXDomain, 4, 3600)), Some(seconds(4)));
     assert_eq!(lifetime(&Reply::empty(ResponseCode::NXDomain)), None, "without the authority's word");
     assert_eq!(lifetime(&negative(ResponseCode::ServFail, 60, 60)), None);
-    assert_eq!(lifetime(&positive(&vec![60; MOST_RECORDS + 1])), None);
+    assert_eq!(lifetime(&positive(&vec![60; MAX_RECORDS + 1])), None);
 }
 
 #[test]

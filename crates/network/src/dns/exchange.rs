@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, UdpSocket};
 
-use super::message::{Asked, Heard, Reply, hear, question};
+use super::message::{ParsedQuery, Reply, UpstreamPacket, parse_response, question};
 use crate::in_namespace;
 
 /// An upstream query failed.
@@ -19,22 +19,22 @@ pub(crate) enum ExchangeError {
     Question(#[source] hickory_proto::ProtoError),
     #[error("the server is unreachable")]
     Network(#[from] io::Error),
-    #[error("no response within {} ms", patience.as_millis())]
-    Timeout { patience: Duration },
+    #[error("no response within {} ms", timeout.as_millis())]
+    Timeout { timeout: Duration },
     #[error("the response is malformed")]
     Malformed,
 }
 
 /// The network namespace that a query is sent from.
 #[derive(Debug, Clone)]
-pub(crate) enum AskedFrom {
+pub(crate) enum QueryNamespace {
     /// The network namespace of this process.
     Host,
     /// A container's network namespace.
     Namespace(Arc<File>),
 }
 
-impl AskedFrom {
+impl QueryNamespace {
     /// Creates a socket in the namespace. Entering another namespace needs a dedicated thread.
     async fn make<T: Send + 'static>(&self, make: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
         match self {
@@ -49,11 +49,11 @@ impl AskedFrom {
 
 /// Queries a server. The timeout covers the whole exchange, including a retry over TCP.
 pub(crate) async fn ask(
-    place: &AskedFrom,
+    place: &QueryNamespace,
     server: SocketAddr,
-    asked: &Asked,
+    asked: &ParsedQuery,
     extended: bool,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Reply, ExchangeError> {
     let id = rand::random();
     let bytes = question(asked, id, extended).map_err(ExchangeError::Question)?;
@@ -63,14 +63,14 @@ pub(crate) async fn ask(
             None => ask_tcp(place, server, asked, id, &bytes).await,
         }
     };
-    tokio::time::timeout(patience, exchange).await.unwrap_or(Err(ExchangeError::Timeout { patience }))
+    tokio::time::timeout(timeout, exchange).await.unwrap_or(Err(ExchangeError::Timeout { timeout }))
 }
 
 /// Returns `None` if the response is truncated.
 async fn ask_udp(
-    place: &AskedFrom,
+    place: &QueryNamespace,
     server: SocketAddr,
-    asked: &Asked,
+    asked: &ParsedQuery,
     id: u16,
     bytes: &[u8],
 ) -> Result<Option<Reply>, ExchangeError> {
@@ -88,19 +88,19 @@ async fn ask_udp(
     let mut buffer = vec![0; 4096];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        match hear(buffer.get(..length).unwrap_or_default(), asked, id) {
-            Heard::Reply(reply) => return Ok(Some(*reply)),
-            Heard::Truncated => return Ok(None),
-            Heard::Malformed => return Err(ExchangeError::Malformed),
-            Heard::Other => {}
+        match parse_response(buffer.get(..length).unwrap_or_default(), asked, id) {
+            UpstreamPacket::Reply(reply) => return Ok(Some(*reply)),
+            UpstreamPacket::Truncated => return Ok(None),
+            UpstreamPacket::Malformed => return Err(ExchangeError::Malformed),
+            UpstreamPacket::Other => {}
         }
     }
 }
 
 async fn ask_tcp(
-    place: &AskedFrom,
+    place: &QueryNamespace,
     server: SocketAddr,
-    asked: &Asked,
+    asked: &ParsedQuery,
     id: u16,
     bytes: &[u8],
 ) -> Result<Reply, ExchangeError> {
@@ -119,8 +119,8 @@ async fn ask_tcp(
     let length = stream.read_u16().await?;
     let mut buffer = vec![0; usize::from(length)];
     stream.read_exact(&mut buffer).await?;
-    match hear(&buffer, asked, id) {
-        Heard::Reply(reply) => Ok(*reply),
-        Heard::Truncated | Heard::Malformed | Heard::Other => Err(ExchangeError::Malformed),
+    match parse_response(&buffer, asked, id) {
+        UpstreamPacket::Reply(reply) => Ok(*reply),
+        UpstreamPacket::Truncated | UpstreamPacket::Malformed | UpstreamPacket::Other => Err(ExchangeError::Malformed),
     }
 }

@@ -12,15 +12,15 @@ use hickory_proto::op::ResponseCode;
 use tokio::sync::{Semaphore, watch};
 
 use super::cache::{Cache, Key};
-use super::exchange::{self, AskedFrom};
-use super::message::{Asked, Reply};
+use super::exchange::{self, QueryNamespace};
+use super::message::{ParsedQuery, Reply};
 use super::metrics::NameMetrics;
-use super::resolver_file::ResolverFile;
+use super::resolv_conf::ResolverFile;
 
 /// Total timeout for all upstream servers. Must be below the five seconds that resolvers wait.
-const PATIENCE: Duration = Duration::from_millis(4500);
+const TIMEOUT: Duration = Duration::from_millis(4500);
 /// Timeout per server while other servers remain.
-const PATIENCE_FOR_ONE: Duration = Duration::from_millis(1500);
+const SINGLE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long an unresponsive server is tried last.
 const DEMOTION: Duration = Duration::from_secs(30);
 /// How often to check the host's resolv.conf for changes.
@@ -30,7 +30,7 @@ const PORT: u16 = 53;
 /// Upstream servers and the namespace to query them from.
 #[derive(Debug, Clone)]
 pub(crate) struct Route {
-    pub place: AskedFrom,
+    pub place: QueryNamespace,
     pub servers: Arc<[SocketAddr]>,
     /// Routes with the same scope share cached responses.
     pub scope: u64,
@@ -78,11 +78,11 @@ struct HostServers {
 }
 
 impl Forwarder {
-    pub fn new(host_file: PathBuf, cache_entries: usize, most_outstanding: usize, metrics: NameMetrics) -> Self {
+    pub fn new(host_file: PathBuf, cache_entries: usize, max_outstanding: usize, metrics: NameMetrics) -> Self {
         Self {
             host_file,
             metrics,
-            permits: Semaphore::new(most_outstanding),
+            permits: Semaphore::new(max_outstanding),
             state: Mutex::new(State {
                 cache: Cache::new(cache_entries),
                 in_flight: HashMap::new(),
@@ -114,7 +114,7 @@ impl Forwarder {
                 self.read_host_file(&mut host);
             }
         }
-        Route { place: AskedFrom::Host, servers: Arc::clone(&host.servers), scope: host.scope }
+        Route { place: QueryNamespace::Host, servers: Arc::clone(&host.servers), scope: host.scope }
     }
 
     fn read_host_file(&self, host: &mut HostServers) {
@@ -132,7 +132,7 @@ impl Forwarder {
     }
 
     /// Returns an unexpired cached response.
-    pub fn remembered(&self, route: &Route, asked: &Asked) -> Option<Reply> {
+    pub fn cached(&self, route: &Route, asked: &ParsedQuery) -> Option<Reply> {
         let reply = self.lock().cache.get(&Key::new(route.scope, asked), Instant::now());
         if reply.is_some() {
             self.metrics.cached.inc();
@@ -141,7 +141,7 @@ impl Forwarder {
     }
 
     /// Returns the upstream response, or SERVFAIL if no server responds.
-    pub async fn forward(self: &Arc<Self>, route: &Route, asked: &Asked) -> Arc<Reply> {
+    pub async fn forward(self: &Arc<Self>, route: &Route, asked: &ParsedQuery) -> Arc<Reply> {
         let key = Key::new(route.scope, asked);
         let mut pending = self.join(key, route, asked);
         match pending.wait_for(Option::is_some).await {
@@ -152,7 +152,7 @@ impl Forwarder {
     }
 
     /// Joins an identical in-flight query, or starts a new one.
-    fn join(self: &Arc<Self>, key: Key, route: &Route, asked: &Asked) -> Pending {
+    fn join(self: &Arc<Self>, key: Key, route: &Route, asked: &ParsedQuery) -> Pending {
         let mut state = self.lock();
         if let Some(pending) = state.in_flight.get(&key) {
             return pending.clone();
@@ -173,7 +173,7 @@ impl Forwarder {
         receiver
     }
 
-    async fn ask_all(&self, route: &Route, asked: &Asked) -> Reply {
+    async fn ask_all(&self, route: &Route, asked: &ParsedQuery) -> Reply {
         let Ok(_permit) = self.permits.try_acquire() else {
             self.metrics.refused.inc();
             return Reply::empty(ResponseCode::ServFail);
@@ -185,11 +185,11 @@ impl Forwarder {
         // Try a single server twice, since UDP packets can be lost.
         let rounds = if servers.len() == 1 { 2 } else { 1 };
         for server in std::iter::repeat_n(&servers, rounds).flatten() {
-            let left = PATIENCE.saturating_sub(started.elapsed());
+            let left = TIMEOUT.saturating_sub(started.elapsed());
             if left.is_zero() {
                 break;
             }
-            match self.ask_one(route, *server, asked, left.min(PATIENCE_FOR_ONE)).await {
+            match self.ask_one(route, *server, asked, left.min(SINGLE_TIMEOUT)).await {
                 Ok(reply) if is_final(reply.code) => return reply,
                 Ok(reply) => worst = Some(reply),
                 Err(error) => {
@@ -206,13 +206,13 @@ impl Forwarder {
         &self,
         route: &Route,
         server: SocketAddr,
-        asked: &Asked,
-        patience: Duration,
+        asked: &ParsedQuery,
+        timeout: Duration,
     ) -> Result<Reply, exchange::ExchangeError> {
-        let reply = exchange::ask(&route.place, server, asked, true, patience).await?;
+        let reply = exchange::ask(&route.place, server, asked, true, timeout).await?;
         if reply.code == ResponseCode::FormErr {
             // The server does not support EDNS.
-            return exchange::ask(&route.place, server, asked, false, patience).await;
+            return exchange::ask(&route.place, server, asked, false, timeout).await;
         }
         Ok(reply)
     }

@@ -12,9 +12,9 @@ const HEADER: usize = 12;
 /// Maximum UDP message size without EDNS.
 const PLAIN_UDP: usize = 512;
 /// Maximum UDP response size, regardless of what the client advertises.
-const LARGEST_UDP: usize = 4096;
+const MAX_UDP: usize = 4096;
 /// Maximum message size over TCP.
-const LARGEST_TCP: usize = 65535;
+const MAX_TCP: usize = 65535;
 /// The UDP size advertised to upstream servers. Larger messages risk fragmentation (DNS Flag Day 2020).
 pub(crate) const UPSTREAM_UDP: u16 = 1232;
 /// Size of an OPT record without options.
@@ -29,7 +29,7 @@ pub(crate) enum Transport {
 /// The result of parsing a client's packet.
 #[derive(Debug)]
 pub(crate) enum Received {
-    Query(Box<Asked>),
+    Query(Box<ParsedQuery>),
     /// Not a valid query. Contains the error response.
     Rejected(Vec<u8>),
     /// Must not be answered: responding to a response could loop forever.
@@ -38,7 +38,7 @@ pub(crate) enum Received {
 
 /// A parsed query.
 #[derive(Debug, Clone)]
-pub(crate) struct Asked {
+pub(crate) struct ParsedQuery {
     /// The client's message id.
     pub id: u16,
     /// In the client's original case.
@@ -88,7 +88,7 @@ impl Reply {
     }
 
     /// A response with local records.
-    pub fn found(asked: &Asked, data: Vec<Data>, time_to_live: u32) -> Self {
+    pub fn found(asked: &ParsedQuery, data: Vec<Data>, time_to_live: u32) -> Self {
         let mut reply = Self { authoritative: true, ..Self::empty(ResponseCode::NoError) };
         let mut tell = |record: Data| {
             let data = match record {
@@ -104,8 +104,8 @@ impl Reply {
             Some(Record::from_rdata(asked.name.clone(), time_to_live, data))
         };
         // Skip local names that DNS cannot encode (a label over 63 bytes): no client can query them.
-        let answers: Vec<Record> = data.into_iter().filter_map(&mut tell).collect();
-        reply.answers = answers;
+        let responses: Vec<Record> = data.into_iter().filter_map(&mut tell).collect();
+        reply.answers = responses;
         reply
     }
 
@@ -126,7 +126,7 @@ fn name(text: &str) -> Option<Name> {
     Name::from_labels(text.split('.').map(str::as_bytes)).ok()
 }
 
-impl Asked {
+impl ParsedQuery {
     /// The query type, as far as local lookups distinguish types.
     pub fn kind(&self) -> Kind {
         match self.record_type {
@@ -139,11 +139,11 @@ impl Asked {
         }
     }
 
-    fn largest_answer(&self, transport: Transport) -> usize {
+    fn max_response(&self, transport: Transport) -> usize {
         match transport {
-            Transport::Tcp => LARGEST_TCP,
+            Transport::Tcp => MAX_TCP,
             Transport::Udp => {
-                self.extended.map_or(PLAIN_UDP, |extended| usize::from(extended.largest).clamp(PLAIN_UDP, LARGEST_UDP))
+                self.extended.map_or(PLAIN_UDP, |extended| usize::from(extended.largest).clamp(PLAIN_UDP, MAX_UDP))
             }
         }
     }
@@ -167,7 +167,7 @@ pub(crate) fn read(bytes: &[u8]) -> Received {
     }
     let Ok(mut message) = Message::from_vec(bytes) else { return malformed() };
     let Some(query) = message.queries.pop() else { return malformed() };
-    let asked = Asked {
+    let asked = ParsedQuery {
         id,
         key: key(&query.name),
         name: query.name,
@@ -223,8 +223,8 @@ pub(crate) struct Written {
 }
 
 /// Encodes a response, truncated to the client's size limit.
-pub(crate) fn write(asked: &Asked, reply: &Reply, transport: Transport) -> Written {
-    let limit = asked.largest_answer(transport);
+pub(crate) fn write(asked: &ParsedQuery, reply: &Reply, transport: Transport) -> Written {
+    let limit = asked.max_response(transport);
     let room = if asked.extended.is_some() { limit - OPT } else { limit };
     let mut message = Message::new(asked.id, MessageType::Response, OpCode::Query);
     message.metadata = metadata(asked, reply);
@@ -250,7 +250,7 @@ pub(crate) fn write(asked: &Asked, reply: &Reply, transport: Transport) -> Writt
     written
 }
 
-fn metadata(asked: &Asked, reply: &Reply) -> Metadata {
+fn metadata(asked: &ParsedQuery, reply: &Reply) -> Metadata {
     let mut metadata = Metadata::new(asked.id, MessageType::Response, OpCode::Query);
     metadata.recursion_desired = asked.recursion_desired;
     metadata.recursion_available = true;
@@ -263,13 +263,13 @@ fn metadata(asked: &Asked, reply: &Reply) -> Metadata {
 
 /// Encodes the whole message. The flag is set if the answers do not even fit into a TCP message.
 fn encode(message: &Message, reply: &Reply) -> Option<(Vec<u8>, bool)> {
-    let mut answers = reply.answers.len();
+    let mut responses = reply.answers.len();
     loop {
         let mut bytes = Vec::with_capacity(PLAIN_UDP);
         let header = hickory_proto::op::emit_message_parts(
             &message.metadata,
             &mut message.queries.iter(),
-            &mut reply.answers.iter().take(answers),
+            &mut reply.answers.iter().take(responses),
             &mut reply.authorities.iter(),
             &mut reply.additionals.iter(),
             None,
@@ -279,12 +279,12 @@ fn encode(message: &Message, reply: &Reply) -> Option<(Vec<u8>, bool)> {
         .ok()?;
         // The library leaves a partial record behind when it runs out of space, so make sure that the message fits.
         if !header.metadata.truncation {
-            return Some((bytes, answers < reply.answers.len()));
+            return Some((bytes, responses < reply.answers.len()));
         }
-        if answers == 0 {
+        if responses == 0 {
             return None;
         }
-        answers /= 2;
+        responses /= 2;
     }
 }
 
@@ -330,7 +330,7 @@ fn after_name(bytes: &[u8], mut at: usize) -> Option<usize> {
 
 /// Appends an OPT record (RFC 6891, section 6.1.2). The library omits it from a message that is already full.
 fn add_opt(bytes: &mut Vec<u8>, code: ResponseCode, dnssec: bool) {
-    let [largest_high, largest_low] = u16::try_from(LARGEST_UDP).unwrap_or(u16::MAX).to_be_bytes();
+    let [largest_high, largest_low] = u16::try_from(MAX_UDP).unwrap_or(u16::MAX).to_be_bytes();
     let flags = if dnssec { 0x80 } else { 0 };
     bytes.extend([0, 0, 41, largest_high, largest_low, code.high(), 0, flags, 0, 0, 0]);
     if let Some(count) = bytes.get_mut(10..12) {
@@ -340,7 +340,7 @@ fn add_opt(bytes: &mut Vec<u8>, code: ResponseCode, dnssec: bool) {
 }
 
 /// Encodes a query for an upstream server.
-pub(crate) fn question(asked: &Asked, id: u16, extended: bool) -> Result<Vec<u8>, hickory_proto::ProtoError> {
+pub(crate) fn question(asked: &ParsedQuery, id: u16, extended: bool) -> Result<Vec<u8>, hickory_proto::ProtoError> {
     let mut message = Message::new(id, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
     message.metadata.checking_disabled = asked.checking_disabled;
@@ -360,7 +360,7 @@ pub(crate) fn question(asked: &Asked, id: u16, extended: bool) -> Result<Vec<u8>
 
 /// The result of parsing an upstream server's packet.
 #[derive(Debug)]
-pub(crate) enum Heard {
+pub(crate) enum UpstreamPacket {
     Reply(Box<Reply>),
     /// The response is too large for UDP.
     Truncated,
@@ -371,33 +371,33 @@ pub(crate) enum Heard {
 }
 
 /// Parses an upstream server's response to the query `asked` with message id `id`.
-pub(crate) fn hear(bytes: &[u8], asked: &Asked, id: u16) -> Heard {
-    let Some(header) = bytes.first_chunk::<HEADER>() else { return Heard::Other };
+pub(crate) fn parse_response(bytes: &[u8], asked: &ParsedQuery, id: u16) -> UpstreamPacket {
+    let Some(header) = bytes.first_chunk::<HEADER>() else { return UpstreamPacket::Other };
     if header[..2] != id.to_be_bytes() || header[2] & 0x80 == 0 {
-        return Heard::Other;
+        return UpstreamPacket::Other;
     }
     let truncated = header[2] & 0x02 != 0;
     let questions = u16::from_be_bytes([header[4], header[5]]);
     // A FORMERR response need not echo the question.
     if questions == 0 && header[3] & 0x0f == ResponseCode::FormErr.low() {
-        return Heard::Reply(Box::new(Reply::empty(ResponseCode::FormErr)));
+        return UpstreamPacket::Reply(Box::new(Reply::empty(ResponseCode::FormErr)));
     }
     if questions != 1 {
-        return Heard::Other;
+        return UpstreamPacket::Other;
     }
     let Ok(message) = Message::from_vec(bytes) else {
-        return if truncated { Heard::Truncated } else { Heard::Malformed };
+        return if truncated { UpstreamPacket::Truncated } else { UpstreamPacket::Malformed };
     };
     let same = message.queries.first().is_some_and(|query| {
         query.name == asked.name && query.query_type == asked.record_type && query.query_class == asked.class
     });
     if !same {
-        return Heard::Other;
+        return UpstreamPacket::Other;
     }
     if truncated {
-        return Heard::Truncated;
+        return UpstreamPacket::Truncated;
     }
-    Heard::Reply(Box::new(Reply {
+    UpstreamPacket::Reply(Box::new(Reply {
         code: message.metadata.response_code,
         authoritative: false,
         authentic: message.metadata.authentic_data,

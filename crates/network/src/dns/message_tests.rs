@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn asked(name: &str, record_type: RecordType, largest: Option<u16>) -> Asked {
+fn asked(name: &str, record_type: RecordType, largest: Option<u16>) -> ParsedQuery {
     let mut message = Message::new(7, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
     message.queries.push(hickory_proto::op::Query::query(Name::from_ascii(name).unwrap(), record_type));
@@ -130,15 +130,15 @@ fn invalid_query_is_rejected_or_ignored() {
 #[test]
 fn only_the_matching_response_is_accepted() {
     let question_asked = asked("example.org.", RecordType::A, None);
-    let mut answer = Message::new(5, MessageType::Response, OpCode::Query);
-    answer.queries.push(hickory_proto::op::Query::query(Name::from_ascii("EXAMPLE.org.").unwrap(), RecordType::A));
-    let hear_it = |answer: &Message, id| hear(&answer.to_vec().unwrap(), &question_asked, id);
-    assert!(matches!(hear_it(&answer, 5), Heard::Reply(_)));
-    assert!(matches!(hear_it(&answer, 6), Heard::Other));
-    answer.metadata.truncation = true;
-    assert!(matches!(hear_it(&answer, 5), Heard::Truncated));
-    answer.queries[0].set_query_type(RecordType::AAAA);
-    assert!(matches!(hear_it(&answer, 5), Heard::Other));
+    let mut response = Message::new(5, MessageType::Response, OpCode::Query);
+    response.queries.push(hickory_proto::op::Query::query(Name::from_ascii("EXAMPLE.org.").unwrap(), RecordType::A));
+    let hear_it = |response: &Message, id| parse_response(&response.to_vec().unwrap(), &question_asked, id);
+    assert!(matches!(hear_it(&response, 5), UpstreamPacket::Reply(_)));
+    assert!(matches!(hear_it(&response, 6), UpstreamPacket::Other));
+    response.metadata.truncation = true;
+    assert!(matches!(hear_it(&response, 5), UpstreamPacket::Truncated));
+    response.queries[0].set_query_type(RecordType::AAAA);
+    assert!(matches!(hear_it(&response, 5), UpstreamPacket::Other));
 }
 
 proptest! {
@@ -147,7 +147,7 @@ proptest! {
         if let Received::Query(asked) = read(&bytes) {
             let _ = write(&asked, &Reply::found(&asked, many(3), 5), Transport::Udp);
         }
-        let _ = hear(&bytes, &asked("web.", RecordType::A, None), 7);
+        let _ = parse_response(&bytes, &asked("web.", RecordType::A, None), 7);
     }
 
     /// Corrupted real messages reach deeper into the parser than random bytes.
@@ -159,8 +159,8 @@ proptest! {
             Data::Pointer("web.front".to_owned()),
             Data::Address("fd00::1".parse().unwrap()),
         ];
-        let answer = write(&question_asked, &Reply::found(&question_asked, data, 5), Transport::Udp).bytes;
-        for mut bytes in [question(&question_asked, 7, true).unwrap(), answer] {
+        let response = write(&question_asked, &Reply::found(&question_asked, data, 5), Transport::Udp).bytes;
+        for mut bytes in [question(&question_asked, 7, true).unwrap(), response] {
             for (at, value) in &changes {
                 let at = at.index(bytes.len());
                 bytes[at] = *value;
@@ -168,9 +168,9 @@ proptest! {
             bytes.truncate(cut.index(bytes.len()) + 1);
             if let Received::Query(asked) = read(&bytes) {
                 let written = write(&asked, &Reply::found(&asked, many(9), 5), Transport::Udp);
-                prop_assert!(written.bytes.len() <= LARGEST_UDP);
+                prop_assert!(written.bytes.len() <= MAX_UDP);
             }
-            if let Heard::Reply(reply) = hear(&bytes, &question_asked, 7) {
+            if let UpstreamPacket::Reply(reply) = parse_response(&bytes, &question_asked, 7) {
                 let _ = write(&question_asked, &reply, Transport::Udp);
             }
         }
@@ -183,7 +183,7 @@ proptest! {
         let question_asked = asked(&name, RecordType::A, largest);
         let written = write(&question_asked, &Reply::found(&question_asked, many(count), 5), Transport::Udp);
         let read = Message::from_vec(&written.bytes).unwrap();
-        prop_assert!(written.bytes.len() <= question_asked.largest_answer(Transport::Udp));
+        prop_assert!(written.bytes.len() <= question_asked.max_response(Transport::Udp));
         prop_assert_eq!(read.metadata.id, 7);
         prop_assert_eq!(read.queries[0].name.to_ascii(), name);
         prop_assert_eq!(read.answers.len() < count, written.truncated);

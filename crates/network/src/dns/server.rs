@@ -20,22 +20,22 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::client::{Client, Upstream};
 use super::directory::Directory;
-use super::exchange::AskedFrom;
+use super::exchange::QueryNamespace;
 use super::forward::{self, Forwarder, Route};
-use super::message::{self, Asked, Received, Reply, Transport};
+use super::message::{self, ParsedQuery, Received, Reply, Transport};
 use super::metrics::NameMetrics;
-use super::sockets::{self, LeadError, ServeError, Sockets};
-use super::zone::Finding;
+use super::sockets::{self, RedirectError, ServeError, Sockets};
+use super::zone::LookupResult;
 
 /// Real queries are much smaller.
-const LARGEST_QUESTION: usize = 4096;
+const MAX_QUERY_BYTES: usize = 4096;
 /// Idle timeout for TCP connections.
 const IDLE: Duration = Duration::from_secs(10);
 /// After a daemon restart, how long to wait for the names of a running container's networks before answering queries
 /// without them.
 const PUBLISHED_BY: Duration = Duration::from_secs(10);
 /// Delay after a socket error that no client caused.
-const RESPITE: Duration = Duration::from_millis(100);
+const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Configuration of a host's DNS servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,24 +100,24 @@ struct Container {
     metrics: NameMetrics,
     time_to_live: u32,
     netns: Arc<File>,
-    asker: RwLock<Arc<Asker>>,
+    asker: RwLock<Arc<ClientRoute>>,
     turn: AtomicUsize,
     outstanding: Arc<Semaphore>,
 }
 
 /// A client and the route to its upstream servers.
 #[derive(Debug)]
-struct Asker {
+struct ClientRoute {
     client: Client,
     /// `None`: the host's current nameservers, or no upstream.
     route: Option<Route>,
 }
 
-impl Asker {
+impl ClientRoute {
     fn new(client: Client, netns: &Arc<File>) -> Arc<Self> {
         let route = match &client.upstream {
             Upstream::Servers(servers) => Some(Route {
-                place: AskedFrom::Namespace(Arc::clone(netns)),
+                place: QueryNamespace::Namespace(Arc::clone(netns)),
                 servers: forward::addresses(servers),
                 scope: forward::new_scope(),
             }),
@@ -131,7 +131,7 @@ impl Asker {
 enum Decision {
     Nothing,
     Answer(Vec<u8>),
-    Forward(Box<Asked>, Route, OwnedSemaphorePermit),
+    Forward(Box<ParsedQuery>, Route, OwnedSemaphorePermit),
 }
 
 impl NameServers {
@@ -188,12 +188,13 @@ impl NameServers {
         netns: &File,
         client: Client,
         sockets: Sockets,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), ServeError> {
         let asking = Arc::new(client.clone());
         let register = |source| ServeError::Register { id: id.to_owned(), source };
         let netns = Arc::new(netns.try_clone().map_err(register)?);
-        sockets::lead(&netns, &sockets).map_err(|source: LeadError| ServeError::Rules { id: id.to_owned(), source })?;
+        sockets::redirect(&netns, &sockets)
+            .map_err(|source: RedirectError| ServeError::Rules { id: id.to_owned(), source })?;
         let (udp, tcp) = sockets.into_parts();
         let udp = UdpSocket::from_std(udp).map_err(register)?;
         let tcp = TcpListener::from_std(tcp).map_err(register)?;
@@ -202,23 +203,23 @@ impl NameServers {
             forwarder: Arc::clone(&self.forwarder),
             metrics: self.metrics.clone(),
             time_to_live: self.config.time_to_live,
-            asker: RwLock::new(Asker::new(client, &netns)),
+            asker: RwLock::new(ClientRoute::new(client, &netns)),
             netns,
             turn: AtomicUsize::new(usize::from(rand::random::<u16>())),
             outstanding: Arc::new(Semaphore::new(self.config.outstanding_per_container)),
         });
-        let most = self.config.connections_per_container;
+        let max = self.config.connections_per_container;
         let [by_udp, by_tcp] = [Arc::clone(&container), Arc::clone(&container)];
         let [first, second] = [Arc::clone(&asking), asking];
         let tasks = [
             tokio::spawn(async move {
-                by_udp.wait_for_names(&first, patience).await;
+                by_udp.wait_for_names(&first, timeout).await;
                 serve_udp(by_udp, Arc::new(udp)).await;
             })
             .abort_handle(),
             tokio::spawn(async move {
-                by_tcp.wait_for_names(&second, patience).await;
-                serve_tcp(by_tcp, tcp, most).await;
+                by_tcp.wait_for_names(&second, timeout).await;
+                serve_tcp(by_tcp, tcp, max).await;
             })
             .abort_handle(),
         ];
@@ -232,7 +233,7 @@ impl NameServers {
     pub fn update(&self, id: &str, client: Client) -> bool {
         let served = self.lock();
         let Some(served) = served.get(id) else { return false };
-        let asker = Asker::new(client, &served.container.netns);
+        let asker = ClientRoute::new(client, &served.container.netns);
         *served.container.asker.write().unwrap_or_else(PoisonError::into_inner) = asker;
         true
     }
@@ -252,19 +253,19 @@ impl NameServers {
 }
 
 impl Container {
-    async fn wait_for_names(&self, client: &Client, patience: Duration) {
-        if !patience.is_zero() {
+    async fn wait_for_names(&self, client: &Client, timeout: Duration) {
+        if !timeout.is_zero() {
             // On timeout, assume that the names are gone.
-            let _ = tokio::time::timeout(patience, self.directory.wait_until_known(client)).await;
+            let _ = tokio::time::timeout(timeout, self.directory.wait_until_known(client)).await;
         }
     }
 
     fn decide(&self, bytes: &[u8], transport: Transport) -> Decision {
         let asked = match message::read(bytes) {
             Received::Query(asked) => asked,
-            Received::Rejected(answer) => {
+            Received::Rejected(response) => {
                 self.metrics.malformed.inc();
-                return Decision::Answer(answer);
+                return Decision::Answer(response);
             }
             Received::Silence => {
                 self.metrics.malformed.inc();
@@ -274,9 +275,9 @@ impl Container {
         self.metrics.queries.inc();
         let asker = Arc::clone(&self.asker.read().unwrap_or_else(PoisonError::into_inner));
         let reply = match self.find(&asker.client, &asked) {
-            Finding::Records(data) => Reply::found(&asked, data, self.time_to_live),
-            Finding::NoSuchName => Reply::absent(),
-            Finding::Elsewhere => {
+            LookupResult::Records(data) => Reply::found(&asked, data, self.time_to_live),
+            LookupResult::NoSuchName => Reply::absent(),
+            LookupResult::Elsewhere => {
                 let route = match (&asker.route, &asker.client.upstream) {
                     (Some(route), _) => route.clone(),
                     (None, Upstream::Nobody) => {
@@ -285,13 +286,13 @@ impl Container {
                     }
                     (None, Upstream::Host | Upstream::Servers(_)) => self.forwarder.host_route(),
                 };
-                if let Some(reply) = self.forwarder.remembered(&route, &asked) {
+                if let Some(reply) = self.forwarder.cached(&route, &asked) {
                     return Decision::Answer(self.write(&asked, &reply, transport));
                 }
                 let Ok(permit) = Arc::clone(&self.outstanding).try_acquire_owned() else {
                     self.metrics.refused.inc();
-                    let refusal = Reply::empty(ResponseCode::ServFail);
-                    return Decision::Answer(self.write(&asked, &refusal, transport));
+                    let rejection = Reply::empty(ResponseCode::ServFail);
+                    return Decision::Answer(self.write(&asked, &rejection, transport));
                 };
                 return Decision::Forward(asked, route, permit);
             }
@@ -300,17 +301,17 @@ impl Container {
         Decision::Answer(self.write(&asked, &reply, transport))
     }
 
-    fn find(&self, client: &Client, asked: &Asked) -> Finding {
+    fn find(&self, client: &Client, asked: &ParsedQuery) -> LookupResult {
         match (&asked.key, asked.class) {
             (Some(key), DNSClass::IN | DNSClass::ANY) => {
                 let turn = self.turn.fetch_add(1, Ordering::Relaxed);
                 self.directory.snapshot().find(client, key, asked.kind(), turn)
             }
-            _ => Finding::Elsewhere,
+            _ => LookupResult::Elsewhere,
         }
     }
 
-    fn write(&self, asked: &Asked, reply: &Reply, transport: Transport) -> Vec<u8> {
+    fn write(&self, asked: &ParsedQuery, reply: &Reply, transport: Transport) -> Vec<u8> {
         let written = message::write(asked, reply, transport);
         if written.truncated {
             self.metrics.truncated.inc();
@@ -318,21 +319,21 @@ impl Container {
         written.bytes
     }
 
-    async fn forward(&self, asked: &Asked, route: &Route, transport: Transport) -> Vec<u8> {
+    async fn forward(&self, asked: &ParsedQuery, route: &Route, transport: Transport) -> Vec<u8> {
         let reply = self.forwarder.forward(route, asked).await;
         self.write(asked, &reply, transport)
     }
 }
 
 async fn serve_udp(container: Arc<Container>, socket: Arc<UdpSocket>) {
-    let mut buffer = vec![0; LARGEST_QUESTION];
+    let mut buffer = vec![0; MAX_QUERY_BYTES];
     let mut waiting = JoinSet::new();
     loop {
         let (length, peer) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
                 tracing::debug!(%error, "DNS server socket failed");
-                tokio::time::sleep(RESPITE).await;
+                tokio::time::sleep(ERROR_BACKOFF).await;
                 continue;
             }
         };
@@ -355,8 +356,8 @@ async fn serve_udp(container: Arc<Container>, socket: Arc<UdpSocket>) {
     }
 }
 
-async fn serve_tcp(container: Arc<Container>, listener: TcpListener, most: usize) {
-    let permits = Arc::new(Semaphore::new(most));
+async fn serve_tcp(container: Arc<Container>, listener: TcpListener, max: usize) {
+    let permits = Arc::new(Semaphore::new(max));
     let mut connections = JoinSet::new();
     loop {
         // The semaphore is never closed.
@@ -365,14 +366,14 @@ async fn serve_tcp(container: Arc<Container>, listener: TcpListener, most: usize
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::debug!(%error, "DNS server could not accept a connection");
-                tokio::time::sleep(RESPITE).await;
+                tokio::time::sleep(ERROR_BACKOFF).await;
                 continue;
             }
         };
         while connections.try_join_next().is_some() {}
         let container = Arc::clone(&container);
         connections.spawn(async move {
-            if let Err(error) = converse(&container, stream).await {
+            if let Err(error) = serve_connection(&container, stream).await {
                 tracing::trace!(%error, "DNS connection ended");
             }
             drop(permit);
@@ -381,22 +382,22 @@ async fn serve_tcp(container: Arc<Container>, listener: TcpListener, most: usize
 }
 
 /// Answers queries in order until the client closes the connection.
-async fn converse(container: &Container, mut stream: TcpStream) -> io::Result<()> {
+async fn serve_connection(container: &Container, mut stream: TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
     loop {
         let question = tokio::time::timeout(IDLE, receive(&mut stream)).await.map_err(timed_out)??;
         let Some(question) = question else { return Ok(()) };
-        let answer = match container.decide(&question, Transport::Tcp) {
+        let response = match container.decide(&question, Transport::Tcp) {
             Decision::Nothing => return Ok(()),
             Decision::Answer(bytes) => bytes,
             Decision::Forward(asked, route, _permit) => container.forward(&asked, &route, Transport::Tcp).await,
         };
         // The response was already limited to the maximum TCP size.
-        let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
-        let mut frame = Vec::with_capacity(2 + answer.len());
+        let length = u16::try_from(response.len()).map_err(io::Error::other)?;
+        let mut frame = Vec::with_capacity(2 + response.len());
         frame.extend(length.to_be_bytes());
-        frame.extend(answer);
+        frame.extend(response);
         tokio::time::timeout(IDLE, stream.write_all(&frame)).await.map_err(timed_out)??;
     }
 }
@@ -407,7 +408,7 @@ async fn receive(stream: &mut TcpStream) -> io::Result<Option<Vec<u8>>> {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         length => usize::from(length?),
     };
-    if length > LARGEST_QUESTION {
+    if length > MAX_QUERY_BYTES {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the query is too long"));
     }
     let mut question = vec![0; length];

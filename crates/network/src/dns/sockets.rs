@@ -33,7 +33,7 @@ pub enum ServeError {
     #[error("could not open the DNS server's sockets in the network namespace of container {id}")]
     Open { id: String, source: io::Error },
     #[error("could not redirect 127.0.0.11:53 to the DNS server in the network namespace of container {id}")]
-    Rules { id: String, source: LeadError },
+    Rules { id: String, source: RedirectError },
     /// The sockets could not be registered with the async runtime.
     #[error("could not start the DNS server for container {id}")]
     Register { id: String, source: io::Error },
@@ -41,7 +41,7 @@ pub enum ServeError {
 
 /// Queries could not be redirected to the sockets.
 #[derive(Debug, thiserror::Error)]
-pub enum LeadError {
+pub enum RedirectError {
     /// The sockets' local addresses could not be read.
     #[error(transparent)]
     Sockets(io::Error),
@@ -123,8 +123,8 @@ fn enlarge(udp: &UdpSocket) {
 ///
 /// # Errors
 /// On a kernel error, the previous rules stay in effect.
-pub(crate) fn lead(netns: &File, sockets: &Sockets) -> Result<(), LeadError> {
-    let (udp, tcp) = sockets.addresses().map_err(LeadError::Sockets)?;
+pub(crate) fn redirect(netns: &File, sockets: &Sockets) -> Result<(), RedirectError> {
+    let (udp, tcp) = sockets.addresses().map_err(RedirectError::Sockets)?;
     let nftables = Nftables::open_in(netns)?;
     let was_led = nftables.tables(Family::Ip)?.iter().any(|table| table == TABLE);
     let rule = |protocol: Protocol, to: SocketAddr| {

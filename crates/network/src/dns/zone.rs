@@ -92,7 +92,7 @@ pub(crate) enum Kind {
 
 /// The result of a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Finding {
+pub(crate) enum LookupResult {
     /// Empty if the name only has records of other types.
     Records(Vec<Data>),
     /// An authoritative NXDOMAIN.
@@ -296,7 +296,7 @@ impl Published {
     }
 
     /// Resolves a name (lower case, no trailing dot) for a container. `turn` rotates the addresses for round-robin.
-    pub fn find(&self, client: &Client, name: &str, kind: Kind, turn: usize) -> Finding {
+    pub fn find(&self, client: &Client, name: &str, kind: Kind, turn: usize) -> LookupResult {
         if let Some(address) = reverse_address(name) {
             return self.find_pointer(client, address, kind);
         }
@@ -304,14 +304,14 @@ impl Published {
         if let Some(stack) = &client.stack {
             let within = format!("{name}.{}", stack.to_lowercase());
             let found = self.find_name(client, &within, kind, turn);
-            if !matches!(found, Finding::Elsewhere | Finding::NoSuchName) {
+            if !matches!(found, LookupResult::Elsewhere | LookupResult::NoSuchName) {
                 return found;
             }
         }
         self.find_name(client, name, kind, turn)
     }
 
-    fn find_pointer(&self, client: &Client, address: IpAddr, kind: Kind) -> Finding {
+    fn find_pointer(&self, client: &Client, address: IpAddr, kind: Kind) -> LookupResult {
         let mut exists = false;
         for network in &client.networks {
             let mut names: Vec<Data> = Vec::new();
@@ -325,31 +325,35 @@ impl Published {
                 }
             }
             if !names.is_empty() {
-                return Finding::Records(if matches!(kind, Kind::Pointer | Kind::Any) { names } else { Vec::new() });
+                return LookupResult::Records(if matches!(kind, Kind::Pointer | Kind::Any) {
+                    names
+                } else {
+                    Vec::new()
+                });
             }
         }
-        if exists { Finding::NoSuchName } else { Finding::Elsewhere }
+        if exists { LookupResult::NoSuchName } else { LookupResult::Elsewhere }
     }
 
-    fn find_name(&self, client: &Client, name: &str, kind: Kind, turn: usize) -> Finding {
+    fn find_name(&self, client: &Client, name: &str, kind: Kind, turn: usize) -> LookupResult {
         let mut known = false;
         for network in &client.networks {
             if let Some(records) = self.find_on(client, network, name, kind, turn) {
                 if !records.is_empty() {
-                    return Finding::Records(records);
+                    return LookupResult::Records(records);
                 }
                 known = true;
             }
         }
         if known {
-            return Finding::Records(Vec::new());
+            return LookupResult::Records(Vec::new());
         }
         // Unknown names of this form under a local name are NXDOMAIN; they cannot be public names.
         let below = parent_service(name);
         if below.is_some_and(|parent| client.networks.iter().any(|network| self.knows(client, network, parent))) {
-            return Finding::NoSuchName;
+            return LookupResult::NoSuchName;
         }
-        Finding::Elsewhere
+        LookupResult::Elsewhere
     }
 
     fn knows(&self, client: &Client, network: &str, name: &str) -> bool {
@@ -373,7 +377,7 @@ impl Published {
     fn find_exactly(&self, client: &Client, network: &str, name: &str, kind: Kind, turn: usize) -> Option<Vec<Data>> {
         let mut entry: Option<Entry> = None;
         let mut targets: Option<Vec<Target>> = None;
-        let mut between = false;
+        let mut overlay = false;
         for zone in self.zones(client, network) {
             if let Some(more) = zone.names.get(name) {
                 let entry = entry.get_or_insert_default();
@@ -391,20 +395,20 @@ impl Published {
                     }
                 }
             }
-            between |= zone.between.contains(name);
+            overlay |= zone.between.contains(name);
         }
-        if entry.is_none() && targets.is_none() && !between {
+        if entry.is_none() && targets.is_none() && !overlay {
             return None;
         }
         let addresses = entry.map(|entry| entry.addresses).unwrap_or_default();
         let targets = targets.unwrap_or_default();
         Some(match kind {
-            Kind::Address4 => in_turn(addresses.into_iter().filter(IpAddr::is_ipv4).map(Data::Address), turn),
-            Kind::Address6 => in_turn(addresses.into_iter().filter(IpAddr::is_ipv6).map(Data::Address), turn),
-            Kind::Service => in_turn(targets.into_iter().map(Target::into_data), turn),
+            Kind::Address4 => rotated(addresses.into_iter().filter(IpAddr::is_ipv4).map(Data::Address), turn),
+            Kind::Address6 => rotated(addresses.into_iter().filter(IpAddr::is_ipv6).map(Data::Address), turn),
+            Kind::Service => rotated(targets.into_iter().map(Target::into_data), turn),
             Kind::Any => {
                 let addresses = addresses.into_iter().map(Data::Address);
-                in_turn(addresses.chain(targets.into_iter().map(Target::into_data)), turn)
+                rotated(addresses.chain(targets.into_iter().map(Target::into_data)), turn)
             }
             Kind::Pointer | Kind::Other => Vec::new(),
         })
@@ -417,7 +421,7 @@ impl Target {
     }
 }
 
-fn in_turn(data: impl Iterator<Item = Data>, turn: usize) -> Vec<Data> {
+fn rotated(data: impl Iterator<Item = Data>, turn: usize) -> Vec<Data> {
     let mut data: Vec<Data> = data.collect();
     if let Some(begin) = turn.checked_rem(data.len()) {
         data.rotate_left(begin);

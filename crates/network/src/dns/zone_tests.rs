@@ -66,12 +66,12 @@ fn on(networks: &[&str], stack: Option<&str>) -> Client {
     Client { networks: strings(networks), stack: stack.map(str::to_owned), ..Client::default() }
 }
 
-fn describe(finding: &Finding) -> String {
+fn describe(finding: &LookupResult) -> String {
     match finding {
-        Finding::Elsewhere => "elsewhere".to_owned(),
-        Finding::NoSuchName => "no such name".to_owned(),
-        Finding::Records(records) if records.is_empty() => "nothing of this type".to_owned(),
-        Finding::Records(records) => {
+        LookupResult::Elsewhere => "elsewhere".to_owned(),
+        LookupResult::NoSuchName => "no such name".to_owned(),
+        LookupResult::Records(records) if records.is_empty() => "nothing of this type".to_owned(),
+        LookupResult::Records(records) => {
             let data: Vec<String> = records
                 .iter()
                 .map(|data| match data {
@@ -176,7 +176,7 @@ fn vip_takes_precedence_in_either_layer() {
         published.layers[layer].insert("n".to_owned(), Arc::new(Zone::new(virtual_one)));
         published.layers[1 - layer].insert("n".to_owned(), Arc::new(Zone::new(local)));
         let found = published.find(&on(&["n"], None), "web", Kind::Address4, 0);
-        assert_eq!(found, Finding::Records(vec![Data::Address("10.0.0.100".parse().unwrap())]));
+        assert_eq!(found, LookupResult::Records(vec![Data::Address("10.0.0.100".parse().unwrap())]));
     }
 }
 
@@ -220,7 +220,7 @@ proptest! {
         published.layers[0].insert("n".to_owned(), Arc::new(Zone::new(names)));
         let mut firsts = Vec::new();
         for turn in from..from + expected.len().max(1) {
-            let Finding::Records(records) = published.find(&on(&["n"], None), "web", Kind::Address4, turn) else {
+            let LookupResult::Records(records) = published.find(&on(&["n"], None), "web", Kind::Address4, turn) else {
                 return Err(TestCaseError::fail("the service's name is gone"));
             };
             let mut found: Vec<IpAddr> = records
@@ -256,7 +256,7 @@ proptest! {
             all.layers[network % 2].insert(names.network.clone(), Arc::new(Zone::new(names)));
         }
         let client = on(&[&format!("n{mine}")], Some("shop"));
-        if let Finding::Records(records) = all.find(&client, &name, Kind::Any, 0) {
+        if let LookupResult::Records(records) = all.find(&client, &name, Kind::Any, 0) {
             for data in records {
                 let Data::Address(IpAddr::V4(address)) = data else { continue };
                 prop_assert_eq!(usize::from(address.octets()[1]), mine);

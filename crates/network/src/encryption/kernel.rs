@@ -16,7 +16,7 @@ use crate::kernel::settings::prepare_interface;
 use crate::kernel::{KernelError, refused};
 
 /// Metric of the fallback route that makes tunnel addresses unreachable, so that they never use the default route.
-const LAST_RESORT: u32 = u32::MAX - 1;
+const FALLBACK_METRIC: u32 = u32::MAX - 1;
 
 /// An existing link.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,7 +95,7 @@ pub fn set(
     host: &File,
     name: &str,
     settings: &Settings,
-    said: &BTreeMap<PublicKey, SocketAddr>,
+    message: &BTreeMap<PublicKey, SocketAddr>,
 ) -> Result<(Vec<PeerState>, bool), KernelError> {
     let what = || refused(|| format!("configure the WireGuard interface {name}"));
     let connection = wireguard(host)?;
@@ -103,12 +103,12 @@ pub fn set(
     let is_own = device.public_key == Some(*settings.private_key.public().as_bytes());
     let new_port = device.port != settings.port;
     let present: BTreeSet<PublicKey> = device.peers.iter().map(|peer| PublicKey::from_bytes(peer.public_key)).collect();
-    let wanted: BTreeSet<PublicKey> = settings.peers.iter().map(|peer| peer.public_key).collect();
-    let gone: Vec<_> = present.difference(&wanted).map(|key| *key.as_bytes()).collect();
+    let desired: BTreeSet<PublicKey> = settings.peers.iter().map(|peer| peer.public_key).collect();
+    let gone: Vec<_> = present.difference(&desired).map(|key| *key.as_bytes()).collect();
     let new: Vec<_> = settings
         .peers
         .iter()
-        .filter(|peer| !present.contains(&peer.public_key) || said.get(&peer.public_key) != Some(&peer.endpoint))
+        .filter(|peer| !present.contains(&peer.public_key) || message.get(&peer.public_key) != Some(&peer.endpoint))
         .collect();
     let changed = !is_own || new_port || !gone.is_empty() || !new.is_empty();
     if !changed {
@@ -147,17 +147,17 @@ fn peers(device: &Device) -> Vec<PeerState> {
 
 /// Routes tunnel addresses through this link with this source address, and nowhere else even if the link disappears.
 /// Returns whether anything changed.
-pub fn lead(host: &File, name: &str, from: Ipv6Addr) -> Result<bool, KernelError> {
+pub fn route_through(host: &File, name: &str, from: Ipv6Addr) -> Result<bool, KernelError> {
     let what = || refused(|| format!("route tunnel addresses through {name}"));
     let connection = open(host)?;
     let index = connection.link(name).map_err(what())?.map(|link| link.index);
-    let own = within_tunnels(&connection).map_err(what())?;
+    let own = tunnel_routes(&connection).map_err(what())?;
     let leads =
         own.iter().any(|route| route.link == index && index.is_some() && route.source == Some(IpAddr::V6(from)));
     let mut changed = false;
     let all = Route::to(Ipv6Net::new_assert(PREFIX, PREFIX_LENGTH));
     if !own.iter().any(|route| route.kind == RouteKind::Unreachable) {
-        connection.replace_route(&all.unreachable().metric(LAST_RESORT)).map_err(what())?;
+        connection.replace_route(&all.unreachable().metric(FALLBACK_METRIC)).map_err(what())?;
         changed = true;
     }
     if !leads {
@@ -169,7 +169,7 @@ pub fn lead(host: &File, name: &str, from: Ipv6Addr) -> Result<bool, KernelError
 }
 
 /// The routes to tunnel addresses.
-fn within_tunnels(connection: &Rtnetlink) -> Result<Vec<Route>, stack_netlink::Error> {
+fn tunnel_routes(connection: &Rtnetlink) -> Result<Vec<Route>, stack_netlink::Error> {
     let mut routes = connection.main_routes()?;
     routes.retain(|route| route.to == IpNet::from(Ipv6Net::new_assert(PREFIX, PREFIX_LENGTH)));
     Ok(routes)
@@ -179,7 +179,7 @@ fn within_tunnels(connection: &Rtnetlink) -> Result<Vec<Route>, stack_netlink::E
 pub fn forget(host: &File) -> Result<(), KernelError> {
     let what = || refused(|| "remove the routes to tunnel addresses".to_owned());
     let connection = open(host)?;
-    for route in within_tunnels(&connection).map_err(what())? {
+    for route in tunnel_routes(&connection).map_err(what())? {
         connection.remove_route(&route).map_err(what())?;
     }
     Ok(())

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use stack_tunnel::protocol::{LONGEST_LINE, Request, Response, Settings, State};
+use stack_tunnel::protocol::{MAX_LINE, Request, Response, Settings, State};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use zeroize::Zeroizing;
 
 /// A tunnel process that does not respond within this time is restarted.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error from a tunnel process.
 #[derive(Debug, thiserror::Error)]
@@ -51,17 +51,17 @@ pub async fn set(
 ) -> Result<(State, bool), ProcessError> {
     let path = socket(directory, interface);
     let request = Request::Set(settings.clone());
-    let (answer, started) = match ask(&path, &request).await {
-        Ok(answer) => (answer, false),
-        Err(error) if is_nobody(&error) => {
+    let (response, started) = match ask(&path, &request).await {
+        Ok(response) => (response, false),
+        Err(error) if is_not_listening(&error) => {
             start(host, program, &path, interface)
                 .map_err(|source| ProcessError::Start { program: program.to_owned(), source })?;
-            let answer = ask(&path, &request).await;
-            (answer.map_err(|source| ProcessError::Talk { interface: interface.to_owned(), source })?, true)
+            let response = ask(&path, &request).await;
+            (response.map_err(|source| ProcessError::Talk { interface: interface.to_owned(), source })?, true)
         }
         Err(source) => return Err(ProcessError::Talk { interface: interface.to_owned(), source }),
     };
-    match answer {
+    match response {
         Response::State(state) => Ok((state, started)),
         Response::Failed { reason } => Err(ProcessError::Refused { interface: interface.to_owned(), reason }),
         Response::Stopping => {
@@ -78,7 +78,7 @@ pub async fn stop(directory: &Path, interface: &str) -> Result<(), ProcessError>
     let path = socket(directory, interface);
     match ask(&path, &Request::Stop).await {
         Ok(_) => {}
-        Err(error) if is_nobody(&error) => {}
+        Err(error) if is_not_listening(&error) => {}
         Err(source) => return Err(ProcessError::Talk { interface: interface.to_owned(), source }),
     }
     // The socket may already be gone.
@@ -86,7 +86,7 @@ pub async fn stop(directory: &Path, interface: &str) -> Result<(), ProcessError>
     Ok(())
 }
 
-fn is_nobody(error: &io::Error) -> bool {
+fn is_not_listening(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused)
 }
 
@@ -131,12 +131,12 @@ async fn ask(path: &Path, request: &Request) -> io::Result<Response> {
         line.push(b'\n');
         let mut stream = UnixStream::connect(path).await?;
         stream.write_all(&line).await?;
-        let mut answer = String::new();
-        BufReader::new(stream).take(LONGEST_LINE).read_line(&mut answer).await?;
-        if answer.is_empty() {
+        let mut response = String::new();
+        BufReader::new(stream).take(MAX_LINE).read_line(&mut response).await?;
+        if response.is_empty() {
             return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "it exited"));
         }
-        serde_json::from_str(&answer).map_err(io::Error::other)
+        serde_json::from_str(&response).map_err(io::Error::other)
     };
-    tokio::time::timeout(PATIENCE, talk).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    tokio::time::timeout(TIMEOUT, talk).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

@@ -128,20 +128,20 @@ impl Tunnels {
     ///
     /// # Errors
     /// Stops at the first failure. The caller should retry.
-    pub async fn set(&self, wanted: Option<&Encryption>) -> Result<bool, TunnelFailure> {
+    pub async fn set(&self, desired: Option<&Encryption>) -> Result<bool, TunnelFailure> {
         let mut work = self.work.lock().await;
-        let Some(wanted) = wanted else { return self.remove_all(&mut work).await };
+        let Some(desired) = desired else { return self.remove_all(&mut work).await };
         work.none_left = false;
         let mut changed = false;
         let implementation = self.implementation().await?;
-        for key in &wanted.keys {
-            changed |= self.make(&mut work, implementation, key, wanted).await?;
+        for key in &desired.keys {
+            changed |= self.make(&mut work, implementation, key, desired).await?;
         }
-        if let Some(key) = wanted.keys.first() {
+        if let Some(key) = desired.keys.first() {
             let from = key.private_key.public().address();
-            changed |= kernel::lead(&self.host, &key.slot.link(&self.prefix), from)?;
+            changed |= kernel::route_through(&self.host, &key.slot.link(&self.prefix), from)?;
         }
-        let unused = |slot: &Slot| !wanted.keys.iter().any(|key| key.slot == *slot);
+        let unused = |slot: &Slot| !desired.keys.iter().any(|key| key.slot == *slot);
         for slot in Slot::BOTH.into_iter().filter(unused) {
             changed |= self.remove(&mut work, slot).await?;
         }
@@ -153,14 +153,14 @@ impl Tunnels {
         work: &mut Work,
         implementation: Implementation,
         key: &OwnKey,
-        wanted: &Encryption,
+        desired: &Encryption,
     ) -> Result<bool, TunnelFailure> {
         let name = key.slot.link(&self.prefix);
         let settings = Settings {
             private_key: key.private_key.clone(),
             port: self.port(key.slot),
-            mtu: wanted.mtu,
-            peers: wanted.peers.iter().cloned().collect(),
+            mtu: desired.mtu,
+            peers: desired.peers.iter().cloned().collect(),
         };
         let mut changed = false;
         let mut link = kernel::link(&self.host, &name)?;
@@ -177,9 +177,9 @@ impl Tunnels {
                     work.said.remove(&key.slot);
                     changed = true;
                 }
-                let said = work.said.entry(key.slot).or_default();
-                let (peers, is_new) = kernel::set(&self.host, &name, &settings, said)?;
-                *said = settings.peers.iter().map(|peer| (peer.public_key, peer.endpoint)).collect();
+                let message = work.said.entry(key.slot).or_default();
+                let (peers, is_new) = kernel::set(&self.host, &name, &settings, message)?;
+                *message = settings.peers.iter().map(|peer| (peer.public_key, peer.endpoint)).collect();
                 changed |= is_new;
                 peers
             }
@@ -193,7 +193,7 @@ impl Tunnels {
         self.lock().insert(key.slot, peers);
         let link = kernel::link(&self.host, &name)?.ok_or(TunnelFailure::Foreign { link: name.clone() })?;
         let address = key.private_key.public().address();
-        changed |= kernel::prepare(&self.host, &name, &link, wanted.mtu, address)?;
+        changed |= kernel::prepare(&self.host, &name, &link, desired.mtu, address)?;
         Ok(changed)
     }
 
@@ -210,7 +210,7 @@ impl Tunnels {
                 process::stop(directory, name).await?;
                 process::set(&self.host, program, directory, name, settings).await
             }
-            told => told,
+            reported => reported,
         }
     }
 

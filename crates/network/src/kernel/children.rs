@@ -7,11 +7,11 @@ use nix::errno::Errno;
 use stack_netlink::{Error, LinkChange, LinkKind, NewLink, Rtnetlink};
 
 use super::links::{LinkPlan, configure, connect, index_of, open_in};
-use super::{KernelError, Refusal, refused};
-use crate::driver::{Driver, IpvlanMode, IpvlanReach, MacvlanMode, MadeParent};
+use super::{KernelError, Rejection, refused};
+use crate::driver::{Driver, GeneratedParent, IpvlanMode, IpvlanReach, MacvlanMode};
 
 /// How long to wait for an exited container's link with the same address to disappear.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between retries.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -52,12 +52,12 @@ pub fn has_kind(kind: &'static str) -> Result<bool, KernelError> {
 ///
 /// # Errors
 /// On failure, a newly created link is removed.
-pub fn make_parent(name: &str, plan: &MadeParent) -> Result<u32, KernelError> {
+pub fn make_parent(name: &str, plan: &GeneratedParent) -> Result<u32, KernelError> {
     let connection = connect()?;
     let what = || format!("create the parent link {name}");
     let kind = match plan {
-        MadeParent::Dummy => LinkKind::Dummy,
-        MadeParent::Vlan { of, id } => {
+        GeneratedParent::Dummy => LinkKind::Dummy,
+        GeneratedParent::Vlan { of, id } => {
             LinkKind::Vlan { parent: connection.index_of(of).map_err(refused(what))?, id: *id }
         }
     };
@@ -83,7 +83,7 @@ pub async fn make_child(netns: &File, plan: &LinkPlan, parent: u32) -> Result<()
     loop {
         match try_child(netns, plan, parent) {
             // An exited container keeps its link until the kernel has destroyed its namespace, which is asynchronous.
-            Err(error) if is_in_use(plan, &error) && start.elapsed() < PATIENCE => tokio::time::sleep(PAUSE).await,
+            Err(error) if is_in_use(plan, &error) && start.elapsed() < TIMEOUT => tokio::time::sleep(PAUSE).await,
             other => return other,
         }
     }
@@ -142,12 +142,12 @@ fn add(host: &Rtnetlink, netns: &File, plan: &LinkPlan, parent: u32) -> Result<(
 fn is_in_use(plan: &LinkPlan, error: &KernelError) -> bool {
     match &error.source {
         // A parent in passthru mode rejects a second link with EINVAL.
-        Refusal::Netlink(error) => match error.errno() {
+        Rejection::Netlink(error) => match error.errno() {
             Errno::EADDRINUSE | Errno::EBUSY => true,
             Errno::EINVAL => plan.driver.is_for_one(),
             _ => false,
         },
-        Refusal::System(_) => false,
+        Rejection::System(_) => false,
     }
 }
 

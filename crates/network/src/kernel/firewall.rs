@@ -3,7 +3,7 @@
 //! An `accept` in our table does not override a `drop` in another. If the iptables chain has a drop policy, accept
 //! rules for our bridges are appended after all explicit rules. Other tables only cause a warning.
 
-use stack_netlink::nftables::{Action, Condition, Family, FoundChain, FoundRule, Nftables, Rule};
+use stack_netlink::nftables::{Action, Condition, Family, ListedChain, ListedRule, Nftables, Rule};
 
 use super::{KernelError, refused};
 
@@ -53,23 +53,23 @@ pub fn open_firewalls(table: &str, bridges: &[String], bridges6: &[String]) -> R
 fn let_through(connection: &Nftables, family: Family, table: &str, bridges: &[String]) -> Result<(), KernelError> {
     let present = our_rules(connection, family, table)?;
     let accept = |condition| Rule { conditions: vec![condition], action: Action::Accept };
-    let wanted: Vec<(Rule, String)> = bridges
+    let desired: Vec<(Rule, String)> = bridges
         .iter()
         .flat_map(|bridge| {
             [("from", Condition::Input(bridge.clone())), ("to", Condition::Output(bridge.clone()))]
                 .map(|(direction, condition)| (accept(condition), mark(table, bridge, direction)))
         })
         .collect();
-    let is_wanted = |rule: &&FoundRule| wanted.iter().any(|(_, mark)| rule.comment == *mark);
+    let is_wanted = |rule: &&ListedRule| desired.iter().any(|(_, mark)| rule.comment == *mark);
     let gone: Vec<u64> = present.iter().filter(|rule| !is_wanted(rule)).map(|rule| rule.handle).collect();
     let new: Vec<(Rule, String)> =
-        wanted.iter().filter(|(_, mark)| !present.iter().any(|rule| rule.comment == *mark)).cloned().collect();
-    let chain = FoundChain { family, table: TABLE.to_owned(), name: CHAIN.to_owned(), drops_forwarded: true };
+        desired.iter().filter(|(_, mark)| !present.iter().any(|rule| rule.comment == *mark)).cloned().collect();
+    let chain = ListedChain { family, table: TABLE.to_owned(), name: CHAIN.to_owned(), drops_forwarded: true };
     let amended = connection.amend(&chain, &gone, &new);
     amended.map_err(refused(|| format!("allow container traffic in `{family} {TABLE} {CHAIN}`")))
 }
 
-fn our_rules(connection: &Nftables, family: Family, table: &str) -> Result<Vec<FoundRule>, KernelError> {
+fn our_rules(connection: &Nftables, family: Family, table: &str) -> Result<Vec<ListedRule>, KernelError> {
     let listed = connection.rules(family, TABLE);
     let mut rules = listed.map_err(refused(|| format!("list the nftables table `{family} {TABLE}`")))?;
     rules.retain(|rule| {

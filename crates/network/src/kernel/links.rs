@@ -64,7 +64,7 @@ pub fn host_routes(except: &[String]) -> Result<Vec<IpNet>, KernelError> {
 }
 
 /// The MTU in bytes of the link with the host's default route, preferring IPv4. `None` if there is no default route.
-pub fn mtu_outside() -> Result<Option<u32>, KernelError> {
+pub fn default_route_mtu() -> Result<Option<u32>, KernelError> {
     let connection = connect()?;
     let routes = connection.main_routes().map_err(refused(|| "list the host's routes".to_owned()))?;
     let defaults = routes.iter().filter(|route| route.is_default() && route.link.is_some());
@@ -139,7 +139,7 @@ pub fn ensure_bridge(network: &NetworkRecord, mtu: u32) -> Result<u32, KernelErr
 }
 
 /// Assigns a bridge its IPv6 address, which is known to be unique.
-pub fn give_address6(bridge: &str, index: u32, part: Ipv6Part) -> Result<(), KernelError> {
+pub fn assign_address6(bridge: &str, index: u32, part: Ipv6Part) -> Result<(), KernelError> {
     let address = Ipv6Net::new_assert(part.gateway, part.net.prefix_len());
     let what = || format!("assign the bridge {bridge} the address {}", part.gateway);
     connect()?.ensure_address(index, address).map_err(refused(what))
@@ -205,12 +205,12 @@ pub(super) fn configure(netns: &File, connection: &Rtnetlink, plan: &LinkPlan) -
             .map_err(refused(|| format!("write `{value}` to {path} in the container's network namespace")))?;
     }
     for route in &plan.routes {
-        lead_by(connection, index, *route)?;
+        add_default_route(connection, index, *route)?;
     }
     Ok(())
 }
 
-fn lead_by(connection: &Rtnetlink, index: u32, route: DefaultRoute) -> Result<(), KernelError> {
+fn add_default_route(connection: &Rtnetlink, index: u32, route: DefaultRoute) -> Result<(), KernelError> {
     let way = match route {
         DefaultRoute::By(gateway @ IpAddr::V4(_)) => Route::default4().by(gateway),
         DefaultRoute::By(gateway @ IpAddr::V6(_)) => Route::default6().by(gateway),
@@ -241,7 +241,7 @@ pub fn set_default_routes(
                 std::io::ErrorKind::NotFound,
             ))
         })?;
-        lead_by(&connection, index, route)?;
+        add_default_route(&connection, index, route)?;
     }
     Ok(())
 }

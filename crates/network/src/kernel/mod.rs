@@ -3,24 +3,24 @@
 //! Every function opens a socket in the calling thread's network namespace, or in the given one.
 
 mod children;
+mod conntrack;
 mod firewall;
 mod links;
 mod rules;
 pub mod settings;
-mod tracked;
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 
 pub use children::{delete_child, has_child, has_kind, make_child, make_parent};
+pub use conntrack::{delete_flows, flush_flows_to, flush_relayed_flows, flush_stale_flows};
 pub use firewall::{close_firewalls, open_firewalls};
 pub use links::{
-    LinkPlan, delete_link, ensure_bridge, give_address6, host_routes, join_bridge, link_index, loopback_up, make_link,
-    mtu_outside, open_in, other_links, own_links, set_default_routes,
+    LinkPlan, assign_address6, default_route_mtu, delete_link, ensure_bridge, host_routes, join_bridge, link_index,
+    loopback_up, make_link, open_in, other_links, own_links, set_default_routes,
 };
 pub use rules::{Rules, RulesSocket};
-pub use tracked::{forget_connections, forget_each, forget_relayed, forget_stale};
 
 /// A failed kernel request.
 #[derive(Debug, thiserror::Error)]
@@ -28,12 +28,12 @@ pub use tracked::{forget_connections, forget_each, forget_relayed, forget_stale}
 pub struct KernelError {
     /// The request, as a verb phrase that completes the message.
     pub what: String,
-    pub source: Refusal,
+    pub source: Rejection,
 }
 
 /// The underlying error of a failed kernel request.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum Rejection {
     #[error(transparent)]
     Netlink(#[from] stack_netlink::Error),
     /// From any other system call.
@@ -42,7 +42,7 @@ pub enum Refusal {
 }
 
 /// Returns a closure that adds a description of the request to an error.
-pub fn refused<E: Into<Refusal>>(what: impl FnOnce() -> String) -> impl FnOnce(E) -> KernelError {
+pub fn refused<E: Into<Rejection>>(what: impl FnOnce() -> String) -> impl FnOnce(E) -> KernelError {
     move |source| KernelError { what: what(), source: source.into() }
 }
 

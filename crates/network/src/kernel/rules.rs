@@ -5,7 +5,7 @@ use std::fs::File;
 use std::ops::Deref;
 use std::os::fd::{AsFd, OwnedFd};
 
-use stack_netlink::nftables::{Family, FoundRule, Nftables, Table, difference};
+use stack_netlink::nftables::{Family, ListedRule, Nftables, Table, difference};
 
 use super::{KernelError, refused};
 
@@ -72,7 +72,7 @@ pub struct Rules {
     /// The last observed generation. Every change to any table in the namespace increments it.
     generation: u32,
     /// The table's rules as listed by the kernel. `None` if not listed since the table was created.
-    shown: Option<Vec<FoundRule>>,
+    shown: Option<Vec<ListedRule>>,
 }
 
 impl Rules {
@@ -92,9 +92,9 @@ impl Rules {
         let changes = have.and_then(|have| difference(have, want));
         match changes.map(|changes| self.socket.change(want, &changes)) {
             Some(Ok(())) => {}
-            refusal => {
+            rejection => {
                 // Another process changed the table, so the diff does not apply.
-                if let Some(Err(error)) = refusal {
+                if let Some(Err(error)) = rejection {
                     tracing::debug!(%error, table = want.name, "recreating the nftables table");
                 }
                 self.socket.replace(want).map_err(refused(what))?;
@@ -127,7 +127,7 @@ impl Rules {
             return Ok(false);
         }
         let Some(shown) = &self.shown else { return Ok(true) };
-        let is_same = |found: &[FoundRule]| {
+        let is_same = |found: &[ListedRule]| {
             // A table that another process recreated has the same rules with different handles.
             found.len() == shown.len()
                 && found
@@ -149,9 +149,9 @@ impl Rules {
         let mut chains = self.socket.chains().map_err(refused(what))?;
         chains.retain(|chain| chain.family == table.family && chain.table == table.name);
         let rules = self.socket.rules(table.family, &table.name).map_err(refused(what))?;
-        let has_chain = |wanted: &stack_netlink::nftables::Chain| {
-            chains.iter().any(|chain| chain.name == wanted.name)
-                && rules.iter().filter(|rule| rule.chain == wanted.name).count() == wanted.rules.len()
+        let has_chain = |desired: &stack_netlink::nftables::Chain| {
+            chains.iter().any(|chain| chain.name == desired.name)
+                && rules.iter().filter(|rule| rule.chain == desired.name).count() == desired.rules.len()
         };
         if chains.len() != table.chains.len() || !table.chains.iter().all(has_chain) {
             return Ok(false);

@@ -37,17 +37,17 @@ pub fn prepare_interface(netns: &File, interface: &str, ipv6: bool) -> io::Resul
 }
 
 /// Enables IP forwarding.
-pub fn pass_on(host: &File, ipv6: bool) -> Result<(), KernelError> {
+pub fn enable_ip_forwarding(host: &File, ipv6: bool) -> Result<(), KernelError> {
     inside(host, || {
         set("/proc/sys/net/ipv4/ip_forward", "1")?;
-        if ipv6 { pass_on_ipv6() } else { Ok(()) }
+        if ipv6 { enable_ipv6_forwarding() } else { Ok(()) }
     })
     .map_err(refused(|| "enable IP forwarding; enable it on the host if stackd lacks permission".to_owned()))
 }
 
 /// Enables IPv6 forwarding. A forwarding host ignores router advertisements by default, so links that accept them are
 /// first configured to keep doing so. Does nothing on a kernel without IPv6.
-pub fn pass_on_ipv6() -> io::Result<()> {
+pub fn enable_ipv6_forwarding() -> io::Result<()> {
     let all = "/proc/sys/net/ipv6/conf/all/forwarding";
     if !Path::new(all).exists() || is(all, "1") {
         return Ok(());

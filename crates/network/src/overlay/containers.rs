@@ -14,14 +14,14 @@ use stack_netlink::nftables::Table;
 use super::difference::Step;
 use super::errors::{OverlayAttachError, OverlayFailure, OverlayFailures};
 use super::kernel::{self, Links, Tracked};
-use super::lost::Lost;
 use super::names;
-use super::overlay_networks::{Occasion, Overlay};
+use super::overlay_networks::{Overlay, Trigger};
+use super::released::ReleasedAddresses;
 use super::request::{OverlayEndpoint, OverlayNetwork, Overlays, link_address};
-use super::services::{Forgotten, forgotten, service_table};
+use super::services::{StaleFlows, forgotten, service_table};
 use super::state::{PortFlags, port_name};
 use crate::KernelError;
-use crate::kernel::{Rules, loopback_up, open_in, refused as kernel_refused};
+use crate::kernel::{Rules, loopback_up, open_in, refused as kernel_rejected};
 
 /// The attached containers, by id.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ pub struct Containers {
     leaving: Vec<Interface>,
     /// All remote and local addresses of each network, as of the last check.
     members: BTreeMap<String, BTreeSet<IpAddr>>,
-    lost: Arc<Lost>,
+    lost: Arc<ReleasedAddresses>,
 }
 
 #[derive(Debug)]
@@ -61,7 +61,7 @@ struct ServiceTable {
 
 /// A container as seen by a reconciliation pass.
 #[derive(Debug)]
-pub struct Guest {
+pub struct AttachedContainer {
     pub id: String,
     pub netns: Arc<File>,
     /// The interfaces that were created before the pass began.
@@ -89,7 +89,7 @@ impl Containers {
 
     /// Returns all containers with the interfaces created before `moment`, and all interfaces created, removed or in
     /// progress since then.
-    pub fn since(&mut self, moment: u64) -> (Vec<Guest>, Vec<OverlayEndpoint>) {
+    pub fn since(&mut self, moment: u64) -> (Vec<AttachedContainer>, Vec<OverlayEndpoint>) {
         let is_settled = |interface: &Interface| interface.finished.is_some_and(|number| number <= moment);
         self.leaving.retain(|interface| !is_settled(interface));
         let mut moving: Vec<OverlayEndpoint> = self.leaving.iter().map(|left| left.endpoint.clone()).collect();
@@ -100,14 +100,14 @@ impl Containers {
                 let into = if is_settled(interface) { &mut endpoints } else { &mut moving };
                 into.push(interface.endpoint.clone());
             }
-            guests.push(Guest { id: id.clone(), netns: Arc::clone(&container.netns), endpoints });
+            guests.push(AttachedContainer { id: id.clone(), netns: Arc::clone(&container.netns), endpoints });
         }
         (guests, moving)
     }
 
     /// Records the addresses that were released since the last check.
-    pub fn look(&mut self, wanted: &Overlays) {
-        let mut members: BTreeMap<String, BTreeSet<IpAddr>> = wanted
+    pub fn look(&mut self, desired: &Overlays) {
+        let mut members: BTreeMap<String, BTreeSet<IpAddr>> = desired
             .networks
             .values()
             .map(|network| {
@@ -119,7 +119,7 @@ impl Containers {
             network.extend(interface.endpoint.own_addresses());
         }
         let had = std::mem::replace(&mut self.members, members);
-        let mut lost = Lost::clone(&self.lost);
+        let mut lost = ReleasedAddresses::clone(&self.lost);
         for (network, has) in &self.members {
             let went = had.get(network).into_iter().flatten().filter(|address| !has.contains(address));
             lost.look(network, has, went.copied());
@@ -132,7 +132,7 @@ impl Containers {
     }
 
     /// The released addresses of all networks.
-    pub fn lost(&self) -> Arc<Lost> {
+    pub fn lost(&self) -> Arc<ReleasedAddresses> {
         Arc::clone(&self.lost)
     }
 
@@ -201,34 +201,40 @@ pub struct Tables {
 
 #[derive(Debug, Default)]
 struct Built {
-    of: Option<(Arc<Overlays>, Arc<Lost>)>,
+    of: Option<(Arc<Overlays>, Arc<ReleasedAddresses>)>,
     tables: HashMap<Vec<String>, Arc<Table>>,
 }
 
 impl Tables {
     /// Returns the table shared by all containers on the same networks.
-    fn of(&self, name: &str, wanted: &Arc<Overlays>, lost: &Arc<Lost>, networks: Vec<String>) -> Arc<Table> {
+    fn of(
+        &self,
+        name: &str,
+        desired: &Arc<Overlays>,
+        lost: &Arc<ReleasedAddresses>,
+        networks: Vec<String>,
+    ) -> Arc<Table> {
         // The cache is insert-only, so a panic cannot leave it inconsistent.
         let mut built = self.built.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_of = |(had, had_lost): &(_, _)| Arc::ptr_eq(had, wanted) && Arc::ptr_eq(had_lost, lost);
+        let is_of = |(had, had_lost): &(_, _)| Arc::ptr_eq(had, desired) && Arc::ptr_eq(had_lost, lost);
         if !built.of.as_ref().is_some_and(is_of) {
             built.tables.clear();
-            built.of = Some((Arc::clone(wanted), Arc::clone(lost)));
+            built.of = Some((Arc::clone(desired), Arc::clone(lost)));
         }
         let table = built.tables.entry(networks).or_insert_with_key(|networks| {
-            Arc::new(service_table(name, wanted, lost, &networks.iter().cloned().collect::<BTreeSet<String>>()))
+            Arc::new(service_table(name, desired, lost, &networks.iter().cloned().collect::<BTreeSet<String>>()))
         });
         Arc::clone(table)
     }
 }
 
 /// A guard that makes reconciliation skip an interface. It is also released if the owning future is cancelled.
-struct Moving<'a, End: FnMut(&mut Containers)> {
+struct InProgress<'a, End: FnMut(&mut Containers)> {
     overlay: &'a Overlay,
     end: End,
 }
 
-impl<End: FnMut(&mut Containers)> Drop for Moving<'_, End> {
+impl<End: FnMut(&mut Containers)> Drop for InProgress<'_, End> {
     fn drop(&mut self) {
         (self.end)(&mut self.overlay.lock().containers);
     }
@@ -236,31 +242,31 @@ impl<End: FnMut(&mut Containers)> Drop for Moving<'_, End> {
 
 impl Overlay {
     /// Reconciles a container's table with its current networks. Returns whether it changed.
-    pub(super) async fn reconcile_rules(&self, id: &str, occasion: Occasion) -> Result<bool, KernelError> {
+    pub(super) async fn reconcile_rules(&self, id: &str, occasion: Trigger) -> Result<bool, KernelError> {
         // The netlink calls block this thread, so yield to starting containers. The next pass covers them all.
         tokio::task::yield_now().await;
         let own = self.lock().containers.all.get(id).map(|container| Arc::clone(&container.rules));
         let Some(own) = own else { return Ok(false) };
         let mut held = own.lock().await;
         // Read the state only now, to include concurrent changes.
-        let (wanted, lost, netns, networks) = {
+        let (desired, lost, netns, networks) = {
             let state = self.lock();
             // The container may have been detached and attached again.
             let is_same = |container: &&Container| Arc::ptr_eq(&container.rules, &own);
             let Some(container) = state.containers.all.get(id).filter(is_same) else { return Ok(false) };
             let networks: Vec<String> = container.endpoints.keys().cloned().collect();
-            let wanted = state.wanted.clone().unwrap_or_default();
-            (wanted, state.containers.lost(), Arc::clone(&container.netns), networks)
+            let desired = state.wanted.clone().unwrap_or_default();
+            (desired, state.containers.lost(), Arc::clone(&container.netns), networks)
         };
-        let table = self.tables.of(&self.config.table, &wanted, &lost, networks);
+        let table = self.tables.of(&self.config.table, &desired, &lost, networks);
         // If anything fails, the kernel's table is unknown.
-        let (present, mut known, mut forgettable) = (held.take(), None, Forgotten::default());
+        let (present, mut known, mut forgettable) = (held.take(), None, StaleFlows::default());
         let (mut rules, mut tracked) = match present {
             None => (Rules::open(Some(&netns))?, Tracked::default()),
             Some(mut present) => {
                 let differs = present.rules.differs(&present.table)?;
                 if !differs && (Arc::ptr_eq(&present.table, &table) || present.table == table) {
-                    if occasion == Occasion::Look {
+                    if occasion == Trigger::Look {
                         present.rules.learn(&table)?;
                     }
                     present.table = table;
@@ -273,7 +279,7 @@ impl Overlay {
             }
         };
         rules.apply(known.as_deref(), &table)?;
-        if occasion == Occasion::Look {
+        if occasion == Trigger::Look {
             rules.learn(&table)?;
         }
         let done = tracked.forget(&netns, &forgettable);
@@ -289,33 +295,33 @@ impl Overlay {
     /// On failure, partial work is rolled back.
     pub async fn attach(&self, id: &str, netns: &File, endpoint: &OverlayEndpoint) -> Result<(), OverlayAttachError> {
         let name = &endpoint.network;
-        let refused = |source| OverlayAttachError::Kernel { id: id.to_owned(), network: name.clone(), source };
+        let rejected = |source| OverlayAttachError::Kernel { id: id.to_owned(), network: name.clone(), source };
         let held =
-            netns.try_clone().map_err(kernel_refused(|| "hold the container's network namespace open".to_owned()));
-        let held = Arc::new(held.map_err(refused)?);
-        let (wanted, was_released) = {
+            netns.try_clone().map_err(kernel_rejected(|| "hold the container's network namespace open".to_owned()));
+        let held = Arc::new(held.map_err(rejected)?);
+        let (desired, was_released) = {
             let mut state = self.lock();
-            let wanted = state.wanted.clone().unwrap_or_default();
-            let Some(network) = wanted.networks.get(name) else {
+            let desired = state.wanted.clone().unwrap_or_default();
+            let Some(network) = desired.networks.get(name) else {
                 return Err(OverlayAttachError::UnknownNetwork { id: id.to_owned(), network: name.clone() });
             };
             check_endpoint(&state.containers, id, network, endpoint)?;
             let was_released = state.containers.begin(id, held, endpoint);
-            (wanted, was_released)
+            (desired, was_released)
         };
-        let Some(network) = wanted.networks.get(name) else { return Ok(()) };
-        let moving = Moving { overlay: self, end: |containers| containers.finish(id, name) };
+        let Some(network) = desired.networks.get(name) else { return Ok(()) };
+        let moving = InProgress { overlay: self, end: |containers| containers.finish(id, name) };
         if was_released {
             // The tables of the host and of its other containers still reject packets to this address. A failure is in
             // `problems`, and is retried.
-            let _ = self.reconcile_for(Occasion::Change).await;
+            let _ = self.reconcile_for(Trigger::Change).await;
         }
         let made = self.make_endpoint(id, netns, network, endpoint).await;
         if let Err(source) = made {
-            if let Err(error) = self.take_off(id, name).await {
+            if let Err(error) = self.detach_endpoint(id, name).await {
                 tracing::warn!(%error, id, "could not clean up after a failed overlay network attach");
             }
-            return Err(refused(source));
+            return Err(rejected(source));
         }
         drop(moving);
         Ok(())
@@ -330,7 +336,7 @@ impl Overlay {
     ) -> Result<(), KernelError> {
         let inside = open_in(netns)?;
         loopback_up(&inside)?;
-        self.reconcile_rules(id, Occasion::Change).await?;
+        self.reconcile_rules(id, Trigger::Change).await?;
         let connection = open_in(&self.host)?;
         let link = port_name(&self.config, network, endpoint);
         kernel::make_port(&connection, &inside, netns, &link, endpoint, network.mtu)?;
@@ -352,7 +358,7 @@ impl Overlay {
     /// # Errors
     /// Failed steps are retried on each reconciliation.
     pub async fn detach(&self, id: &str, network: &str) -> Result<(), OverlayFailures> {
-        self.take_off(id, network).await
+        self.detach_endpoint(id, network).await
     }
 
     /// Detaches a container from all its networks. Idempotent.
@@ -367,29 +373,29 @@ impl Overlay {
         };
         let mut failures = Vec::new();
         for network in networks {
-            if let Err(more) = self.take_off(id, &network).await {
+            if let Err(more) = self.detach_endpoint(id, &network).await {
                 failures.extend(more.failures);
             }
         }
         if failures.is_empty() { Ok(()) } else { Err(OverlayFailures { failures }) }
     }
 
-    async fn take_off(&self, id: &str, network: &str) -> Result<(), OverlayFailures> {
-        let (wanted, ended) = {
+    async fn detach_endpoint(&self, id: &str, network: &str) -> Result<(), OverlayFailures> {
+        let (desired, ended) = {
             let mut state = self.lock();
             (state.wanted.clone().unwrap_or_default(), state.containers.leave(id, network))
         };
         let Some((endpoint, last)) = ended else { return Ok(()) };
-        let moving = Moving { overlay: self, end: |containers| containers.left(&endpoint) };
+        let moving = InProgress { overlay: self, end: |containers| containers.left(&endpoint) };
         let failed = |source| OverlayFailure::Container { id: id.to_owned(), source };
         let mut failures = Vec::new();
         // Release the namespace first: if it has no processes left, it is destroyed along with its links.
         let rules = match last {
             Some(container) => self.remove_rules(container).await,
-            None => self.reconcile_rules(id, Occasion::Change).await.map(drop),
+            None => self.reconcile_rules(id, Trigger::Change).await.map(drop),
         };
         failures.extend(rules.err().map(failed));
-        if let Some(network) = wanted.networks.get(network) {
+        if let Some(network) = desired.networks.get(network) {
             let link = port_name(&self.config, network, &endpoint);
             failures.extend(kernel::remove_port(&self.host, &link).await.err().map(failed));
         }

@@ -123,7 +123,7 @@ pub fn difference(have: &KernelState, want: &KernelState, remove_ports: bool) ->
     // VXLAN parameters are immutable and the kernel rejects a second device for the same network, so remove the old
     // ones first.
     let stays =
-        |link: &String, tunnel: &Tunnel| want.tunnels.get(link).is_some_and(|wanted| same_tunnel(tunnel, wanted));
+        |link: &String, tunnel: &Tunnel| want.tunnels.get(link).is_some_and(|desired| same_tunnel(tunnel, desired));
     let mut removed: Vec<&String> =
         have.tunnels.iter().filter(|(link, tunnel)| !stays(link, tunnel)).map(|(link, _)| link).collect();
     removed.extend(have.bridges.keys().filter(|link| !want.bridges.contains_key(*link)));

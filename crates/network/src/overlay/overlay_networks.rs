@@ -14,22 +14,22 @@ use ipnet::IpNet;
 use stack_netlink::Rtnetlink;
 use stack_netlink::nftables::Table;
 
-use super::containers::{Containers, Guest, Tables};
+use super::containers::{AttachedContainer, Containers, Tables};
 use super::difference::{Step, difference};
 use super::errors::{OverlayFailure, OverlayFailures, OverlayOpenError, OverlaySetError, with_causes};
 use super::kernel::{self, Links};
-use super::lost::Lost;
 use super::names;
 use super::relays::Relays;
+use super::released::ReleasedAddresses;
 use super::request::{OverlayConfig, OverlayEndpoint, OverlayNetwork, Overlays};
-use super::rules::{datagram_servers, host_table};
+use super::rules::{host_table, udp_backends};
 use super::state::{KernelState, kernel_state, port_name};
 use crate::KernelError;
-use crate::datagrams::DatagramServers;
-use crate::kernel::{Rules, close_firewalls, forget_stale, open_firewalls, open_in};
+use crate::kernel::{Rules, close_firewalls, flush_stale_flows, open_firewalls, open_in};
+use crate::udp_flows::UdpBackends;
 
 /// How often to check for external changes. A check costs a few milliseconds.
-const PERIOD: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The overlay networks of this host.
 #[derive(Debug)]
@@ -59,7 +59,7 @@ pub(super) struct State {
 struct Work {
     host_table: Option<HostTable>,
     /// The backends of published UDP ports. `None` if stale conntrack entries have not been checked yet.
-    datagram_servers: Option<DatagramServers>,
+    udp_backends: Option<UdpBackends>,
     /// The networks before and after redirecting their relayed ports to the relays.
     arranged: Option<[Arc<Overlays>; 2]>,
 }
@@ -91,7 +91,7 @@ pub struct Reconciled {
 
 /// The trigger of a reconciliation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Occasion {
+pub(super) enum Trigger {
     /// The desired state changed. Only that change is applied.
     Change,
     /// A check for external changes.
@@ -135,7 +135,7 @@ impl Overlay {
     pub async fn set(&self, overlays: Overlays) -> Result<Reconciled, OverlaySetError> {
         overlays.check()?;
         self.lock().wanted = Some(Arc::new(overlays));
-        Ok(self.reconcile_for(Occasion::Change).await?)
+        Ok(self.reconcile_for(Trigger::Change).await?)
     }
 
     /// The MTU in bytes of the host interface that has this address or, behind NAT, routes to it. `None` if there is
@@ -158,16 +158,16 @@ impl Overlay {
     /// The host's desired table in `nft` syntax; empty without networks.
     #[must_use]
     pub fn host_table_text(&self) -> String {
-        let (wanted, lost) = {
+        let (desired, lost) = {
             let state = self.lock();
             (state.wanted.clone().unwrap_or_default(), state.containers.lost())
         };
-        host_table(&self.config, &wanted, &lost).map(|table| table.to_string()).unwrap_or_default()
+        host_table(&self.config, &desired, &lost).map(|table| table.to_string()).unwrap_or_default()
     }
 
     /// Reconciles every two seconds. Runs until dropped.
     pub async fn keep(&self) {
-        let mut ticks = tokio::time::interval(PERIOD);
+        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut last = Vec::new();
         loop {
@@ -189,10 +189,10 @@ impl Overlay {
     /// # Errors
     /// Continues past failures and returns them all.
     pub async fn reconcile(&self) -> Result<Reconciled, OverlayFailures> {
-        self.reconcile_for(Occasion::Look).await
+        self.reconcile_for(Trigger::Look).await
     }
 
-    pub(super) async fn reconcile_for(&self, occasion: Occasion) -> Result<Reconciled, OverlayFailures> {
+    pub(super) async fn reconcile_for(&self, occasion: Trigger) -> Result<Reconciled, OverlayFailures> {
         let mut work = self.work.lock().await;
         let mut failures = Vec::new();
         let done = self.reconcile_all(&mut work, occasion, &mut failures).await;
@@ -203,7 +203,7 @@ impl Overlay {
     async fn reconcile_all(
         &self,
         work: &mut Work,
-        occasion: Occasion,
+        occasion: Trigger,
         failures: &mut Vec<OverlayFailure>,
     ) -> Reconciled {
         let mut done = Reconciled::default();
@@ -226,22 +226,22 @@ impl Overlay {
             }
         };
         // Read the state after observing the kernel, so that every observed link is accounted for.
-        let (wanted, (guests, moving), adopted) = {
+        let (desired, (guests, moving), adopted) = {
             let mut state = self.lock();
             (state.wanted.clone().unwrap_or_default(), state.containers.since(began), state.adopted)
         };
-        let possible = self.possible(&connection, &wanted, &have, failures);
+        let possible = self.possible(&connection, &desired, &have, failures);
         let possible = self.arrange(work, possible, failures);
         let (ids, lost) = {
             let containers = &mut self.lock().containers;
-            containers.look(&wanted);
+            containers.look(&desired);
             (containers.ids(), containers.lost())
         };
         // Install the rules before the links that they apply to.
         match self.reconcile_host_table(work, &possible, &lost) {
             Ok(changed) => {
                 done.tables += usize::from(changed);
-                failures.extend(self.forget_stale(work, &possible).err().map(OverlayFailure::from));
+                failures.extend(self.flush_stale_flows(work, &possible).err().map(OverlayFailure::from));
             }
             Err(error) => failures.push(error.into()),
         }
@@ -277,63 +277,68 @@ impl Overlay {
     fn possible(
         &self,
         connection: &Rtnetlink,
-        wanted: &Arc<Overlays>,
+        desired: &Arc<Overlays>,
         have: &KernelState,
         failures: &mut Vec<OverlayFailure>,
     ) -> Arc<Overlays> {
         let is_new =
             |network: &&OverlayNetwork| !have.bridges.contains_key(&names::bridge(&self.config.prefix, network.vni));
-        if !wanted.networks.values().any(|network| is_new(&network)) {
-            return Arc::clone(wanted);
+        if !desired.networks.values().any(|network| is_new(&network)) {
+            return Arc::clone(desired);
         }
         let routes = match kernel::other_routes(connection, &self.config.prefix) {
             Ok(routes) => routes,
             Err(error) => {
                 failures.push(error.into());
-                return Arc::clone(wanted);
+                return Arc::clone(desired);
             }
         };
-        let mut refused = BTreeSet::new();
-        for network in wanted.networks.values().filter(is_new) {
+        let mut rejected = BTreeSet::new();
+        for network in desired.networks.values().filter(is_new) {
             for subnet in network.addresses.iter().map(IpNet::trunc) {
                 let meets = |route: &&IpNet| route.contains(&subnet) || subnet.contains(*route);
                 if let Some(&route) = routes.iter().find(meets) {
-                    refused.insert(network.name.clone());
+                    rejected.insert(network.name.clone());
                     failures.push(OverlayFailure::SubnetTaken { network: network.name.clone(), subnet, route });
                 }
             }
         }
-        if refused.is_empty() {
-            return Arc::clone(wanted);
+        if rejected.is_empty() {
+            return Arc::clone(desired);
         }
-        let mut possible = Overlays::clone(wanted);
-        possible.networks.retain(|name, _| !refused.contains(name));
+        let mut possible = Overlays::clone(desired);
+        possible.networks.retain(|name, _| !rejected.contains(name));
         Arc::new(possible)
     }
 
     /// Starts and stops relays, and returns the networks with their relayed ports redirected to them.
-    fn arrange(&self, work: &mut Work, wanted: Arc<Overlays>, failures: &mut Vec<OverlayFailure>) -> Arc<Overlays> {
+    fn arrange(&self, work: &mut Work, desired: Arc<Overlays>, failures: &mut Vec<OverlayFailure>) -> Arc<Overlays> {
         if let Some([of, arranged]) = &work.arranged
-            && Arc::ptr_eq(of, &wanted)
+            && Arc::ptr_eq(of, &desired)
         {
             return Arc::clone(arranged);
         }
         let before = failures.len();
-        let arranged = Arc::new(self.relays.arrange(Overlays::clone(&wanted), failures));
+        let arranged = Arc::new(self.relays.arrange(Overlays::clone(&desired), failures));
         // Do not cache after a failure, so that it is retried.
-        work.arranged = (failures.len() == before).then(|| [wanted, Arc::clone(&arranged)]);
+        work.arranged = (failures.len() == before).then(|| [desired, Arc::clone(&arranged)]);
         arranged
     }
 
-    fn reconcile_host_table(&self, work: &mut Work, wanted: &Overlays, lost: &Lost) -> Result<bool, KernelError> {
+    fn reconcile_host_table(
+        &self,
+        work: &mut Work,
+        desired: &Overlays,
+        lost: &ReleasedAddresses,
+    ) -> Result<bool, KernelError> {
         let present = work.host_table.take();
-        let Some(table) = host_table(&self.config, wanted, lost) else {
+        let Some(table) = host_table(&self.config, desired, lost) else {
             // Also removes a table left by a previous process.
             Rules::open(Some(&self.host))?.remove(&self.config.table)?;
             return Ok(present.is_some());
         };
-        let ipv6 = wanted.networks.values().any(OverlayNetwork::has_ipv6);
-        kernel::pass_on(&self.host, ipv6)?;
+        let ipv6 = desired.networks.values().any(OverlayNetwork::has_ipv6);
+        kernel::enable_ip_forwarding(&self.host, ipv6)?;
         // If anything fails, the kernel's table is unknown.
         let (mut rules, mut known) = (None, None);
         if let Some(mut present) = present {
@@ -345,7 +350,7 @@ impl Overlay {
                 known = Some(present.table);
             } else {
                 // Packets sent while the rules were missing created wrong conntrack entries.
-                work.datagram_servers = None;
+                work.udp_backends = None;
             }
             rules = Some(present.rules);
         }
@@ -364,8 +369,8 @@ impl Overlay {
         &self,
         connection: &Rtnetlink,
         steps: &[Step],
-        wanted: &Overlays,
-        guests: &[Guest],
+        desired: &Overlays,
+        guests: &[AttachedContainer],
         indexes: HashMap<String, u32>,
         failures: &mut Vec<OverlayFailure>,
     ) {
@@ -378,7 +383,7 @@ impl Overlay {
             .collect();
         for guest in guests.iter().filter(|_| !lost.is_empty()) {
             for endpoint in &guest.endpoints {
-                let Some(network) = wanted.networks.get(&endpoint.network) else { continue };
+                let Some(network) = desired.networks.get(&endpoint.network) else { continue };
                 let link = port_name(&self.config, network, endpoint);
                 if lost.contains(&link) {
                     let made = match open_in(&guest.netns) {
@@ -392,7 +397,7 @@ impl Overlay {
                 }
             }
         }
-        let resized = self.set_inner_mtus(steps, wanted, guests, failures);
+        let resized = self.set_inner_mtus(steps, desired, guests, failures);
         let mut links = Links::new(&self.host, connection, indexes);
         failures.extend(links.execute(&resized).into_iter().map(OverlayFailure::from));
     }
@@ -402,8 +407,8 @@ impl Overlay {
     fn set_inner_mtus(
         &self,
         steps: &[Step],
-        wanted: &Overlays,
-        guests: &[Guest],
+        desired: &Overlays,
+        guests: &[AttachedContainer],
         failures: &mut Vec<OverlayFailure>,
     ) -> Vec<Step> {
         let mut steps = steps.to_vec();
@@ -413,7 +418,7 @@ impl Overlay {
             .collect();
         for guest in guests.iter().filter(|_| !changed.is_empty()) {
             for endpoint in &guest.endpoints {
-                let Some(network) = wanted.networks.get(&endpoint.network) else { continue };
+                let Some(network) = desired.networks.get(&endpoint.network) else { continue };
                 let port = port_name(&self.config, network, endpoint);
                 if !changed.contains(&port) {
                     continue;
@@ -429,20 +434,20 @@ impl Overlay {
     }
 
     /// Deletes stale conntrack entries so that active clients of published ports reach the current backends.
-    fn forget_stale(&self, work: &mut Work, wanted: &Overlays) -> Result<(), KernelError> {
-        let has = datagram_servers(wanted);
-        let had = work.datagram_servers.clone().unwrap_or_default();
+    fn flush_stale_flows(&self, work: &mut Work, desired: &Overlays) -> Result<(), KernelError> {
+        let has = udp_backends(desired);
+        let had = work.udp_backends.clone().unwrap_or_default();
         if had != has {
-            forget_stale(Some(&self.host), &had, &has)?;
+            flush_stale_flows(Some(&self.host), &had, &has)?;
         }
-        work.datagram_servers = Some(has);
+        work.udp_backends = Some(has);
         Ok(())
     }
 
     async fn reconcile_containers(
         &self,
         ids: &[String],
-        occasion: Occasion,
+        occasion: Trigger,
         failures: &mut Vec<OverlayFailure>,
     ) -> usize {
         let mut changed = 0;

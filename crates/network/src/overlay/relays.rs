@@ -31,7 +31,7 @@ const CONNECTIONS: usize = 8192;
 /// Connect timeout, after which the next task is tried.
 const CONNECT: Duration = Duration::from_secs(5);
 /// Delay after a listener error that no client caused.
-const RESPITE: Duration = Duration::from_millis(100);
+const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// Attempts to find a port that is free in both families.
 const PORT_ATTEMPTS: usize = 16;
 
@@ -82,13 +82,13 @@ impl Relays {
     pub fn arrange(&self, overlays: Overlays, failures: &mut Vec<OverlayFailure>) -> Overlays {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         let mut arranged = overlays;
-        let mut wanted = BTreeSet::new();
+        let mut desired = BTreeSet::new();
         for network in arranged.networks.values_mut() {
             let OverlayNetwork { name, addresses, ingress, .. } = network;
             let own: Vec<IpAddr> = addresses.iter().map(ipnet::IpNet::addr).collect();
             for ingress in ingress.iter_mut().filter(|ingress| ingress.proxy_protocol) {
                 let key = (name.clone(), ingress.port, ingress.host_ip);
-                wanted.insert(key.clone());
+                desired.insert(key.clone());
                 let backends = backends(ingress);
                 let fits = running.get(&key).is_some_and(|relay| relay.addresses == own);
                 if !fits {
@@ -112,7 +112,7 @@ impl Relays {
                 redirect(ingress, running.get(&key));
             }
         }
-        running.retain(|key, _| wanted.contains(key));
+        running.retain(|key, _| desired.contains(key));
         arranged
     }
 
@@ -201,7 +201,7 @@ async fn accept(
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "relay could not accept a connection");
-                tokio::time::sleep(RESPITE).await;
+                tokio::time::sleep(ERROR_BACKOFF).await;
                 continue;
             }
         };

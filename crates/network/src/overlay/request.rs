@@ -276,9 +276,9 @@ impl OverlayNetwork {
             return Err(OverlayErrorReason::Addresses { count: self.addresses.len() });
         }
         // The minimum link MTUs from RFC 8200 and RFC 791.
-        let least = if families.contains(&false) { 1280 } else { 576 };
-        if !(least..=65535).contains(&self.mtu) {
-            return Err(OverlayErrorReason::Mtu { mtu: self.mtu, least });
+        let min = if families.contains(&false) { 1280 } else { 576 };
+        if !(min..=65535).contains(&self.mtu) {
+            return Err(OverlayErrorReason::Mtu { mtu: self.mtu, least: min });
         }
         let member = |address: IpAddr| match self.subnet_of(address) {
             Some(_) => Ok(()),
@@ -294,7 +294,7 @@ impl OverlayNetwork {
             if mac[0] & 1 == 1 || mac == [0; 6] {
                 return Err(OverlayErrorReason::Group { address });
             }
-            if self.encrypted && !is_within_tunnels(host) {
+            if self.encrypted && !is_tunnel_address(host) {
                 return Err(OverlayErrorReason::Unprotected { host });
             }
             if host.is_ipv4() != self.underlay.is_ipv4() {
@@ -339,7 +339,7 @@ impl OverlayNetwork {
 }
 
 /// Whether this is a host's tunnel address.
-fn is_within_tunnels(address: IpAddr) -> bool {
+fn is_tunnel_address(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if TUNNELS.contains(&address))
 }
 

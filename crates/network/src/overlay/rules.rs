@@ -14,12 +14,12 @@ use stack_netlink::nftables::{
     Action, AddressFamily, Chain, Choice, Condition, Hook, Key, Map, Part, PartType, Rule, Table, Value, ValueType,
 };
 
-use super::lost::{self, Lost};
 use super::names;
+use super::released::{self, ReleasedAddresses};
 use super::request::{Ingress, OverlayConfig, OverlayNetwork, Overlays, TUNNELS};
 use super::services::{STICKY_SLOTS, sticky_backend};
-use crate::datagrams::DatagramServers;
 use crate::encryption::Slot;
+use crate::udp_flows::UdpBackends;
 use stack_oci::Protocol;
 
 /// Prefix of the packets that probe a host's VXLAN port. They are accepted from any host, since a VXLAN device drops
@@ -55,7 +55,7 @@ const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0
 
 /// The host's table for these networks; `None` when there is no network.
 #[must_use]
-pub fn host_table(config: &OverlayConfig, overlays: &Overlays, lost: &Lost) -> Option<Table> {
+pub fn host_table(config: &OverlayConfig, overlays: &Overlays, lost: &ReleasedAddresses) -> Option<Table> {
     if overlays.networks.is_empty() {
         return None;
     }
@@ -72,7 +72,7 @@ pub fn host_table(config: &OverlayConfig, overlays: &Overlays, lost: &Lost) -> O
     chains.push(base("prerouting", Hook::TranslatePrerouting, published_rules()));
     chains.push(base("output", Hook::TranslateOutput, published_rules()));
     chains.push(base("postrouting", Hook::TranslatePostrouting, masquerade_rules(&networks)));
-    chains.push(base("lost", Hook::FilterTranslatedOutput, lost::rules()));
+    chains.push(base("lost", Hook::FilterTranslatedOutput, released::rules()));
     chains.push(base("forward", Hook::FilterForward, forward_rules()));
     let mut maps = maps(config, overlays, &networks, published);
     maps.extend(lost.sets(overlays.networks.keys()));
@@ -81,8 +81,8 @@ pub fn host_table(config: &OverlayConfig, overlays: &Overlays, lost: &Lost) -> O
 
 /// The backends of the published UDP ports, matching the host's table.
 #[must_use]
-pub fn datagram_servers(overlays: &Overlays) -> DatagramServers {
-    let mut servers = DatagramServers::default();
+pub fn udp_backends(overlays: &Overlays) -> UdpBackends {
+    let mut servers = UdpBackends::default();
     let ingress = overlays.networks.values().flat_map(|network| &network.ingress);
     for port in ingress.filter(|ingress| ingress.protocol == Protocol::Udp) {
         for family in AddressFamily::BOTH {
@@ -319,7 +319,7 @@ fn masquerade_rules(networks: &[(String, &OverlayNetwork)]) -> Vec<Rule> {
 }
 
 fn forward_rules() -> Vec<Rule> {
-    let mut rules = lost::rules();
+    let mut rules = released::rules();
     rules.extend([
         rule([Condition::PassesBetween(WITHIN)], Action::Accept),
         rule([Condition::InputIn(INTERNAL)], Action::Drop),

@@ -8,7 +8,7 @@ use stack_netlink::nftables::{
     Action, AddressFamily, Chain, Choice, Condition, Hook, Key, Map, Part, PartType, Rule, Table, Value, ValueType,
 };
 
-use super::lost::{self, Lost};
+use super::released::{self, ReleasedAddresses};
 use super::request::{Overlays, VirtualService};
 use stack_oci::Protocol;
 
@@ -21,13 +21,13 @@ const SERVICES: [&str; 2] = ["services4", "services6"];
 /// Maps a VIP and an index to a backend, by family.
 const BACKENDS: [&str; 2] = ["backends4", "backends6"];
 /// VIPs without backends, by family.
-const REFUSED: [&str; 2] = ["refused4", "refused6"];
+const REJECT_SETS: [&str; 2] = ["refused4", "refused6"];
 
 const STICKY_CHAIN: &str = "sticky";
 
 /// The table of a container that is on these networks.
 #[must_use]
-pub fn service_table(table: &str, overlays: &Overlays, lost: &Lost, networks: &BTreeSet<String>) -> Table {
+pub fn service_table(table: &str, overlays: &Overlays, lost: &ReleasedAddresses, networks: &BTreeSet<String>) -> Table {
     let mut built = Built::default();
     for network in networks.iter().filter_map(|name| overlays.networks.get(name)) {
         for service in &network.services {
@@ -95,7 +95,7 @@ impl Built {
         chains.push(Chain {
             name: "refuse".to_owned(),
             hook: Some(Hook::FilterOutput),
-            rules: AddressFamily::BOTH.into_iter().flat_map(refuse_rules).collect(),
+            rules: AddressFamily::BOTH.into_iter().flat_map(reject_rules).collect(),
         });
         chains.push(Chain {
             name: "translate".to_owned(),
@@ -104,7 +104,11 @@ impl Built {
                 .map(|family| unconditional(Action::LookUpDestination(family, SERVICES[family as usize])))
                 .into(),
         });
-        chains.push(Chain { name: "lost".to_owned(), hook: Some(Hook::FilterTranslatedOutput), rules: lost::rules() });
+        chains.push(Chain {
+            name: "lost".to_owned(),
+            hook: Some(Hook::FilterTranslatedOutput),
+            rules: released::rules(),
+        });
         let [services4, services6] = self.services;
         let [backends4, backends6] = self.backends;
         let [refused4, refused6] = self.refused;
@@ -114,8 +118,8 @@ impl Built {
             map(SERVICES[1], &[PartType::Ipv6], ValueType::Chain, services6),
             map(BACKENDS[0], &[PartType::Ipv4, PartType::Number], ValueType::Data(&[PartType::Ipv4]), backends4),
             map(BACKENDS[1], &[PartType::Ipv6, PartType::Number], ValueType::Data(&[PartType::Ipv6]), backends6),
-            map(REFUSED[0], &[PartType::Ipv4], ValueType::Nothing, refused4),
-            map(REFUSED[1], &[PartType::Ipv6], ValueType::Nothing, refused6),
+            map(REJECT_SETS[0], &[PartType::Ipv4], ValueType::Nothing, refused4),
+            map(REJECT_SETS[1], &[PartType::Ipv6], ValueType::Nothing, refused6),
         ];
         Table { name: name.to_owned(), maps, chains, ..Table::default() }
     }
@@ -135,8 +139,8 @@ fn translate_rules(count: u32, choice: Choice) -> Vec<Rule> {
 }
 
 /// Rejects only new connections. Those established before the last backend left may continue.
-fn refuse_rules(family: AddressFamily) -> [Rule; 2] {
-    let conditions = vec![Condition::New, Condition::DestinationIn(family, REFUSED[family as usize])];
+fn reject_rules(family: AddressFamily) -> [Rule; 2] {
+    let conditions = vec![Condition::New, Condition::DestinationIn(family, REJECT_SETS[family as usize])];
     let mut tcp = conditions.clone();
     tcp.push(Condition::Protocol(Protocol::Tcp.number()));
     [Rule { conditions: tcp, action: Action::Reset }, Rule { conditions, action: Action::Refuse }]
@@ -177,14 +181,14 @@ impl Hasher for Fnv {
 /// The UDP conntrack entries to delete in a container's namespace when its table changes, since a client may keep its
 /// socket. TCP connections are left to drain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Forgotten {
+pub struct StaleFlows {
     /// Pairs of a VIP and a backend that was removed from it.
     pub moved: BTreeSet<(IpAddr, IpAddr)>,
     /// New VIPs. Earlier packets to them created conntrack entries without NAT.
     pub served: BTreeSet<IpAddr>,
 }
 
-impl Forgotten {
+impl StaleFlows {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.moved.is_empty() && self.served.is_empty()
@@ -193,19 +197,19 @@ impl Forgotten {
 
 /// The conntrack entries to delete when `want` replaces `have`.
 #[must_use]
-pub fn forgotten(have: &Table, want: &Table) -> Forgotten {
-    let mut forgotten = Forgotten::default();
+pub fn forgotten(have: &Table, want: &Table) -> StaleFlows {
+    let mut forgotten = StaleFlows::default();
     for index in [0, 1] {
         let (Some(had), Some(has)) = (have.map(BACKENDS[index]), want.map(BACKENDS[index])) else { continue };
         let present = pairs(has);
         forgotten.moved.extend(pairs(had).difference(&present));
-        let [Some(had), Some(refused), Some(has)] =
-            [have.map(SERVICES[index]), have.map(REFUSED[index]), want.map(SERVICES[index])]
+        let [Some(had), Some(rejected), Some(has)] =
+            [have.map(SERVICES[index]), have.map(REJECT_SETS[index]), want.map(SERVICES[index])]
         else {
             continue;
         };
         // Rejected packets leave no conntrack entry.
-        let was_known = |key: &Key| had.elements.contains_key(key) || refused.elements.contains_key(key);
+        let was_known = |key: &Key| had.elements.contains_key(key) || rejected.elements.contains_key(key);
         let new = has.elements.keys().filter(|key| !was_known(key));
         forgotten.served.extend(new.filter_map(|key| address(key.first()?)));
     }

@@ -8,13 +8,13 @@ use proptest::prelude::*;
 use stack_netlink::nftables::{Chain, Change, Key, Table, Value, difference as table_difference};
 
 use super::difference::{Step, difference};
-use super::lost::Lost;
+use super::released::ReleasedAddresses;
 use super::request::{
     Ingress, Neighbour, OverlayConfig, OverlayEndpoint, OverlayErrorReason, OverlayNetwork, Overlays, VirtualService,
     link_address,
 };
 use super::rules::host_table;
-use super::services::{Forgotten, STICKY_SLOTS, forgotten, service_table};
+use super::services::{STICKY_SLOTS, StaleFlows, forgotten, service_table};
 use super::state::{KernelState, kernel_state};
 use crate::encryption::PublicKey;
 use stack_oci::Protocol;
@@ -130,9 +130,9 @@ fn what_the_kernel_should_have_for_two_networks() {
 #[test]
 fn the_table_of_a_host() {
     insta::assert_snapshot!(
-        host_table(&OverlayConfig::default(), &overlays([front(), back()]), &Lost::default()).unwrap()
+        host_table(&OverlayConfig::default(), &overlays([front(), back()]), &ReleasedAddresses::default()).unwrap()
     );
-    assert_eq!(host_table(&OverlayConfig::default(), &overlays([]), &Lost::default()), None);
+    assert_eq!(host_table(&OverlayConfig::default(), &overlays([]), &ReleasedAddresses::default()), None);
 }
 
 /// `back` with encryption.
@@ -159,7 +159,7 @@ fn what_is_encrypted_passes_by_tunnels_alone() {
         [config.port, config.encrypted_port()],
         "an encrypted network has a port that others cannot reach"
     );
-    let table = host_table(&config, &value, &Lost::default()).unwrap();
+    let table = host_table(&config, &value, &ReleasedAddresses::default()).unwrap();
     let peers: Vec<_> = table.map("peers6").unwrap().elements.keys().collect();
     assert!(peers.is_empty(), "by the port of the others nothing of it is taken: {peers:?}");
     insta::assert_snapshot!(table);
@@ -175,7 +175,7 @@ fn the_table_of_a_container() {
     insta::assert_snapshot!(service_table(
         "stack-overlay",
         &overlays([front(), back()]),
-        &Lost::default(),
+        &ReleasedAddresses::default(),
         &on(&["shop_front"])
     ));
 }
@@ -195,7 +195,7 @@ fn neighbour_and_backend_changes_are_incremental() {
     );
     assert!(matches!(steps[..], [Step::AddForwarding { .. }, Step::AddNeighbour { .. }]), "{steps:?}");
     let [before, after] =
-        [before, after].map(|value| service_table("t", &value, &Lost::default(), &on(&["shop_front"])));
+        [before, after].map(|value| service_table("t", &value, &ReleasedAddresses::default(), &on(&["shop_front"])));
     let forgotten = forgotten(&before, &after);
     assert_eq!(forgotten.moved, [(ip("10.0.1.5"), ip("10.0.1.11"))].into());
     assert_eq!(forgotten.served, BTreeSet::new());
@@ -222,8 +222,8 @@ fn flows_to_a_new_service_are_reset() {
     services[1].backends.push(ip("10.0.1.11"));
     services.push(VirtualService { addresses: vec![ip("10.0.1.7")], backends: vec![ip("10.0.1.11")], sticky: false });
     let [before, after] =
-        [before, after].map(|value| service_table("t", &value, &Lost::default(), &on(&["shop_front"])));
-    assert_eq!(forgotten(&before, &after), Forgotten { moved: BTreeSet::new(), served: [ip("10.0.1.7")].into() });
+        [before, after].map(|value| service_table("t", &value, &ReleasedAddresses::default(), &on(&["shop_front"])));
+    assert_eq!(forgotten(&before, &after), StaleFlows { moved: BTreeSet::new(), served: [ip("10.0.1.7")].into() });
     assert!(forgotten(&after, &after).is_empty());
 }
 
@@ -234,7 +234,7 @@ fn removing_a_sticky_backend_moves_only_its_share() {
         let mut network = front();
         network.services =
             vec![VirtualService { addresses: vec![ip("10.0.1.5")], backends: backends.to_vec(), sticky: true }];
-        let table = service_table("t", &overlays([network]), &Lost::default(), &on(&["shop_front"]));
+        let table = service_table("t", &overlays([network]), &ReleasedAddresses::default(), &on(&["shop_front"]));
         let chosen = table.map("backends4").unwrap().elements.values().map(|value| match value {
             Value::Data(parts) => parts[0].to_string().parse().unwrap(),
             Value::Member | Value::Goto(_) => panic!("{value:?}"),
@@ -247,8 +247,8 @@ fn removing_a_sticky_backend_moves_only_its_share() {
     for (one, other) in all.iter().zip(&fewer) {
         assert!(one == other || *one == backends[0]);
     }
-    let most = backends.iter().map(|backend| all.iter().filter(|slot| *slot == backend).count()).max().unwrap();
-    assert!(most <= 16, "one backend has {most} of {STICKY_SLOTS} slots");
+    let max = backends.iter().map(|backend| all.iter().filter(|slot| *slot == backend).count()).max().unwrap();
+    assert!(max <= 16, "one backend has {max} of {STICKY_SLOTS} slots");
 }
 
 #[test]
@@ -503,20 +503,20 @@ proptest! {
         alone.bridges.extend(other.bridges);
         alone.tunnels.extend(other.tunnels);
         prop_assert_eq!(alone, both);
-        let table = service_table("t", &overlays([one.clone()]), &Lost::default(), &on(&["net0"]));
-        prop_assert_eq!(table, service_table("t", &overlays([one, two]), &Lost::default(), &on(&["net0"])));
+        let table = service_table("t", &overlays([one.clone()]), &ReleasedAddresses::default(), &on(&["net0"]));
+        prop_assert_eq!(table, service_table("t", &overlays([one, two]), &ReleasedAddresses::default(), &on(&["net0"])));
     }
 
     /// Every service maps to all its backends or is rejected, and the table diff produces that state.
     #[test]
     fn every_service_is_balanced_or_refused(before in any_network(0), after in any_network(0)) {
-        let [have, want] = [&before, &after].map(|value| service_table("t", &overlays([value.clone()]), &Lost::default(), &on(&["net0"])));
+        let [have, want] = [&before, &after].map(|value| service_table("t", &overlays([value.clone()]), &ReleasedAddresses::default(), &on(&["net0"])));
         let changes = table_difference(&have, &want).unwrap();
         prop_assert_eq!(sorted(changed(&have, &changes)), sorted(want.clone()));
         prop_assert_eq!(table_difference(&want, &want), Some(Vec::new()));
         for service in &after.services {
             for &address in &service.addresses {
-                let [services, backends, refused] = if address.is_ipv4() {
+                let [services, backends, rejected] = if address.is_ipv4() {
                     ["services4", "backends4", "refused4"]
                 } else {
                     ["services6", "backends6", "refused6"]
@@ -541,7 +541,7 @@ proptest! {
                     .collect();
                 let names: BTreeSet<String> = found.iter().cloned().collect();
                 prop_assert!(names.is_subset(&expected));
-                prop_assert_eq!(want.map(refused).unwrap().elements.contains_key(&key), expected.is_empty());
+                prop_assert_eq!(want.map(rejected).unwrap().elements.contains_key(&key), expected.is_empty());
                 let chain = want.map(services).unwrap().elements.get(&key);
                 prop_assert_eq!(chain.is_none(), expected.is_empty());
                 if let Some(Value::Goto(chain)) = chain {
@@ -560,7 +560,7 @@ proptest! {
     #[test]
     fn the_hosts_table_changes_in_place(before in any_overlays(), after in any_overlays()) {
         let config = OverlayConfig::default();
-        if let (Some(have), Some(want)) = (host_table(&config, &before, &Lost::default()), host_table(&config, &after, &Lost::default())) {
+        if let (Some(have), Some(want)) = (host_table(&config, &before, &ReleasedAddresses::default()), host_table(&config, &after, &ReleasedAddresses::default())) {
             let changes = table_difference(&have, &want).unwrap();
             prop_assert_eq!(sorted(changed(&have, &changes)), sorted(want));
         }

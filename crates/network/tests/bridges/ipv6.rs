@@ -49,7 +49,7 @@ fn published_port_is_reachable_over_ipv6_from_everywhere() {
             let gateway = IpAddr::V6(made.ipv6.unwrap().gateway);
             assert_eq!(near.ask(address6(&at_web), 80).unwrap(), ("web".into(), address6(&at_near).to_string()));
             assert_eq!(host.ask(address6(&at_web), 80).unwrap().0, "web");
-            assert!(far.is_refused(address6(&at_web), 80), "networks are apart");
+            assert!(far.is_rejected(address6(&at_web), 80), "networks are apart");
             // From outside, with the source address preserved. IPv4 still works.
             assert_eq!(outside.ask(HOST6.into(), 8080).unwrap(), ("web".into(), OUTSIDE6.to_string()));
             assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "web");
@@ -72,12 +72,12 @@ fn published_port_is_reachable_over_ipv6_from_everywhere() {
             let connection = Rtnetlink::open_in(&outside.netns).unwrap();
             let net = made.ipv6.unwrap().net;
             connection.add_route(&Route::to(Ipv6Net::new_assert(net.network(), net.prefix_len())).by(HOST6)).unwrap();
-            assert!(outside.is_refused(address6(&at_web), 80));
+            assert!(outside.is_rejected(address6(&at_web), 80));
             networks.detach("web").await.unwrap();
-            assert!(outside.is_refused(HOST6.into(), 8080));
+            assert!(outside.is_rejected(HOST6.into(), 8080));
             // Refused immediately, so that a client of `localhost` falls back to 127.0.0.1.
-            let refusal = host.ask(Ipv6Addr::LOCALHOST.into(), 8080).unwrap_err();
-            assert_eq!(refusal.kind(), std::io::ErrorKind::ConnectionRefused);
+            let rejection = host.ask(Ipv6Addr::LOCALHOST.into(), 8080).unwrap_err();
+            assert_eq!(rejection.kind(), std::io::ErrorKind::ConnectionRefused);
             networks.remove_all().await.unwrap();
         }
     });
@@ -98,24 +98,25 @@ fn ports_on_one_ipv6_address_and_without_ipv6() {
         let (_web, got) = container(&networks, "web", &["front"], &[at("::", 8080), at(&own, 8081)]).await;
         assert_eq!(got.ports, [at("::", 8080), at(&own, 8081)]);
         assert_eq!(outside.ask(HOST6.into(), 8080).unwrap().0, "web");
-        assert!(outside.is_refused(HOST.into(), 8080), "IPv4 was not asked for");
+        assert!(outside.is_rejected(HOST.into(), 8080), "IPv4 was not asked for");
         assert_eq!(outside.ask(HOST6.into(), 8081).unwrap().0, "web");
         let gateway = networks.list()[0].network.ipv6.unwrap().gateway;
-        assert!(host.is_refused(gateway.into(), 8081), "it is only there");
+        assert!(host.is_rejected(gateway.into(), 8081), "it is only there");
         let machine = Machine::new();
         let taken = request(&["front"], &[at(&own, 8080)]);
-        let refusal = networks.attach("x", &machine.netns, &taken).await.unwrap_err();
+        let rejection = networks.attach("x", &machine.netns, &taken).await.unwrap_err();
         let expected = format!("Bind for [{own}]:8080 failed: port is already allocated");
-        assert!(refusal.to_string().starts_with(&expected), "{refusal}");
+        assert!(rejection.to_string().starts_with(&expected), "{rejection}");
         let over_sctp = PortBinding { protocol: Protocol::Sctp, ..at("::1", 9) };
-        let refusal = networks.attach("x", &machine.netns, &request(&["front"], &[over_sctp])).await.unwrap_err();
-        assert!(refusal.to_string().contains("publish on 127.0.0.1"), "{refusal}");
-        let refusal = networks.attach("x", &machine.netns, &request(&["plain"], &[at("::", 9000)])).await.unwrap_err();
-        assert!(refusal.to_string().contains("needs a network with IPv6"), "{refusal}");
+        let rejection = networks.attach("x", &machine.netns, &request(&["front"], &[over_sctp])).await.unwrap_err();
+        assert!(rejection.to_string().contains("publish on 127.0.0.1"), "{rejection}");
+        let rejection =
+            networks.attach("x", &machine.netns, &request(&["plain"], &[at("::", 9000)])).await.unwrap_err();
+        assert!(rejection.to_string().contains("needs a network with IPv6"), "{rejection}");
         let mut fixed = request(&["plain"], &[]);
         fixed.networks[0].address6 = Some("fd00::7".parse().unwrap());
-        let refusal = networks.attach("x", &machine.netns, &fixed).await.unwrap_err();
-        assert!(refusal.to_string().contains("has no IPv6"), "{refusal}");
+        let rejection = networks.attach("x", &machine.netns, &fixed).await.unwrap_err();
+        assert!(rejection.to_string().contains("has no IPv6"), "{rejection}");
         networks.remove_all().await.unwrap();
     });
 }
@@ -149,17 +150,17 @@ fn ipv6_only_network_serves_published_ports() {
             for place in [HOST6.into(), Ipv6Addr::LOCALHOST.into(), IpAddr::from(Ipv4Addr::LOCALHOST)] {
                 assert_eq!(host.ask(place, 8080).unwrap().0, "web", "{place}");
             }
-            assert!(outside.is_refused(HOST.into(), 8080));
+            assert!(outside.is_rejected(HOST.into(), 8080));
             let addresses: Vec<_> = at_web.ports.iter().map(|binding| binding.host_ip.unwrap().to_string()).collect();
             assert_eq!(addresses, ["127.0.0.1", "::"]);
             let machine = Machine::new();
             let mut fixed = request(&["six"], &[]);
             fixed.networks[0].address = Some("10.0.0.7".parse().unwrap());
-            let refusal = all.attach("x", &machine.netns, &fixed).await.unwrap_err();
-            assert!(refusal.to_string().contains("has no IPv4"), "{refusal}");
+            let rejection = all.attach("x", &machine.netns, &fixed).await.unwrap_err();
+            assert!(rejection.to_string().contains("has no IPv4"), "{rejection}");
             let at_any = PortBinding { host_ip: Some(Ipv4Addr::UNSPECIFIED.into()), ..port(9000, false) };
-            let refusal = all.attach("x", &machine.netns, &request(&["six"], &[at_any])).await.unwrap_err();
-            assert!(refusal.to_string().contains("a container without IPv4"), "{refusal}");
+            let rejection = all.attach("x", &machine.netns, &request(&["six"], &[at_any])).await.unwrap_err();
+            assert!(rejection.to_string().contains("a container without IPv4"), "{rejection}");
             // A restarted engine loads its records and restarts the relay.
             drop(all);
             let all = networks(root.path()).await;
@@ -170,8 +171,8 @@ fn ipv6_only_network_serves_published_ports() {
             }
             // With an additional IPv4 network, each family has its own default route.
             all.create_network("four").await.unwrap();
-            let wanted = NetworkEndpoint { name: "four".to_owned(), ..NetworkEndpoint::default() };
-            let four = all.connect("web", &web.netns, &wanted).await.unwrap();
+            let expected = NetworkEndpoint { name: "four".to_owned(), ..NetworkEndpoint::default() };
+            let four = all.connect("web", &web.netns, &expected).await.unwrap();
             let routes = connection.routes().unwrap();
             let mut ways: Vec<IpAddr> =
                 routes.iter().filter(|route| route.is_default()).filter_map(|route| route.gateway).collect();
@@ -209,7 +210,7 @@ fn loopback_ports_are_reachable_only_from_the_host() {
             assert_eq!(host.ask(loopback, number).unwrap().0, name, "{number}");
         }
         for number in [9000, 9001] {
-            assert!(outside.is_refused(HOST6.into(), number) && host.is_refused(HOST6.into(), number), "{number}");
+            assert!(outside.is_rejected(HOST6.into(), number) && host.is_rejected(HOST6.into(), number), "{number}");
         }
         let sockets: Vec<_> = (0..3).map(|_| host.run(|| UdpSocket::bind((loopback, 0))).unwrap()).collect();
         for socket in sockets.iter().chain(&sockets) {
@@ -273,9 +274,9 @@ fn routed_network_exposes_only_published_ports_at_container_addresses() {
         outside.serve6("world", 8001);
         for place in [address(&at_web), address6(&at_web)] {
             assert_eq!(outside.ask(place, 80).unwrap().0, "web");
-            assert!(outside.is_refused(place, 81), "{place}");
+            assert!(outside.is_rejected(place, 81), "{place}");
         }
-        assert!(outside.is_refused(HOST.into(), 8080) && outside.is_refused(HOST6.into(), 8080));
+        assert!(outside.is_rejected(HOST.into(), 8080) && outside.is_rejected(HOST6.into(), 8080));
         assert_eq!(web.ask(OUTSIDE6.into(), 8001).unwrap(), ("world".into(), address6(&at_web).to_string()));
         // Meanwhile another container can use the host port.
         all.create_network("plain").await.unwrap();
@@ -307,15 +308,15 @@ fn an_isolated_network_has_no_gateway() {
             gateway_mode6: GatewayMode::Isolated,
             ..with_ipv6()
         };
-        let refusal =
+        let rejection =
             all.make_network("x", &NetworkSettings { internal: false, ..isolated.clone() }).await.unwrap_err();
-        assert!(refusal.to_string().contains("--internal"), "{refusal}");
+        assert!(rejection.to_string().contains("--internal"), "{rejection}");
         all.make_network("alone", &isolated).await.unwrap();
         let (one, _) = container(&all, "one", &["alone"], &[]).await;
         let (_two, at_two) = container(&all, "two", &["alone"], &[]).await;
         assert_eq!(one.ask(address(&at_two), 80).unwrap().0, "two");
         assert_eq!(one.ask(address6(&at_two), 80).unwrap().0, "two");
-        assert!(host.is_refused(address(&at_two), 80) && host.is_refused(address6(&at_two), 80));
+        assert!(host.is_rejected(address(&at_two), 80) && host.is_rejected(address6(&at_two), 80));
         all.remove_all().await.unwrap();
     });
 }
@@ -345,13 +346,13 @@ fn default_route_of_each_family_follows_the_primary_network() {
         };
         let four = at_web.endpoints[1].gateway.unwrap().to_string();
         assert_eq!(ways().await, [four.clone(), "fd00:6::1".to_owned()], "the first by name, among those that have it");
-        let wanted = NetworkEndpoint {
+        let expected = NetworkEndpoint {
             name: "late".to_owned(),
             priority: 5,
             address6: Some("fd00:7::99".parse().unwrap()),
             ..NetworkEndpoint::default()
         };
-        let late = all.connect("web", &web.netns, &wanted).await.unwrap();
+        let late = all.connect("web", &web.netns, &expected).await.unwrap();
         assert_eq!(late.ipv6.unwrap().net.to_string(), "fd00:7::99/64");
         assert_eq!(ways().await, [late.gateway.unwrap().to_string(), "fd00:7::1".to_owned()]);
         all.disconnect("web", Some(&web.netns), "late").await.unwrap();

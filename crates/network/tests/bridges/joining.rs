@@ -76,8 +76,8 @@ fn configuration_network_cannot_be_removed_while_in_use() {
         let all = networks(root.path()).await;
         all.adopt(&[]).await.unwrap();
         assert_eq!(all.templates(), [kept]);
-        let refusal = all.remove_template("kept").await.unwrap_err();
-        assert!(matches!(refusal, NetworkError::TemplateInUse { .. }), "{refusal}");
+        let rejection = all.remove_template("kept").await.unwrap_err();
+        assert!(matches!(rejection, NetworkError::TemplateInUse { .. }), "{rejection}");
         all.remove_network("made").await.unwrap();
         all.remove_template("kept").await.unwrap();
         all.remove_template("kept").await.unwrap();
@@ -102,8 +102,8 @@ fn settings_persist_and_host_conflicts_are_rejected() {
         let made = all.make_network("n", &settings).await.unwrap();
         assert_eq!((made.id.len(), made.settings == settings), (64, true));
         for (name, other) in [("n", on("10.60.0.0/24")), ("m", on("10.52.9.0/24")), ("m", on("192.0.2.0/24"))] {
-            let refusal = all.make_network(name, &other).await.unwrap_err();
-            assert!(matches!(refusal, NetworkError::Exists { .. } | NetworkError::Overlap { .. }), "{refusal}");
+            let rejection = all.make_network(name, &other).await.unwrap_err();
+            assert!(matches!(rejection, NetworkError::Exists { .. } | NetworkError::Overlap { .. }), "{rejection}");
         }
         let mut got = Vec::new();
         for id in ["one", "two", "three"] {
@@ -114,11 +114,11 @@ fn settings_persist_and_host_conflicts_are_rejected() {
         let full = all.attach("four", &machine.netns, &request(&["n"], &[])).await.unwrap_err();
         assert!(matches!(full, AttachError::NoAddress { .. }), "{full}");
         let mut fixed = request(&["n"], &[]);
-        for (wanted, fine) in
+        for (expected, fine) in
             [([10, 52, 4, 1], false), ([10, 53, 0, 1], false), ([10, 52, 0, 9], false), ([10, 52, 200, 1], true)]
         {
-            fixed.networks[0].address = Some(wanted.into());
-            assert_eq!(all.attach("four", &machine.netns, &fixed).await.is_ok(), fine, "{wanted:?}");
+            fixed.networks[0].address = Some(expected.into());
+            assert_eq!(all.attach("four", &machine.netns, &fixed).await.is_ok(), fine, "{expected:?}");
         }
         drop(all);
         let all = networks(root.path()).await;
@@ -143,16 +143,16 @@ fn internal_networks_and_isolated_containers() {
         let (_four, at_four) = container(&all, "four", &["alone"], &[port(8084, false)]).await;
         outside.serve("world", 8001);
         assert_eq!(one.ask(address(&at_two), 80).unwrap().0, "two");
-        assert!(one.is_refused(crate::machines::OUTSIDE.into(), 8001));
-        assert!(one.is_refused(HOST.into(), 8084));
+        assert!(one.is_rejected(crate::machines::OUTSIDE.into(), 8001));
+        assert!(one.is_rejected(HOST.into(), 8084));
         assert_eq!(three.ask(crate::machines::OUTSIDE.into(), 8001).unwrap().0, "world");
-        assert!(three.is_refused(address(&at_four), 80));
+        assert!(three.is_rejected(address(&at_four), 80));
         assert_eq!(outside.ask(HOST.into(), 8084).unwrap().0, "four");
         // Even an explicit route does not help.
         let connection = Rtnetlink::open_in(&one.netns).unwrap();
         connection.add_route(&Route::default4().by(Ipv4Addr::new(10, 54, 0, 1))).unwrap();
-        assert!(one.is_refused(crate::machines::OUTSIDE.into(), 8001));
-        assert!(one.is_refused(HOST.into(), 8084));
+        assert!(one.is_rejected(crate::machines::OUTSIDE.into(), 8001));
+        assert!(one.is_rejected(HOST.into(), 8084));
         all.remove_all().await.unwrap();
     });
 }
@@ -170,7 +170,7 @@ fn a_port_on_the_loopback_of_the_host_is_not_reached_from_the_link() {
         let connection = Rtnetlink::open_in(&outside.netns).unwrap();
         connection.change_link(1, &[LinkChange::Down]).unwrap();
         connection.add_route(&Route::to(Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 32)).by(HOST)).unwrap();
-        assert!(outside.is_refused(Ipv4Addr::LOCALHOST.into(), 8080));
+        assert!(outside.is_rejected(Ipv4Addr::LOCALHOST.into(), 8080));
         assert!(all.ruleset_text().contains("iifname != \"lo\" ip daddr 127.0.0.0/8 drop"));
         all.remove_all().await.unwrap();
     });

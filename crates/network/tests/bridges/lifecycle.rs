@@ -91,9 +91,9 @@ fn one_port_of_a_range_is_taken_and_conflicts_are_named() {
         assert_eq!(outside.ask(HOST.into(), 8003).unwrap().0, "second");
         let machine = Machine::new();
         let third = request(&["default"], std::slice::from_ref(&range));
-        let refusal = text(&networks.attach("third", &machine.netns, &third).await.unwrap_err());
+        let rejection = text(&networks.attach("third", &machine.netns, &third).await.unwrap_err());
         assert_eq!(
-            refusal,
+            rejection,
             "Bind for 0.0.0.0:8000-8003 failed: all ports are allocated (tcp: 8000 by container first, 8001 by another \
              process on this host, or by this container, 8002 by container two, and 1 more)"
         );
@@ -121,9 +121,9 @@ fn restart_keeps_live_containers_and_drops_dead_ones() {
         assert_eq!((adopted.kept, adopted.forgotten), (vec!["one".to_owned()], vec!["two".to_owned()]));
         assert_eq!(after.attachment("two"), None);
         assert_eq!(links(&host).await.len(), 3, "two bridges and one link");
-        assert!(outside.is_refused(HOST.into(), 8081));
+        assert!(outside.is_rejected(HOST.into(), 8081));
         // Readiness is persisted too.
-        assert!(outside.is_refused(HOST.into(), 8080));
+        assert!(outside.is_rejected(HOST.into(), 8080));
         after.set_ready("one", true).await.unwrap();
         assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "one");
         // The port and address are reserved again.
@@ -143,16 +143,16 @@ fn external_changes_are_repaired() {
         let networks = networks(root.path()).await;
         let (one, _) = container(&networks, "one", &["default"], &[port(8080, false)]).await;
         let (_two, at_two) = container(&networks, "two", &["default"], &[]).await;
-        let reachable = || outside.ask(HOST.into(), 8080).is_ok_and(|answer| answer.0 == "one");
+        let reachable = || outside.ask(HOST.into(), 8080).is_ok_and(|response| response.0 == "one");
         assert!(reachable());
 
         nft(&host, &["flush", "ruleset"], "");
-        assert!(outside.is_refused(HOST.into(), 8080));
+        assert!(outside.is_rejected(HOST.into(), 8080));
         networks.reconcile().await.unwrap();
         assert!(reachable());
 
         nft(&host, &["flush", "chain", "inet", "stack", "prerouting"], "");
-        assert!(outside.is_refused(HOST.into(), 8080));
+        assert!(outside.is_rejected(HOST.into(), 8080));
         networks.reconcile().await.unwrap();
         assert!(reachable());
 
@@ -239,8 +239,8 @@ fn subnets_avoid_host_routes() {
         assert_eq!(made.subnet.unwrap().to_string(), "172.30.8.0/22");
         assert_eq!(networks.create_network("default").await.unwrap(), made);
         let (_one, _) = container(&networks, "one", &["default"], &[]).await;
-        let refusal = networks.remove_network("default").await.unwrap_err();
-        assert_eq!(text(&refusal), "the network `default` has 1 containers; remove them first");
+        let rejection = networks.remove_network("default").await.unwrap_err();
+        assert_eq!(text(&rejection), "the network `default` has 1 containers; remove them first");
         networks.remove_all().await.unwrap();
     });
 }
@@ -288,20 +288,20 @@ fn invalid_requests_are_rejected_with_a_reason() {
         let root = tempfile::tempdir().unwrap();
         let networks = networks(root.path()).await;
         let machine = Machine::new();
-        let refused =
+        let rejected =
             async |id: &str, request: &_| text(&networks.attach(id, &machine.netns, request).await.unwrap_err());
-        assert_eq!(refused("one", &request(&["a"], &[])).await, "network a not found");
+        assert_eq!(rejected("one", &request(&["a"], &[])).await, "network a not found");
         networks.create_network("a").await.unwrap();
         let with_ports = request(&[], &[port(80, false)]);
-        assert_eq!(refused("one", &with_ports).await, "container one publishes ports but is not on any network");
+        assert_eq!(rejected("one", &with_ports).await, "container one publishes ports but is not on any network");
         let twice = request(&["a", "a"], &[]);
-        assert_eq!(refused("one", &twice).await, "container one lists the network `a` twice");
-        assert!(refused("../etc/passwd", &request(&["a"], &[])).await.contains("invalid container id"));
-        assert!(refused("one", &request(&["a\nb"], &[])).await.contains("invalid network name"));
+        assert_eq!(rejected("one", &twice).await, "container one lists the network `a` twice");
+        assert!(rejected("../etc/passwd", &request(&["a"], &[])).await.contains("invalid container id"));
+        assert!(rejected("one", &request(&["a\nb"], &[])).await.contains("invalid network name"));
         let elsewhere = stack_network::PortBinding { host_ip: Some("203.0.113.9".parse().unwrap()), ..port(80, false) };
-        assert!(refused("one", &request(&["a"], &[elsewhere])).await.contains("this host has no such address"));
+        assert!(rejected("one", &request(&["a"], &[elsewhere])).await.contains("this host has no such address"));
         networks.attach("one", &machine.netns, &request(&["a"], &[])).await.unwrap();
-        assert!(refused("one", &request(&["a"], &[])).await.contains("is already attached to its networks"));
+        assert!(rejected("one", &request(&["a"], &[])).await.contains("is already attached to its networks"));
         networks.remove_all().await.unwrap();
         let unusable = stack_network::NetworkConfig { prefix: "Much-too-long".to_owned(), ..Default::default() };
         let error = stack_network::Networks::open(root.path(), unusable).await.unwrap_err();
@@ -342,7 +342,7 @@ fn published_ports_answer_again_after_all_tables_were_flushed() {
         // Reloading the nftables service does this.
         nft(&host, &["flush", "ruleset"], "");
         let until = std::time::Instant::now() + std::time::Duration::from_secs(60);
-        while outside.is_refused(HOST.into(), 8080) {
+        while outside.is_rejected(HOST.into(), 8080) {
             assert!(std::time::Instant::now() < until, "the port does not answer again");
         }
         assert_eq!(one.ask(OUTSIDE.into(), 8001).unwrap(), ("world".into(), HOST.to_string()));

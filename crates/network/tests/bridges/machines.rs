@@ -19,7 +19,7 @@ use crate::namespace;
 pub const HOST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 pub const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 /// Timeout for operations that should be instant.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a response that should not arrive.
 const SILENCE: Duration = Duration::from_millis(700);
 
@@ -41,26 +41,26 @@ impl Machine {
     /// Starts a server that sends its name and the client's address on each connection, and then echoes.
     pub fn serve(&self, name: &str, port: u16) {
         let listener = self.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))).unwrap();
-        answer(listener, name);
+        respond(listener, name);
     }
 
     /// Like `serve`, over IPv6.
     pub fn serve6(&self, name: &str, port: u16) {
         let listener = self.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))).unwrap();
-        answer(listener, name);
+        respond(listener, name);
     }
 
     /// Like `serve`, over UDP, with one response per packet.
     pub fn serve_udp(&self, name: &str, port: u16) {
-        self.answer_datagrams(self.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))).unwrap(), name);
+        self.respond_on(self.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))).unwrap(), name);
     }
 
     /// Like `serve_udp`, over IPv6.
     pub fn serve_udp6(&self, name: &str, port: u16) {
-        self.answer_datagrams(self.run(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))).unwrap(), name);
+        self.respond_on(self.run(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))).unwrap(), name);
     }
 
-    fn answer_datagrams(&self, socket: UdpSocket, name: &str) {
+    fn respond_on(&self, socket: UdpSocket, name: &str) {
         let name = name.to_owned();
         std::thread::spawn(move || {
             let mut buffer = [0; 64];
@@ -74,23 +74,23 @@ impl Machine {
 
     /// Connects and returns the server's name and the client address that it saw.
     pub fn ask(&self, address: IpAddr, port: u16) -> io::Result<(String, String)> {
-        self.connect(address, port, PATIENCE).map(|(answer, _)| answer)
+        self.connect(address, port, TIMEOUT).map(|(response, _)| response)
     }
 
     /// Like `ask`, but also returns the open connection.
     pub fn open(&self, address: IpAddr, port: u16) -> io::Result<((String, String), TcpStream)> {
-        self.connect(address, port, PATIENCE)
+        self.connect(address, port, TIMEOUT)
     }
 
     /// Whether the connection attempt fails.
-    pub fn is_refused(&self, address: IpAddr, port: u16) -> bool {
+    pub fn is_rejected(&self, address: IpAddr, port: u16) -> bool {
         self.connect(address, port, SILENCE).is_err()
     }
 
-    fn connect(&self, address: IpAddr, port: u16, patience: Duration) -> io::Result<((String, String), TcpStream)> {
+    fn connect(&self, address: IpAddr, port: u16, timeout: Duration) -> io::Result<((String, String), TcpStream)> {
         self.run(|| {
-            let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address, port), patience)?;
-            stream.set_read_timeout(Some(patience))?;
+            let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address, port), timeout)?;
+            stream.set_read_timeout(Some(timeout))?;
             let mut line = Vec::new();
             let mut byte = [0];
             while stream.read(&mut byte)? == 1 && byte != *b"\n" {
@@ -101,7 +101,7 @@ impl Machine {
     }
 }
 
-fn answer(listener: TcpListener, name: &str) {
+fn respond(listener: TcpListener, name: &str) {
     let name = name.to_owned();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
@@ -119,7 +119,7 @@ fn answer(listener: TcpListener, name: &str) {
 
 /// Sends a UDP request from an existing socket.
 pub fn ask_udp(socket: &UdpSocket, address: IpAddr, port: u16) -> io::Result<(String, String)> {
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     socket.send_to(b"?", (address, port))?;
     let mut buffer = [0; 64];
     let length = socket.recv(&mut buffer)?;
@@ -128,8 +128,8 @@ pub fn ask_udp(socket: &UdpSocket, address: IpAddr, port: u16) -> io::Result<(St
 
 /// Whether an open connection still carries data both ways.
 pub fn still_echoes(stream: &mut TcpStream) -> bool {
-    let mut answer = [0; 5];
-    stream.write_all(b"hello").is_ok() && stream.read_exact(&mut answer).is_ok() && &answer == b"hello"
+    let mut response = [0; 5];
+    stream.write_all(b"hello").is_ok() && stream.read_exact(&mut response).is_ok() && &response == b"hello"
 }
 
 fn split(text: &str) -> (String, String) {

@@ -86,11 +86,11 @@ fn macvlan_containers_appear_as_separate_machines() {
         assert_eq!(two.ask(six, 81).unwrap().0, "one6");
         assert_eq!(outside.ask(six, 81).unwrap().0, "one6");
         // A parent and its sub-interfaces cannot reach each other.
-        assert!(one.is_refused(HOST.into(), 80) && host.is_refused(address(&at_one), 80));
+        assert!(one.is_rejected(HOST.into(), 80) && host.is_rejected(address(&at_one), 80));
         assert!(!all.ruleset_text().contains("up0"), "{}", all.ruleset_text());
 
-        let refusal = all.remove_network("lan").await.unwrap_err();
-        assert!(matches!(refusal, NetworkError::InUse { count: 2, .. }), "{refusal}");
+        let rejection = all.remove_network("lan").await.unwrap_err();
+        assert!(matches!(rejection, NetworkError::InUse { count: 2, .. }), "{rejection}");
         // The state survives an engine restart.
         drop(all);
         let all = networks(root.path()).await;
@@ -114,22 +114,22 @@ fn a_container_joins_a_macvlan_beside_a_bridge_and_leaves_it() {
         all.make_network("lan", &macvlan(Some("up0"), MacvlanMode::Bridge)).await.unwrap();
         let (web, _) = container(&all, "web", &["front"], &[port(8080, false)]).await;
         assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "web");
-        let wanted = NetworkEndpoint {
+        let expected = NetworkEndpoint {
             address: Some([192, 0, 2, 77].into()),
             mac: Some(MacAddress([2, 0, 0, 0, 0, 7])),
             priority: 5,
             ..endpoint("lan")
         };
-        let joined = all.connect("web", &web.netns, &wanted).await.unwrap();
+        let joined = all.connect("web", &web.netns, &expected).await.unwrap();
         assert_eq!((joined.interface.as_str(), joined.mac.as_str()), ("eth1", "02:00:00:00:00:07"));
         assert_eq!(outside.ask([192, 0, 2, 77].into(), 80).unwrap().0, "web");
         // Published ports cannot be served while the default route bypasses the host.
         assert!(!all.ruleset_text().contains("dnat ip to"), "{}", all.ruleset_text());
         all.disconnect("web", Some(&web.netns), "lan").await.unwrap();
-        assert!(outside.is_refused([192, 0, 2, 77].into(), 80));
+        assert!(outside.is_rejected([192, 0, 2, 77].into(), 80));
         assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "web");
         // The IP and MAC addresses are free immediately.
-        all.connect("web", &web.netns, &wanted).await.unwrap();
+        all.connect("web", &web.netns, &expected).await.unwrap();
         assert_eq!(outside.ask([192, 0, 2, 77].into(), 80).unwrap().0, "web");
         let gone = connection(&web).remove_link("eth1");
         gone.unwrap();
@@ -137,7 +137,7 @@ fn a_container_joins_a_macvlan_beside_a_bridge_and_leaves_it() {
         // They are also free after a container that is still being torn down.
         let again = Machine::new();
         let mut wish = request(&[], &[]);
-        wish.networks.push(wanted.clone());
+        wish.networks.push(expected.clone());
         all.attach("again", &again.netns, &wish).await.unwrap();
         all.detach("again").await.unwrap();
         let third = Machine::new();
@@ -162,19 +162,19 @@ fn macvlan_mode_determines_reachability() {
         all.make_network("private", &macvlan(Some("up0"), MacvlanMode::Private)).await.unwrap();
         let (one, _) = container(&all, "one", &["private"], &[]).await;
         let (two, at_two) = container(&all, "two", &["private"], &[]).await;
-        assert!(one.is_refused(address(&at_two), 80));
+        assert!(one.is_rejected(address(&at_two), 80));
         assert_eq!(two.ask(OUTSIDE.into(), 8001).unwrap().0, "world");
-        let refusal = all.make_network("pass", &on("10.9.0.0/24", MacvlanMode::Passthru)).await.unwrap_err();
+        let rejection = all.make_network("pass", &on("10.9.0.0/24", MacvlanMode::Passthru)).await.unwrap_err();
         assert_eq!(
-            refusal.to_string(),
+            rejection.to_string(),
             "cannot use mode passthru, macvlan network private is already using parent interface up0"
         );
         let beside = all.make_network("beside", &on("10.9.0.0/24", MacvlanMode::Bridge)).await.unwrap();
         assert_eq!(beside.link, "up0");
         all.remove_network("beside").await.unwrap();
-        let refusal =
+        let rejection =
             all.make_network("beside", &macvlan(Some("up0"), MacvlanMode::Bridge)).await.unwrap_err().to_string();
-        assert!(refusal.contains("Pool overlaps with other one on this address space"), "{refusal}");
+        assert!(rejection.contains("Pool overlaps with other one on this address space"), "{rejection}");
         for (id, machine) in [("one", one), ("two", two)] {
             all.detach(id).await.unwrap();
             // The running server keeps the namespace alive.
@@ -187,10 +187,13 @@ fn macvlan_mode_determines_reachability() {
         let (_alone, at_alone) = container(&all, "alone", &["pass"], &[]).await;
         assert_eq!(outside.ask(address(&at_alone), 80).unwrap().0, "alone");
         let other = Machine::new();
-        let refusal = all.attach("other", &other.netns, &request(&["pass"], &[])).await.unwrap_err();
-        assert!(matches!(&refusal, AttachError::ForOne { owner, .. } if owner == "alone"), "{refusal}");
-        let refusal = all.make_network("more", &on("10.9.0.0/24", MacvlanMode::Bridge)).await.unwrap_err();
-        assert_eq!(refusal.to_string(), "macvlan network pass is already using parent interface up0 in mode passthru");
+        let rejection = all.attach("other", &other.netns, &request(&["pass"], &[])).await.unwrap_err();
+        assert!(matches!(&rejection, AttachError::ForOne { owner, .. } if owner == "alone"), "{rejection}");
+        let rejection = all.make_network("more", &on("10.9.0.0/24", MacvlanMode::Bridge)).await.unwrap_err();
+        assert_eq!(
+            rejection.to_string(),
+            "macvlan network pass is already using parent interface up0 in mode passthru"
+        );
         all.remove_all().await.unwrap();
     });
 }
@@ -250,8 +253,8 @@ fn several_subnets_of_a_family_are_used_one_after_the_other() {
         let got = all.attach("four", &machine.netns, &asked).await.unwrap();
         assert_eq!(got.endpoints[0].ipv6.unwrap().gateway.to_string(), "fd00:3::1");
         asked.networks[0].address = Some("203.0.113.7".parse().unwrap());
-        let refusal = all.attach("five", &Machine::new().netns, &asked).await.unwrap_err();
-        assert!(refusal.to_string().ends_with("`lan` has 192.0.2.0/24, 198.51.100.0/24"), "{refusal}");
+        let rejection = all.attach("five", &Machine::new().netns, &asked).await.unwrap_err();
+        assert!(rejection.to_string().ends_with("`lan` has 192.0.2.0/24, 198.51.100.0/24"), "{rejection}");
         for id in ["one", "two", "three", "four"] {
             all.detach(id).await.unwrap();
         }
@@ -281,8 +284,8 @@ fn macvlan_without_addresses_connects_at_layer_2() {
         let third = ipvlan(Some("up0"), IpvlanMode::L3);
         let third = NetworkSettings { subnet: None, range: None, gateway: None, without_ipv4: true, ..third };
         let third = NetworkSettings { auxiliary: [].into(), ..third };
-        let refusal = all.make_network("routes", &third).await.unwrap_err();
-        assert_eq!(refusal.to_string(), "invalid network config: IPv4 or IPv6 must be enabled");
+        let rejection = all.make_network("routes", &third).await.unwrap_err();
+        assert_eq!(rejection.to_string(), "invalid network config: IPv4 or IPv6 must be enabled");
         all.detach("one").await.unwrap();
         all.detach("two").await.unwrap();
         all.remove_all().await.unwrap();
@@ -304,20 +307,20 @@ fn missing_parent_is_reported() {
             ("lo", "loopback interface is not a valid macvlan parent link"),
         ];
         for (parent, text) in parents {
-            let refusal = all.make_network("lan", &macvlan(Some(parent), MacvlanMode::Bridge)).await.unwrap_err();
-            assert!(refusal.to_string().contains(text), "{refusal}");
+            let rejection = all.make_network("lan", &macvlan(Some(parent), MacvlanMode::Bridge)).await.unwrap_err();
+            assert!(rejection.to_string().contains(text), "{rejection}");
         }
         assert!(all.list().is_empty());
         all.make_network("lan", &macvlan(Some("up0"), MacvlanMode::Bridge)).await.unwrap();
         connection(&host).remove_link("up0").unwrap();
         let one = Machine::new();
-        let refusal = all.attach("one", &one.netns, &request(&["lan"], &[])).await.unwrap_err();
-        assert!(refusal.to_string().contains("requested parent interface up0 was not found"), "{refusal}");
+        let rejection = all.attach("one", &one.netns, &request(&["lan"], &[])).await.unwrap_err();
+        assert!(rejection.to_string().contains("requested parent interface up0 was not found"), "{rejection}");
         // The daemon still starts, and the network can be removed.
         drop(all);
         let all = networks(root.path()).await;
-        let told = all.adopt(&[]).await.unwrap_err().to_string();
-        assert!(told.contains("up0 was not found"), "{told}");
+        let reported = all.adopt(&[]).await.unwrap_err().to_string();
+        assert!(reported.contains("up0 was not found"), "{reported}");
         all.remove_network("lan").await.unwrap();
         all.remove_all().await.unwrap();
     });
@@ -375,7 +378,7 @@ fn vlan_and_dummy_parents_are_created_and_removed_with_their_networks() {
                     let (one, _) = container(&all, "one", &["inner"], &[]).await;
                     let (_two, at_two) = container(&all, "two", &["inner"], &[]).await;
                     assert_eq!(one.ask(address(&at_two), 80).unwrap().0, "two");
-                    assert!(one.is_refused(OUTSIDE.into(), 8001));
+                    assert!(one.is_rejected(OUTSIDE.into(), 8001));
                     all.detach("one").await.unwrap();
                     all.detach("two").await.unwrap();
                     all.remove_network("inner").await.unwrap();
@@ -399,8 +402,8 @@ fn ipvlan_containers_share_the_parent_mac_address() {
         match all.make_network("lan", &ipvlan(Some("up0"), IpvlanMode::L2)).await {
             Ok(_) => {}
             Err(error) => {
-                let told = error.to_string();
-                assert!(!kinds().await[2] && told.contains("does not support ipvlan interfaces"), "{told}");
+                let reported = error.to_string();
+                assert!(!kinds().await[2] && reported.contains("does not support ipvlan interfaces"), "{reported}");
                 assert!(all.list().is_empty());
                 stack_testenv::skip("this kernel has no ipvlan; only the rejection was checked");
             }
@@ -411,13 +414,13 @@ fn ipvlan_containers_share_the_parent_mac_address() {
         assert_eq!(one.ask(address(&at_two), 80).unwrap().0, "two");
         assert_eq!(outside.ask(address(&at_one), 80).unwrap().0, "one");
         assert_eq!(two.ask(OUTSIDE.into(), 8001).unwrap(), ("world".to_owned(), "192.0.2.17".to_owned()));
-        let refusal = all.make_network("too", &ipvlan(Some("up0"), IpvlanMode::L2)).await.unwrap_err();
-        assert!(refusal.to_string().contains("network lan is already using parent interface up0"), "{refusal}");
+        let rejection = all.make_network("too", &ipvlan(Some("up0"), IpvlanMode::L2)).await.unwrap_err();
+        assert!(rejection.to_string().contains("network lan is already using parent interface up0"), "{rejection}");
         let third = Machine::new();
         let mut wish = request(&["lan"], &[]);
         wish.networks[0].mac = Some(MacAddress([2, 0, 0, 0, 0, 7]));
-        let refusal = all.attach("third", &third.netns, &wish).await.unwrap_err();
-        assert!(refusal.to_string().contains("do not support custom mac address"), "{refusal}");
+        let rejection = all.attach("third", &third.netns, &wish).await.unwrap_err();
+        assert!(rejection.to_string().contains("do not support custom mac address"), "{rejection}");
         for (id, machine) in [("one", one), ("two", two)] {
             all.detach(id).await.unwrap();
             // The running server keeps the namespace alive.

@@ -46,15 +46,15 @@ fn networks_are_isolated_and_only_published_ports_are_exposed() {
             let (front, at_front) = container(&networks, "front", &["front"], &[]).await;
             let (back, at_back) = container(&networks, "back", &["back"], &[]).await;
             let (both, at_both) = container(&networks, "both", &["front", "back"], &[]).await;
-            assert!(front.is_refused(address(&at_back), 80));
-            assert!(back.is_refused(address(&at_front), 80));
+            assert!(front.is_rejected(address(&at_back), 80));
+            assert!(back.is_rejected(address(&at_front), 80));
             assert_eq!(both.ask(address(&at_front), 80).unwrap().0, "front");
             assert_eq!(both.ask(address(&at_back), 80).unwrap().0, "back");
             assert_eq!(back.ask(at_both.endpoints[1].addresses().next().unwrap(), 80).unwrap().0, "both");
             if filtered {
                 route_past_published_ports(&outside).await;
             }
-            assert!(outside.is_refused(address(&at_front), 80));
+            assert!(outside.is_rejected(address(&at_front), 80));
             networks.remove_all().await.unwrap();
         }
     });
@@ -83,9 +83,9 @@ fn a_published_port_answers_from_everywhere() {
                 }
             }
             // A container's loopback is separate from the host's.
-            assert!(near.is_refused(loopback, 8080));
+            assert!(near.is_rejected(loopback, 8080));
             networks.remove_all().await.unwrap();
-            assert!(outside.is_refused(HOST.into(), 8080));
+            assert!(outside.is_rejected(HOST.into(), 8080));
         }
     });
 }
@@ -98,8 +98,8 @@ fn a_port_at_one_address_answers_only_there() {
         let local = PortBinding { host_ip: Some(Ipv4Addr::LOCALHOST.into()), ..port(8080, false) };
         container(&networks, "local", &["default"], &[local]).await;
         assert_eq!(host.ask(Ipv4Addr::LOCALHOST.into(), 8080).unwrap().0, "local");
-        assert!(outside.is_refused(HOST.into(), 8080));
-        assert!(host.is_refused(HOST.into(), 8080));
+        assert!(outside.is_rejected(HOST.into(), 8080));
+        assert!(host.is_rejected(HOST.into(), 8080));
         networks.remove_all().await.unwrap();
     });
 }
@@ -113,31 +113,31 @@ fn a_shared_port_is_balanced_over_those_that_are_ready() {
         for id in ["one", "two", "three"] {
             machines.push(container(&networks, id, &["default"], &[port(8080, true)]).await);
         }
-        let answers = |count: usize| {
-            let mut answers: Vec<String> = (0..count).map(|_| outside.ask(HOST.into(), 8080).unwrap().0).collect();
-            answers.sort();
-            answers
+        let responses = |count: usize| {
+            let mut responses: Vec<String> = (0..count).map(|_| outside.ask(HOST.into(), 8080).unwrap().0).collect();
+            responses.sort();
+            responses
         };
         // The chance that 120 connections miss one of three backends is below 1 in 10^20.
-        let mut seen = answers(120);
+        let mut seen = responses(120);
         seen.dedup();
         assert_eq!(seen, ["one", "three", "two"]);
         let mut open = loop {
-            let (answer, stream) = outside.open(HOST.into(), 8080).unwrap();
-            if answer.0 == "two" {
+            let (response, stream) = outside.open(HOST.into(), 8080).unwrap();
+            if response.0 == "two" {
                 break stream;
             }
         };
         networks.set_ready("two", false).await.unwrap();
-        assert!(answers(60).iter().all(|name| name != "two"));
+        assert!(responses(60).iter().all(|name| name != "two"));
         assert!(still_echoes(&mut open), "a connection outlives its server's readiness");
         networks.set_ready("two", true).await.unwrap();
         networks.detach("one").await.unwrap();
         networks.detach("three").await.unwrap();
         assert!(still_echoes(&mut open), "a connection outlives changes of others");
-        assert!(answers(20).iter().all(|name| name == "two"));
+        assert!(responses(20).iter().all(|name| name == "two"));
         networks.set_ready("two", false).await.unwrap();
-        assert!(outside.is_refused(HOST.into(), 8080));
+        assert!(outside.is_rejected(HOST.into(), 8080));
         networks.remove_all().await.unwrap();
     });
 }
@@ -198,7 +198,7 @@ fn firewall_with_a_drop_policy_lets_containers_through() {
         networks.reconcile().await.unwrap();
         assert_eq!(nft(&host, &["list", "table", "ip", "filter"], ""), after);
         nft(&host, &["flush", "chain", "ip", "filter", "FORWARD"], "");
-        assert!(outside.is_refused(HOST.into(), 8080));
+        assert!(outside.is_rejected(HOST.into(), 8080));
         networks.reconcile().await.unwrap();
         assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "one");
         nft(&host, &["-f", "-"], "flush table ip filter\ndelete table ip filter\n");
@@ -242,14 +242,14 @@ fn host_that_was_not_a_router_does_not_forward_for_neighbours() {
             let networks = networks(root.path()).await;
             networks.adopt(&[]).await.unwrap();
             let (one, _) = container(&networks, "one", &["default"], &[port(8080, false)]).await;
-            assert_eq!(outside.is_refused(far.into(), 80), !was_router, "was a router: {was_router}");
+            assert_eq!(outside.is_rejected(far.into(), 80), !was_router, "was a router: {was_router}");
             assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "one");
             assert_eq!(one.ask(far.into(), 80).unwrap().0, "behind");
             // The next daemon finds forwarding already enabled by this one.
             drop(networks);
             let networks = crate::machines::networks(root.path()).await;
             networks.adopt(&["one".to_owned()]).await.unwrap();
-            assert_eq!(outside.is_refused(far.into(), 80), !was_router, "was a router: {was_router}");
+            assert_eq!(outside.is_rejected(far.into(), 80), !was_router, "was a router: {was_router}");
             networks.remove_all().await.unwrap();
         }
     });

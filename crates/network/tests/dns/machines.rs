@@ -20,7 +20,7 @@ use stack_network::dns::{Directory, NAME_SERVER, NameServers, NameServersConfig}
 use crate::namespace;
 
 /// Timeout for operations that should be instant.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A network namespace. It is destroyed with its last socket and handle.
 pub struct Machine {
@@ -119,19 +119,19 @@ pub fn query(name: &str, record_type: RecordType, largest: Option<u16>) -> Messa
 pub fn exchange(query: &Message) -> Message {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
     socket.connect((NAME_SERVER, 53)).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.send(&query.to_vec().unwrap()).unwrap();
     let mut buffer = [0; 65535];
     let length = socket.recv(&mut buffer).expect("an answer over UDP");
-    let answer = Message::from_vec(&buffer[..length]).unwrap();
-    assert_eq!(answer.metadata.id, query.metadata.id);
-    answer
+    let response = Message::from_vec(&buffer[..length]).unwrap();
+    assert_eq!(response.metadata.id, query.metadata.id);
+    response
 }
 
 /// Sends several queries to 127.0.0.11 over one TCP connection.
 pub fn converse(queries: &[Message]) -> Vec<Message> {
     let mut stream = TcpStream::connect((NAME_SERVER, 53)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     for query in queries {
         write_frame(&mut stream, &query.to_vec().unwrap()).unwrap();
     }
@@ -153,7 +153,7 @@ pub fn read_frame(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
 
 /// The behaviour of a mock upstream server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Manner {
+pub enum Behaviour {
     /// Responds normally.
     Good,
     /// Responds with an error.
@@ -175,7 +175,7 @@ pub struct World {
 }
 
 impl World {
-    pub async fn start(machine: &Machine, address: Ipv4Addr, manner: Manner) -> Self {
+    pub async fn start(machine: &Machine, address: Ipv4Addr, manner: Behaviour) -> Self {
         let at = SocketAddr::from((address, 53));
         let world = Self {
             asked: Arc::default(),
@@ -194,7 +194,7 @@ impl World {
                 std::thread::spawn(move || {
                     if name_of(&query) == "slow.example.org." {
                         let open = gate.0.lock().unwrap();
-                        let _ = gate.1.wait_timeout_while(open, PATIENCE, |open| !*open).unwrap();
+                        let _ = gate.1.wait_timeout_while(open, TIMEOUT, |open| !*open).unwrap();
                     }
                     for bytes in answers(&query, manner, address, 512) {
                         let _ = udp.send_to(&bytes, peer);
@@ -246,37 +246,37 @@ fn authority() -> Record {
     Record::from_rdata(zone, 60, RData::SOA(data))
 }
 
-fn answers(query: &Message, manner: Manner, own: Ipv4Addr, limit: usize) -> Vec<Vec<u8>> {
-    let mut answer = Message::new(query.metadata.id, MessageType::Response, OpCode::Query);
-    answer.metadata.recursion_available = true;
-    answer.queries = query.queries.clone();
+fn answers(query: &Message, manner: Behaviour, own: Ipv4Addr, limit: usize) -> Vec<Vec<u8>> {
+    let mut response = Message::new(query.metadata.id, MessageType::Response, OpCode::Query);
+    response.metadata.recursion_available = true;
+    response.queries = query.queries.clone();
     let name = query.queries[0].name.clone();
     match (manner, name_of(query).as_str(), query.queries[0].query_type) {
-        (Manner::Silent, ..) => return Vec::new(),
-        (Manner::Failing, ..) => answer.metadata.response_code = ResponseCode::ServFail,
-        (Manner::Old, ..) if query.edns.is_some() => answer.metadata.response_code = ResponseCode::FormErr,
+        (Behaviour::Silent, ..) => return Vec::new(),
+        (Behaviour::Failing, ..) => response.metadata.response_code = ResponseCode::ServFail,
+        (Behaviour::Old, ..) if query.edns.is_some() => response.metadata.response_code = ResponseCode::FormErr,
         (_, "www.example.org." | "slow.example.org.", RecordType::A) => {
-            answer.answers.push(Record::from_rdata(name, 60, RData::A(A::from(own))));
+            response.answers.push(Record::from_rdata(name, 60, RData::A(A::from(own))));
         }
-        (_, "www.example.org.", _) => answer.authorities.push(authority()),
+        (_, "www.example.org.", _) => response.authorities.push(authority()),
         (_, "big.example.org.", RecordType::TXT) => {
             for part in 0..20 {
                 let text = TXT::new(vec![format!("{part} {}", "x".repeat(200))]);
-                answer.answers.push(Record::from_rdata(name.clone(), 60, RData::TXT(text)));
+                response.answers.push(Record::from_rdata(name.clone(), 60, RData::TXT(text)));
             }
         }
         _ => {
-            answer.metadata.response_code = ResponseCode::NXDomain;
-            answer.authorities.push(authority());
+            response.metadata.response_code = ResponseCode::NXDomain;
+            response.authorities.push(authority());
         }
     }
-    let mut bytes = answer.to_vec().unwrap();
+    let mut bytes = response.to_vec().unwrap();
     if bytes.len() > limit {
-        bytes = answer.truncate().to_vec().unwrap();
+        bytes = response.truncate().to_vec().unwrap();
     }
     let mut sent = vec![bytes];
-    if manner == Manner::Noisy {
-        let mut forged = answer.clone();
+    if manner == Behaviour::Noisy {
+        let mut forged = response.clone();
         forged.metadata.id = !query.metadata.id;
         forged.answers =
             vec![Record::from_rdata(query.queries[0].name.clone(), 60, RData::A(A::from(Ipv4Addr::new(6, 6, 6, 6))))];

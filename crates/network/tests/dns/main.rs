@@ -5,4 +5,4 @@ mod names;
 #[path = "../namespace/mod.rs"]
 mod namespace;
 mod outage;
-mod world;
+mod upstream;

@@ -89,9 +89,9 @@ fn multiple_addresses_are_returned_round_robin() {
         servers.serve("one", &container.netns, client(&["front"])).await.unwrap();
         let mut first = Vec::new();
         for _ in 0..3 {
-            let answer = container.ask("web.", RecordType::A).await;
-            assert_eq!(answer.answers.len(), 3);
-            first.extend(crate::machines::address(&answer.answers[0]));
+            let response = container.ask("web.", RecordType::A).await;
+            assert_eq!(response.answers.len(), 3);
+            first.extend(crate::machines::address(&response.answers[0]));
         }
         first.sort();
         assert_eq!(first, parsed(&tasks));
@@ -119,18 +119,18 @@ fn container_can_run_its_own_dns_server() {
                 let over_tcp = container.run(|| converse(&[query("web.", RecordType::A, None)])).await;
                 assert_eq!(over_tcp[0].answers.len(), 1);
                 // The container's own server is reachable at its address.
-                let heard = container
+                let received = container
                     .run(move || {
                         let asking = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
                         asking.send_to(b"own", (Ipv4Addr::LOCALHOST, 53)).unwrap();
-                        udp.set_read_timeout(Some(crate::machines::PATIENCE)).unwrap();
+                        udp.set_read_timeout(Some(crate::machines::TIMEOUT)).unwrap();
                         let mut buffer = [0; 8];
                         let (length, _) = udp.recv_from(&mut buffer).unwrap();
                         drop(tcp);
                         buffer[..length].to_vec()
                     })
                     .await;
-                assert_eq!(heard, b"own");
+                assert_eq!(received, b"own");
             }
         }
     });
@@ -155,9 +155,9 @@ fn response_too_large_for_udp_is_complete_over_tcp() {
             .await;
         assert!(plain.metadata.truncation && extended.metadata.truncation);
         assert!(extended.edns.is_some() && extended.answers.len() > plain.answers.len() && !plain.answers.is_empty());
-        for answer in over_tcp {
-            assert!(!answer.metadata.truncation);
-            assert_eq!(answer.answers.len(), 1000);
+        for response in over_tcp {
+            assert!(!response.metadata.truncation);
+            assert_eq!(response.answers.len(), 1000);
         }
         assert_eq!(servers.metrics().truncated.get(), 2);
     });
@@ -171,11 +171,11 @@ fn invalid_packets_are_harmless() {
         servers.directory().publish(Layer::Host, network("front", vec![endpoint(&["web"], &["10.5.0.2"])]));
         let container = Machine::new().await;
         servers.serve("one", &container.netns, client(&["front"])).await.unwrap();
-        let refusal = container
+        let rejection = container
             .run(|| {
                 let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
                 socket.connect((NAME_SERVER, 53)).unwrap();
-                socket.set_read_timeout(Some(crate::machines::PATIENCE)).unwrap();
+                socket.set_read_timeout(Some(crate::machines::TIMEOUT)).unwrap();
                 for noise in [&b""[..], b"?", &[0xff; 40], &[0x80; 12], &[0; 65507]] {
                     socket.send(noise).unwrap();
                 }
@@ -192,7 +192,7 @@ fn invalid_packets_are_harmless() {
                 codes
             })
             .await;
-        assert_eq!(refusal, [ResponseCode::FormErr, ResponseCode::FormErr]);
+        assert_eq!(rejection, [ResponseCode::FormErr, ResponseCode::FormErr]);
         assert_eq!(container.addresses("web.").await, parsed(&["10.5.0.2"]));
     });
 }
@@ -209,7 +209,7 @@ fn stopped_container_leaks_nothing() {
         assert!(servers.served().is_empty());
         assert!(!servers.update("one", client(&[])));
         // The tasks end when next polled, which closes the sockets.
-        let deadline = tokio::time::Instant::now() + crate::machines::PATIENCE;
+        let deadline = tokio::time::Instant::now() + crate::machines::TIMEOUT;
         loop {
             let listening = container.run(|| std::fs::read_to_string("/proc/thread-self/net/udp").unwrap()).await;
             if listening.lines().count() == 1 {

@@ -43,7 +43,7 @@ fn query_during_a_restart_is_answered_afterwards() {
             .run(|| {
                 let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
                 socket.connect((NAME_SERVER, 53)).unwrap();
-                socket.set_read_timeout(Some(crate::machines::PATIENCE)).unwrap();
+                socket.set_read_timeout(Some(crate::machines::TIMEOUT)).unwrap();
                 for _ in 0..100 {
                     socket.send(&query("web.", RecordType::A, None).to_vec().unwrap()).unwrap();
                 }
@@ -66,11 +66,11 @@ fn query_during_a_restart_is_answered_afterwards() {
                     let length = socket.recv(&mut buffer).unwrap();
                     codes.push(Message::from_vec(&buffer[..length]).unwrap().metadata.response_code);
                 }
-                stream.set_read_timeout(Some(crate::machines::PATIENCE)).unwrap();
+                stream.set_read_timeout(Some(crate::machines::TIMEOUT)).unwrap();
                 let over_tcp = query("web.", RecordType::A, None).to_vec().unwrap();
                 crate::machines::write_frame(&mut stream, &over_tcp).unwrap();
-                let answer = crate::machines::read_frame(&mut stream).unwrap();
-                codes.push(Message::from_vec(&answer).unwrap().metadata.response_code);
+                let response = crate::machines::read_frame(&mut stream).unwrap();
+                codes.push(Message::from_vec(&response).unwrap().metadata.response_code);
                 codes
             })
             .await;
@@ -88,7 +88,7 @@ fn container_without_kept_sockets_is_served_again() {
             .run(|| {
                 let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
                 socket.connect("127.0.0.11:53").unwrap();
-                socket.set_read_timeout(Some(crate::machines::PATIENCE)).unwrap();
+                socket.set_read_timeout(Some(crate::machines::TIMEOUT)).unwrap();
                 socket
             })
             .await;

@@ -28,17 +28,17 @@ fn each_backend_gets_its_share_and_sees_the_client_address() {
     let (cluster, [one, ..]) = three();
     let net = &cluster.networks["app"];
     for (service, own) in [(net.ipv4(SERVICE), net.ipv4(1)), (net.ipv6(SERVICE), net.ipv6(1))] {
-        let mut answers = BTreeMap::new();
+        let mut responses = BTreeMap::new();
         for _ in 0..150 {
             let (name, seen) = one.ask(service, 80).unwrap();
             // The client is itself a backend, so it also connects to itself.
             assert_eq!(seen, own.to_string());
-            *answers.entry(name).or_insert(0) += 1;
+            *responses.entry(name).or_insert(0) += 1;
         }
-        assert_eq!(answers.len(), 3, "{answers:?}");
-        assert!(answers.values().all(|count| *count > 20), "{answers:?}");
-        let answers: Vec<String> = (0..60).map(|_| one.ask_udp(service, 80, 4000).unwrap().0).collect();
-        assert!(["task1", "task2", "task3"].iter().all(|name| answers.iter().any(|answer| answer == name)));
+        assert_eq!(responses.len(), 3, "{responses:?}");
+        assert!(responses.values().all(|count| *count > 20), "{responses:?}");
+        let responses: Vec<String> = (0..60).map(|_| one.ask_udp(service, 80, 4000).unwrap().0).collect();
+        assert!(["task1", "task2", "task3"].iter().all(|name| responses.iter().any(|response| response == name)));
         one.command("busybox", &["ping", "-c", "1", "-W", "10", &service.to_string()]);
     }
     cluster.remove();

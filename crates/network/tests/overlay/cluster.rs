@@ -24,7 +24,7 @@ pub struct Host {
 pub struct Cluster {
     pub hosts: Vec<Host>,
     pub switch: Machine,
-    pub networks: BTreeMap<String, Decided>,
+    pub networks: BTreeMap<String, DesiredNetwork>,
     ipv6_underlay: bool,
     /// The switch applies NAT, so no host has the address that the others use for it.
     translated: bool,
@@ -32,7 +32,7 @@ pub struct Cluster {
 
 /// The desired state of a network.
 #[derive(Default, Clone)]
-pub struct Decided {
+pub struct DesiredNetwork {
     pub number: u8,
     pub internal: bool,
     pub ipv6: bool,
@@ -49,7 +49,7 @@ pub struct Decided {
     pub only_on: BTreeMap<u16, IpAddr>,
 }
 
-impl Decided {
+impl DesiredNetwork {
     pub fn ipv4(&self, last: u8) -> IpAddr {
         Ipv4Addr::new(10, 77, self.number, last).into()
     }
@@ -123,8 +123,8 @@ impl Cluster {
     }
 
     /// Adds a network to every host.
-    pub fn network(&mut self, name: &str, number: u8, ipv6: bool) -> &mut Decided {
-        self.networks.insert(name.to_owned(), Decided { number, ipv6, ..Decided::default() });
+    pub fn network(&mut self, name: &str, number: u8, ipv6: bool) -> &mut DesiredNetwork {
+        self.networks.insert(name.to_owned(), DesiredNetwork { number, ipv6, ..DesiredNetwork::default() });
         self.networks.get_mut(name).unwrap()
     }
 
@@ -134,7 +134,7 @@ impl Cluster {
         Overlays { networks: networks.collect() }
     }
 
-    fn told(&self, host: u8, name: &str, decided: &Decided) -> OverlayNetwork {
+    fn told(&self, host: u8, name: &str, decided: &DesiredNetwork) -> OverlayNetwork {
         let neighbour = |last, at| {
             let addresses = decided.addresses(last);
             let mac = link_address(addresses.iter().copied());
@@ -152,7 +152,7 @@ impl Cluster {
             internal: decided.internal,
             encrypted: false,
             underlay: self.underlay(host),
-            addresses: decided.addresses(own(host)).into_iter().map(Decided::with_length).collect(),
+            addresses: decided.addresses(own(host)).into_iter().map(DesiredNetwork::with_length).collect(),
             neighbours,
             services: decided
                 .services
@@ -188,12 +188,12 @@ impl Cluster {
     pub fn tell(&self) {
         std::thread::scope(|scope| {
             for host in &self.hosts {
-                scope.spawn(|| self.tell_one(host.number));
+                scope.spawn(|| self.emit_one(host.number));
             }
         });
     }
 
-    pub fn tell_one(&self, number: u8) {
+    pub fn emit_one(&self, number: u8) {
         let host = self.host(number);
         let value = self.value(number);
         host.machine.wait(|| host.overlay.set(value)).unwrap();
@@ -256,7 +256,7 @@ impl Cluster {
             network: network.to_owned(),
             interface: interface.to_owned(),
             mac: link_address(addresses.iter().copied()),
-            addresses: addresses.into_iter().map(Decided::with_length).collect(),
+            addresses: addresses.into_iter().map(DesiredNetwork::with_length).collect(),
             gateways: if decided.internal || interface != "eth0" { Vec::new() } else { decided.addresses(own(at)) },
         }
     }

@@ -12,7 +12,7 @@ use rand::{Rng as _, SeedableRng as _};
 use stack_network::overlay::Reconciled;
 use stack_oci::Protocol;
 
-use crate::cluster::{Cluster, Decided};
+use crate::cluster::{Cluster, DesiredNetwork};
 use crate::machines::Machine;
 use crate::names::Names;
 
@@ -37,7 +37,7 @@ struct World {
 }
 
 /// The port that a service publishes.
-fn port(network: &Decided, service: u8) -> u16 {
+fn port(network: &DesiredNetwork, service: u8) -> u16 {
     9_000 + u16::from(network.number) * 10 + u16::from(service - SERVICES[0])
 }
 
@@ -114,11 +114,11 @@ impl World {
     fn scale(&mut self, network: &str) {
         let service = SERVICES.into_iter().choose(&mut self.random).unwrap();
         let present = self.cluster.networks[network].services[&service].clone();
-        let wanted = self.random.random_range(present.len().saturating_sub(1)..=(present.len() + 1).min(4));
-        for task in present.iter().skip(wanted) {
+        let expected = self.random.random_range(present.len().saturating_sub(1)..=(present.len() + 1).min(4));
+        for task in present.iter().skip(expected) {
             self.stop(network, *task);
         }
-        for _ in present.len()..wanted {
+        for _ in present.len()..expected {
             self.start(network, service);
         }
     }
@@ -167,24 +167,24 @@ impl World {
 
     /// Asserts that exactly these tasks respond at the address.
     fn answers(&self, who: &Machine, address: IpAddr, port: u16, tasks: &BTreeSet<u8>, what: &str) {
-        let wanted: BTreeSet<String> = tasks.iter().map(|task| format!("task{task}")).collect();
+        let expected: BTreeSet<String> = tasks.iter().map(|task| format!("task{task}")).collect();
         let mut met = BTreeSet::new();
         for _ in 0..TURNS {
             match who.ask(address, port) {
                 Ok((name, _)) => {
-                    assert!(wanted.contains(&name), "{what}: {name} answers, and there is only {wanted:?}");
+                    assert!(expected.contains(&name), "{what}: {name} answers, and there is only {expected:?}");
                     met.insert(name);
                 }
                 Err(error) => {
-                    assert_eq!((error.kind(), wanted.len()), (ErrorKind::ConnectionRefused, 0), "{what}: {error}");
+                    assert_eq!((error.kind(), expected.len()), (ErrorKind::ConnectionRefused, 0), "{what}: {error}");
                     return;
                 }
             }
-            if met == wanted {
+            if met == expected {
                 return;
             }
         }
-        panic!("{what}: only {met:?} of {wanted:?} answer");
+        panic!("{what}: only {met:?} of {expected:?} answer");
     }
 
     /// Checks every host's kernel state, and which tasks respond on the changed network.

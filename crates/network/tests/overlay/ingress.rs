@@ -92,15 +92,15 @@ fn active_udp_client_is_moved_to_the_current_task() {
             match serving.first() {
                 // A response from the previous task may still be in flight.
                 Some(task) => wait_until("the task answers that serves now", || {
-                    ask_udp(socket, *host, 8080, 10).is_ok_and(|(answer, _)| answer == format!("task{task}"))
+                    ask_udp(socket, *host, 8080, 10).is_ok_and(|(response, _)| response == format!("task{task}"))
                 }),
                 None => assert!(socket.send_to(b"to nobody", (*host, 8080)).is_ok()),
             }
         }
     }
     // A connection to a removed task is closed instead of hanging.
-    let (answer, mut stream) = outside.open(ipv4, 8080).unwrap();
-    assert_eq!(answer.0, "task2");
+    let (response, mut stream) = outside.open(ipv4, 8080).unwrap();
+    assert_eq!(response.0, "task2");
     cluster.stop(2, 2, other);
     cluster.place("app", 2, None);
     cluster.serve("app", SERVICE, &[1]);

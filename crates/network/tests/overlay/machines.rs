@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 use crate::namespace;
 
 /// Timeout for operations that should be instant.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a response that should not arrive.
 const SILENCE: Duration = Duration::from_millis(700);
 
@@ -71,10 +71,10 @@ impl Machine {
         std::thread::spawn(move || {
             let mut buffer = vec![0; 65536];
             while let Ok((length, peer)) = socket.recv_from(&mut buffer) {
-                let mut answer = format!("{udp_name} {}\n", peer.ip().to_canonical()).into_bytes();
+                let mut response = format!("{udp_name} {}\n", peer.ip().to_canonical()).into_bytes();
                 // Echo large payloads in full.
-                answer.extend(buffer.get(..length).unwrap_or_default());
-                if socket.send_to(&answer, peer).is_err() {
+                response.extend(buffer.get(..length).unwrap_or_default());
+                if socket.send_to(&response, peer).is_err() {
                     return;
                 }
             }
@@ -83,12 +83,12 @@ impl Machine {
 
     /// Connects and returns the server's name and the client address that it saw.
     pub fn ask(&self, address: IpAddr, port: u16) -> io::Result<(String, String)> {
-        self.connect(address, port, PATIENCE).map(|(answer, _)| answer)
+        self.connect(address, port, TIMEOUT).map(|(response, _)| response)
     }
 
     /// Like `ask`, but also returns the open connection.
     pub fn open(&self, address: IpAddr, port: u16) -> io::Result<((String, String), TcpStream)> {
-        self.connect(address, port, PATIENCE)
+        self.connect(address, port, TIMEOUT)
     }
 
     /// Whether no server responds.
@@ -96,10 +96,10 @@ impl Machine {
         self.connect(address, port, SILENCE).is_err()
     }
 
-    fn connect(&self, address: IpAddr, port: u16, patience: Duration) -> io::Result<((String, String), TcpStream)> {
+    fn connect(&self, address: IpAddr, port: u16, timeout: Duration) -> io::Result<((String, String), TcpStream)> {
         self.run(|| {
-            let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address, port), patience)?;
-            stream.set_read_timeout(Some(patience))?;
+            let mut stream = TcpStream::connect_timeout(&SocketAddr::new(address, port), timeout)?;
+            stream.set_read_timeout(Some(timeout))?;
             let mut line = Vec::new();
             let mut byte = [0];
             while stream.read(&mut byte)? == 1 && byte != *b"\n" {
@@ -127,7 +127,7 @@ pub fn ask_udp(socket: &UdpSocket, address: IpAddr, port: u16, length: usize) ->
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;
     let sent: Vec<u8> = (0..=u8::MAX).cycle().take(length).collect();
     let mut buffer = vec![0; 65536];
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     let received = loop {
         socket.send_to(&sent, (address, port))?;
         match socket.recv(&mut buffer) {
@@ -135,9 +135,9 @@ pub fn ask_udp(socket: &UdpSocket, address: IpAddr, port: u16, length: usize) ->
             received => break received?,
         }
     };
-    let answer = buffer.get(..received).unwrap_or_default();
-    let end = answer.iter().position(|byte| *byte == b'\n').ok_or(io::ErrorKind::InvalidData)?;
-    let (head, body) = answer.split_at(end);
+    let response = buffer.get(..received).unwrap_or_default();
+    let end = response.iter().position(|byte| *byte == b'\n').ok_or(io::ErrorKind::InvalidData)?;
+    let (head, body) = response.split_at(end);
     if body.get(1..) != Some(&sent) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "another datagram came back"));
     }
@@ -152,14 +152,14 @@ pub fn still_echoes(stream: &mut TcpStream) -> bool {
 /// Whether a connection carries `length` bytes both ways.
 pub fn carries(stream: &mut TcpStream, length: usize) -> bool {
     let sent: Vec<u8> = (0..=u8::MAX).cycle().take(length).collect();
-    let mut answer = vec![0; length];
+    let mut response = vec![0; length];
     let Ok(mut writer) = stream.try_clone() else { return false };
     let writing = {
         let sent = sent.clone();
         std::thread::spawn(move || writer.write_all(&sent))
     };
-    let read = stream.read_exact(&mut answer);
-    writing.join().unwrap().is_ok() && read.is_ok() && answer == sent
+    let read = stream.read_exact(&mut response);
+    writing.join().unwrap().is_ok() && read.is_ok() && response == sent
 }
 
 fn split(text: &str) -> (String, String) {
@@ -169,7 +169,7 @@ fn split(text: &str) -> (String, String) {
 
 /// Waits until the condition holds.
 pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while !holds() {
         assert!(Instant::now() < until, "it did not come about that {what}");
         std::thread::sleep(Duration::from_millis(10));

@@ -14,7 +14,7 @@ use stack_network::dns::{
     ServiceNames, Upstream,
 };
 
-use crate::cluster::{Cluster, Decided};
+use crate::cluster::{Cluster, DesiredNetwork};
 use crate::machines::Machine;
 
 /// One DNS server per host.
@@ -28,7 +28,7 @@ pub fn name_of(service: u8) -> String {
     format!("service{service}")
 }
 
-fn names(network: &str, decided: &Decided) -> NetworkNames {
+fn names(network: &str, decided: &DesiredNetwork) -> NetworkNames {
     let service_of =
         |task: &u8| decided.services.iter().find(|(_, tasks)| tasks.contains(task)).map(|(service, _)| *service);
     let endpoint = |task: &u8| EndpointNames {
@@ -93,7 +93,7 @@ impl Names {
     pub fn check(
         &self,
         network: &str,
-        decided: &Decided,
+        decided: &DesiredNetwork,
         machines: &BTreeMap<u8, Machine>,
         others: &[&str],
         what: &str,
@@ -103,23 +103,23 @@ impl Names {
         for (service, tasks) in &decided.services {
             for record_type in [RecordType::A, RecordType::AAAA] {
                 let of_family = |addresses: Vec<IpAddr>| -> BTreeSet<IpAddr> {
-                    let wanted = |address: &IpAddr| address.is_ipv4() == (record_type == RecordType::A);
-                    addresses.into_iter().filter(wanted).collect()
+                    let expected = |address: &IpAddr| address.is_ipv4() == (record_type == RecordType::A);
+                    addresses.into_iter().filter(expected).collect()
                 };
                 let ask = |name: &str| {
                     let what = format!("{what}: task{asking} asks for {name} {record_type}");
                     (ask(machine, name, record_type, &what), what)
                 };
                 let all = of_family(tasks.iter().flat_map(|task| decided.addresses(*task)).collect());
-                let (heard, what) = ask(&format!("tasks.{}", name_of(*service)));
-                assert_eq!(heard.unwrap_or_default(), all, "{what}");
+                let (received, what) = ask(&format!("tasks.{}", name_of(*service)));
+                assert_eq!(received.unwrap_or_default(), all, "{what}");
                 for name in [name_of(*service), format!("{}.{network}", name_of(*service))] {
-                    let (heard, what) = ask(&name);
-                    assert_eq!(heard, Some(of_family(decided.addresses(*service))), "{what}");
+                    let (received, what) = ask(&name);
+                    assert_eq!(received, Some(of_family(decided.addresses(*service))), "{what}");
                 }
                 for other in others {
-                    let (heard, what) = ask(&format!("{}.{other}", name_of(*service)));
-                    assert_eq!(heard, None, "{what}");
+                    let (received, what) = ask(&format!("{}.{other}", name_of(*service)));
+                    assert_eq!(received, None, "{what}");
                 }
             }
         }
@@ -132,7 +132,7 @@ fn ask(machine: &Machine, name: &str, record_type: RecordType, what: &str) -> Op
     message.metadata.recursion_desired = true;
     message.queries.push(Query::query(Name::from_ascii(format!("{name}.")).unwrap(), record_type));
     let question = message.to_vec().unwrap();
-    let answer = machine.run(|| {
+    let response = machine.run(|| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         socket.connect((NAME_SERVER, 53)).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -141,7 +141,7 @@ fn ask(machine: &Machine, name: &str, record_type: RecordType, what: &str) -> Op
         let length = socket.recv(&mut buffer).unwrap_or_else(|error| panic!("{what}: {error}"));
         Message::from_vec(&buffer[..length]).unwrap()
     });
-    match answer.metadata.response_code {
+    match response.metadata.response_code {
         ResponseCode::NoError => {}
         ResponseCode::NXDomain => return None,
         other => panic!("{what}: {other}"),
@@ -151,5 +151,5 @@ fn ask(machine: &Machine, name: &str, record_type: RecordType, what: &str) -> Op
         RData::AAAA(address) => Some(IpAddr::V6(address.0)),
         _ => None,
     };
-    Some(answer.answers.iter().filter_map(|record| address(&record.data)).collect())
+    Some(response.answers.iter().filter_map(|record| address(&record.data)).collect())
 }

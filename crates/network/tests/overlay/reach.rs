@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use stack_network::overlay::Reconciled;
 
-use crate::cluster::{Cluster, Decided, own, underlay_ipv4};
+use crate::cluster::{Cluster, DesiredNetwork, own, underlay_ipv4};
 use crate::machines::{Machine, carries};
 
 /// Counts a host's outgoing overlay packets: all of them, and those with a multicast or broadcast inner frame. The
@@ -35,7 +35,7 @@ fn containers_of_a_network_talk_across_hosts_and_nothing_is_flooded() {
         cluster.tell();
         let net = cluster.networks["app"].clone();
         let [one, two, three] = [1, 2, 3].map(|task| cluster.start(&["app"], task));
-        let addresses: [fn(&Decided, u8) -> IpAddr; 2] = [Decided::ipv4, Decided::ipv6];
+        let addresses: [fn(&DesiredNetwork, u8) -> IpAddr; 2] = [DesiredNetwork::ipv4, DesiredNetwork::ipv6];
         for address in addresses {
             for (from, machine) in [(1, &one), (3, &three)] {
                 let expected = ("task2".to_owned(), address(&net, from).to_string());
@@ -76,7 +76,7 @@ fn networks_are_isolated_and_a_container_can_join_two() {
     let outside = cluster.outside();
     outside.serve("outside", 80);
     let beyond = cluster.outside_addresses();
-    let addresses: [fn(&Decided, u8) -> IpAddr; 2] = [Decided::ipv4, Decided::ipv6];
+    let addresses: [fn(&DesiredNetwork, u8) -> IpAddr; 2] = [DesiredNetwork::ipv4, DesiredNetwork::ipv6];
     for (index, at) in addresses.into_iter().enumerate() {
         assert_eq!(one.ask(at(&front, 2), 80).unwrap().0, "task2");
         assert_eq!(three.ask(at(&back, 4), 80).unwrap().0, "task4");

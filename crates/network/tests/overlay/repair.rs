@@ -8,7 +8,7 @@ use stack_network::overlay::{OverlayContainer, OverlayFailure, OverlaySetError, 
 use stack_oci::Protocol;
 
 use crate::cluster::{Cluster, links};
-use crate::machines::{PATIENCE, still_echoes};
+use crate::machines::{TIMEOUT, still_echoes};
 
 const SERVICE: u8 = 100;
 const BRIDGE: &str = "stacko001001";
@@ -102,7 +102,7 @@ fn new_process_adopts_existing_state_without_interruption() {
     let count = links(&cluster.host(1).machine).len();
     cluster.restart(1);
     // Links are left alone until the containers are adopted.
-    cluster.tell_one(1);
+    cluster.emit_one(1);
     assert_eq!(links(&cluster.host(1).machine).len(), count);
     assert!(still_echoes(&mut stream));
     cluster.restart(1);
@@ -110,7 +110,7 @@ fn new_process_adopts_existing_state_without_interruption() {
     let netns = one.netns.try_clone().unwrap();
     let known = OverlayContainer { id: "task1".to_owned(), netns, endpoints: vec![endpoint] };
     cluster.host(1).overlay.adopt(vec![known]);
-    cluster.tell_one(1);
+    cluster.emit_one(1);
     // The third task is now unknown, so its link is removed.
     assert_eq!(links(&cluster.host(1).machine).len(), count - 1);
     assert!(three.is_silent(service, 80));
@@ -132,7 +132,7 @@ fn network_with_a_routed_subnet_is_rejected_and_the_others_are_created() {
     let OverlaySetError::Failures(failures) = error else { panic!("{error}") };
     assert!(matches!(failures.failures[..], [OverlayFailure::SubnetTaken { .. }]), "{failures}");
     assert_eq!(host.overlay.problems().len(), 1);
-    cluster.tell_one(2);
+    cluster.emit_one(2);
     let [one, _two] = [1, 2].map(|task| cluster.start(&["app"], task));
     assert_eq!(one.ask(cluster.networks["app"].ipv4(2), 80).unwrap().0, "task2");
     // The network is created once the route is gone.
@@ -200,7 +200,7 @@ fn no_connection_is_refused_while_a_new_process_takes_over() {
         let mut failures = Vec::new();
         while !ended.load(Ordering::Acquire) {
             failures
-                .extend(TcpStream::connect_timeout(&target, PATIENCE).err().map(|error| format!("{target}: {error}")));
+                .extend(TcpStream::connect_timeout(&target, TIMEOUT).err().map(|error| format!("{target}: {error}")));
             std::thread::sleep(Duration::from_micros(200));
         }
         failures
@@ -216,7 +216,7 @@ fn no_connection_is_refused_while_a_new_process_takes_over() {
                     endpoints: vec![cluster.endpoint("app", task, "eth0")],
                 });
                 cluster.host(1).overlay.adopt(known.collect());
-                cluster.tell_one(1);
+                cluster.emit_one(1);
             }
         });
         let restarts = restarts.join();

@@ -8,7 +8,7 @@ use stack_model::spec::{ServiceMode, ServiceSpec, StackSpec};
 use stack_model::{AssignedTask, DesiredState, HostState, NetworkService, ServiceKey, Task, TaskId, TaskStatus};
 
 use super::tasks::{lose, take_report};
-use crate::rollout::wanted_slots;
+use crate::rollout::desired_slots;
 use crate::state::{Service, Stack, State};
 use crate::{inventory, networks, reconciliation, schedule, volumes};
 
@@ -101,7 +101,7 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
         desired: DesiredState::Running,
         held: false,
         claim: assigned.claim.clone(),
-        newer: !is_decided && (!is_same || !wanted_slots(state, key, service).contains(&assigned.slot)),
+        newer: !is_decided && (!is_same || !desired_slots(state, key, service).contains(&assigned.slot)),
         addresses: assigned.addresses.clone(),
         draining: None,
         request: assigned.request.clone(),

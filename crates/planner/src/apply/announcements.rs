@@ -157,10 +157,10 @@ impl Changed {
 
     /// For [`stack_model::Assignment::kept_volumes`].
     fn by_volumes(&mut self, before: &State, state: &State) {
-        if before.controllers_know(REPORTS_VOLUMES) != state.controllers_know(REPORTS_VOLUMES) {
+        if before.controllers_support(REPORTS_VOLUMES) != state.controllers_support(REPORTS_VOLUMES) {
             self.nodes.extend(state.nodes.keys());
         }
-        if !state.controllers_know(REPORTS_VOLUMES) {
+        if !state.controllers_support(REPORTS_VOLUMES) {
             return;
         }
         let mut concerned: BTreeSet<NodeId> = BTreeSet::new();

@@ -47,9 +47,9 @@ pub(super) fn add_node(
     }
     let taken: BTreeSet<&str> =
         state.nodes.values().filter(|node| node.id != id).map(|node| node.name.as_str()).collect();
-    let wanted = if description.hostname.is_empty() { "node" } else { description.hostname.as_str() };
-    let name = std::iter::once(wanted.to_owned())
-        .chain((2u64..).map(|number| format!("{wanted}-{number}")))
+    let desired = if description.hostname.is_empty() { "node" } else { description.hostname.as_str() };
+    let name = std::iter::once(desired.to_owned())
+        .chain((2u64..).map(|number| format!("{desired}-{number}")))
         .find(|name| !taken.contains(name.as_str()))
         .unwrap_or_else(|| id.to_string());
     if let (NodeRole::Controller, Some(raft_id)) = (role, raft_id) {
@@ -108,16 +108,16 @@ pub(super) fn remove_node(state: &mut State, id: NodeId, force: bool) -> Result<
     if node.readiness == Readiness::Ready && tasks > 0 && !force {
         return Err(Rejected::NodeInUse { name: node.name.clone(), tasks });
     }
-    let (name, heir) = (node.name.clone(), heir(state, node));
+    let (name, replacement_for) = (node.name.clone(), replacement_for(state, node));
     forget_node(state, id);
-    if let Some(heir) = heir.and_then(|heir| state.nodes.get_mut(&heir)) {
-        heir.name = name;
+    if let Some(replacement_for) = replacement_for.and_then(|replacement_for| state.nodes.get_mut(&replacement_for)) {
+        replacement_for.name = name;
     }
     Ok(changed(state))
 }
 
 /// The host that replaced a lost one, and got a different name because the lost one was still a member.
-fn heir(state: &State, lost: &Node) -> Option<NodeId> {
+fn replacement_for(state: &State, lost: &Node) -> Option<NodeId> {
     let lost_at = match lost.readiness {
         _ if state.is_pending(lost.id) => state.restored_at?,
         Readiness::Down => lost.readiness_since,
@@ -125,8 +125,8 @@ fn heir(state: &State, lost: &Node) -> Option<NodeId> {
     };
     let is_heir =
         |node: &&Node| node.id != lost.id && node.description.hostname == lost.name && node.joined_at >= lost_at;
-    let heir = state.nodes.values().filter(is_heir).max_by_key(|node| node.joined_at)?;
-    state.controllers_know(REPORTS_VOLUMES).then_some(heir.id)
+    let replacement_for = state.nodes.values().filter(is_heir).max_by_key(|node| node.joined_at)?;
+    state.controllers_support(REPORTS_VOLUMES).then_some(replacement_for.id)
 }
 
 fn forget_node(state: &mut State, id: NodeId) {

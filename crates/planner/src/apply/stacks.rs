@@ -9,7 +9,7 @@ use stack_model::{Contents, RequestId, ServiceKey, ServiceName, StackName, Task,
 use super::{Applied, Entry, changed, unchanged};
 use crate::rejected::Rejected;
 use crate::state::{Service, Stack, State, Update, UpdateState};
-use crate::{files, history, networks, ports, reconciliation, schedule};
+use crate::{history, networks, ports, reconciliation, schedule, secrets};
 
 /// The services that a new specification of their stack applies to.
 pub(super) enum Scope {
@@ -50,8 +50,8 @@ pub(super) fn put_stack(
         return remove_stack(state, &spec.name, entry.request.as_ref());
     }
     // Run all validation before changing any state.
-    files::settle(state, &mut spec, &contents)?;
-    let mut wanted: BTreeMap<ServiceKey, (ServiceSpec, TaskSpec)> = BTreeMap::new();
+    secrets::settle(state, &mut spec, &contents)?;
+    let mut desired: BTreeMap<ServiceKey, (ServiceSpec, TaskSpec)> = BTreeMap::new();
     let mut services: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
     for (name, service) in &spec.services {
         let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
@@ -70,10 +70,10 @@ pub(super) fn put_stack(
         if is_edit {
             reconciliation::check_edit(state, &key, &task_spec)?;
         }
-        wanted.insert(key, (service, task_spec));
+        desired.insert(key, (service, task_spec));
     }
     let networks = networks::with_stack(state, &spec)?;
-    let same_services = wanted.iter().all(|(key, (service, _))| {
+    let same_services = desired.iter().all(|(key, (service, _))| {
         let is_same = |existing: &Service| !existing.removing && !existing.stopped && *existing.spec == *service;
         state.services.get(key).is_some_and(is_same)
     }) && !services_of(state, &spec.name).any(|key| scope.has(key) && state.is_placeholder(key));
@@ -97,7 +97,7 @@ pub(super) fn put_stack(
     }
 
     state.networks = networks;
-    files::keep(state, contents);
+    secrets::keep(state, contents);
     let revision = state.revision;
     let now = state.time;
     let request = entry.request.as_ref();
@@ -116,10 +116,10 @@ pub(super) fn put_stack(
             service.unplaced = None;
         }
     }
-    for (key, (service, task_spec)) in wanted {
+    for (key, (service, task_spec)) in desired {
         put_service(state, key, service, task_spec, force, request);
     }
-    go_round_together(state, &keys, request);
+    restart_dependents(state, &keys, request);
     for key in keys.iter().filter(|key| scope.has(key)) {
         networks::settle_service(state, key);
     }
@@ -133,15 +133,15 @@ pub(super) fn put_stack(
     if is_new_spec {
         history::note(state, &name, before, entry, false);
     }
-    files::adopt(state, &name);
+    secrets::adopt(state, &name);
     networks::sweep(state);
-    files::sweep(state);
+    secrets::sweep(state);
     Ok(changed(state))
 }
 
 /// Restarts dependents with `restart: true` when their dependency is replaced, and gates new versions on their
 /// dependencies.
-pub(crate) fn go_round_together(state: &mut State, keys: &[ServiceKey], request: Option<&RequestId>) {
+pub(crate) fn restart_dependents(state: &mut State, keys: &[ServiceKey], request: Option<&RequestId>) {
     let revision = state.revision;
     loop {
         let is_new = |state: &State, key: &ServiceKey| {
@@ -233,12 +233,12 @@ fn put_service(
 }
 
 /// Records the rollback target: the last spec whose rollout was not interrupted. An unproven spec is never a target.
-fn remember_previous(service: &mut Service, wanted: &TaskSpec) {
+fn remember_previous(service: &mut Service, desired: &TaskSpec) {
     let is_unproved = service.update.as_ref().is_some_and(Update::is_unproved);
     if !is_unproved || service.previous.is_none() {
         service.previous = Some(Arc::clone(&service.spec));
         service.previous_task_spec = Some(Arc::clone(&service.task_spec));
-    } else if service.previous_task_spec.as_deref() == Some(wanted) {
+    } else if service.previous_task_spec.as_deref() == Some(desired) {
         service.previous = None;
         service.previous_task_spec = None;
     }
@@ -288,7 +288,7 @@ fn task_spec(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec) -> Resu
         ports: service.ports.clone(),
         networks,
         volumes,
-        files: files::of_task(stack, key, service)?,
+        files: secrets::of_task(stack, key, service)?,
         round: 0,
     })
 }

@@ -11,13 +11,17 @@ use crate::state::{Service, ServiceRecord, State, UpdateState};
 /// The stamp for the current entry. Unknown while an older controller is a member, because it would not record the same
 /// one.
 pub(crate) fn present(state: &State) -> Stamp {
-    if state.controllers_know(EDITS) { Stamp { revision: state.revision, time: state.time } } else { Stamp::default() }
+    if state.controllers_support(EDITS) {
+        Stamp { revision: state.revision, time: state.time }
+    } else {
+        Stamp::default()
+    }
 }
 
 /// Stamps a service after a no-op edit, because Docker clients treat a new `Version.Index` as confirmation of their
 /// update. Returns whether it did.
 pub(super) fn touch(state: &mut State, key: &ServiceKey) -> bool {
-    let (stamp, is_known) = (present(state), state.controllers_know(SWARM_OPTIONS));
+    let (stamp, is_known) = (present(state), state.controllers_support(SWARM_OPTIONS));
     let record = state.services.get_mut(key).and_then(|service| service.record.as_mut());
     let Some(record) = record.filter(|_| is_known) else { return false };
     record.stamp = stamp;
@@ -72,8 +76,8 @@ fn next(old: &Service, new: &Service, stamp: Stamp, oldest: Timestamp) -> Option
     }
     if old.version != new.version || old.spec != new.spec || old.stopped != new.stopped {
         let created_at = old.record.as_ref().map_or(oldest, |record| record.created_at);
-        let former = (old.version == new.version).then(|| Arc::clone(&old.spec));
-        return Some(ServiceRecord { created_at, stamp, former, rollout: None });
+        let previous = (old.version == new.version).then(|| Arc::clone(&old.spec));
+        return Some(ServiceRecord { created_at, stamp, former: previous, rollout: None });
     }
     let mut record = new.record.clone()?;
     let has_ended = new.update.as_ref().is_none_or(|update| matches!(update.state, UpdateState::RolledBack { .. }));

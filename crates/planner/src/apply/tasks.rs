@@ -12,9 +12,9 @@ use super::stacks::{roll_back, services_of};
 use crate::command::{Change, NewTask};
 use crate::load::Load;
 use crate::moves::VolumeChange;
-use crate::schedule::{self, Wanted};
+use crate::schedule::{self, TaskRequest};
 use crate::state::State;
-use crate::{files, inventory, jobs, moves, networks, reconciliation, rollout, volumes};
+use crate::{inventory, jobs, moves, networks, reconciliation, rollout, secrets, volumes};
 
 /// Marks a task as lost because its node is down or left the cluster.
 pub(super) fn lose(state: &mut State, id: TaskId) {
@@ -53,11 +53,11 @@ fn end_draining(state: &mut State, id: TaskId) -> bool {
 /// periodically resend reports in case one was lost or reordered.
 #[must_use]
 pub fn is_news(state: &State, report: &Report) -> bool {
-    let is_task_news = |(id, status): (&TaskId, &TaskStatus)| {
+    let changes_task = |(id, status): (&TaskId, &TaskStatus)| {
         state.tasks.get(id).is_some_and(|task| task.node == report.node && changes_status(task, status))
     };
     // A pending node's tasks belong to the pre-restore state.
-    !state.is_pending(report.node) && (report.tasks.iter().any(is_task_news) || inventory::is_news(state, report))
+    !state.is_pending(report.node) && (report.tasks.iter().any(changes_task) || inventory::is_news(state, report))
 }
 
 fn changes_status(task: &Task, status: &TaskStatus) -> bool {
@@ -67,7 +67,7 @@ fn changes_status(task: &Task, status: &TaskStatus) -> bool {
 
 pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
     let now = state.time;
-    let with_paths = state.controllers_know(MOVES_VOLUMES);
+    let with_paths = state.controllers_support(MOVES_VOLUMES);
     let mut any = inventory::is_news(state, report);
     if any {
         for name in inventory::take_report(state, report) {
@@ -167,7 +167,7 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
             state.remove_task(task);
             loads.forget();
             if !spec.files.is_empty() {
-                files::sweep(state);
+                secrets::sweep(state);
             }
             true
         }
@@ -200,7 +200,7 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
                 state.services.remove(&service);
                 networks::settle_service(state, &service);
                 networks::sweep(state);
-                files::sweep(state);
+                secrets::sweep(state);
             }
             empty && removing
         }
@@ -214,7 +214,7 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
             if empty && removing {
                 state.stacks.remove(&stack);
                 networks::sweep(state);
-                files::sweep(state);
+                secrets::sweep(state);
             }
             empty && removing
         }
@@ -295,14 +295,14 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
     if in_slot.len() > allowed {
         return false;
     }
-    let wanted = Wanted {
+    let requested = TaskRequest {
         key: &start.service,
         service: &service.spec,
         task: &service.task_spec,
         instead_of: in_slot.first().copied().filter(|_| start.held),
     };
     let load = loads.of(state, start.node);
-    if schedule::refusal(state, node, load, wanted).is_some() {
+    if schedule::rejection(state, node, load, requested).is_some() {
         return false;
     }
     let spec = Arc::clone(&service.task_spec);

@@ -93,10 +93,10 @@ pub fn place(
         let lacks_copies = chosen.iter().filter(|node| has(node)).count() < copies;
         let extra =
             stored.keepers.iter().filter(|node| lacks_copies && stalled.contains(&(digest.clone(), **node))).count();
-        let wanted = (copies.max(1) + extra).min(chosen.len());
+        let desired = (copies.max(1) + extra).min(chosen.len());
         // Prefer hosts that have it, then those fetching it, then a hash order that spreads the load.
         chosen.sort_by_key(|node| (!has(node), !stored.keepers.contains(node), share(digest, *node)));
-        chosen.truncate(wanted);
+        chosen.truncate(desired);
         let mut keepers: BTreeSet<NodeId> = chosen.into_iter().collect();
         // A copy on a host that is down does not justify dropping another one.
         let is_up = |node: &NodeId| up.iter().any(|other| other.id == *node);

@@ -9,7 +9,7 @@ use stack_model::spec::NetworkSpec;
 use stack_model::swarm::NAMESPACE;
 use stack_model::{AssignedNetwork, StackName, Task};
 
-use super::{FIRST_VNI, Network, VNIS, meet};
+use super::{FIRST_VNI, Network, VNIS, overlaps};
 use crate::state::State;
 
 /// More networks than a cluster creates between two backups.
@@ -53,8 +53,8 @@ pub(crate) fn join(
     let gateway = network.number_of(assigned.addresses.first()?.addr())?;
     if network.hosts.get(&task.node) != Some(&gateway) {
         network.take_number(gateway)?;
-        if let Some(former) = network.hosts.insert(task.node, gateway) {
-            network.give_back(former);
+        if let Some(previous) = network.hosts.insert(task.node, gateway) {
+            network.give_back(previous);
         }
     }
     let number = network.number_of(*addresses.first()?)?;
@@ -75,7 +75,7 @@ pub(crate) fn join(
 fn recreate(state: &State, stack: &StackName, name: &str, assigned: &AssignedNetwork) -> Option<Network> {
     let subnets: Vec<IpNet> = assigned.addresses.iter().map(IpNet::trunc).collect();
     let collides = |other: &Network| {
-        other.vni == assigned.vni || other.subnets.iter().any(|one| subnets.iter().any(|subnet| meet(one, subnet)))
+        other.vni == assigned.vni || other.subnets.iter().any(|one| subnets.iter().any(|subnet| overlaps(one, subnet)))
     };
     if !(FIRST_VNI..FIRST_VNI + VNIS).contains(&assigned.vni) || state.networks.values().any(collides) {
         return None;

@@ -27,14 +27,14 @@ fn a_duplicate_proposal_is_applied_once_with_the_same_result() {
         ..Entry::new(cluster.state.revision + 1, cluster.now)
     };
     let first = entry(&cluster, 7);
-    let answer = apply(&mut cluster.state, first, create());
-    assert!(answer.as_ref().is_ok_and(|applied| applied.changed), "{answer:?}");
+    let response = apply(&mut cluster.state, first, create());
+    assert!(response.as_ref().is_ok_and(|applied| applied.changed), "{response:?}");
     // Deduplication also survives a controller restart.
     let written = serde_json::to_string(&cluster.state).expect("the state can be written");
     cluster.state = serde_json::from_str(&written).expect("the state can be read");
     let stacks = cluster.state.stacks.clone();
     let again = entry(&cluster, 7);
-    assert_eq!(apply(&mut cluster.state, again, create()), answer);
+    assert_eq!(apply(&mut cluster.state, again, create()), response);
     assert_eq!(cluster.state.stacks, stacks);
     let other = entry(&cluster, 8);
     assert!(matches!(apply(&mut cluster.state, other, create()), Err(Rejected::Conflict { .. })));
@@ -56,13 +56,13 @@ fn deployed_from(origin: Origin) -> Cluster {
 fn a_project_cannot_replace_another_with_the_same_folder_name() {
     let cluster = deployed_from(place("/home/ann/app", true));
     let other = stack("app", [("web", service("httpd:2"))]);
-    let refused = origin::judge(&cluster.state, &other, &place("/srv/other/app", true)).expect_err("another project");
+    let rejected = origin::judge(&cluster.state, &other, &place("/srv/other/app", true)).expect_err("another project");
     assert_eq!(
-        refused.to_string(),
+        rejected.to_string(),
         "stack `app` was deployed from laptop:/home/ann/app, but this deploy comes from laptop:/srv/other/app: \
          it would remove or replace its services `db`, `web`"
     );
-    assert!(refused.hint().is_some_and(|hint| hint.contains("--name") && hint.contains("--prune")));
+    assert!(rejected.hint().is_some_and(|hint| hint.contains("--name") && hint.contains("--prune")));
     // The same origin, an explicit name, and a file that removes nothing are all accepted.
     assert_eq!(origin::judge(&cluster.state, &other, &place("/home/ann/app", true)), Ok(()));
     assert_eq!(origin::judge(&cluster.state, &other, &place("/srv/other/app", false)), Ok(()));
@@ -91,7 +91,7 @@ fn deploying_the_rolled_back_spec_completes_at_once() {
     cluster.deploy(stack("app", [("web", web(2))]));
     cluster.decide();
     let successor = cluster.active("app/web").into_iter().find(|task| task.held).expect("a successor");
-    cluster.say_phase(successor.id, Phase::Rejected, "no such program");
+    cluster.report_phase(successor.id, Phase::Rejected, "no such program");
     cluster.settle_over_time();
     let update = |cluster: &Cluster| cluster.service("app/web").update.as_ref().map(|update| update.state.clone());
     assert!(matches!(update(&cluster), Some(UpdateState::RolledBack { .. })), "{:?}", update(&cluster));

@@ -32,7 +32,7 @@ fn an_edit_does_not_retry_the_failed_update_of_another_service() {
     let mut cluster = running(1, app("web:1", 1));
     cluster.deploy(app("web:2", 1));
     cluster.settle();
-    cluster.say_phase(cluster.active("app/web")[0].id, Phase::Failed, "exit code 1");
+    cluster.report_phase(cluster.active("app/web")[0].id, Phase::Failed, "exit code 1");
     cluster.settle_over_time();
     assert!(cluster.all_run_image("app/web", "web:1"));
     let before = cluster.service("app/web").clone();

@@ -60,8 +60,8 @@ fn a_new_key_is_acknowledged_by_all_peers() {
     announce(&mut cluster, 1, 2, &["key-1", "key-new"]);
     let document = network_document(&cluster.state, "app_secret").expect("the network");
     assert_eq!(document.generation, cluster.state.revision, "the others hear of it");
-    let told: Vec<&str> = document.hosts[&node(1)].keys.iter().map(|key| key.public_key.as_str()).collect();
-    assert_eq!(told, ["key-1", "key-new"]);
+    let reported: Vec<&str> = document.hosts[&node(1)].keys.iter().map(|key| key.public_key.as_str()).collect();
+    assert_eq!(reported, ["key-1", "key-new"]);
     assert_eq!(acknowledged_announcement(&cluster.state, node(1)), 0);
     assert!(!is_acknowledgement_awaited(&cluster.state, node(3), cluster.state.revision), "it sends nothing there");
     acknowledge(&mut cluster, 2);
@@ -137,8 +137,8 @@ fn encryption_changes_only_while_the_network_is_empty() {
     let mut cluster = cluster();
     let mut changed = secret_stack(2);
     changed.networks.get_mut("secret").expect("the network").encrypted = Some(false);
-    let refused = cluster.refused(changed).to_string();
-    assert!(refused.contains("app_secret"), "{refused}");
+    let rejected = cluster.refused(changed).to_string();
+    assert!(rejected.contains("app_secret"), "{rejected}");
     let spec = NetworkSpec { encrypted: Some(false), ..NetworkSpec::default() };
     cluster.must(Command::PutNetwork { name: "made".to_owned(), spec: spec.clone() });
     let spec = NetworkSpec { encrypted: Some(true), ..spec };

@@ -102,10 +102,10 @@ fn the_same_deploy_again_changes_nothing() {
 fn a_deploy_without_secret_content_is_rejected() {
     let mut cluster = Cluster::of_nodes(1);
     let (spec, _) = with_secret("one");
-    let refused =
+    let rejected =
         cluster.apply(Command::PutStack { spec: Box::new(spec), expected_revision: None, contents: Contents::new() });
     let name = "app_password".to_owned();
-    assert_eq!(refused.unwrap_err(), Rejected::NoContent { kind: FileKind::Secret, name });
+    assert_eq!(rejected.unwrap_err(), Rejected::NoContent { kind: FileKind::Secret, name });
     assert!(cluster.state.contents.is_empty());
 }
 

@@ -31,7 +31,7 @@ fn a_service_starts_only_after_its_dependency_is_ready() {
     assert_eq!(cluster.unplaced("app/web"), "waiting for `db` to be ready");
     assert!(!cluster.status("app/web").converged);
     let db = cluster.active("app/db").remove(0).id;
-    cluster.say_phase(db, Phase::Running, "");
+    cluster.report_phase(db, Phase::Running, "");
     cluster.turn();
     assert!(cluster.active("app/web").is_empty(), "it runs, and is not ready");
     cluster.settle_over_time();
@@ -46,10 +46,10 @@ fn the_started_condition_does_not_wait_for_readiness() {
     cluster.deploy(app("db:1", "web:1", Dependency::default()));
     cluster.turn();
     let db = cluster.active("app/db").remove(0).id;
-    cluster.say_phase(db, Phase::Starting, "");
+    cluster.report_phase(db, Phase::Starting, "");
     cluster.turn();
     assert!(cluster.active("app/web").is_empty());
-    cluster.say_phase(db, Phase::Running, "");
+    cluster.report_phase(db, Phase::Running, "");
     cluster.turn();
     assert_eq!(cluster.active("app/web").len(), 2);
 }
@@ -60,15 +60,15 @@ fn a_job_dependency_must_complete_successfully() {
     cluster.deploy(app("job:1", "web:1", on(DependencyCondition::Completed)));
     cluster.turn();
     let job = cluster.active("app/db").remove(0).id;
-    cluster.say_phase(job, Phase::Running, "");
+    cluster.report_phase(job, Phase::Running, "");
     cluster.turn();
     assert!(cluster.active("app/web").is_empty());
     let mut failed = cluster.clone();
-    failed.say_phase(job, Phase::Failed, "exit code 1");
+    failed.report_phase(job, Phase::Failed, "exit code 1");
     failed.turn();
     assert!(failed.active("app/web").is_empty());
     assert_eq!(failed.unplaced("app/web"), "waiting for `db` to exit with code 0, but it has failed");
-    cluster.say_phase(job, Phase::Complete, "");
+    cluster.report_phase(job, Phase::Complete, "");
     cluster.turn();
     assert_eq!(cluster.active("app/web").len(), 2);
 }
@@ -80,7 +80,7 @@ fn an_optional_dependency_is_awaited_until_it_fails() {
     cluster.turn();
     assert!(cluster.active("app/web").is_empty());
     let job = cluster.active("app/db").remove(0).id;
-    cluster.say_phase(job, Phase::Failed, "exit code 1");
+    cluster.report_phase(job, Phase::Failed, "exit code 1");
     cluster.turn();
     assert_eq!(cluster.active("app/web").len(), 2);
 }
@@ -93,7 +93,7 @@ fn a_running_service_survives_the_loss_of_its_dependency() {
     let db = cluster.active("app/db").remove(0).id;
     let web = cluster.active("app/web").remove(0).id;
     cluster.say(db, |status| status.ready = false);
-    cluster.say_phase(web, Phase::Failed, "exit code 1");
+    cluster.report_phase(web, Phase::Failed, "exit code 1");
     cluster.scale("app/web", 3);
     cluster.turn();
     // The permanently failed slot is unchanged; the new one is filled although `db` is not ready.
@@ -159,13 +159,13 @@ fn a_rollback_uses_its_own_policy() {
     // One at a time, the old one first: two rounds replace two of three.
     for _ in 0..2 {
         cluster.turn();
-        cluster.hosts_obey();
+        cluster.follow_assignments();
         cluster.turn();
-        cluster.hosts_obey();
+        cluster.follow_assignments();
     }
     let new = cluster.active("app/web").into_iter().find(|task| task.spec.container.image.reference == "web:2");
     let new = new.expect("one of the new version").id;
-    cluster.say_phase(new, Phase::Failed, "exit code 1");
+    cluster.report_phase(new, Phase::Failed, "exit code 1");
     cluster.turn();
     let update = cluster.service("app/web").update.clone().expect("a rollback");
     assert!(matches!(update.state, UpdateState::RollingBack { .. }), "{update:?}");

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use stack_model::spec::NetworkSpec;
-use stack_model::{GuestAnswer, GuestWishes, Readiness, Wish};
+use stack_model::{AttachmentRequests, AttachmentResponse, Readiness, Wish};
 use stack_planner::{Command, Rejected, Said, are_as_declared, assignment, guest_answers, network_document};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
@@ -22,15 +22,15 @@ fn with_networks() -> Cluster {
     cluster
 }
 
-fn wishes(network: &str, containers: &[&str]) -> GuestWishes {
-    let wish = |name: &str| Wish { names: vec![name.to_owned()], ..Wish::default() };
-    let containers = containers.iter().map(|name| ((*name).to_owned(), wish(name))).collect();
+fn wishes(network: &str, containers: &[&str]) -> AttachmentRequests {
+    let request = |name: &str| Wish { names: vec![name.to_owned()], ..Wish::default() };
+    let containers = containers.iter().map(|name| ((*name).to_owned(), request(name))).collect();
     BTreeMap::from([(network.to_owned(), containers)])
 }
 
-fn declare(cluster: &mut Cluster, number: u64, sequence: u64, guests: &GuestWishes) {
-    let said = Said { life: 7, sequence };
-    cluster.must(Command::DeclareGuests { node: node(number), said, guests: guests.clone() });
+fn declare(cluster: &mut Cluster, number: u64, sequence: u64, guests: &AttachmentRequests) {
+    let output = Said { life: 7, sequence };
+    cluster.must(Command::DeclareGuests { node: node(number), said: output, guests: guests.clone() });
     assert!(are_as_declared(&cluster.state, node(number), guests), "nothing is left to be done");
 }
 
@@ -38,10 +38,10 @@ fn on(cluster: &Cluster, network: &str) -> BTreeSet<String> {
     network_document(&cluster.state, network).expect("the network").guests.into_keys().collect()
 }
 
-fn refusal(cluster: &Cluster, number: u64, guests: &GuestWishes) -> String {
-    for answers in guest_answers(&cluster.state, node(number), guests).into_values() {
-        for answer in answers.into_values() {
-            if let GuestAnswer::Refused(reason) = answer {
+fn rejection(cluster: &Cluster, number: u64, guests: &AttachmentRequests) -> String {
+    for responses in guest_answers(&cluster.state, node(number), guests).into_values() {
+        for response in responses.into_values() {
+            if let AttachmentResponse::Refused(reason) = response {
                 return reason;
             }
         }
@@ -72,8 +72,8 @@ fn a_host_joins_and_leaves_a_network_with_its_standalone_container() {
     assert_eq!(on(&cluster, "shared"), BTreeSet::from(["two".to_owned()]));
     assert!(!assignment(&cluster.state, node(1)).networks.contains_key("shared"));
     // A restarted daemon starts a new sequence with its current containers.
-    let said = Said { life: 8, sequence: 1 };
-    cluster.must(Command::DeclareGuests { node: node(1), said, guests: wishes("shared", &["three"]) });
+    let output = Said { life: 8, sequence: 1 };
+    cluster.must(Command::DeclareGuests { node: node(1), said: output, guests: wishes("shared", &["three"]) });
     assert_eq!(on(&cluster, "shared").len(), 2);
     // A host that is down keeps its addresses, since its containers may be running. A removed one does not.
     cluster.set_readiness(1, Readiness::Down);
@@ -91,44 +91,44 @@ fn invalid_attachments_are_rejected_with_a_reason_and_the_rest_succeed() {
     declare(&mut cluster, 1, 1, &all);
     assert_eq!(on(&cluster, "shared").len(), 1);
     assert!(on(&cluster, "closed").is_empty());
-    assert!(refusal(&cluster, 1, &wishes("closed", &["one"])).contains("network closed not manually attachable"));
-    assert_eq!(refusal(&cluster, 1, &wishes("absent", &["one"])), "network absent not found");
-    assert_eq!(refusal(&cluster, 1, &wishes("shared", &["one"])), "");
+    assert!(rejection(&cluster, 1, &wishes("closed", &["one"])).contains("network closed not manually attachable"));
+    assert_eq!(rejection(&cluster, 1, &wishes("absent", &["one"])), "network absent not found");
+    assert_eq!(rejection(&cluster, 1, &wishes("shared", &["one"])), "");
 
     let fixed = |address: [u8; 4]| {
-        let wish = Wish { names: Vec::new(), address: Some(address.into()), address6: None };
-        BTreeMap::from([("shared".to_owned(), BTreeMap::from([("fixed".to_owned(), wish)]))])
+        let request = Wish { names: Vec::new(), address: Some(address.into()), address6: None };
+        BTreeMap::from([("shared".to_owned(), BTreeMap::from([("fixed".to_owned(), request)]))])
     };
     declare(&mut cluster, 2, 1, &fixed([10, 1, 0, 9]));
     let document = network_document(&cluster.state, "shared").expect("the network");
     assert_eq!(document.guests["fixed"].addresses, ["10.1.0.9".parse::<std::net::IpAddr>().expect("an address")]);
-    assert!(refusal(&cluster, 3, &fixed([10, 1, 0, 9])).contains("on another host"));
+    assert!(rejection(&cluster, 3, &fixed([10, 1, 0, 9])).contains("on another host"));
     let other = |address| {
-        let mut wishes = fixed(address);
-        let wish = wishes.get_mut("shared").and_then(|wanted| wanted.remove("fixed")).expect("the wish");
-        BTreeMap::from([("shared".to_owned(), BTreeMap::from([("other".to_owned(), wish)]))])
+        let mut requests = fixed(address);
+        let request = requests.get_mut("shared").and_then(|expected| expected.remove("fixed")).expect("the wish");
+        BTreeMap::from([("shared".to_owned(), BTreeMap::from([("other".to_owned(), request)]))])
     };
-    assert!(refusal(&cluster, 3, &other([10, 1, 0, 9])).contains("Address already in use"));
-    assert!(refusal(&cluster, 3, &other([10, 9, 0, 9])).contains("no configured subnet contains"));
+    assert!(rejection(&cluster, 3, &other([10, 1, 0, 9])).contains("Address already in use"));
+    assert!(rejection(&cluster, 3, &other([10, 9, 0, 9])).contains("no configured subnet contains"));
 
     // Fill the network until no address is left for another container or its host.
     let names: Vec<String> = (0..20).map(|number| format!("c{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     declare(&mut cluster, 3, 1, &wishes("shared", &names));
     assert_eq!(cluster.state.networks["shared"].free(), 0);
-    assert!(refusal(&cluster, 3, &wishes("shared", &names)).contains("no free address"));
+    assert!(rejection(&cluster, 3, &wishes("shared", &names)).contains("no free address"));
 }
 
 #[test]
 fn a_network_is_kept_while_standalone_containers_are_attached() {
     let mut cluster = with_networks();
     declare(&mut cluster, 1, 1, &wishes("shared", &["one"]));
-    let refused = cluster.apply(Command::RemoveNetwork { name: "shared".to_owned() });
-    assert!(matches!(refused, Err(Rejected::NetworkHasGuests { guests: 1, .. })), "{refused:?}");
+    let rejected = cluster.apply(Command::RemoveNetwork { name: "shared".to_owned() });
+    assert!(matches!(rejected, Err(Rejected::NetworkHasGuests { guests: 1, .. })), "{rejected:?}");
     let spec = NetworkSpec { attachable: true, ipv6: true, ..NetworkSpec::default() };
-    let refused = cluster.apply(Command::PutNetwork { name: "shared".to_owned(), spec });
-    assert!(matches!(refused, Err(Rejected::NetworkHasGuests { .. })), "{refused:?}");
-    declare(&mut cluster, 1, 2, &GuestWishes::new());
+    let rejected = cluster.apply(Command::PutNetwork { name: "shared".to_owned(), spec });
+    assert!(matches!(rejected, Err(Rejected::NetworkHasGuests { .. })), "{rejected:?}");
+    declare(&mut cluster, 1, 2, &AttachmentRequests::new());
     cluster.must(Command::RemoveNetwork { name: "shared".to_owned() });
 
     // A stack's network outlives the stack while containers are attached.
@@ -140,7 +140,7 @@ fn a_network_is_kept_while_standalone_containers_are_attached() {
     cluster.must(Command::RemoveStack { stack: "app".parse().expect("a name") });
     cluster.settle_over_time();
     assert_eq!(on(&cluster, "app_default").len(), 1);
-    declare(&mut cluster, 2, 2, &GuestWishes::new());
+    declare(&mut cluster, 2, 2, &AttachmentRequests::new());
     assert!(!cluster.state.networks.contains_key("app_default"));
 }
 
@@ -157,8 +157,8 @@ proptest! {
             let names: Vec<String> = containers.iter().map(|container| format!("n{number}-{container}")).collect();
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             let guests = wishes("shared", &names);
-            let said = Said { life: 1, sequence };
-            cluster.must(Command::DeclareGuests { node: node(number), said, guests });
+            let output = Said { life: 1, sequence };
+            cluster.must(Command::DeclareGuests { node: node(number), said: output, guests });
             if last.get(&number).is_none_or(|(before, _)| *before < sequence) {
                 last.insert(number, (sequence, containers));
             }

@@ -94,12 +94,12 @@ fn one_service_rolls_back_with_the_resources_it_needs() {
     cluster.deploy(old);
     cluster.deploy(stack("app", [("web", service("web:2")), ("db", service("db:1"))]));
     cluster.deploy(stack("app", [("web", service("web:2")), ("db", service("db:2"))]));
-    let (_, spec) = app(&cluster).with_former_service(&"web".parse().expect("a name")).expect("a former one");
+    let (_, spec) = app(&cluster).with_previous_service(&"web".parse().expect("a name")).expect("a former one");
     assert!(spec.volumes.contains_key("data"));
     return_to(&mut cluster, spec);
     cluster.settle_over_time();
     assert!(cluster.all_run_image("app/web", "web:1") && cluster.all_run_image("app/db", "db:2"));
-    assert!(app(&cluster).with_former_service(&"none".parse().expect("a name")).is_none());
+    assert!(app(&cluster).with_previous_service(&"none".parse().expect("a name")).is_none());
 }
 
 #[test]
@@ -109,7 +109,8 @@ fn a_secret_is_kept_while_a_version_references_it() {
     cluster.must(with_secret("b", b"second"));
     cluster.settle_over_time();
     assert_eq!(cluster.state.contents.len(), 2);
-    let (_, spec) = app(&cluster).with_former_service(&"web".parse().expect("a name")).expect("another secret counts");
+    let (_, spec) =
+        app(&cluster).with_previous_service(&"web".parse().expect("a name")).expect("another secret counts");
     return_to(&mut cluster, spec);
     for number in 0..12 {
         cluster.deploy(stack("app", [("web", service(&format!("web:{number}")))]));

@@ -14,7 +14,7 @@ fn job(image: &str, completions: u32, at_once: u32) -> StackSpec {
 fn succeed(cluster: &mut Cluster) -> usize {
     let tasks = cluster.active("app/job");
     for task in &tasks {
-        cluster.say_phase(task.id, Phase::Complete, "");
+        cluster.report_phase(task.id, Phase::Complete, "");
     }
     tasks.len()
 }
@@ -107,7 +107,7 @@ fn an_unfinished_run_is_repeated_elsewhere_and_a_finished_one_is_not() {
     cluster.settle();
     assert_eq!(cluster.spread("app/job"), [1, 1]);
     let (done, lost) = (cluster.active("app/job").remove(0), cluster.active("app/job").remove(1));
-    cluster.say_phase(done.id, Phase::Complete, "");
+    cluster.report_phase(done.id, Phase::Complete, "");
     cluster.set_readiness(2, Readiness::Down);
     cluster.settle();
     let again = cluster.active("app/job");
@@ -134,7 +134,7 @@ fn an_exhausted_restart_policy_fails_only_its_slot() {
     cluster.deploy(job("job:1", 3, 1));
     cluster.settle();
     let first = cluster.active("app/job").remove(0);
-    cluster.say_phase(first.id, Phase::Failed, "exit code 1");
+    cluster.report_phase(first.id, Phase::Failed, "exit code 1");
     cluster.settle();
     assert_eq!(succeed(&mut cluster), 1);
     cluster.settle();
@@ -190,7 +190,7 @@ fn tasks_of_the_previous_version_count_until_they_stop() {
     cluster.deploy(stack("app", [("job", service("web:1").replicas(4))]));
     cluster.settle();
     let first = cluster.active("app/job").remove(0);
-    cluster.say_phase(first.id, Phase::Complete, "");
+    cluster.report_phase(first.id, Phase::Complete, "");
     cluster.deploy(job("job:1", 1, 2));
     cluster.decide();
     assert!(cluster.active("app/job").is_empty(), "three others are still ending");

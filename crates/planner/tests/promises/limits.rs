@@ -24,12 +24,12 @@ fn scaled(replicas: u32) -> Command {
 #[test]
 fn too_many_replicas_are_rejected_with_the_limit() {
     let cluster = running(1);
-    let refused = check(&cluster.state, &scaled(u32::MAX)).expect_err("too many");
-    assert_eq!(refused.to_string(), "service `app/web`: 4294967295 replicas exceed the limit of 10000 per service");
+    let rejected = check(&cluster.state, &scaled(u32::MAX)).expect_err("too many");
+    assert_eq!(rejected.to_string(), "service `app/web`: 4294967295 replicas exceed the limit of 10000 per service");
     let spec = Box::new(stack("app", [("web", service("web").replicas(10_001))]));
     let deploy = Command::PutStack { spec, expected_revision: None, contents: Default::default() };
     assert!(matches!(check(&cluster.state, &deploy), Err(Rejected::TooManyReplicas { replicas: 10_001, .. })));
-    assert_eq!(check(&cluster.state, &scaled(ServiceMode::MOST_REPLICAS)), Ok(()));
+    assert_eq!(check(&cluster.state, &scaled(ServiceMode::MAX_REPLICAS)), Ok(()));
 }
 
 #[test]
@@ -41,8 +41,8 @@ fn many_replicas_of_a_long_spec_are_refused() {
         expected_revision: None,
         contents: Default::default(),
     };
-    let refused = check(&cluster.state, &deploy(long.clone())).expect_err("too much").to_string();
-    assert!(refused.contains("300 MiB") && refused.contains("256 MiB"), "{refused}");
+    let rejected = check(&cluster.state, &deploy(long.clone())).expect_err("too much").to_string();
+    assert!(rejected.contains("300 MiB") && rejected.contains("256 MiB"), "{rejected}");
     assert_eq!(check(&cluster.state, &deploy(long.replicas(10))), Ok(()));
 }
 
@@ -55,7 +55,7 @@ fn a_state_with_a_huge_replica_count_can_be_planned_and_repaired() {
     assert!(plan.is_empty());
     let tasks = cluster.state.tasks.len();
     assert!((1..=20_000).contains(&tasks), "{tasks}");
-    assert_eq!(cluster.status("app/web").desired, ServiceMode::MOST_REPLICAS);
+    assert_eq!(cluster.status("app/web").desired, ServiceMode::MAX_REPLICAS);
     cluster.scale("app/web", 2);
     cluster.settle_over_time();
     assert_eq!((cluster.ready("app/web"), cluster.state.tasks.len()), (2, 2));
@@ -114,11 +114,11 @@ proptest! {
         let deploy = Command::PutStack { spec, expected_revision: None, contents: Default::default() };
         // Whether or not the check rejects it, applying it from the log must not crash.
         if check(&cluster.state, &deploy).is_err() {
-            prop_assert!(replicas > ServiceMode::MOST_REPLICAS);
+            prop_assert!(replicas > ServiceMode::MAX_REPLICAS);
         }
         cluster.must(deploy);
         let plan = cluster.turn();
-        prop_assert!(plan.changes.len() <= 2 * ServiceMode::MOST_REPLICAS as usize);
+        prop_assert!(plan.changes.len() <= 2 * ServiceMode::MAX_REPLICAS as usize);
         cluster.turn();
     }
 }

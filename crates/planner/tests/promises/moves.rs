@@ -139,12 +139,12 @@ fn a_lost_source_is_waited_for_and_a_move_can_be_cancelled() {
 #[test]
 fn a_move_that_cannot_succeed_stops_no_task() {
     let (mut cluster, from, to) = deployed();
-    let refused = |cluster: &mut Cluster, to: u64| {
+    let rejected = |cluster: &mut Cluster, to: u64| {
         cluster.apply(change(VolumeChange::Move { to: node(to) })).expect_err("it is refused").to_string()
     };
-    assert!(refused(&mut cluster, from).contains("already"));
+    assert!(rejected(&mut cluster, from).contains("already"));
     cluster.set_readiness(to, Readiness::Down);
-    assert!(refused(&mut cluster, to).contains("is down"));
+    assert!(rejected(&mut cluster, to).contains("is down"));
     cluster.set_readiness(to, Readiness::Ready);
     let drain = |availability| Command::UpdateNode {
         id: node(to),
@@ -153,12 +153,12 @@ fn a_move_that_cannot_succeed_stops_no_task() {
         expected_revision: None,
     };
     cluster.must(drain(Availability::Drain));
-    assert!(refused(&mut cluster, to).contains("is drained"));
+    assert!(rejected(&mut cluster, to).contains("is drained"));
     cluster.must(drain(Availability::Active));
     cluster.label(from, "disk", "fast");
     cluster.deploy(with_volume(service("db").only_where("node.labels.disk", "fast")));
     cluster.settle_over_time();
-    assert!(refused(&mut cluster, to).contains("placement constraints of `shop/db`"));
+    assert!(rejected(&mut cluster, to).contains("placement constraints of `shop/db`"));
     assert_eq!((number_of(&cluster), cluster.ready("shop/db")), (from, 1));
 }
 
@@ -170,8 +170,8 @@ fn a_target_needs_room_for_the_task() {
     cluster.settle_over_time();
     cluster.join(2, 1_000, 1 << 30);
     cluster.join(3, 1_000, 2 << 30);
-    let refused = check_target(&cluster.state, VOLUME, node(2)).expect_err("it is full").to_string();
-    assert!(refused.contains("`shop/db` could not start") && refused.contains("memory"), "{refused}");
+    let rejected = check_target(&cluster.state, VOLUME, node(2)).expect_err("it is full").to_string();
+    assert!(rejected.contains("`shop/db` could not start") && rejected.contains("memory"), "{rejected}");
     assert_eq!(check_target(&cluster.state, VOLUME, node(3)), Ok(()));
 }
 
@@ -294,7 +294,7 @@ fn a_volume_has_one_writer_during_an_update() {
     cluster.deploy(with_volume(service("db:2").start_first()));
     for _ in 0..20 {
         cluster.turn();
-        cluster.hosts_obey();
+        cluster.follow_assignments();
         let running = cluster.active("shop/db").into_iter().filter(|task| !task.held).count();
         assert!(running <= 1, "two tasks write to the volume");
     }

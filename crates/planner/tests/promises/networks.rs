@@ -150,17 +150,17 @@ fn a_ready_task_stops_only_after_every_host_acknowledges_the_drain() {
     let draining: Vec<Task> = cluster.state.draining().cloned().collect();
     let [task] = draining.as_slice() else { panic!("one task drains: {draining:?}") };
     assert_eq!(document(&cluster, "app_default").endpoints[&task.id].state, EndpointState::Draining);
-    let told = |cluster: &Cluster| assignment(&cluster.state, task.node).tasks[&task.id].desired;
-    assert_eq!(told(&cluster), DesiredState::Running);
+    let reported = |cluster: &Cluster| assignment(&cluster.state, task.node).tasks[&task.id].desired;
+    assert_eq!(reported(&cluster), DesiredState::Running);
     let revision = cluster.state.revision;
     for number in [1, 2] {
         cluster.must(Command::AcknowledgeNetworks { node: node(number), revision });
         assert!(cluster.decide().is_empty());
-        assert_eq!(told(&cluster), DesiredState::Running);
+        assert_eq!(reported(&cluster), DesiredState::Running);
     }
     cluster.must(Command::AcknowledgeNetworks { node: node(3), revision });
     cluster.decide();
-    assert_eq!(told(&cluster), DesiredState::Stopped);
+    assert_eq!(reported(&cluster), DesiredState::Stopped);
 }
 
 #[test]
@@ -168,8 +168,8 @@ fn draining_times_out_on_a_silent_host_and_skips_a_down_host() {
     let mut cluster = running(3, stack("app", [("web", service("web").replicas(3))]));
     cluster.must(Command::Scale { replicas: [(key("app/web"), 2)].into() });
     let rest = cluster.decide();
-    assert_eq!(rest.wake_at.map(|at| at.since(cluster.now)), Some(Draining::LONGEST));
-    cluster.pass(Draining::LONGEST.0);
+    assert_eq!(rest.wake_at.map(|at| at.since(cluster.now)), Some(Draining::MAX_WAIT));
+    cluster.pass(Draining::MAX_WAIT.0);
     assert!(matches!(cluster.plan().changes.as_slice(), [Change::ReleaseTask { .. }]));
 
     let mut cluster = running(3, stack("app", [("web", service("web").replicas(2))]));
@@ -310,8 +310,10 @@ fn a_static_address_passes_from_one_task_to_its_successor() {
         (at("192.168.41.5", "v2", 1), "it is outside the subnets of network `net`: 192.168.40.0/24"),
         (at("192.168.40.5", "v2", 2), "a static address requires a service with one replica"),
     ] {
-        let Rejected::AddressRefused { reason: said, .. } = cluster.refused(spec) else { panic!("refused otherwise") };
-        assert_eq!(said, reason);
+        let Rejected::AddressRefused { reason: output, .. } = cluster.refused(spec) else {
+            panic!("refused otherwise")
+        };
+        assert_eq!(output, reason);
     }
 }
 

@@ -11,7 +11,7 @@ use stack_testkit::simulation::check_transition;
 use stack_testkit::specs::{key, service, stack, stack_name};
 
 #[derive(Debug, Clone)]
-enum Happening {
+enum Operation {
     Deploy {
         stack: u8,
         version: u8,
@@ -42,25 +42,25 @@ enum Happening {
     Time(i64),
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn operation() -> impl Strategy<Value = Operation> {
     let some_node = 1..5_u64;
     prop_oneof![
         3 => (0..2_u8, 0..4_u8, 0..5_u32, 0..8_u8)
-            .prop_map(|(stack, version, replicas, kind)| Happening::Deploy { stack, version, replicas, kind }),
-        1 => (0..3_u8).prop_map(Happening::Remove),
-        1 => (0..3_u8, 0..6_u32).prop_map(|(stack, replicas)| Happening::Scale(stack, replicas)),
-        1 => (0..3_u8, any::<bool>()).prop_map(|(stack, stopped)| Happening::Stop(stack, stopped)),
-        1 => (some_node.clone(), any::<bool>()).prop_map(|(node, drain)| Happening::Availability(node, drain)),
-        2 => (some_node.clone(), any::<bool>()).prop_map(|(node, down)| Happening::Readiness(node, down)),
-        1 => (some_node.clone(), any::<bool>()).prop_map(|(node, zone)| Happening::Label(node, zone)),
-        1 => some_node.clone().prop_map(Happening::Join),
-        1 => (some_node.clone(), any::<bool>()).prop_map(|(node, force)| Happening::Leave(node, force)),
-        2 => Just(Happening::Plan),
-        3 => any::<prop::sample::Index>().prop_map(Happening::Commit),
-        5 => Just(Happening::Turn),
+            .prop_map(|(stack, version, replicas, kind)| Operation::Deploy { stack, version, replicas, kind }),
+        1 => (0..3_u8).prop_map(Operation::Remove),
+        1 => (0..3_u8, 0..6_u32).prop_map(|(stack, replicas)| Operation::Scale(stack, replicas)),
+        1 => (0..3_u8, any::<bool>()).prop_map(|(stack, stopped)| Operation::Stop(stack, stopped)),
+        1 => (some_node.clone(), any::<bool>()).prop_map(|(node, drain)| Operation::Availability(node, drain)),
+        2 => (some_node.clone(), any::<bool>()).prop_map(|(node, down)| Operation::Readiness(node, down)),
+        1 => (some_node.clone(), any::<bool>()).prop_map(|(node, zone)| Operation::Label(node, zone)),
+        1 => some_node.clone().prop_map(Operation::Join),
+        1 => (some_node.clone(), any::<bool>()).prop_map(|(node, force)| Operation::Leave(node, force)),
+        2 => Just(Operation::Plan),
+        3 => any::<prop::sample::Index>().prop_map(Operation::Commit),
+        5 => Just(Operation::Turn),
         6 => (any::<prop::sample::Index>(), some_node, 0..9_u8, any::<bool>())
-            .prop_map(|(task, node, phase, ready)| Happening::Say { task, node, phase, ready }),
-        2 => (-5_000..70_000_i64).prop_map(Happening::Time),
+            .prop_map(|(task, node, phase, ready)| Operation::Say { task, node, phase, ready }),
+        2 => (-5_000..70_000_i64).prop_map(Operation::Time),
     ]
 }
 
@@ -102,7 +102,7 @@ const PHASES: [Phase; 9] = [
 struct Run {
     state: State,
     clock: i64,
-    drawn: u128,
+    generated: u128,
     kept: Vec<Plan>,
     log: Vec<(Entry, Command)>,
 }
@@ -110,14 +110,14 @@ struct Run {
 impl Run {
     fn new() -> Self {
         let cluster = Cluster::of_nodes(3);
-        Self { state: cluster.state, clock: 1_000_000, drawn: 0, kept: Vec::new(), log: Vec::new() }
+        Self { state: cluster.state, clock: 1_000_000, generated: 0, kept: Vec::new(), log: Vec::new() }
     }
 
     fn plan(&mut self) -> Plan {
-        let drawn = &mut self.drawn;
+        let generated = &mut self.generated;
         let mut draw = || {
-            *drawn += 1;
-            *drawn
+            *generated += 1;
+            *generated
         };
         plan(&self.state, Timestamp(self.clock.unsigned_abs()), &mut Ids(&mut draw))
     }
@@ -132,23 +132,23 @@ impl Run {
         Ok(outcome.map_or(0, |applied| applied.skipped))
     }
 
-    fn happen(&mut self, happening: Happening) -> Result<(), TestCaseError> {
-        match happening {
-            Happening::Deploy { stack, version, replicas, kind } => {
+    fn happen(&mut self, operation: Operation) -> Result<(), TestCaseError> {
+        match operation {
+            Operation::Deploy { stack, version, replicas, kind } => {
                 self.commit(deploy(stack, version, replicas, kind))?;
             }
-            Happening::Remove(stack) => {
+            Operation::Remove(stack) => {
                 self.commit(Command::RemoveStack { stack: stack_name(name(stack)) })?;
             }
-            Happening::Scale(stack, replicas) => {
+            Operation::Scale(stack, replicas) => {
                 let service = key(&format!("{}/web", name(stack)));
                 self.commit(Command::Scale { replicas: BTreeMap::from([(service, replicas)]) })?;
             }
-            Happening::Stop(stack, stopped) => {
+            Operation::Stop(stack, stopped) => {
                 let services = [key(&format!("{}/web", name(stack)))].into();
                 self.commit(Command::SetStopped { services, stopped })?;
             }
-            Happening::Availability(number, drain) => {
+            Operation::Availability(number, drain) => {
                 let availability = Some(if drain { Availability::Drain } else { Availability::Active });
                 self.commit(Command::UpdateNode {
                     id: node(number),
@@ -157,11 +157,11 @@ impl Run {
                     expected_revision: None,
                 })?;
             }
-            Happening::Readiness(number, down) => {
+            Operation::Readiness(number, down) => {
                 let readiness = if down { Readiness::Down } else { Readiness::Ready };
                 self.commit(Command::SetReadiness { nodes: BTreeMap::from([(node(number), readiness)]) })?;
             }
-            Happening::Label(number, zone) => {
+            Operation::Label(number, zone) => {
                 let labels = BTreeMap::from([("zone".to_owned(), Some(zone.to_string()))]);
                 self.commit(Command::UpdateNode {
                     id: node(number),
@@ -170,33 +170,33 @@ impl Run {
                     expected_revision: None,
                 })?;
             }
-            Happening::Join(number) => {
+            Operation::Join(number) => {
                 let description = NodeDescription { memory_bytes: 4 * GIB, ..NodeDescription::default() };
                 let address = std::net::SocketAddr::from(([10, 0, 0, 9], 2377));
                 let (id, role) = (node(number), NodeRole::Worker);
                 self.commit(Command::AddNode { id, role, address, description, raft_id: None })?;
             }
-            Happening::Leave(number, force) => {
+            Operation::Leave(number, force) => {
                 self.commit(Command::RemoveNode { id: node(number), force })?;
             }
-            Happening::Plan => {
+            Operation::Plan => {
                 let plan = self.plan();
                 self.kept.push(plan);
             }
-            Happening::Commit(which) => {
+            Operation::Commit(which) => {
                 if !self.kept.is_empty() {
                     let plan = which.get(&self.kept).clone();
                     self.commit(Command::Commit { plan })?;
                 }
             }
-            Happening::Turn => {
+            Operation::Turn => {
                 let plan = self.plan();
                 if !plan.is_empty() {
                     let skipped = self.commit(Command::Commit { plan: plan.clone() })?;
                     prop_assert_eq!(skipped, 0, "a fresh plan fits: {:?}", plan.changes);
                 }
             }
-            Happening::Say { task, node: by, phase, ready } => {
+            Operation::Say { task, node: by, phase, ready } => {
                 let tasks: Vec<_> = self.state.tasks.values().map(|task| (task.id, task.node)).collect();
                 if !tasks.is_empty() {
                     let (id, home) = *task.get(&tasks);
@@ -213,7 +213,7 @@ impl Run {
                     prop_assert_eq!(news, before != self.state.tasks, "news is what changes something");
                 }
             }
-            Happening::Time(milliseconds) => self.clock = (self.clock + milliseconds).max(0),
+            Operation::Time(milliseconds) => self.clock = (self.clock + milliseconds).max(0),
         }
         Ok(())
     }
@@ -223,11 +223,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
     #[test]
-    fn invariants_hold_for_any_command_sequence(happenings in proptest::collection::vec(happening(), 0..120)) {
+    fn invariants_hold_for_any_command_sequence(happenings in proptest::collection::vec(operation(), 0..120)) {
         let mut run = Run::new();
         let mut replica = run.state.clone();
-        for happening in happenings {
-            run.happen(happening)?;
+        for operation in happenings {
+            run.happen(operation)?;
         }
         // The same entries give the same state, even on a controller that starts from an intermediate snapshot.
         let middle = run.log.len() / 2;

@@ -35,16 +35,19 @@ fn a_mounted_image_is_pinned_and_pulled_like_the_service_image() {
         })
     };
     let mut cluster = Cluster::of_nodes(1);
-    let refused = cluster.refused(app(mounting(None)));
-    assert!(matches!(&refused, Rejected::NoDigest { image, .. } if image == "registry.example/tools:1"), "{refused:?}");
+    let rejected = cluster.refused(app(mounting(None)));
+    assert!(
+        matches!(&rejected, Rejected::NoDigest { image, .. } if image == "registry.example/tools:1"),
+        "{rejected:?}"
+    );
     let credential = RegistryCredential { username: "teller".to_owned(), password: "open sesame".to_owned() };
     let registry = "registry.example".to_owned();
     cluster.must(Command::SetRegistryCredential { registry, credential: Some(credential) });
     cluster.deploy(app(mounting(Some(digest("tools")))));
     cluster.settle();
     let node = cluster.state.nodes.keys().next().copied().expect("a node");
-    let told = stack_planner::assignment(&cluster.state, node);
-    assert_eq!(told.registry_credentials.keys().collect::<Vec<_>>(), ["registry.example"]);
+    let reported = stack_planner::assignment(&cluster.state, node);
+    assert_eq!(reported.registry_credentials.keys().collect::<Vec<_>>(), ["registry.example"]);
 }
 
 // Placement
@@ -170,26 +173,26 @@ fn no_node_gets_more_tasks_than_the_limit() {
 fn two_stacks_cannot_publish_one_port() {
     let mut cluster = running(1, version(1).publish(80, Some(8080)));
     let before = cluster.state.clone();
-    let refused = cluster.refused(stack("other", [("web", service("web").publish(80, Some(8080)))]));
-    assert_eq!(refused.to_string(), "service `other/web`: port 8080/tcp is already published by `app/web`");
+    let rejected = cluster.refused(stack("other", [("web", service("web").publish(80, Some(8080)))]));
+    assert_eq!(rejected.to_string(), "service `other/web`: port 8080/tcp is already published by `app/web`");
     assert_eq!((&before.services, &before.stacks), (&cluster.state.services, &cluster.state.stacks));
 }
 
-fn drawn(cluster: &Cluster, service: &str) -> Vec<u16> {
+fn generated(cluster: &Cluster, service: &str) -> Vec<u16> {
     cluster.service(service).spec.ports.iter().filter_map(|port| port.published).collect()
 }
 
 #[test]
 fn an_allocated_port_is_stable_across_deploys() {
     let mut cluster = running(1, version(1).publish(80, None).publish(443, None));
-    assert_eq!(drawn(&cluster, "app/web"), [30000, 30001]);
+    assert_eq!(generated(&cluster, "app/web"), [30000, 30001]);
     let web = version(2).publish(443, None).publish(80, None);
     // Sorts before `web`, and has an explicit port that must not displace the one allocated to `web`.
     let first = service("first").publish(80, None).publish(81, Some(30002));
     cluster.deploy(stack("app", [("a", first), ("web", web), ("z", service("z").publish(80, None))]));
-    assert_eq!(drawn(&cluster, "app/web"), [30001, 30000]);
-    assert_eq!(drawn(&cluster, "app/a"), [30003, 30002]);
-    assert_eq!(drawn(&cluster, "app/z"), [30004]);
+    assert_eq!(generated(&cluster, "app/web"), [30001, 30000]);
+    assert_eq!(generated(&cluster, "app/a"), [30003, 30002]);
+    assert_eq!(generated(&cluster, "app/z"), [30004]);
 }
 
 #[test]
@@ -197,11 +200,11 @@ fn one_port_of_a_range_is_allocated_and_kept() {
     let within = |name: &str| service(name).publish_within(80, 8000, 8001);
     let mut cluster = Cluster::of_nodes(1);
     cluster.deploy(stack("app", [("a", within("a")), ("b", service("b").publish(80, Some(8000)))]));
-    assert_eq!(drawn(&cluster, "app/a"), [8001]);
+    assert_eq!(generated(&cluster, "app/a"), [8001]);
     cluster.deploy(stack("app", [("a", within("a").replicas(2)), ("b", service("b").publish(80, Some(8000)))]));
-    assert_eq!(drawn(&cluster, "app/a"), [8001], "it is kept");
-    let refusal = cluster.refused(stack("third", [("a", within("a"))])).to_string();
-    assert_eq!(refusal, "service `third/a`: no free port from 8000 to 8001 for 80");
+    assert_eq!(generated(&cluster, "app/a"), [8001], "it is kept");
+    let rejection = cluster.refused(stack("third", [("a", within("a"))])).to_string();
+    assert_eq!(rejection, "service `third/a`: no free port from 8000 to 8001 for 80");
 }
 
 #[test]
@@ -209,7 +212,7 @@ fn an_explicit_port_is_not_allocated_to_another_service() {
     let mut cluster = Cluster::of_nodes(1);
     let drawn_first = service("a").publish(80, None);
     cluster.deploy(stack("app", [("a", drawn_first), ("b", service("b").publish(80, Some(30000)))]));
-    assert_eq!(drawn(&cluster, "app/a"), [30001]);
+    assert_eq!(generated(&cluster, "app/a"), [30001]);
 }
 
 // Deploys
@@ -232,8 +235,8 @@ fn an_unchanged_deploy_changes_nothing() {
 fn a_deploy_that_expects_another_revision_is_refused() {
     let mut cluster = running(1, version(1));
     let spec = Box::new(app(version(2)));
-    let refused = cluster.apply(Command::PutStack { spec, expected_revision: Some(0), contents: Default::default() });
-    assert!(matches!(refused, Err(Rejected::Conflict { expected: 0, present: 4, .. })), "{refused:?}");
+    let rejected = cluster.apply(Command::PutStack { spec, expected_revision: Some(0), contents: Default::default() });
+    assert!(matches!(rejected, Err(Rejected::Conflict { expected: 0, present: 4, .. })), "{rejected:?}");
 }
 
 #[test]
@@ -352,7 +355,7 @@ fn the_history_of_a_slot_is_limited() {
 fn a_task_that_ended_by_its_policy_is_not_started_again() {
     let mut cluster = running(1, version(1));
     let task = cluster.active("app/web")[0].id;
-    cluster.say_phase(task, Phase::Failed, "ended with exit code 1 after 3 restarts");
+    cluster.report_phase(task, Phase::Failed, "ended with exit code 1 after 3 restarts");
     let plan = cluster.decide();
     assert_eq!((cluster.active("app/web").len(), plan.wake_at), (0, None));
     assert_eq!(cluster.status("app/web").failed, 1);
@@ -371,7 +374,7 @@ fn a_rejected_task_is_tried_elsewhere_and_then_retried_with_backoff() {
         cluster.decide();
         let task = cluster.active("app/web")[0].clone();
         nodes.push(task.node);
-        cluster.say_phase(task.id, Phase::Rejected, "image is for another processor");
+        cluster.report_phase(task.id, Phase::Rejected, "image is for another processor");
         let rest = cluster.decide();
         let wake_at = rest.wake_at.expect("it asks to be woken");
         pauses.push(wake_at.since(cluster.now).0 / 1000);
@@ -384,15 +387,15 @@ fn a_rejected_task_is_tried_elsewhere_and_then_retried_with_backoff() {
 // Rolling updates
 
 /// Runs a successful update, and returns the minimum number of ready slots and the most tasks started in one round.
-fn least_ready(cluster: &mut Cluster, service: &str) -> (u32, usize) {
-    let (mut least, mut most) = (u32::MAX, 0);
+fn min_ready(cluster: &mut Cluster, service: &str) -> (u32, usize) {
+    let (mut min, mut max) = (u32::MAX, 0);
     for _ in 0..200 {
         let plan = cluster.turn();
         let slots = plan.changes.iter().filter(|change| matches!(change, Change::StartTask { .. })).count();
-        most = most.max(slots);
-        least = least.min(cluster.ready(service));
-        let quiet = !cluster.hosts_obey();
-        least = least.min(cluster.ready(service));
+        max = max.max(slots);
+        min = min.min(cluster.ready(service));
+        let quiet = !cluster.follow_assignments();
+        min = min.min(cluster.ready(service));
         if plan.is_empty() && quiet {
             match plan.wake_at {
                 Some(at) => cluster.now = at,
@@ -400,15 +403,15 @@ fn least_ready(cluster: &mut Cluster, service: &str) -> (u32, usize) {
             }
         }
     }
-    (least, most)
+    (min, max)
 }
 
 #[test]
 fn stop_first_respects_the_parallelism() {
-    for (parallelism, least) in [(1, 5), (2, 4), (0, 0)] {
+    for (parallelism, min) in [(1, 5), (2, 4), (0, 0)] {
         let mut cluster = running(3, version(1).replicas(6).parallelism(parallelism));
         cluster.deploy(app(version(2).replicas(6).parallelism(parallelism)));
-        assert_eq!(least_ready(&mut cluster, "app/web").0, least, "parallelism {parallelism}");
+        assert_eq!(min_ready(&mut cluster, "app/web").0, min, "parallelism {parallelism}");
         assert!(cluster.all_run("app/web", "v2"));
         assert_eq!(cluster.service("app/web").update, None);
         assert!(cluster.status("app/web").converged);
@@ -419,8 +422,8 @@ fn stop_first_respects_the_parallelism() {
 fn start_first_never_reduces_the_ready_count() {
     let mut cluster = running(3, version(1).replicas(4).parallelism(2).start_first());
     cluster.deploy(app(version(2).replicas(4).parallelism(2).start_first()));
-    let (least, most) = least_ready(&mut cluster, "app/web");
-    assert_eq!((least, most), (4, 2));
+    let (min, max) = min_ready(&mut cluster, "app/web");
+    assert_eq!((min, max), (4, 2));
     assert!(cluster.all_run("app/web", "v2"));
 }
 
@@ -448,7 +451,7 @@ fn the_next_batch_waits_until_the_new_task_is_healthy() {
     };
     while started(&cluster).is_none() {
         cluster.decide();
-        assert!(started(&cluster).is_some() || cluster.hosts_obey(), "the first new task is never started");
+        assert!(started(&cluster).is_some() || cluster.follow_assignments(), "the first new task is never started");
     }
     let new = started(&cluster).expect("the first new task");
     cluster.say(new.id, |status| status.phase = Phase::Running);
@@ -465,11 +468,11 @@ fn fail_update(action: FailureAction) -> Cluster {
     let mut cluster = running(3, spec(1));
     cluster.deploy(app(spec(2)));
     cluster.decide();
-    cluster.hosts_obey();
+    cluster.follow_assignments();
     cluster.decide();
     let new = cluster.active("app/web").into_iter().find(|task| !task.status.ready);
     let Some(new) = new else { panic!("the first new task was not made") };
-    cluster.say_phase(new.id, Phase::Failed, "ended with exit code 1");
+    cluster.report_phase(new.id, Phase::Failed, "ended with exit code 1");
     cluster.settle_over_time();
     cluster
 }
@@ -581,7 +584,7 @@ fn start_first_stops_an_unready_task_to_make_room() {
     cluster.say(task, |status| status.ready = false);
     cluster.deploy(app(spec(2)));
     cluster.decide();
-    cluster.hosts_obey();
+    cluster.follow_assignments();
     cluster.settle_over_time();
     assert!(cluster.all_run("app/web", "v2"));
 }
@@ -619,7 +622,7 @@ fn a_rejected_start_first_replacement_backs_off_while_the_old_task_serves() {
     for _ in 0..3 {
         cluster.decide();
         let new = cluster.active("app/web").pop().expect("the new one");
-        cluster.say_phase(new.id, Phase::Rejected, "no");
+        cluster.report_phase(new.id, Phase::Rejected, "no");
         let rest = cluster.decide();
         assert_eq!(cluster.ready("app/web"), 1);
         cluster.now = rest.wake_at.expect("a pause");
@@ -633,7 +636,7 @@ fn a_permanently_failed_start_first_replacement_is_not_recreated() {
     cluster.deploy(app(spec(2)));
     cluster.decide();
     let new = cluster.active("app/web").pop().expect("the new one");
-    cluster.say_phase(new.id, Phase::Failed, "ended with exit code 1");
+    cluster.report_phase(new.id, Phase::Failed, "ended with exit code 1");
     cluster.settle_over_time();
     assert!(cluster.all_run("app/web", "v1"));
     let status = cluster.status("app/web");
@@ -655,10 +658,10 @@ fn a_rollback_works_though_the_new_file_dropped_a_volume() {
     cluster.settle_over_time();
     cluster.deploy(app(version(2).on_failure(FailureAction::Rollback)));
     cluster.decide();
-    cluster.hosts_obey();
+    cluster.follow_assignments();
     cluster.decide();
     let new = cluster.active("app/web")[0].id;
-    cluster.say_phase(new, Phase::Failed, "ended with exit code 1");
+    cluster.report_phase(new, Phase::Failed, "ended with exit code 1");
     cluster.settle_over_time();
     assert!(cluster.all_run("app/web", "v1"));
     let task = &cluster.active("app/web")[0];
@@ -672,10 +675,10 @@ fn a_rollback_does_not_take_a_port_that_another_stack_now_uses() {
     cluster.deploy(app(spec(2, 9090)));
     cluster.deploy(stack("other", [("web", service("web").publish(80, Some(8080)))]));
     cluster.decide();
-    cluster.hosts_obey();
+    cluster.follow_assignments();
     cluster.decide();
     let new = cluster.active("app/web")[0].id;
-    cluster.say_phase(new, Phase::Failed, "ended with exit code 1");
+    cluster.report_phase(new, Phase::Failed, "ended with exit code 1");
     cluster.settle_over_time();
     let update = cluster.service("app/web").update.clone().expect("it is told");
     assert!(matches!(update.state, UpdateState::Paused { .. }), "{update:?}");
@@ -691,10 +694,10 @@ fn a_rollback_returns_to_the_last_proven_version() {
     cluster.decide();
     cluster.deploy(app(spec(3)));
     cluster.decide();
-    cluster.hosts_obey();
+    cluster.follow_assignments();
     cluster.decide();
     let new = cluster.active("app/web").pop().expect("the newest task").id;
-    cluster.say_phase(new, Phase::Failed, "ended with exit code 1");
+    cluster.report_phase(new, Phase::Failed, "ended with exit code 1");
     cluster.settle_over_time();
     assert!(cluster.all_run("app/web", "v1"), "not to v2, which never ran");
 }
@@ -706,10 +709,10 @@ fn the_order_of_a_slots_tasks_does_not_depend_on_the_clock() {
     for number in 2..20 {
         cluster.deploy(app(version(number)));
         cluster.decide();
-        cluster.hosts_obey();
+        cluster.follow_assignments();
         cluster.decide();
         let newest = cluster.active("app/web")[0].id;
-        cluster.say_phase(newest, Phase::Failed, "ended with exit code 1");
+        cluster.report_phase(newest, Phase::Failed, "ended with exit code 1");
         cluster.decide();
         assert_eq!(cluster.active("app/web").len(), 0, "version {number} has failed for good");
     }
@@ -740,8 +743,8 @@ fn a_restart_creates_new_tasks_with_the_same_spec() {
     let deployed = cluster.deploy(app(version(2).replicas(3))).revision;
     assert!(!restart(&mut cluster, "app/web", Some(deployed)));
     let services = ["app/nobody".parse().expect("a service")].into();
-    let refused = cluster.apply(Command::Restart { services, before: None });
-    assert!(matches!(refused, Err(Rejected::UnknownService { .. })), "{refused:?}");
+    let rejected = cluster.apply(Command::Restart { services, before: None });
+    assert!(matches!(rejected, Err(Rejected::UnknownService { .. })), "{rejected:?}");
 }
 
 #[test]
@@ -753,7 +756,7 @@ fn a_failed_restart_does_not_roll_back() {
     restart(&mut cluster, "app/web", None);
     cluster.decide();
     let successor = cluster.active("app/web").into_iter().find(|task| task.held).expect("a successor");
-    cluster.say_phase(successor.id, Phase::Rejected, "no such program");
+    cluster.report_phase(successor.id, Phase::Rejected, "no such program");
     cluster.settle_over_time();
     assert!(cluster.all_run("app/web", "v2"));
     let update = cluster.service("app/web").update.as_ref().map(|update| update.state.clone());

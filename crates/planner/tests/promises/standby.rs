@@ -145,6 +145,6 @@ fn node_removal_accounts_for_unrecorded_volumes() {
     let (mut cluster, home, _) = protected();
     cluster.state.volumes.clear();
     assert_eq!(loss(&cluster.state, node(home)).volumes, VOLUMES);
-    stack_planner::recovery::go_on_without_controllers(&mut cluster.state, cluster.now, None);
+    stack_planner::recovery::recover_without_controllers(&mut cluster.state, cluster.now, None);
     assert!(loss(&cluster.state, node(home)).is_unknown);
 }

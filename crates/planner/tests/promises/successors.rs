@@ -52,7 +52,7 @@ fn a_held_task_starts_at_once_if_its_predecessor_dies() {
     let old = cluster.active("app/web")[0].id;
     cluster.deploy(stack("app", [("web", version(2))]));
     cluster.decide();
-    cluster.say_phase(old, Phase::Failed, "out of luck");
+    cluster.report_phase(old, Phase::Failed, "out of luck");
     cluster.decide();
     assert!(held(&cluster).is_empty() && cluster.active("app/web").len() == 1);
 }

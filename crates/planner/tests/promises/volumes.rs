@@ -84,8 +84,8 @@ fn removing_a_node_discards_its_data() {
 fn a_task_waits_for_the_host_with_its_data_until_that_is_discarded() {
     let (mut cluster, home) = deployed(with_volume(service("db"), &[]));
     let forget = || Command::ForgetVolume { name: "shop_rows".to_owned() };
-    let refused = cluster.apply(forget()).expect_err("it is in use");
-    assert!(refused.to_string().contains("in use by `shop/db`"), "{refused}");
+    let rejected = cluster.apply(forget()).expect_err("it is in use");
+    assert!(rejected.to_string().contains("in use by `shop/db`"), "{rejected}");
     cluster.set_readiness(home, Readiness::Down);
     cluster.settle_over_time();
     assert_eq!((number_of(&cluster, "shop/db"), cluster.ready("shop/db")), (home, 0));
@@ -171,7 +171,7 @@ fn a_task_returns_to_its_bind_mounts_while_the_host_has_room() {
     let left = |cluster: &Cluster| {
         let slot = stack_model::Slot::Replica(1);
         let found = stack_planner::volumes::left_path(&cluster.state, cluster.service("shop/db"), slot, node(other));
-        found.map(|(path, former)| (path.to_owned(), former))
+        found.map(|(path, previous)| (path.to_owned(), previous))
     };
     assert_eq!(left(&cluster), Some(("/srv/db".to_owned(), node(home))));
     cluster.settle_over_time();

@@ -9,12 +9,12 @@ use stack_oci::Digest;
 use stack_registry::Settings;
 use stack_testkit::registry::Registry;
 
-use crate::support::{OCI_INDEX, OCI_MANIFEST, PATIENCE, Served, image};
+use crate::support::{OCI_INDEX, OCI_MANIFEST, TIMEOUT, TestRegistry, image};
 
 async fn skopeo(arguments: &[&str]) -> Output {
     let mut command = tokio::process::Command::new(stack_testenv::tool("bin/skopeo"));
     command.arg("--insecure-policy").args(arguments).kill_on_drop(true);
-    let output = tokio::time::timeout(PATIENCE, command.output()).await.unwrap();
+    let output = tokio::time::timeout(TIMEOUT, command.output()).await.unwrap();
     output.expect("skopeo runs; install the Debian package skopeo")
 }
 
@@ -78,7 +78,7 @@ fn layout(root: &Path) -> Digest {
 #[tokio::test]
 async fn skopeo_copies_lists_and_deletes() {
     for anonymous_pull in [false, true] {
-        let served = Served::start(Settings { anonymous_pull, ..Settings::default() }).await;
+        let served = TestRegistry::start(Settings { anonymous_pull, ..Settings::default() }).await;
         let directory = tempfile::tempdir().unwrap();
         let (from, to) = (directory.path().join("from"), directory.path().join("to"));
         let digest = layout(&from);
@@ -114,7 +114,7 @@ async fn skopeo_copies_lists_and_deletes() {
 async fn skopeo_copies_through_the_mirror() {
     let upstream = Registry::start().unwrap();
     let settings = Settings { anonymous_pull: true, upstreams: vec![upstream.address()] };
-    let served = Served::start(settings).await;
+    let served = TestRegistry::start(settings).await;
     let directory = tempfile::tempdir().unwrap();
     let (from, to) = (directory.path().join("from"), directory.path().join("to"));
     layout(&from);

@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 use stack_oci::Digest;
 use stack_registry::Settings;
 
-use crate::support::{OCI_INDEX, OCI_MANIFEST, Served, digests, header, image, refusal};
+use crate::support::{OCI_INDEX, OCI_MANIFEST, TestRegistry, digests, header, image, refusal};
 
 #[tokio::test]
 async fn pull() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let (manifest, digest) = served.put_image("team/app", "1", "a layer").await;
     let config = manifest["config"]["digest"].as_str().unwrap();
     let missing = Digest::of(b"missing");
@@ -23,15 +23,15 @@ async fn pull() {
             ("manifests/1".to_owned(), 200, Some(digest.as_str())),
         ] {
             let request = served.request(method.clone(), &format!("/v2/team/app/{path}"));
-            let answer = request.header("accept", OCI_MANIFEST).send().await.unwrap();
-            assert_eq!(answer.status(), status, "{method} {path}");
+            let response = request.header("accept", OCI_MANIFEST).send().await.unwrap();
+            assert_eq!(response.status(), status, "{method} {path}");
             let Some(content) = content else { continue };
-            assert_eq!(header(&answer, "docker-content-digest"), content);
-            let length: usize = header(&answer, "content-length").parse().unwrap();
+            assert_eq!(header(&response, "docker-content-digest"), content);
+            let length: usize = header(&response, "content-length").parse().unwrap();
             let is_manifest = path.starts_with("manifests");
             let kind = if is_manifest { OCI_MANIFEST } else { "application/octet-stream" };
-            assert_eq!(header(&answer, "content-type"), kind);
-            let body = answer.bytes().await.unwrap();
+            assert_eq!(header(&response, "content-type"), kind);
+            let body = response.bytes().await.unwrap();
             if method == Method::GET {
                 assert_eq!((body.len(), Digest::of(&body).as_str()), (length, content));
             } else {
@@ -46,7 +46,7 @@ async fn pull() {
 
 #[tokio::test]
 async fn push() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let send = async |method, path: &str, headers: &[(&'static str, String)], body: &str| {
         let mut request = served.request(method, path).header("content-type", "application/octet-stream");
         for (name, value) in headers {
@@ -60,43 +60,43 @@ async fn push() {
 
     // Streamed.
     let location = served.upload("app").await;
-    let answer = send(Method::PATCH, &location, &[], &whole).await;
-    assert_eq!((answer.status().as_u16(), header(&answer, "range")), (202, format!("0-{}", whole.len() - 1)));
-    let answer = send(Method::PUT, &format!("{}?digest={digest}", header(&answer, "location")), &[], "").await;
-    assert_eq!(answer.status(), 201);
-    assert_eq!(served.get(&header(&answer, "location")).await.text().await.unwrap(), whole);
+    let response = send(Method::PATCH, &location, &[], &whole).await;
+    assert_eq!((response.status().as_u16(), header(&response, "range")), (202, format!("0-{}", whole.len() - 1)));
+    let response = send(Method::PUT, &format!("{}?digest={digest}", header(&response, "location")), &[], "").await;
+    assert_eq!(response.status(), 201);
+    assert_eq!(served.get(&header(&response, "location")).await.text().await.unwrap(), whole);
 
     // Monolithic, in one request and in two.
     let config = Digest::of(b"{}");
     assert_eq!(served.get(&format!("/v2/app/blobs/{config}")).await.status(), 404);
-    let answer = send(Method::POST, &format!("/v2/app/blobs/uploads/?digest={config}"), &[], "{}").await;
-    assert_eq!((answer.status().as_u16(), header(&answer, "location")), (201, format!("/v2/app/blobs/{config}")));
+    let response = send(Method::POST, &format!("/v2/app/blobs/uploads/?digest={config}"), &[], "{}").await;
+    assert_eq!((response.status().as_u16(), header(&response, "location")), (201, format!("/v2/app/blobs/{config}")));
     assert_eq!(served.get(&format!("/v2/app/blobs/{config}")).await.text().await.unwrap(), "{}");
     let location = served.upload("app").await;
-    let answer = send(Method::PUT, &format!("{location}?digest={config}"), &[], "{}").await;
-    assert_eq!(answer.status(), 201);
+    let response = send(Method::PUT, &format!("{location}?digest={config}"), &[], "{}").await;
+    assert_eq!(response.status(), 201);
 
     // In chunks.
     let ranges = [format!("0-{}", first.len() - 1), format!("{}-{}", first.len(), whole.len() - 1)]
         .map(|range| ("content-range", range));
     let location = served.upload("app").await;
-    let answer = send(Method::PATCH, &location, &ranges[1..], second).await;
-    assert_eq!((answer.status().as_u16(), header(&answer, "location")), (416, location.clone()));
-    let answer = send(Method::PATCH, &location, &ranges[..1], first).await;
-    assert_eq!((answer.status().as_u16(), header(&answer, "range")), (202, ranges[0].1.clone()));
-    let answer = served.get(&location).await;
-    assert_eq!((answer.status().as_u16(), header(&answer, "range")), (204, ranges[0].1.clone()));
-    let answer = send(Method::PUT, &format!("{location}?digest={digest}"), &ranges[1..], second).await;
-    assert_eq!(answer.status(), 201);
+    let response = send(Method::PATCH, &location, &ranges[1..], second).await;
+    assert_eq!((response.status().as_u16(), header(&response, "location")), (416, location.clone()));
+    let response = send(Method::PATCH, &location, &ranges[..1], first).await;
+    assert_eq!((response.status().as_u16(), header(&response, "range")), (202, ranges[0].1.clone()));
+    let response = served.get(&location).await;
+    assert_eq!((response.status().as_u16(), header(&response, "range")), (204, ranges[0].1.clone()));
+    let response = send(Method::PUT, &format!("{location}?digest={digest}"), &ranges[1..], second).await;
+    assert_eq!(response.status(), 201);
     assert_eq!(served.get(&location).await.status(), 404);
 
     // Manifests.
     assert_eq!(served.get("/v2/app/manifests/none").await.status(), 404);
     let manifest = image((&config, 2), &[(&digest, whole.len())]);
     for tag in ["test0", "test1", "test2", "test3"] {
-        let answer = served.put_manifest("app", tag, &manifest).await;
-        assert_eq!(answer.status(), 201);
-        assert_eq!(served.get(&header(&answer, "location")).await.text().await.unwrap(), manifest.to_string());
+        let response = served.put_manifest("app", tag, &manifest).await;
+        assert_eq!(response.status(), 201);
+        assert_eq!(served.get(&header(&response, "location")).await.text().await.unwrap(), manifest.to_string());
     }
     // Without layers.
     assert_eq!(served.put_manifest("app", "empty", &image((&config, 2), &[])).await.status(), 201);
@@ -104,18 +104,21 @@ async fn push() {
 
 #[tokio::test]
 async fn cross_repository_mounts() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let digest = served.put_blob("one", "content").await;
     for from in ["&from=one", ""] {
         let path = format!("/v2/two/blobs/uploads/?mount={digest}{from}");
-        let answer = served.request(Method::POST, &path).send().await.unwrap();
-        assert_eq!((answer.status().as_u16(), header(&answer, "location")), (201, format!("/v2/two/blobs/{digest}")));
-        assert_eq!(served.get(&header(&answer, "location")).await.text().await.unwrap(), "content");
+        let response = served.request(Method::POST, &path).send().await.unwrap();
+        assert_eq!(
+            (response.status().as_u16(), header(&response, "location")),
+            (201, format!("/v2/two/blobs/{digest}"))
+        );
+        assert_eq!(served.get(&header(&response, "location")).await.text().await.unwrap(), "content");
     }
     let path = format!("/v2/two/blobs/uploads/?mount={}&from=one", Digest::of(b"missing"));
-    let answer = served.request(Method::POST, &path).send().await.unwrap();
-    assert_eq!(answer.status(), 202);
-    assert!(header(&answer, "location").starts_with("/v2/two/blobs/uploads/"));
+    let response = served.request(Method::POST, &path).send().await.unwrap();
+    assert_eq!(response.status(), 202);
+    assert!(header(&response, "location").starts_with("/v2/two/blobs/uploads/"));
 }
 
 /// A manifest that refers to a subject.
@@ -134,7 +137,7 @@ fn about(subject: &Value, config: &Digest, kind: Option<&str>, config_kind: &str
 
 #[tokio::test]
 async fn content_discovery() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     for tag in ["test0", "test1", "test2", "test3"] {
         served.put_image("app", tag, "a layer").await;
     }
@@ -143,8 +146,8 @@ async fn content_discovery() {
     assert_eq!(tags("?n=2").await, json!(["test0", "test1"]));
     assert_eq!(tags("?n=2&last=test1").await, json!(["test2", "test3"]));
     assert_eq!(tags("?n=0").await, json!([]));
-    let answer = served.get("/v2/app/tags/list?n=3").await;
-    assert_eq!(header(&answer, "link"), r#"</v2/app/tags/list?n=3&last=test2>; rel="next""#);
+    let response = served.get("/v2/app/tags/list?n=3").await;
+    assert_eq!(header(&response, "link"), r#"</v2/app/tags/list?n=3&last=test2>; rel="next""#);
     assert!(!served.get("/v2/app/tags/list?n=4").await.headers().contains_key("link"));
 
     let config = served.put_blob("app", "{}").await;
@@ -164,16 +167,16 @@ async fn content_discovery() {
             assert_eq!(served.put_manifest("app", "subject", &subject).await.status(), 201);
         }
         let digest = Digest::of(referrer.to_string().as_bytes());
-        let answer = served.put_manifest("app", digest.as_str(), referrer).await;
-        assert_eq!((answer.status().as_u16(), header(&answer, "oci-subject")), (201, subject_digest.to_string()));
+        let response = served.put_manifest("app", digest.as_str(), referrer).await;
+        assert_eq!((response.status().as_u16(), header(&response, "oci-subject")), (201, subject_digest.to_string()));
     }
     let first = referrers[0].to_string();
     let mut index = json!({ "schemaVersion": 2, "mediaType": OCI_INDEX, "artifactType": b, "annotations": { "note": "5" },
         "manifests": [{ "mediaType": OCI_MANIFEST, "digest": Digest::of(first.as_bytes()), "size": first.len() }] });
     index["subject"] = referrers[0]["subject"].clone();
     let index_digest = Digest::of(index.to_string().as_bytes());
-    let answer = served.put_manifest("app", index_digest.as_str(), &index).await;
-    assert_eq!((answer.status().as_u16(), header(&answer, "oci-subject")), (201, subject_digest.to_string()));
+    let response = served.put_manifest("app", index_digest.as_str(), &index).await;
+    assert_eq!((response.status().as_u16(), header(&response, "oci-subject")), (201, subject_digest.to_string()));
     let of_missing = about(&missing, &config, Some(a), empty, "6");
     assert_eq!(served.put_manifest("app", "other", &of_missing).await.status(), 201);
 
@@ -189,9 +192,9 @@ async fn content_discovery() {
         assert!(referrer["size"].as_u64().unwrap() > 0);
         assert!([a, b].contains(&referrer["artifactType"].as_str().unwrap()));
     }
-    let answer = served.get(&format!("/v2/app/referrers/{subject_digest}?artifactType={a}")).await;
-    assert_eq!(header(&answer, "oci-filters-applied"), "artifactType");
-    let filtered: Value = serde_json::from_str(&answer.text().await.unwrap()).unwrap();
+    let response = served.get(&format!("/v2/app/referrers/{subject_digest}?artifactType={a}")).await;
+    assert_eq!(header(&response, "oci-filters-applied"), "artifactType");
+    let filtered: Value = serde_json::from_str(&response.text().await.unwrap()).unwrap();
     let expected =
         [&referrers[0], &referrers[1]].map(|referrer| Digest::of(referrer.to_string().as_bytes()).to_string());
     assert_eq!(digests(&filtered), expected.into());
@@ -201,7 +204,7 @@ async fn content_discovery() {
 
 #[tokio::test]
 async fn content_management() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let (manifest, digest) = served.put_image("app", "tagtest0", "a layer").await;
     let blob = manifest["config"]["digest"].as_str().unwrap();
     let delete = async |path: &str| served.request(Method::DELETE, &format!("/v2/app/{path}")).send().await.unwrap();

@@ -8,11 +8,11 @@ use serde_json::json;
 use stack_oci::Digest;
 use stack_registry::Settings;
 
-use crate::support::{OCI_INDEX, OCI_MANIFEST, Served, header, image, refusal};
+use crate::support::{OCI_INDEX, OCI_MANIFEST, TestRegistry, header, image, refusal};
 
 #[tokio::test]
 async fn ranges_work_for_local_and_remote_blobs() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let (manifest, _) = served.put_image("app", "1", "0123456789").await;
     let layer: Digest = manifest["layers"][0]["digest"].as_str().unwrap().parse().unwrap();
     let path = format!("/v2/app/blobs/{layer}");
@@ -31,23 +31,23 @@ async fn ranges_work_for_local_and_remote_blobs() {
             ("bytes=-2", 206, "89", "bytes 8-9/10"),
             ("bytes=10-", 416, "", "bytes */10"),
         ] {
-            let answer = served.request(Method::GET, &path).header("range", range).send().await.unwrap();
+            let response = served.request(Method::GET, &path).header("range", range).send().await.unwrap();
             assert_eq!(
-                (answer.status().as_u16(), header(&answer, "content-range").as_str()),
+                (response.status().as_u16(), header(&response, "content-range").as_str()),
                 (status, expected),
                 "{place}"
             );
-            assert_eq!(answer.text().await.unwrap(), content, "{place}, {range}");
+            assert_eq!(response.text().await.unwrap(), content, "{place}, {range}");
         }
-        let answer = served.get(&path).await;
+        let response = served.get(&path).await;
         assert_eq!(
-            (header(&answer, "content-length").as_str(), header(&answer, "accept-ranges").as_str()),
+            (header(&response, "content-length").as_str(), header(&response, "accept-ranges").as_str()),
             ("10", "bytes")
         );
-        let tag = header(&answer, "etag");
-        assert_eq!(answer.text().await.unwrap(), "0123456789", "{place}");
-        let answer = served.request(Method::GET, &path).header("if-none-match", &tag).send().await.unwrap();
-        assert_eq!(answer.status(), 304);
+        let tag = header(&response, "etag");
+        assert_eq!(response.text().await.unwrap(), "0123456789", "{place}");
+        let response = served.request(Method::GET, &path).header("if-none-match", &tag).send().await.unwrap();
+        assert_eq!(response.status(), 304);
         let request = served.request(Method::GET, &path).header("range", "bytes=1-2");
         assert_eq!(request.header("if-range", "\"other\"").send().await.unwrap().status(), 200);
     }
@@ -55,7 +55,7 @@ async fn ranges_work_for_local_and_remote_blobs() {
 
 #[tokio::test]
 async fn manifest_from_another_host_is_verified() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let (manifest, digest) = served.put_image("app", "1", "a layer").await;
     let pins: Vec<_> = served.store.pins().unwrap().into_keys().collect();
     served.store.unpin(&pins).unwrap();
@@ -68,28 +68,28 @@ async fn manifest_from_another_host_is_verified() {
     assert_eq!(status, 503);
     assert!(reason.contains("wrong digest"), "{reason}");
     put(manifest.to_string());
-    let answer = served.get("/v2/app/manifests/1").await;
-    let tag = header(&answer, "etag");
-    assert_eq!(answer.text().await.unwrap(), manifest.to_string());
+    let response = served.get("/v2/app/manifests/1").await;
+    let tag = header(&response, "etag");
+    assert_eq!(response.text().await.unwrap(), manifest.to_string());
     let request = served.request(Method::GET, "/v2/app/manifests/1").header("if-none-match", tag);
     assert_eq!(request.send().await.unwrap().status(), 304);
 }
 
 #[tokio::test]
 async fn repositories_are_paginated() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     for repository in ["c", "a/b", "b"] {
         served.put_image(repository, "1", "a layer").await;
     }
     assert_eq!(served.json("/v2/_catalog").await, json!({ "repositories": ["a/b", "b", "c"] }));
-    let answer = served.get("/v2/_catalog?n=1").await;
-    assert_eq!(header(&answer, "link"), r#"</v2/_catalog?n=1&last=a%2Fb>; rel="next""#);
+    let response = served.get("/v2/_catalog?n=1").await;
+    assert_eq!(header(&response, "link"), r#"</v2/_catalog?n=1&last=a%2Fb>; rel="next""#);
     assert_eq!(served.json("/v2/_catalog?n=1&last=a%2Fb").await, json!({ "repositories": ["b"] }));
 }
 
 #[tokio::test]
 async fn manifests_with_missing_content_are_rejected() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let config = served.put_blob("app", "{}").await;
     let missing = Digest::of(b"missing");
     let index = |digest: &Digest| {
@@ -118,7 +118,7 @@ async fn manifests_with_missing_content_are_rejected() {
 
 #[tokio::test]
 async fn manifest_size_limit_is_4_mib() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let config = served.put_blob("app", "{}").await;
     let mut manifest = image((&config, 2), &[]);
     manifest["annotations"] = json!({ "a": "" });
@@ -133,7 +133,7 @@ async fn manifest_size_limit_is_4_mib() {
 
 #[tokio::test]
 async fn invalid_requests_get_the_specified_error_codes() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let sha512 = format!("sha512:{}", "0".repeat(128));
     for (method, path, status, code) in [
         (Method::GET, "/v2/A/tags/list", 400, "NAME_INVALID"),
@@ -155,6 +155,6 @@ async fn invalid_requests_get_the_specified_error_codes() {
         assert_eq!((found, text.as_str()), (status, code), "{path}: {message}");
     }
     served.catalogue.is_silent.store(true, Ordering::Relaxed);
-    let answer = served.get("/v2/a/tags/list").await;
-    assert_eq!((answer.status().as_u16(), header(&answer, "retry-after").as_str()), (503, "10"));
+    let response = served.get("/v2/a/tags/list").await;
+    assert_eq!((response.status().as_u16(), header(&response, "retry-after").as_str()), (503, "10"));
 }

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 pub const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 /// A timeout generous enough for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 struct Repository {
@@ -37,7 +37,7 @@ struct Repository {
 
 /// An in-memory cluster.
 #[derive(Default)]
-pub struct Memory {
+pub struct InMemoryCatalogue {
     repositories: Mutex<BTreeMap<String, Repository>>,
     /// Content stored on other hosts.
     pub elsewhere: Mutex<BTreeMap<Digest, Bytes>>,
@@ -47,19 +47,19 @@ pub struct Memory {
     pub checked: AtomicUsize,
 }
 
-impl Memory {
+impl InMemoryCatalogue {
     fn ask<T>(
         &self,
-        answer: impl FnOnce(&mut BTreeMap<String, Repository>) -> T,
+        read: impl FnOnce(&mut BTreeMap<String, Repository>) -> T,
     ) -> BoxFuture<'_, Result<T, CatalogueError>>
     where
         T: Send + 'static,
     {
-        let answer = match self.is_silent.load(Ordering::Relaxed) {
+        let response = match self.is_silent.load(Ordering::Relaxed) {
             true => Err(CatalogueError::Unavailable("no controller answers".to_owned())),
-            false => Ok(answer(&mut self.repositories.lock().unwrap())),
+            false => Ok(read(&mut self.repositories.lock().unwrap())),
         };
-        std::future::ready(answer).boxed()
+        std::future::ready(response).boxed()
     }
 }
 
@@ -67,7 +67,7 @@ fn cut<'a>(names: impl Iterator<Item = &'a String>, page: &Page) -> Vec<String> 
     names.filter(|name| page.after.as_ref().is_none_or(|after| *name > after)).take(page.most).cloned().collect()
 }
 
-impl Catalogue for Memory {
+impl Catalogue for InMemoryCatalogue {
     fn authorize<'a>(&'a self, login: &'a Login) -> BoxFuture<'a, Result<Option<Access>, CatalogueError>> {
         self.checked.fetch_add(1, Ordering::Relaxed);
         let access = match (login.username.as_str(), login.password.as_str()) {
@@ -160,7 +160,7 @@ impl Catalogue for Memory {
         range: Option<Range<u64>>,
     ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, CatalogueError>> {
         let content = self.elsewhere.lock().unwrap().get(digest).cloned();
-        let answer = match content {
+        let response = match content {
             Some(content) => {
                 let range = range.map(|range| range.start as usize..range.end as usize);
                 let content = range.map_or(content.clone(), |range| content.slice(range));
@@ -168,15 +168,15 @@ impl Catalogue for Memory {
             }
             None => Err(CatalogueError::Unavailable("no host has it now".to_owned())),
         };
-        std::future::ready(answer).boxed()
+        std::future::ready(response).boxed()
     }
 }
 
 /// A running registry.
-pub struct Served {
+pub struct TestRegistry {
     pub address: SocketAddr,
     pub registry: Registry,
-    pub catalogue: Arc<Memory>,
+    pub catalogue: Arc<InMemoryCatalogue>,
     pub store: ImageStore,
     pub client: Client,
     identity: Identity,
@@ -188,7 +188,7 @@ pub struct Served {
 
 /// Waits for a condition.
 pub async fn until(what: &str, condition: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition().await {
         assert!(Instant::now() < deadline, "{what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -197,7 +197,7 @@ pub async fn until(what: &str, condition: impl AsyncFn() -> bool) {
 
 /// Opens the store, retrying while a previous instance finishes its work.
 async fn open(root: &Path) -> ImageStore {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match ImageStore::open(root, RegistryConfig::default()) {
             Ok(store) => return store,
@@ -229,16 +229,16 @@ fn tls(client: &Identity) -> Tls {
 }
 
 fn client() -> reqwest::ClientBuilder {
-    Client::builder().tls_danger_accept_invalid_certs(true).no_proxy().timeout(PATIENCE)
+    Client::builder().tls_danger_accept_invalid_certs(true).no_proxy().timeout(TIMEOUT)
 }
 
-impl Served {
+impl TestRegistry {
     pub async fn start(settings: Settings) -> Self {
         let root = Arc::new(tempfile::tempdir().unwrap());
         Self::start_in(root, Arc::default(), settings).await
     }
 
-    pub async fn start_in(root: Arc<TempDir>, catalogue: Arc<Memory>, settings: Settings) -> Self {
+    pub async fn start_in(root: Arc<TempDir>, catalogue: Arc<InMemoryCatalogue>, settings: Settings) -> Self {
         let store = open(root.path()).await;
         let registry = Registry::new(store.clone(), Arc::clone(&catalogue) as _, settings.clone()).unwrap();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -262,7 +262,7 @@ impl Served {
         let Self { registry, store, catalogue, settings, root, stop, ended, client, .. } = self;
         drop(client);
         stop.cancel();
-        tokio::time::timeout(PATIENCE, ended).await.unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, ended).await.unwrap().unwrap();
         drop((registry, store));
         if hours > 0 {
             drop(open(root.path()).await);
@@ -297,24 +297,24 @@ impl Served {
     }
 
     pub async fn json(&self, path: &str) -> Value {
-        let answer = self.get(path).await;
-        assert_eq!(answer.status(), 200, "{path}");
-        serde_json::from_slice(&answer.bytes().await.unwrap()).unwrap()
+        let response = self.get(path).await;
+        assert_eq!(response.status(), 200, "{path}");
+        serde_json::from_slice(&response.bytes().await.unwrap()).unwrap()
     }
 
     /// Starts an upload and returns its URL.
     pub async fn upload(&self, repository: &str) -> String {
-        let answer = self.request(Method::POST, &format!("/v2/{repository}/blobs/uploads/")).send().await.unwrap();
-        assert_eq!(answer.status(), 202);
-        header(&answer, "location")
+        let response = self.request(Method::POST, &format!("/v2/{repository}/blobs/uploads/")).send().await.unwrap();
+        assert_eq!(response.status(), 202);
+        header(&response, "location")
     }
 
     pub async fn put_blob(&self, repository: &str, content: impl Into<Bytes>) -> Digest {
         let content = content.into();
         let digest = Digest::of(&content);
         let path = format!("/v2/{repository}/blobs/uploads/?digest={digest}");
-        let answer = self.request(Method::POST, &path).body(content).send().await.unwrap();
-        assert_eq!(answer.status(), 201);
+        let response = self.request(Method::POST, &path).body(content).send().await.unwrap();
+        assert_eq!(response.status(), 201);
         digest
     }
 
@@ -329,8 +329,8 @@ impl Served {
         let config = self.put_blob(repository, r#"{"architecture":"amd64"}"#).await;
         let content = self.put_blob(repository, layer.to_owned()).await;
         let manifest = image((&config, 24), &[(&content, layer.len())]);
-        let answer = self.put_manifest(repository, tag, &manifest).await;
-        assert_eq!(answer.status(), 201, "{}", answer.text().await.unwrap());
+        let response = self.put_manifest(repository, tag, &manifest).await;
+        assert_eq!(response.status(), 201, "{}", response.text().await.unwrap());
         let digest = Digest::of(manifest.to_string().as_bytes());
         (manifest, digest)
     }
@@ -348,15 +348,15 @@ pub fn image(config: (&Digest, usize), layers: &[(&Digest, usize)]) -> Value {
     })
 }
 
-pub fn header(answer: &Response, name: &str) -> String {
-    let value = answer.headers().get(name).unwrap_or_else(|| panic!("no {name}: {answer:?}"));
+pub fn header(response: &Response, name: &str) -> String {
+    let value = response.headers().get(name).unwrap_or_else(|| panic!("no {name}: {response:?}"));
     value.to_str().unwrap().to_owned()
 }
 
 /// The status, error code and message of an error response.
-pub async fn refusal(answer: Response) -> (u16, String, String) {
-    let status = answer.status().as_u16();
-    let text = answer.text().await.unwrap();
+pub async fn refusal(response: Response) -> (u16, String, String) {
+    let status = response.status().as_u16();
+    let text = response.text().await.unwrap();
     let document: Value = serde_json::from_str(&text).unwrap_or_else(|_| panic!("{status}: {text}"));
     let text = |name: &str| document["errors"][0][name].as_str().unwrap().to_owned();
     (status, text("code"), text("message"))

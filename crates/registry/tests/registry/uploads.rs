@@ -11,18 +11,18 @@ use stack_oci::Digest;
 use stack_registry::Settings;
 use tempfile::TempDir;
 
-use crate::support::{PATIENCE, Served, header, image, refusal, until};
+use crate::support::{TIMEOUT, TestRegistry, header, image, refusal, until};
 
 /// The upload size reported by the registry.
-async fn bytes(served: &Served, location: &str) -> u64 {
-    let answer = served.get(location).await;
-    assert_eq!(answer.status(), 204);
-    let range = header(&answer, "range");
+async fn bytes(served: &TestRegistry, location: &str) -> u64 {
+    let response = served.get(location).await;
+    assert_eq!(response.status(), 204);
+    let range = header(&response, "range");
     range.strip_prefix("0-").unwrap().parse::<u64>().unwrap() + 1
 }
 
 /// Sends some bytes and then stalls until dropped.
-fn hanging(served: &Served, location: &str, start: Bytes) -> tokio::task::JoinHandle<()> {
+fn hanging(served: &TestRegistry, location: &str, start: Bytes) -> tokio::task::JoinHandle<()> {
     let pieces = futures::stream::iter([Ok::<_, std::io::Error>(start)]).chain(futures::stream::pending());
     let request = served.request(Method::PATCH, location).body(Body::wrap_stream(pieces));
     tokio::spawn(async move {
@@ -32,7 +32,7 @@ fn hanging(served: &Served, location: &str, start: Bytes) -> tokio::task::JoinHa
 
 #[tokio::test]
 async fn upload_resumes_after_a_dropped_connection_and_a_restart() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let whole: Vec<u8> = (0..5_000_000u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     let digest = Digest::of(&whole);
     let location = served.upload("app").await;
@@ -46,8 +46,8 @@ async fn upload_resumes_after_a_dropped_connection_and_a_restart() {
     assert!((2_000_000..=3_000_000).contains(&kept), "{kept}");
     assert_eq!(served.get(&format!("/v2/app/blobs/{digest}")).await.status(), 404);
     let request = served.request(Method::PATCH, &location).header("content-range", format!("{kept}-3999999"));
-    let answer = request.body(whole[kept..4_000_000].to_vec()).send().await.unwrap();
-    assert_eq!((answer.status().as_u16(), header(&answer, "range").as_str()), (202, "0-3999999"));
+    let response = request.body(whole[kept..4_000_000].to_vec()).send().await.unwrap();
+    assert_eq!((response.status().as_u16(), header(&response, "range").as_str()), (202, "0-3999999"));
     let request = served.request(Method::PUT, &format!("{location}?digest={digest}"));
     assert_eq!(request.body(whole[4_000_000..].to_vec()).send().await.unwrap().status(), 201);
     assert_eq!(served.get(&format!("/v2/app/blobs/{digest}")).await.bytes().await.unwrap(), whole);
@@ -60,10 +60,10 @@ async fn upload_resumes_after_a_dropped_connection_and_a_restart() {
 
 #[tokio::test]
 async fn a_new_request_takes_over() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let location = served.upload("app").await;
     let sender = hanging(&served, &location, Bytes::from_static(b"hel"));
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     // Buffered data is written only when the next request arrives, so this may take several attempts.
     loop {
         assert!(Instant::now() < deadline);
@@ -84,12 +84,12 @@ async fn a_new_request_takes_over() {
 
 #[tokio::test]
 async fn digest_mismatch_is_rejected_and_leaves_nothing() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let digest = Digest::of(b"digest mismatch");
     let location = served.upload("app").await;
-    let answer =
+    let response =
         served.request(Method::PUT, &format!("{location}?digest={digest}")).body("other").send().await.unwrap();
-    let (status, code, reason) = refusal(answer).await;
+    let (status, code, reason) = refusal(response).await;
     assert_eq!((status, code.as_str()), (400, "DIGEST_INVALID"), "{reason}");
     assert_eq!(served.get(&location).await.status(), 404);
     let path = format!("/v2/app/blobs/uploads/?digest={digest}");
@@ -100,7 +100,7 @@ async fn digest_mismatch_is_rejected_and_leaves_nothing() {
 
 #[tokio::test]
 async fn invalid_ranges_and_cancelled_uploads() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let location = served.upload("app").await;
     for (range, status, code) in [("5-1", 400, "BLOB_UPLOAD_INVALID"), ("0-9", 400, "SIZE_INVALID")] {
         let request = served.request(Method::PATCH, &location).header("content-range", range).body("abc");
@@ -116,20 +116,20 @@ async fn invalid_ranges_and_cancelled_uploads() {
 
 #[tokio::test]
 async fn host_images_are_not_part_of_the_registry() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let digest = served.store.put_blob(b"private").unwrap();
     assert_eq!(served.get(&format!("/v2/app/blobs/{digest}")).await.status(), 404);
-    let answer = served.put_manifest("app", "1", &image((&digest, 7), &[])).await;
-    assert_eq!(refusal(answer).await.1, "MANIFEST_BLOB_UNKNOWN");
+    let response = served.put_manifest("app", "1", &image((&digest, 7), &[])).await;
+    assert_eq!(refusal(response).await.1, "MANIFEST_BLOB_UNKNOWN");
 }
 
 #[tokio::test]
 async fn pushed_blobs_are_eventually_unpinned() {
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let alone = served.put_blob("app", "without a manifest").await;
     let (manifest, _) = served.put_image("app", "1", "a layer").await;
     let layer = manifest["layers"][0]["digest"].as_str().unwrap().parse().unwrap();
-    let is_here = async |served: &Served| {
+    let is_here = async |served: &TestRegistry| {
         served.registry.tidy().await;
         (served.store.blob_bytes(&alone).is_some(), served.store.blob_bytes(&layer).is_some())
     };
@@ -150,7 +150,7 @@ async fn a_large_layer_in_chunks_with_an_interruption() {
     const PIECES: usize = 1024;
     let zeros = Bytes::from(vec![0; PIECE]);
     let digest: Digest = "sha256:49bc20df15e412a64472421e13fe86ff1c5165e18b2afccf160d4dc19fe68a14".parse().unwrap();
-    let served = Served::start(Settings::default()).await;
+    let served = TestRegistry::start(Settings::default()).await;
     let location = served.upload("large").await;
     let body = |count: usize| {
         let piece = zeros.clone();
@@ -163,8 +163,8 @@ async fn a_large_layer_in_chunks_with_an_interruption() {
     let broken = broken.chain(futures::stream::iter([Err(std::io::Error::other("the cable was pulled"))]));
     assert!(served.request(Method::PATCH, &location).body(Body::wrap_stream(broken)).send().await.is_err());
     // The registry may still be writing the received data.
-    let deadline = Instant::now() + PATIENCE;
-    let answer = loop {
+    let deadline = Instant::now() + TIMEOUT;
+    let response = loop {
         let start = bytes(&served, &location).await;
         let rest = (PIECE * PIECES) as u64 - start;
         let first = (rest % PIECE as u64) as usize;
@@ -175,17 +175,17 @@ async fn a_large_layer_in_chunks_with_an_interruption() {
         let end = PIECE * PIECES - 1;
         let request = served.request(Method::PUT, &format!("{location}?digest={digest}"));
         let request = request.header("content-range", format!("{start}-{end}"));
-        let answer = request.body(Body::wrap_stream(futures::stream::iter(pieces))).send().await;
-        match answer {
-            Ok(answer) if answer.status() != 416 => break answer,
+        let response = request.body(Body::wrap_stream(futures::stream::iter(pieces))).send().await;
+        match response {
+            Ok(response) if response.status() != 416 => break response,
             _ => assert!(Instant::now() < deadline),
         }
     };
-    assert_eq!(answer.status(), 201);
+    assert_eq!(response.status(), 201);
     let request = served.request(Method::GET, &format!("/v2/large/blobs/{digest}"));
-    let answer = request.header("range", "bytes=1073741820-").send().await.unwrap();
-    assert_eq!(header(&answer, "content-range"), "bytes 1073741820-1073741823/1073741824");
-    assert_eq!(answer.bytes().await.unwrap(), [0; 4].as_slice());
+    let response = request.header("range", "bytes=1073741820-").send().await.unwrap();
+    assert_eq!(header(&response, "content-range"), "bytes 1073741820-1073741823/1073741824");
+    assert_eq!(response.bytes().await.unwrap(), [0; 4].as_slice());
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()).unwrap();
     assert!(peak.parse::<u64>().unwrap() < 500_000, "{peak} KiB");
@@ -213,13 +213,13 @@ impl Drop for SmallDisk {
 async fn full_disk_is_reported_and_recoverable() {
     let disk = SmallDisk::new("size=16m");
     let root = Arc::new(tempfile::tempdir_in(disk.0.path()).unwrap());
-    let served = Served::start_in(root, Arc::default(), Settings::default()).await;
+    let served = TestRegistry::start_in(root, Arc::default(), Settings::default()).await;
     let location = served.upload("app").await;
     let body = Bytes::from(vec![7; 20 << 20]);
     // The client may still be sending when the response arrives.
-    let answer = served.request(Method::PATCH, &location).body(body).send().await;
-    if let Ok(answer) = answer {
-        let (status, _, reason) = refusal(answer).await;
+    let response = served.request(Method::PATCH, &location).body(body).send().await;
+    if let Ok(response) = response {
+        let (status, _, reason) = refusal(response).await;
         assert_eq!(status, 507, "{reason}");
     }
     until("the upload is gone", async || served.get(&location).await.status() == 404).await;

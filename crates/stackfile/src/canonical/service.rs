@@ -321,11 +321,11 @@ fn devices(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
 }
 
 /// The maximum number of ports that a stack's ranges may expand to: all ports of a host.
-const MOST_PORTS: usize = 65_536;
+const MAX_PORTS: usize = 65_536;
 
 fn too_many_ports(item: &Node, path: &Path<'_>, journal: &mut Journal) {
     journal.push(
-        Problem::new(Code::TooLarge, item.place, path, format!("this stack publishes more than {MOST_PORTS} ports"))
+        Problem::new(Code::TooLarge, item.place, path, format!("this stack publishes more than {MAX_PORTS} ports"))
             .hint("publish fewer ports, or give the service `network_mode: host`"),
     );
 }
@@ -355,13 +355,13 @@ fn ports(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                 .hint(format!("put it in quotes: `\"{text}\"`")),
             );
         }
-        if journal.ports >= MOST_PORTS {
+        if journal.ports >= MAX_PORTS {
             too_many_ports(&item, &path, journal);
             continue;
         }
         match port::parse(&text) {
-            Ok(ports) if journal.ports + ports.len() > MOST_PORTS => {
-                journal.ports = MOST_PORTS;
+            Ok(ports) if journal.ports + ports.len() > MAX_PORTS => {
+                journal.ports = MAX_PORTS;
                 too_many_ports(&item, &path, journal);
             }
             Ok(ports) => {

@@ -14,7 +14,7 @@ use crate::diagnostic::{Journal, Problem};
 use crate::tree::Node;
 
 const KEEP: u32 = 7;
-const MOST: i64 = 10_000;
+const MAX_KEEP: i64 = 10_000;
 const AGE_KEY_LENGTH: usize = 62;
 
 const KEY: &str = "x-stack-backup";
@@ -97,7 +97,7 @@ pub(super) fn check_secrets(
 pub(super) fn backup(volume: &Fields<'_>, journal: &mut Journal) -> Option<BackupSpec> {
     volume.node(KEY)?;
     let fields = volume.fields(KEY);
-    let keep = fields.integer("keep", 1, MOST, journal).and_then(|keep| u32::try_from(keep).ok());
+    let keep = fields.integer("keep", 1, MAX_KEEP, journal).and_then(|keep| u32::try_from(keep).ok());
     let spec = BackupSpec {
         schedule: fields.text("schedule", journal)?,
         keep: keep.unwrap_or(KEEP),
@@ -110,34 +110,34 @@ pub(super) fn backup(volume: &Fields<'_>, journal: &mut Journal) -> Option<Backu
         before: hooks(&fields, "before", journal),
         after: hooks(&fields, "after", journal),
     };
-    let mut refuse = |key: &str, code: Code, problem: String, hint: &str| {
+    let mut reject = |key: &str, code: Code, problem: String, hint: &str| {
         journal.push(Problem::new(code, fields.key_place(key), &fields.path.key(key), problem).hint(hint));
     };
     if let Err(error) = spec.schedule.parse::<Schedule>() {
-        refuse("schedule", Code::BadValue, error.to_string(), "times are in UTC");
+        reject("schedule", Code::BadValue, error.to_string(), "times are in UTC");
     }
     let is_public_key = |key: &String| key.len() == AGE_KEY_LENGTH && key.starts_with("age1");
     if !spec.recipients.iter().all(is_public_key) || (spec.recipients.is_empty() && fields.node("recipients").is_some())
     {
         let hint = "`age-keygen -y KEY_FILE` prints one; the secret key does not belong in a stack file";
-        refuse("recipients", Code::BadValue, "expected age public keys, which start with `age1`".to_owned(), hint);
+        reject("recipients", Code::BadValue, "expected age public keys, which start with `age1`".to_owned(), hint);
     }
     let has_scheme =
         |url: &String| ["http://", "https://"].iter().any(|scheme| url.to_ascii_lowercase().starts_with(scheme));
     if spec.to.starts_with("s3://") && !spec.endpoint.as_ref().is_none_or(has_scheme) {
-        refuse("endpoint", Code::BadValue, "the endpoint is not a URL".to_owned(), "write `https://HOST`");
+        reject("endpoint", Code::BadValue, "the endpoint is not a URL".to_owned(), "write `https://HOST`");
     }
     match spec.to.strip_prefix("s3://") {
         Some(rest) if rest.split('/').next().is_none_or(str::is_empty) => {
-            refuse("to", Code::BadValue, "the bucket has no name".to_owned(), "write `s3://BUCKET/PREFIX`");
+            reject("to", Code::BadValue, "the bucket has no name".to_owned(), "write `s3://BUCKET/PREFIX`");
         }
-        Some(_) if spec.credentials.is_none() => refuse(
+        Some(_) if spec.credentials.is_none() => reject(
             "to",
             Code::MissingKey,
             "a bucket requires credentials".to_owned(),
             "set `credentials` to an entry of `secrets` that contains `ACCESS_KEY:SECRET_KEY`",
         ),
-        None if !spec.to.starts_with('/') => refuse(
+        None if !spec.to.starts_with('/') => reject(
             "to",
             Code::NotAbsolute,
             "the directory for backups is not an absolute path".to_owned(),

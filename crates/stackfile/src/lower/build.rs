@@ -10,7 +10,7 @@ use super::{Context, container, files};
 use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Problem, did_you_mean};
 use crate::paths;
-use crate::schema::check::build_refusal;
+use crate::schema::check::build_rejection;
 use crate::tree::{Node, insert};
 
 /// How the image of a service is built. Paths are absolute, or begin with `~`.
@@ -142,9 +142,9 @@ fn build(
         made.platforms.extend(service.given("platform").and_then(Node::scalar_text));
     }
     if is_named {
-        let refused = build_refusal(service.node("build")?, &fields.path);
+        let rejected = build_rejection(service.node("build")?, &fields.path);
         let wrong = apart.finish().into_iter().find(|found| found.severity == crate::Severity::Error);
-        made.refusal = refused.or(wrong).map(|found| found.message);
+        made.refusal = rejected.or(wrong).map(|found| found.message);
     }
     if let Some(reason) = made.refusal.as_ref().filter(|_| made.always) {
         let problem = Problem::new(Code::Refused, service.key_place("build"), &fields.path, reason.clone());
@@ -162,7 +162,7 @@ fn read(
 ) -> Build {
     let directory = fields.text("context", journal).filter(|text| !text.is_empty()).unwrap_or_else(|| ".".to_owned());
     if is_address(&directory) {
-        refuse_address(fields, "context", journal);
+        reject_address(fields, "context", journal);
     }
     let directory = paths::join(context.directory, &directory);
     let dockerfile = dockerfile(fields, &directory, journal);
@@ -255,7 +255,7 @@ fn is_address(text: &str) -> bool {
     paths::is_remote(text) || text.contains("://") || text.starts_with("github.com/")
 }
 
-fn refuse_address(fields: &Fields<'_>, key: &str, journal: &mut Journal) {
+fn reject_address(fields: &Fields<'_>, key: &str, journal: &mut Journal) {
     let Some(node) = fields.node(key) else { return };
     let text = format!("{} is not supported: build files are not fetched from the network", node.quoted());
     let problem = Problem::new(Code::Refused, node.place, &fields.path.key(key), text);
@@ -279,7 +279,7 @@ fn contexts(fields: &Fields<'_>, context: &Context<'_>, journal: &mut Journal) -
             };
             NamedSource::Service(service)
         } else if is_address(&text) {
-            refuse_address(&named, name, journal);
+            reject_address(&named, name, journal);
             continue;
         } else {
             NamedSource::Directory(paths::join(context.directory, &text))

@@ -491,13 +491,13 @@ pub(super) fn ulimits(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<St
 }
 
 /// Log drivers that Docker supports, some as plugins, but hosts do not.
-const DRIVERS_ELSEWHERE: [&str; 6] = ["awslogs", "etwlogs", "gcplogs", "logentries", "loki", "splunk"];
+const UNSUPPORTED_LOG_DRIVERS: [&str; 6] = ["awslogs", "etwlogs", "gcplogs", "logentries", "loki", "splunk"];
 
 fn logging(fields: &Fields<'_>, journal: &mut Journal) -> Logging {
     let (driver, options) = (fields.text("driver", journal), fields.pairs("options", journal));
     let Some((node, name)) = fields.node("driver").zip(driver.as_deref()) else { return Logging { driver, options } };
     let path = fields.path.key("driver");
-    if DRIVERS_ELSEWHERE.contains(&name) || name.contains('/') {
+    if UNSUPPORTED_LOG_DRIVERS.contains(&name) || name.contains('/') {
         journal.push(
             Problem::new(
                 Code::Noted,

@@ -12,7 +12,7 @@ use crate::tree::{Node, Value};
 /// The CDI kind that NVIDIA's tool generates on a host.
 const NVIDIA: &str = "nvidia.com/gpu";
 /// The maximum device `count`; more than any host has.
-const MOST: i64 = 1024;
+const MAX_DEVICE_COUNT: i64 = 1024;
 
 /// Returns the devices given by path, and those given by CDI name.
 pub(super) fn devices(fields: &Fields<'_>, journal: &mut Journal) -> (Vec<DeviceMapping>, Vec<String>) {
@@ -74,9 +74,9 @@ pub(super) fn devices(fields: &Fields<'_>, journal: &mut Journal) -> (Vec<Device
     (devices, names)
 }
 
-/// Resolves the device requests under `key` to CDI names. If `says_capabilities`, the device type comes from
+/// Resolves the device requests under `key` to CDI names. If `uses_capabilities`, the device type comes from
 /// `capabilities` rather than from the key.
-fn requested(fields: &Fields<'_>, key: &str, says_capabilities: bool, journal: &mut Journal) -> Vec<String> {
+fn requested(fields: &Fields<'_>, key: &str, uses_capabilities: bool, journal: &mut Journal) -> Vec<String> {
     let list = fields.path.key(key);
     let mut names = Vec::new();
     for (index, node) in fields.items(key).iter().enumerate() {
@@ -95,7 +95,7 @@ fn requested(fields: &Fields<'_>, key: &str, says_capabilities: bool, journal: &
                 "list the names under `device_ids`: `vendor.com/class=name`",
             ),
             "cdi" => names.extend(identified(&request, "", journal)),
-            "" | "nvidia" if says_capabilities && lacks_gpu(&request) => wrong(
+            "" | "nvidia" if uses_capabilities && lacks_gpu(&request) => wrong(
                 "capabilities",
                 &|_| "only devices with the capability `gpu` are supported, and it is not requested".to_owned(),
                 "write `capabilities: [gpu]`, or name other devices under the driver `cdi` or the key `devices`",
@@ -105,7 +105,7 @@ fn requested(fields: &Fields<'_>, key: &str, says_capabilities: bool, journal: &
             }
             "" | "nvidia" => match request.node("count").map(|node| &node.value) {
                 None | Some(Value::Integer(-1)) => names.push(format!("{NVIDIA}=all")),
-                Some(Value::Integer(count @ 1..=MOST)) => {
+                Some(Value::Integer(count @ 1..=MAX_DEVICE_COUNT)) => {
                     names.extend((0..*count).map(|index| format!("{NVIDIA}={index}")));
                 }
                 Some(Value::Integer(_)) => wrong(

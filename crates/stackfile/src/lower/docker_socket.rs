@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use stack_model::spec::{Mount, MountSource};
-use stack_model::swarm::{READ_ONLY_SOCKET, SOCKET, USUAL_SOCKETS};
+use stack_model::swarm::{DEFAULT_SOCKETS, READ_ONLY_SOCKET, SOCKET};
 
 use super::read::Fields;
 use crate::code::Code;
@@ -26,14 +26,14 @@ pub(super) fn give(service: &Fields<'_>, mounts: &mut Vec<Mount>, journal: &mut 
     };
     let is_socket = |mount: &Mount| {
         let MountSource::Bind { path, .. } = &mount.source else { return false };
-        USUAL_SOCKETS.iter().chain([&SOCKET, &READ_ONLY_SOCKET]).any(|socket| Path::new(path) == Path::new(socket))
+        DEFAULT_SOCKETS.iter().chain([&SOCKET, &READ_ONLY_SOCKET]).any(|socket| Path::new(path) == Path::new(socket))
     };
-    let [usual, _] = USUAL_SOCKETS;
+    let [usual, _] = DEFAULT_SOCKETS;
     if mounts.iter().any(is_socket) {
         for mount in mounts.iter_mut().filter(|mount| is_socket(mount)) {
             (mount.source, mount.read_only) = (source.clone(), true);
         }
-    } else if mounts.iter().any(|mount| USUAL_SOCKETS.contains(&mount.target.as_str())) {
+    } else if mounts.iter().any(|mount| DEFAULT_SOCKETS.contains(&mount.target.as_str())) {
         let text = format!("`{KEY}` needs `{usual}`, but `volumes` mounts something else there");
         let problem = Problem::new(Code::Conflict, service.key_place(KEY), &service.path.key(KEY), text);
         journal.push(problem.hint("remove one of the two"));

@@ -13,7 +13,7 @@ use crate::diagnostic::{Journal, Path, Problem};
 use crate::tree::Node;
 
 /// The maximum total size of a stack's secrets and configs in bytes, because a deploy is a single request.
-const LARGEST_STACK: usize = 4 * 1024 * 1024;
+const MAX_STACK: usize = 4 * 1024 * 1024;
 
 const fn section(kind: FileKind) -> &'static str {
     match kind {
@@ -53,13 +53,13 @@ pub(super) fn files(
         let held =
             |contents: &BTreeMap<String, Content>| contents.values().map(|content| content.0.len()).sum::<usize>();
         let all = held(&contents.secrets).saturating_add(held(&contents.configs));
-        if all > LARGEST_STACK {
+        if all > MAX_STACK {
             journal.push(
                 Problem::new(
                     Code::TooMuchContent,
                     entry.key_place,
                     &file.path,
-                    format!("the stack's secrets and configs total {all} bytes; the limit is {LARGEST_STACK}"),
+                    format!("the stack's secrets and configs total {all} bytes; the limit is {MAX_STACK}"),
                 )
                 .hint("put large files into an image or on a volume"),
             );
@@ -138,7 +138,7 @@ pub(super) fn content(
 }
 
 fn small(bytes: Vec<u8>, node: &Node, path: &Path<'_>, kind: FileKind, journal: &mut Journal) -> Option<Vec<u8>> {
-    if bytes.len() <= Content::LARGEST {
+    if bytes.len() <= Content::MAX_BYTES {
         return Some(bytes);
     }
     journal.push(
@@ -146,7 +146,7 @@ fn small(bytes: Vec<u8>, node: &Node, path: &Path<'_>, kind: FileKind, journal: 
             Code::TooMuchContent,
             node.place,
             path,
-            format!("the {kind} is larger than {} bytes", Content::LARGEST),
+            format!("the {kind} is larger than {} bytes", Content::MAX_BYTES),
         )
         .hint("put a large file into an image or on a volume"),
     );

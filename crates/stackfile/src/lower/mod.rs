@@ -260,7 +260,7 @@ fn encryption(fields: &Fields<'_>, journal: &mut Journal) -> Option<bool> {
 }
 
 /// Docker driver options that are accepted only with the values that every stack network already has.
-const HOLDING_OPTIONS: [(&str, &[&str]); 7] = [
+const FIXED_OPTIONS: [(&str, &[&str]); 7] = [
     // IPv6 is enabled with the `enable_ipv6` key instead.
     ("com.docker.network.enable_ipv6", &["false", "0"]),
     ("com.docker.network.bridge.enable_icc", &["true", "1"]),
@@ -272,7 +272,7 @@ const HOLDING_OPTIONS: [(&str, &[&str]); 7] = [
 ];
 
 /// Options that do not apply to overlay networks, each with a hint.
-const MEANINGLESS_OPTIONS: [(&str, &str); 3] = [
+const INAPPLICABLE_OPTIONS: [(&str, &str); 3] = [
     (
         "parent",
         "omit it: it applies to macvlan and ipvlan networks, which are created on one host with `docker network \
@@ -290,27 +290,27 @@ const MEANINGLESS_OPTIONS: [(&str, &str); 3] = [
 
 /// Checks any other option: it either matches the fixed behaviour or is rejected.
 fn other_option(key: &str, entry: &Entry, path: &Path<'_>, journal: &mut Journal) {
-    let holding = HOLDING_OPTIONS.iter().find(|(name, _)| *name == key);
+    let holding = FIXED_OPTIONS.iter().find(|(name, _)| *name == key);
     let text = entry.node.scalar_text().unwrap_or_default();
     if holding.is_some_and(|(_, values)| values.contains(&&*text)) {
         return;
     }
-    let refuse = |code, problem| Problem::new(code, entry.key_place, path, problem);
-    let refused = || format!("the network option `{key}` does not apply to an overlay network");
+    let reject = |code, problem| Problem::new(code, entry.key_place, path, problem);
+    let rejected = || format!("the network option `{key}` does not apply to an overlay network");
     journal.push(if key == "com.docker.network.bridge.name" {
-        refuse(Code::Noted, format!("`{key}` has no effect: hosts choose the names of their bridges"))
+        reject(Code::Noted, format!("`{key}` has no effect: hosts choose the names of their bridges"))
             .hint("host firewall rules that refer to this interface do not apply")
-    } else if let Some((_, reason)) = MEANINGLESS_OPTIONS.iter().find(|(name, _)| *name == key) {
-        refuse(Code::Refused, refused()).hint(*reason)
+    } else if let Some((_, reason)) = INAPPLICABLE_OPTIONS.iter().find(|(name, _)| *name == key) {
+        reject(Code::Refused, rejected()).hint(*reason)
     } else if let Some((_, values)) = holding {
         let value = values.first().copied().unwrap_or_default();
-        refuse(
+        reject(
             Code::NotSupportedYet,
             format!("the network option `{key}` with {} is not supported yet", entry.node.quoted()),
         )
         .hint(format!("omit it, which means `{value}`; or use `internal: true` to restrict external access"))
     } else {
-        let problem = refuse(Code::NotSupportedYet, format!("the network option `{key}` is not supported yet"));
+        let problem = reject(Code::NotSupportedYet, format!("the network option `{key}` is not supported yet"));
         match did_you_mean(key, [MTU_OPTION, ENCRYPTED_OPTION]) {
             Some(meant) => problem.hint(format!("did you mean `{meant}`?")),
             None => problem.hint(format!("omit it; the supported options are `{MTU_OPTION}` and `{ENCRYPTED_OPTION}`")),
@@ -422,19 +422,19 @@ fn volume(fields: &Fields<'_>, journal: &mut Journal) -> VolumeSpec {
 fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String, String> {
     let options = fields.pairs("driver_opts", journal);
     let written = fields.fields("driver_opts");
-    let mut refuse = |key: &str, code: Code, problem: String, hint: String| {
+    let mut reject = |key: &str, code: Code, problem: String, hint: String| {
         journal.push(Problem::new(code, written.key_place(key), &written.path.key(key), problem).hint(hint));
     };
     for key in options.keys().filter(|key| !rules::VOLUME_OPTIONS.contains(&key.as_str())) {
         let named = crate::tree::shortened(key);
         match key.as_str() {
-            "size" => refuse(
+            "size" => reject(
                 key,
                 Code::Refused,
                 "the option `size` is not supported: a host directory has no size limit".to_owned(),
                 "use `type: tmpfs` with `o: size=64m`, or mount storage of that size on the hosts".to_owned(),
             ),
-            _ => refuse(
+            _ => reject(
                 key,
                 Code::NotAllowed,
                 format!("`{named}` is not a valid volume option"),
@@ -452,7 +452,7 @@ fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String
     let binds = text("o").split(',').any(|word| matches!(word, "bind" | "rbind"));
     for key in if binds { &["device"][..] } else { &["type", "device"][..] } {
         if text(key).is_empty() && options.keys().any(|key| rules::VOLUME_OPTIONS.contains(&key.as_str())) {
-            refuse(
+            reject(
                 key,
                 Code::MissingKey,
                 format!("these options require `{key}`"),
@@ -461,7 +461,7 @@ fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String
         }
     }
     if binds && !text("device").is_empty() && !text("device").starts_with('/') {
-        refuse(
+        reject(
             "device",
             Code::NotAbsolute,
             "the device of a bind mount must be an absolute path".to_owned(),

@@ -5,7 +5,7 @@ use stack_model::validation::rules::Rule;
 use stack_units::duration;
 
 use crate::code::Code;
-use crate::diagnostic::{Journal, Path, Place, Problem};
+use crate::diagnostic::{Journal, Path, Position, Problem};
 use crate::schema::check::{as_boolean, as_integer, as_number};
 use crate::short::bytes;
 use crate::tree::{Mapping, Node, Value};
@@ -15,7 +15,7 @@ pub(crate) struct Fields<'a> {
     pub mapping: Option<&'a Mapping>,
     pub path: Path<'a>,
     /// The mapping's span, used to report missing keys.
-    pub place: Place,
+    pub place: Position,
 }
 
 impl<'a> Fields<'a> {
@@ -34,7 +34,7 @@ impl<'a> Fields<'a> {
     }
 
     /// The span of a key.
-    pub fn key_place(&self, key: &str) -> Place {
+    pub fn key_place(&self, key: &str) -> Position {
         self.mapping.and_then(|mapping| mapping.get(key)).map_or(self.place, |entry| entry.key_place)
     }
 
@@ -78,19 +78,19 @@ impl<'a> Fields<'a> {
     }
 
     /// An integer in `least..=most`.
-    pub fn integer(&self, key: &str, least: i64, most: i64, journal: &mut Journal) -> Option<i64> {
+    pub fn integer(&self, key: &str, min: i64, max: i64, journal: &mut Journal) -> Option<i64> {
         let node = self.node(key)?;
         let path = self.path.key(key);
         let Some(value) = as_integer(node) else {
             wrong(node, &path, "an integer", journal);
             return None;
         };
-        if (least..=most).contains(&value) {
+        if (min..=max).contains(&value) {
             return Some(value);
         }
-        let range = match (least, most) {
-            (least, i64::MAX | 0xffff_ffff) => format!("{least} or more"),
-            (least, most) => format!("from {least} to {most}"),
+        let range = match (min, max) {
+            (min, i64::MAX | 0xffff_ffff) => format!("{min} or more"),
+            (min, max) => format!("from {min} to {max}"),
         };
         journal.push(
             Problem::new(Code::OutOfRange, node.place, &path, format!("{} is out of range", node.quoted()))

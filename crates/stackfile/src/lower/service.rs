@@ -123,7 +123,7 @@ pub(super) fn is_chosen(fields: &Fields<'_>, key: &str, values: [&str; 2], journ
 
 fn mode(fields: &Fields<'_>, deploy: &Fields<'_>, journal: &mut Journal) -> ServiceMode {
     let mut count = |fields: &Fields<'_>, key: &str| {
-        let count = fields.integer(key, 0, i64::from(ServiceMode::MOST_REPLICAS), journal);
+        let count = fields.integer(key, 0, i64::from(ServiceMode::MAX_REPLICAS), journal);
         count.and_then(|count| u32::try_from(count).ok())
     };
     let (replicas, scale) = (count(deploy, "replicas"), count(fields, "scale"));

@@ -190,7 +190,7 @@ fn may_be_name(text: &str, journal: &Journal) -> bool {
     is_name(text) || (journal.variables_left && text.contains('$'))
 }
 
-fn not_a_name(shown: &str, place: crate::diagnostic::Place, path: &Path<'_>, journal: &mut Journal) {
+fn not_a_name(shown: &str, place: crate::diagnostic::Position, path: &Path<'_>, journal: &mut Journal) {
     journal.push(
         Problem::new(Code::BadName, place, path, format!("{shown} is not a valid name"))
             .hint("names consist of letters, digits, `.`, `_` and `-`"),
@@ -260,7 +260,7 @@ fn accepts_null(shape: &Shape) -> bool {
     }
 }
 
-fn unknown_key(key: &str, place: crate::diagnostic::Place, object: &Object, path: &Path<'_>, journal: &mut Journal) {
+fn unknown_key(key: &str, place: crate::diagnostic::Position, object: &Object, path: &Path<'_>, journal: &mut Journal) {
     let shown = crate::tree::shortened(key);
     let problem = Problem::new(Code::UnknownKey, place, path, format!("`{shown}` is not a key of {}", object.noun));
     if journal.is_full() {
@@ -312,7 +312,13 @@ fn wrong_type(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Journal
     wrong_type_at(node, node.place, shape, path, journal);
 }
 
-fn wrong_type_at(node: &Node, place: crate::diagnostic::Place, shape: &Shape, path: &Path<'_>, journal: &mut Journal) {
+fn wrong_type_at(
+    node: &Node,
+    place: crate::diagnostic::Position,
+    shape: &Shape,
+    path: &Path<'_>,
+    journal: &mut Journal,
+) {
     let problem = Problem::new(
         Code::WrongType,
         place,
@@ -433,7 +439,7 @@ const BUILD_BESIDE_IMAGE: &str =
     "the image is not built if its registry has it; `pull_policy: build` and `stack deploy --build` always build it";
 
 /// Why a build is unsupported, for a service whose image can be pulled instead.
-pub(crate) fn build_refusal(build: &Node, path: &Path<'_>) -> Option<crate::Diagnostic> {
+pub(crate) fn build_rejection(build: &Node, path: &Path<'_>) -> Option<crate::Diagnostic> {
     let mut apart = Journal::default();
     let field = super::SERVICE.field("build")?;
     support(build, &field.shape, path, &mut BTreeSet::new(), &mut apart);
@@ -441,33 +447,33 @@ pub(crate) fn build_refusal(build: &Node, path: &Path<'_>) -> Option<crate::Diag
 }
 
 /// `said` holds the notes already reported, so that each appears only once.
-fn support(node: &Node, shape: &Shape, path: &Path<'_>, said: &mut BTreeSet<&'static str>, journal: &mut Journal) {
+fn support(node: &Node, shape: &Shape, path: &Path<'_>, message: &mut BTreeSet<&'static str>, journal: &mut Journal) {
     if let Shape::Either(shapes) = shape {
         if let Some(fitting) = shapes.iter().find(|shape| same_kind(node, shape)) {
-            support(node, fitting, path, said, journal);
+            support(node, fitting, path, message, journal);
         }
         return;
     }
     if let (Shape::Object(object), Some(mapping)) = (shape, node.as_mapping()) {
         for (key, entry) in mapping {
             let Some(field) = object.field(key) else { continue };
-            if is_empty(&entry.node) || says_default(field, &entry.node) {
+            if is_empty(&entry.node) || has_default_value(field, &entry.node) {
                 continue;
             }
             let path = path.key(key);
             let has_image = || mapping.get("image").is_some_and(|entry| !entry.node.is_null());
             if std::ptr::eq(*object, &raw const super::SERVICE) && key == "build" && has_image() {
                 let always = mapping.get("pull_policy").and_then(|entry| entry.node.as_text()) == Some("build");
-                if !always && said.insert(BUILD_BESIDE_IMAGE) {
+                if !always && message.insert(BUILD_BESIDE_IMAGE) {
                     let problem = format!("`{key}`: {BUILD_BESIDE_IMAGE}");
                     journal.push(Problem::new(Code::Noted, entry.key_place, &path, problem));
                 }
                 continue;
             }
             match field.support {
-                Support::Applied => support(&entry.node, &field.shape, &path, said, journal),
+                Support::Applied => support(&entry.node, &field.shape, &path, message, journal),
                 Support::Noted(note) => {
-                    if said.insert(note) {
+                    if message.insert(note) {
                         journal.push(Problem::new(Code::Noted, entry.key_place, &path, format!("`{key}`: {note}")));
                     }
                     support_refusals_below(&entry.node, &field.shape, &path, journal);
@@ -480,7 +486,7 @@ fn support(node: &Node, shape: &Shape, path: &Path<'_>, said: &mut BTreeSet<&'st
         }
         return;
     }
-    each_child(node, shape, path, &mut |child, shape, path| support(child, shape, path, said, journal));
+    each_child(node, shape, path, &mut |child, shape, path| support(child, shape, path, message, journal));
 }
 
 /// Reports only rejections below a key that already has a note, because further notes would repeat it.
@@ -495,7 +501,7 @@ fn support_refusals_below(node: &Node, shape: &Shape, path: &Path<'_>, journal: 
             for (key, entry) in node.as_mapping().into_iter().flatten() {
                 let Some(field) = object.field(key) else { continue };
                 if let Support::Refused(reason, instead) = field.support {
-                    if !is_empty(&entry.node) && !says_default(field, &entry.node) {
+                    if !is_empty(&entry.node) && !has_default_value(field, &entry.node) {
                         let problem = format!("`{key}` is not supported: {reason}");
                         journal
                             .push(Problem::new(Code::Refused, entry.key_place, &path.key(key), problem).hint(instead));
@@ -512,7 +518,7 @@ fn support_refusals_below(node: &Node, shape: &Shape, path: &Path<'_>, journal: 
 }
 
 /// Whether a key is set to its default, such as `internal: false`.
-fn says_default(field: &Field, node: &Node) -> bool {
+fn has_default_value(field: &Field, node: &Node) -> bool {
     let default = matches!(field.name, "enable_ipv4" | "attach");
     let boolean = matches!(field.shape, Shape::Boolean | Shape::StrictBoolean)
         || matches!(field.shape, Shape::Either(shapes) if shapes.iter().any(|shape| matches!(shape, Shape::Boolean)));

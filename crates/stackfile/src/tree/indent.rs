@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use saphyr_parser::ScanError;
 
 /// Each fix reparses the file from the start; this caps the total bytes parsed.
-const MOST_READ: usize = 8 << 20;
+const MAX_READ: usize = 8 << 20;
 
 /// Source text with some lines re-indented.
 #[derive(Debug)]
-pub(super) struct Moved<'text> {
+pub(super) struct Reindented<'text> {
     original: &'text str,
     pub text: Cow<'text, str>,
     /// The re-indented lines, 1-based as in the parser.
@@ -21,7 +21,7 @@ pub(super) struct Moved<'text> {
     read: usize,
 }
 
-impl<'text> Moved<'text> {
+impl<'text> Reindented<'text> {
     pub fn none(original: &'text str) -> Self {
         let indents = original.lines().map(|line| line.len() - line.trim_start_matches(' ').len());
         let by = indents.max().unwrap_or(0) + 1;
@@ -34,7 +34,7 @@ impl<'text> Moved<'text> {
     }
 
     /// Re-indents the lines that caused an error. Returns true if the text should be parsed again.
-    pub fn mend(&mut self, error: &ScanError) -> bool {
+    pub fn reindent(&mut self, error: &ScanError) -> bool {
         let first = error.marker().line();
         let lines = match error.info() {
             // In block context such a line would end the block, so it must be inside brackets.
@@ -49,7 +49,7 @@ impl<'text> Moved<'text> {
         self.read += self.text.len();
         let before = self.lines.len();
         self.lines.extend(lines);
-        if self.lines.len() == before || self.read > MOST_READ {
+        if self.lines.len() == before || self.read > MAX_READ {
             return false;
         }
         let spaces = " ".repeat(self.by);

@@ -9,13 +9,13 @@ pub(crate) mod scalar;
 
 use indexmap::IndexMap;
 
-use crate::diagnostic::Place;
+use crate::diagnostic::Position;
 
 /// A value and its source location.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
     pub value: Value,
-    pub place: Place,
+    pub place: Position,
     /// The merge directive from its tag.
     pub directive: Option<Directive>,
     /// The source text, if it differs from the printed value: `0644`, `${PORT}`.
@@ -44,7 +44,7 @@ pub(crate) type Mapping = IndexMap<String, Entry>;
 /// A mapping value and the span of its key.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
-    pub key_place: Place,
+    pub key_place: Position,
     pub node: Node,
 }
 
@@ -58,31 +58,31 @@ pub(crate) enum Directive {
 }
 
 impl Node {
-    pub fn new(value: Value, place: Place) -> Self {
+    pub fn new(value: Value, place: Position) -> Self {
         Self { value, place, directive: None, written: None, interpolated: false, plain: false }
     }
 
-    pub fn null(place: Place) -> Self {
+    pub fn null(place: Position) -> Self {
         Self::new(Value::Null, place)
     }
 
-    pub fn text(text: impl Into<String>, place: Place) -> Self {
+    pub fn text(text: impl Into<String>, place: Position) -> Self {
         Self::new(Value::Text(text.into()), place)
     }
 
-    pub fn boolean(value: bool, place: Place) -> Self {
+    pub fn boolean(value: bool, place: Position) -> Self {
         Self::new(Value::Boolean(value), place)
     }
 
-    pub fn integer(value: i64, place: Place) -> Self {
+    pub fn integer(value: i64, place: Position) -> Self {
         Self::new(Value::Integer(value), place)
     }
 
-    pub fn sequence(items: Vec<Self>, place: Place) -> Self {
+    pub fn sequence(items: Vec<Self>, place: Position) -> Self {
         Self::new(Value::Sequence(items), place)
     }
 
-    pub fn mapping(mapping: Mapping, place: Place) -> Self {
+    pub fn mapping(mapping: Mapping, place: Position) -> Self {
         Self::new(Value::Mapping(mapping), place)
     }
 

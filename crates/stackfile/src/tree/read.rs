@@ -4,37 +4,37 @@ use std::collections::HashMap;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput, Tag};
 
-use super::indent::Moved;
+use super::indent::Reindented;
 use super::{Directive, Entry, Mapping, Node, Value, scalar};
 use crate::code::Code;
-use crate::diagnostic::{Journal, Path, Place, Problem};
+use crate::diagnostic::{Journal, Path, Position, Problem};
 
 /// The maximum file size in bytes.
-const MOST_BYTES: usize = 4 << 20;
+const MAX_BYTES: usize = 4 << 20;
 /// The maximum nesting depth, because tree walks are recursive. Real files stay below 12.
-const MOST_DEPTH: usize = 64;
+const MAX_DEPTH: usize = 64;
 /// The maximum number of values in a file after alias expansion.
-const MOST_VALUES: usize = 150_000;
+const MAX_VALUES: usize = 150_000;
 /// The maximum total string size in a file after alias expansion, in bytes.
-const MOST_TEXT: usize = 32 << 20;
+const MAX_TEXT: usize = 32 << 20;
 
 /// Parses a file's documents; an empty one is `Null`. Returns `None` on errors, which are reported in the journal.
 pub(crate) fn read(text: &str, file: u32, journal: &mut Journal) -> Option<Vec<Node>> {
-    let start = Place { file, line: 1, column: 1, length: 1 };
-    if text.len() > MOST_BYTES {
+    let start = Position { file, line: 1, column: 1, length: 1 };
+    if text.len() > MAX_BYTES {
         journal.push(
             Problem::new(
                 Code::TooLarge,
                 start,
                 &Path::Root,
-                format!("the file is {} bytes; the limit is {MOST_BYTES}", text.len()),
+                format!("the file is {} bytes; the limit is {MAX_BYTES}", text.len()),
             )
             .hint("a stack file holds definitions; put data into an image, a volume or an environment file"),
         );
         return None;
     }
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut moved = Moved::none(text);
+    let mut moved = Reindented::none(text);
     loop {
         let mut reader = Reader {
             parser: Parser::new_from_str(&moved.text),
@@ -47,8 +47,8 @@ pub(crate) fn read(text: &str, file: u32, journal: &mut Journal) -> Option<Vec<N
         match reader.documents(journal) {
             Ok(documents) => return Some(documents),
             Err(problem) => {
-                let refused = reader.refused.take();
-                if !refused.is_some_and(|error| moved.mend(&error)) {
+                let rejected = reader.refused.take();
+                if !rejected.is_some_and(|error| moved.reindent(&error)) {
                     journal.push(*problem);
                     return None;
                 }
@@ -60,7 +60,7 @@ pub(crate) fn read(text: &str, file: u32, journal: &mut Journal) -> Option<Vec<N
 struct Reader<'input> {
     parser: Parser<'input, StrInput<'input>>,
     file: u32,
-    moved: &'input Moved<'input>,
+    moved: &'input Reindented<'input>,
     /// The error that stopped the parser.
     refused: Option<ScanError>,
     anchors: HashMap<usize, (Node, Size)>,
@@ -87,14 +87,14 @@ impl Size {
 type Read<T> = Result<T, Box<Problem>>;
 
 impl<'input> Reader<'input> {
-    fn place(&self, span: Span) -> Place {
+    fn place(&self, span: Span) -> Position {
         let number = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
         let length = if span.start.line() == span.end.line() {
             span.end.col().saturating_sub(span.start.col())
         } else {
             usize::from(u16::MAX)
         };
-        Place {
+        Position {
             file: self.file,
             line: number(span.start.line()),
             column: number(self.moved.column(span.start.line(), span.start.col()) + 1),
@@ -112,7 +112,7 @@ impl<'input> Reader<'input> {
         ))
     }
 
-    fn next(&mut self) -> Read<(Event<'input>, Place)> {
+    fn next(&mut self) -> Read<(Event<'input>, Position)> {
         match self.parser.next_event() {
             Some(Ok((event, span))) => {
                 let place = self.place(span);
@@ -132,7 +132,7 @@ impl<'input> Reader<'input> {
                     None => problem,
                 }))
             }
-            None => Ok((Event::StreamEnd, Place { file: self.file, line: 1, column: 1, length: 1 })),
+            None => Ok((Event::StreamEnd, Position { file: self.file, line: 1, column: 1, length: 1 })),
         }
     }
 
@@ -155,8 +155,14 @@ impl<'input> Reader<'input> {
     }
 
     /// Parses the node that starts with `event`, and returns it with its size.
-    fn node(&mut self, event: Event<'input>, place: Place, depth: usize, journal: &mut Journal) -> Read<(Node, Size)> {
-        if depth > MOST_DEPTH {
+    fn node(
+        &mut self,
+        event: Event<'input>,
+        place: Position,
+        depth: usize,
+        journal: &mut Journal,
+    ) -> Read<(Node, Size)> {
+        if depth > MAX_DEPTH {
             return Err(Box::new(too_deep(place)));
         }
         self.count(Size::ONE, place)?;
@@ -208,12 +214,12 @@ impl<'input> Reader<'input> {
         Ok((node, size))
     }
 
-    fn count(&mut self, size: Size, place: Place) -> Read<()> {
+    fn count(&mut self, size: Size, place: Position) -> Read<()> {
         self.spent.add(size);
-        let message = if self.spent.values > MOST_VALUES {
-            format!("the file expands to more than {MOST_VALUES} values here")
-        } else if self.spent.text > MOST_TEXT {
-            format!("the file expands to more than {MOST_TEXT} bytes of text here")
+        let message = if self.spent.values > MAX_VALUES {
+            format!("the file expands to more than {MAX_VALUES} values here")
+        } else if self.spent.text > MAX_TEXT {
+            format!("the file expands to more than {MAX_TEXT} bytes of text here")
         } else {
             return Ok(());
         };
@@ -292,7 +298,14 @@ impl<'input> Reader<'input> {
         }
     }
 
-    fn scalar(&self, text: &str, style: ScalarStyle, tag: Option<&Tag>, place: Place, journal: &mut Journal) -> Node {
+    fn scalar(
+        &self,
+        text: &str,
+        style: ScalarStyle,
+        tag: Option<&Tag>,
+        place: Position,
+        journal: &mut Journal,
+    ) -> Node {
         let plain = style == ScalarStyle::Plain;
         let mut directive = None;
         let value = match tag {
@@ -319,7 +332,7 @@ impl<'input> Reader<'input> {
         &self,
         tag: Option<&Tag>,
         expected: &str,
-        place: Place,
+        place: Position,
         journal: &mut Journal,
     ) -> Option<Directive> {
         let tag = tag?;
@@ -331,8 +344,8 @@ impl<'input> Reader<'input> {
     }
 }
 
-fn too_deep(place: Place) -> Problem {
-    Problem::new(Code::TooDeep, place, &Path::Root, format!("this is nested more than {MOST_DEPTH} levels deep"))
+fn too_deep(place: Position) -> Problem {
+    Problem::new(Code::TooDeep, place, &Path::Root, format!("this is nested more than {MAX_DEPTH} levels deep"))
         .hint("a stack file needs about ten levels")
 }
 
@@ -347,7 +360,7 @@ fn own_directive(tag: &Tag) -> Option<Directive> {
     }
 }
 
-fn tagged_scalar(text: &str, plain: bool, tag: &Tag, place: Place, journal: &mut Journal) -> Value {
+fn tagged_scalar(text: &str, plain: bool, tag: &Tag, place: Position, journal: &mut Journal) -> Value {
     let resolved = scalar::resolve(text);
     if tag.handle == "!" && tag.suffix.is_empty() {
         return Value::Text(text.to_owned());
@@ -374,7 +387,7 @@ fn tagged_scalar(text: &str, plain: bool, tag: &Tag, place: Place, journal: &mut
     if plain { scalar::resolve(text) } else { Value::Text(text.to_owned()) }
 }
 
-fn unknown_tag(tag: &Tag, place: Place, journal: &mut Journal) {
+fn unknown_tag(tag: &Tag, place: Position, journal: &mut Journal) {
     let name = if tag.is_yaml_core_schema() { format!("!!{}", tag.suffix) } else { tag.to_string() };
     journal.push(
         Problem::new(

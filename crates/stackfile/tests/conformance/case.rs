@@ -315,8 +315,8 @@ impl Case {
     /// Runs the extra checks of `stack check --docker-stack`.
     fn check_docker_stack(inputs: &[(String, String)]) -> Result<(), String> {
         let files: Vec<SourceFile<'_>> = inputs.iter().map(|(name, text)| SourceFile { name, text }).collect();
-        let said = docker_stack(&files);
-        if said.is_empty() { Ok(()) } else { Err(render_all(&said)) }
+        let output = docker_stack(&files);
+        if output.is_empty() { Ok(()) } else { Err(render_all(&output)) }
     }
 
     fn schema(&self) -> Outcome {
@@ -351,22 +351,22 @@ impl Case {
             ("error", Ok(value)) => Err(format!("accepted, and must be refused ({}): {value}", expected["error"])),
             ("has-source", outcome) => {
                 let has = outcome.is_ok_and(|volume| volume["source"].is_string());
-                let wanted = expected["has_source"].as_bool().unwrap_or(false);
-                if has == wanted { Ok(()) } else { Err(format!("has a source: {has}, expected {wanted}")) }
+                let requested = expected["has_source"].as_bool().unwrap_or(false);
+                if has == requested { Ok(()) } else { Err(format!("has a source: {has}, expected {requested}")) }
             }
             (_, Err(text)) => Err(format!("refused, and must be accepted:\n{text}")),
             ("value", Ok(value)) => expect::same(&self.expected_value(&expected["value"])?, &self.compared(value)?),
             ("subset", Ok(value)) => {
-                for (key, wanted) in expected["value"].as_object().into_iter().flatten() {
-                    expect::same(wanted, &value[key])?;
+                for (key, requested) in expected["value"].as_object().into_iter().flatten() {
+                    expect::same(requested, &value[key])?;
                 }
                 Ok(())
             }
             ("file", Ok(value)) => {
                 let name = expected["file"].as_str().unwrap_or_default();
                 let text = std::fs::read_to_string(self.directory.join(name)).map_err(|error| error.to_string())?;
-                let wanted = self.canonical(&[(name.to_owned(), text)], Some("test"), &Self::bare())?;
-                expect::same(&wanted, &value)
+                let requested = self.canonical(&[(name.to_owned(), text)], Some("test"), &Self::bare())?;
+                expect::same(&requested, &value)
             }
             ("pointers", Ok(value)) => self.pointers(&value),
             (kind, Ok(_)) => Err(format!("the expectation {kind} is not known")),
@@ -420,17 +420,17 @@ impl Case {
     fn pointers(&self, value: &Value) -> Result<(), String> {
         self.reference(value)?;
         let expected = &self.json["expect"];
-        for (pointer, wanted) in expected["pointers"].as_object().into_iter().flatten() {
+        for (pointer, requested) in expected["pointers"].as_object().into_iter().flatten() {
             let found = value.pointer(pointer).cloned().unwrap_or(Value::Null);
-            let wanted = self.resolved_value(wanted);
-            let mut found = self.with_the_version_of(&wanted, found);
+            let requested = self.resolved_value(requested);
+            let mut found = self.with_the_version_of(&requested, found);
             leave_out_defaults(&mut found);
-            let mut wanted = wanted;
+            let mut requested = requested;
             if self.text("cwd").contains("docker-cli") {
                 found = self.as_docker_cli_writes(found);
-                wanted = self.as_docker_cli_writes(wanted);
+                requested = self.as_docker_cli_writes(requested);
             }
-            expect::same(&wanted, &found).map_err(|difference| format!("{pointer}: {difference}"))?;
+            expect::same(&requested, &found).map_err(|difference| format!("{pointer}: {difference}"))?;
         }
         for (pointer, length) in expected["lengths"].as_object().into_iter().flatten() {
             let found = match value.pointer(pointer) {
@@ -452,10 +452,10 @@ impl Case {
     }
 
     /// A docker/cli stack keeps the obsolete `version` and has no name, whereas this loader adds one.
-    fn with_the_version_of(&self, wanted: &Value, mut found: Value) -> Value {
+    fn with_the_version_of(&self, expected: &Value, mut found: Value) -> Value {
         if self.text("cwd").contains("docker-cli")
-            && let (Some(wanted), Some(found)) = (wanted.as_object(), found.as_object_mut())
-            && let Some(version) = wanted.get("version")
+            && let (Some(expected), Some(found)) = (expected.as_object(), found.as_object_mut())
+            && let Some(version) = expected.get("version")
         {
             found.insert("version".to_owned(), version.clone());
             found.remove("name");

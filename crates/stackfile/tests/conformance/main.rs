@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use libtest_mimic::{Arguments, Failed, Trial};
 
 /// At most this share of all cases may be listed as not applicable, in thousandths.
-const MOST_NOT_APPLICABLE_PERMILLE: usize = 20;
+const MAX_NOT_APPLICABLE_PERMILLE: usize = 20;
 
 fn main() {
     let arguments = Arguments::from_args();
@@ -67,7 +67,7 @@ fn lists_are_true(
     for id in not_applicable.keys().filter(|id| known_failures.contains_key(*id)) {
         problems.push(format!("{id} is in both lists"));
     }
-    if not_applicable.len() * 1000 > ids.len() * MOST_NOT_APPLICABLE_PERMILLE {
+    if not_applicable.len() * 1000 > ids.len() * MAX_NOT_APPLICABLE_PERMILLE {
         problems.push(format!("{} of {} cases are listed as not applicable", not_applicable.len(), ids.len()));
     }
     Trial::test("lists", move || if problems.is_empty() { Ok(()) } else { Err(problems.join("\n").into()) })

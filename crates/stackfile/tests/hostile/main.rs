@@ -17,7 +17,7 @@ static COUNTING: memory::Counting = memory::Counting;
 /// An optimised build takes under a second (docs/benchmarks.md); this allows for a debug build on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(20);
 /// The maximum peak allocation in bytes, excluding the input.
-const MOST_MEMORY: usize = 256 << 20;
+const MAX_MEMORY: usize = 256 << 20;
 
 /// Memory is measured per process, so inputs run one at a time.
 static ONE: Mutex<()> = Mutex::new(());
@@ -37,7 +37,7 @@ fn check(input: &inputs::Input) {
         println!("{what}: {elapsed:?}, {} KiB", peak >> 10);
     }
     assert!(elapsed < DEADLINE, "{what} took {elapsed:?}");
-    assert!(peak < MOST_MEMORY, "{what} took {peak} bytes");
+    assert!(peak < MAX_MEMORY, "{what} took {peak} bytes");
     let Err(diagnostics) = result else { panic!("{what} is accepted") };
     assert!(diagnostics.len() <= 401, "{what} says {} things", diagnostics.len());
     let codes: Vec<&str> = diagnostics.iter().map(|diagnostic| diagnostic.code.as_str()).collect();
@@ -62,5 +62,5 @@ fn a_large_valid_file_is_accepted() {
     let elapsed = start.elapsed();
     println!("{} bytes, {} lines: {elapsed:?}, {} KiB", text.len(), text.lines().count(), peak >> 10);
     assert_eq!(parsed.unwrap().spec.services.len(), 1_500);
-    assert!(elapsed < DEADLINE && peak < MOST_MEMORY, "{elapsed:?}, {peak} bytes");
+    assert!(elapsed < DEADLINE && peak < MAX_MEMORY, "{elapsed:?}, {peak} bytes");
 }

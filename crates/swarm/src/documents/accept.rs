@@ -19,15 +19,15 @@ use stack_oci::{Protocol, Reference, Ulimit};
 use stack_planner::State;
 
 use super::files;
-use super::former::{is_rolled_back, restore_references};
 use super::names::{ALONE, IMAGE, NAMESPACE, OWN_NAME};
+use super::previous::{is_rolled_back, restore_references};
 use super::types as docker;
 use super::{as_sent, describe};
-use crate::Refused;
-use stack_docker_api::encode::network::between_id;
+use crate::SwarmError;
+use stack_docker_api::encode::network::overlay_id;
 use stack_docker_api::encode::text::identifier;
 
-type Outcome<T> = Result<T, Refused>;
+type Outcome<T> = Result<T, SwarmError>;
 
 /// Runs if a field differs from the current service.
 macro_rules! changed {
@@ -39,7 +39,7 @@ macro_rules! changed {
 }
 
 fn span(field: &str, nanoseconds: i64) -> Outcome<Milliseconds> {
-    let nanoseconds = u64::try_from(nanoseconds).map_err(|_| Refused::of(field, "a duration cannot be negative"))?;
+    let nanoseconds = u64::try_from(nanoseconds).map_err(|_| SwarmError::of(field, "a duration cannot be negative"))?;
     Ok(Milliseconds(nanoseconds.div_ceil(1_000_000)))
 }
 
@@ -50,7 +50,7 @@ fn some_span(field: &str, nanoseconds: i64) -> Outcome<Option<Milliseconds>> {
 
 fn number<T: TryFrom<u64>>(field: &str, value: impl TryInto<u64>) -> Outcome<T> {
     let value = value.try_into().ok().and_then(|value| T::try_from(value).ok());
-    value.ok_or_else(|| Refused::of(field, "the number is out of range"))
+    value.ok_or_else(|| SwarmError::of(field, "the number is out of range"))
 }
 
 fn text(value: &str) -> Option<String> {
@@ -58,12 +58,12 @@ fn text(value: &str) -> Option<String> {
 }
 
 fn unsupported(is_given: bool, what: &str) -> Outcome<()> {
-    if is_given { Err(Refused::NotSupported(format!("{what} is not supported by this cluster"))) } else { Ok(()) }
+    if is_given { Err(SwarmError::NotSupported(format!("{what} is not supported by this cluster"))) } else { Ok(()) }
 }
 
 /// Swarm writes a pinned image as `NAME:TAG@DIGEST`.
 fn image(text: &str) -> Outcome<Image> {
-    let reference: Reference = text.parse().map_err(|error| Refused::of("Image", error))?;
+    let reference: Reference = text.parse().map_err(|error| SwarmError::of("Image", error))?;
     Ok(match text.rsplit_once('@').filter(|_| reference.tag().is_some()) {
         Some((name, digest)) => Image { reference: name.to_owned(), digest: digest.parse().ok() },
         None => Image { reference: text.to_owned(), digest: None },
@@ -76,7 +76,7 @@ fn blank(image: &str) -> Outcome<ServiceSpec> {
         "container": {"image": {"reference": image}},
         "mode": {"replicated": {"replicas": 1}},
     });
-    serde_json::from_value(minimal).map_err(|error| Refused::Invalid(error.to_string()))
+    serde_json::from_value(minimal).map_err(|error| SwarmError::Invalid(error.to_string()))
 }
 
 /// Puts a service into its stack. Returns whether to force replacing its tasks even if nothing else changed.
@@ -89,18 +89,18 @@ pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docke
     unsupported(template.network_attachment_spec.is_some(), "NetworkAttachmentSpec")?;
     let container = template.container_spec.clone().unwrap_or_default();
     if container.image.is_empty() {
-        return Err(Refused::Invalid("ContainerSpec: image reference must be provided".to_owned()));
+        return Err(SwarmError::Invalid("ContainerSpec: image reference must be provided".to_owned()));
     }
     let mut spec = match (present, stack.services.get(name).cloned()) {
         // The stack still has the failed version, but the client read the running one.
-        (Some(present), Some(wanted)) if is_rolled_back(present, &wanted) => {
+        (Some(present), Some(requested)) if is_rolled_back(present, &requested) => {
             restore_references(state, stack, &present.spec, &present.task_spec)?;
             (*present.spec).clone()
         }
-        (_, Some(wanted)) => wanted,
+        (_, Some(requested)) => requested,
         (_, None) => blank(&container.image)?,
     };
-    let mut putting = Putting { state, stack };
+    let mut putting = ServiceUpdate { state, stack };
     putting.container(&mut spec, &old.task_template.container_spec.clone().unwrap_or_default(), &container)?;
     putting.template(&mut spec, &key, &old.task_template, template)?;
     changed!(old, new, labels => {
@@ -125,12 +125,12 @@ pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docke
     changed!(before, after, mode => spec.endpoint_mode = match after.mode.as_str() {
         "" | "vip" => EndpointMode::Vip,
         "dnsrr" => EndpointMode::Dnsrr,
-        other => return Err(Refused::of("EndpointSpec.Mode", format_args!("expected `vip` or `dnsrr`, not `{other}`"))),
+        other => return Err(SwarmError::of("EndpointSpec.Mode", format_args!("expected `vip` or `dnsrr`, not `{other}`"))),
     });
     changed!(before, after, ports => {
-        let ports = after.ports.iter().map(|wanted| {
-            let same = spec.ports.iter().find(|present| describe::port(present) == *wanted);
-            same.map_or_else(|| port(wanted), |present| Ok(present.clone()))
+        let ports = after.ports.iter().map(|requested| {
+            let same = spec.ports.iter().find(|present| describe::port(present) == *requested);
+            same.map_or_else(|| port(requested), |present| Ok(present.clone()))
         });
         spec.ports = ports.collect::<Outcome<_>>()?;
     });
@@ -162,7 +162,7 @@ pub fn forget_unused(stack: &mut StackSpec) {
 
 fn constraint(text: &str) -> Outcome<Constraint> {
     text.parse().map_err(|rule: Rule| {
-        Refused::of("Placement.Constraints", format_args!("`{text}` {} ({})", rule.problem, rule.hint))
+        SwarmError::of("Placement.Constraints", format_args!("`{text}` {} ({})", rule.problem, rule.hint))
     })
 }
 
@@ -170,7 +170,7 @@ fn mode(mode: &docker::Mode) -> Outcome<ServiceMode> {
     let given =
         [mode.replicated.is_some(), mode.global.is_some(), mode.replicated_job.is_some(), mode.global_job.is_some()];
     if given.into_iter().filter(|given| *given).count() > 1 {
-        return Err(Refused::of("Mode", "must specify only one service mode"));
+        return Err(SwarmError::of("Mode", "must specify only one service mode"));
     }
     if mode.global.is_some() {
         return Ok(ServiceMode::Global);
@@ -193,7 +193,7 @@ fn update(config: &docker::UpdateConfig) -> Outcome<UpdatePolicy> {
     let usual = UpdatePolicy::default();
     let ratio = config.max_failure_ratio;
     if !(0.0..=1.0).contains(&ratio) {
-        return Err(Refused::of("MaxFailureRatio", "expected a number from 0 to 1"));
+        return Err(SwarmError::of("MaxFailureRatio", "expected a number from 0 to 1"));
     }
     Ok(UpdatePolicy {
         parallelism: number("Parallelism", config.parallelism)?,
@@ -202,7 +202,7 @@ fn update(config: &docker::UpdateConfig) -> Outcome<UpdatePolicy> {
             "" | "stop-first" => UpdateOrder::StopFirst,
             "start-first" => UpdateOrder::StartFirst,
             other => {
-                return Err(Refused::of(
+                return Err(SwarmError::of(
                     "Order",
                     format_args!("expected `stop-first` or `start-first`, not `{other}`"),
                 ));
@@ -214,7 +214,7 @@ fn update(config: &docker::UpdateConfig) -> Outcome<UpdatePolicy> {
             "rollback" => FailureAction::Rollback,
             other => {
                 let problem = format!("expected `pause`, `continue` or `rollback`, not `{other}`");
-                return Err(Refused::of("FailureAction", problem));
+                return Err(SwarmError::of("FailureAction", problem));
             }
         },
         monitor: some_span("Monitor", config.monitor)?.unwrap_or(usual.monitor),
@@ -233,13 +233,13 @@ fn port(port: &docker::Port) -> Outcome<PublishedPort> {
             "tcp" => Protocol::Tcp,
             "udp" => Protocol::Udp,
             "sctp" => Protocol::Sctp,
-            other => return Err(Refused::of("Protocol", format_args!("unknown value `{other}`"))),
+            other => return Err(SwarmError::of("Protocol", format_args!("unknown value `{other}`"))),
         },
         mode: match port.publish_mode.as_str() {
             "" | "ingress" => PublishMode::Ingress,
             "host" => PublishMode::Host,
             other => {
-                return Err(Refused::of("PublishMode", format_args!("expected `ingress` or `host`, not `{other}`")));
+                return Err(SwarmError::of("PublishMode", format_args!("expected `ingress` or `host`, not `{other}`")));
             }
         },
         host_ip: None,
@@ -247,12 +247,12 @@ fn port(port: &docker::Port) -> Outcome<PublishedPort> {
     })
 }
 
-struct Putting<'a> {
+struct ServiceUpdate<'a> {
     state: &'a State,
     stack: &'a mut StackSpec,
 }
 
-impl Putting<'_> {
+impl ServiceUpdate<'_> {
     fn template(
         &mut self,
         spec: &mut ServiceSpec,
@@ -280,8 +280,8 @@ impl Putting<'_> {
             spec.placement.platforms = after.platforms.iter().map(platform).collect();
         });
         changed!(before, after, max_replicas => {
-            let most = number("Placement.MaxReplicas", after.max_replicas)?;
-            spec.placement.max_replicas_per_node = Some(most).filter(|most| *most > 0);
+            let max = number("Placement.MaxReplicas", after.max_replicas)?;
+            spec.placement.max_replicas_per_node = Some(max).filter(|max| *max > 0);
         });
         changed!(old, new, log_driver => {
             let driver = new.log_driver.clone().unwrap_or_default();
@@ -295,10 +295,10 @@ impl Putting<'_> {
         &mut self,
         spec: &mut ServiceSpec,
         key: &ServiceKey,
-        wanted: &[docker::NetworkAttachment],
+        requested: &[docker::NetworkAttachment],
     ) -> Outcome<()> {
         let is = |target: &str, name: &str| target == name || target == identifier("network", name);
-        if let [only] = wanted {
+        if let [only] = requested {
             for (name, mode) in [("host", NetworkMode::Host), ("none", NetworkMode::None)] {
                 if is(&only.target, name) {
                     spec.container.network_mode = mode;
@@ -309,11 +309,11 @@ impl Putting<'_> {
         }
         spec.container.network_mode = NetworkMode::Networks;
         let before = std::mem::take(&mut spec.networks);
-        for one in wanted {
+        for one in requested {
             unsupported(!one.driver_opts.is_empty(), "DriverOpts of a network")?;
             unsupported(is(&one.target, "bridge"), "a service on the network `bridge`")?;
-            let missing = || Refused::NotFound { kind: "network", name: one.target.clone() };
-            let known = self.state.networks.keys().find(|name| **name == one.target || between_id(name) == one.target);
+            let missing = || SwarmError::NotFound { kind: "network", name: one.target.clone() };
+            let known = self.state.networks.keys().find(|name| **name == one.target || overlay_id(name) == one.target);
             let name = known.ok_or_else(missing)?;
             let full = |key: &str, given: &Option<String>| self.stack.name.full_name(given.as_ref(), key);
             let of_stack = self.stack.networks.iter().find(|(key, network)| full(key, &network.name) == *name);
@@ -381,7 +381,7 @@ impl Putting<'_> {
         changed!(old, new, dns_config => {
             let dns = new.dns_config.clone().unwrap_or_default();
             let address = |text: &String| {
-                text.parse::<IpAddr>().map_err(|_| Refused::of("DNSConfig", format_args!("`{text}` is not an IP address")))
+                text.parse::<IpAddr>().map_err(|_| SwarmError::of("DNSConfig", format_args!("`{text}` is not an IP address")))
             };
             spec.dns = dns.nameservers.iter().map(address).collect::<Outcome<_>>()?;
             (spec.dns_search, spec.dns_options) = (dns.search, dns.options);
@@ -395,7 +395,7 @@ impl Putting<'_> {
             spec.ulimits = new.ulimits.iter().map(limit).collect();
         });
         changed!(old, new, oom_score_adj => {
-            spec.oom_score_adj = Some(i32::try_from(new.oom_score_adj).map_err(|_| Refused::of("OomScoreAdj", "the number is out of range"))?);
+            spec.oom_score_adj = Some(i32::try_from(new.oom_score_adj).map_err(|_| SwarmError::of("OomScoreAdj", "the number is out of range"))?);
         });
         changed!(old, new, privileges => {
             privileges(spec, &old.privileges.clone().unwrap_or_default(), &new.privileges.clone().unwrap_or_default())?;
@@ -410,13 +410,13 @@ impl Putting<'_> {
             spec.mounts = mounts.collect::<Outcome<_>>()?;
         });
         changed!(old, new, secrets => {
-            let wanted = new.secrets.iter().map(|one| (one.secret_id.as_str(), one.secret_name.as_str(), one.file.as_ref()));
-            spec.secrets = self.files(FileKind::Secret, wanted)?;
+            let requested = new.secrets.iter().map(|one| (one.secret_id.as_str(), one.secret_name.as_str(), one.file.as_ref()));
+            spec.secrets = self.files(FileKind::Secret, requested)?;
         });
         changed!(old, new, configs => {
             unsupported(new.configs.iter().any(|config| config.runtime.is_some()), "Runtime of a config")?;
-            let wanted = new.configs.iter().map(|one| (one.config_id.as_str(), one.config_name.as_str(), one.file.as_ref()));
-            spec.configs = self.files(FileKind::Config, wanted)?;
+            let requested = new.configs.iter().map(|one| (one.config_id.as_str(), one.config_name.as_str(), one.file.as_ref()));
+            spec.configs = self.files(FileKind::Config, requested)?;
         });
         Ok(())
     }
@@ -440,7 +440,7 @@ impl Putting<'_> {
                 // An existing or anonymous volume keeps no driver, so the validation of the stack would not see this one.
                 let driver = options.driver_config.as_ref().map_or("", |driver| &driver.name);
                 let unsupported =
-                    |rule: Rule| Refused::of("Mounts", format_args!("`{driver}` {} ({})", rule.problem, rule.hint));
+                    |rule: Rule| SwarmError::of("Mounts", format_args!("`{driver}` {} ({})", rule.problem, rule.hint));
                 rules::volume_driver(driver).map_err(unsupported)?;
                 let name = text(&mount.source);
                 let labels = if name.is_none() { options.labels.clone() } else { BTreeMap::new() };
@@ -461,7 +461,7 @@ impl Putting<'_> {
             },
             other => {
                 let problem = format!("unknown type `{other}`: expected `bind`, `volume`, `tmpfs` or `image`");
-                return Err(Refused::of("Mounts", problem));
+                return Err(SwarmError::of("Mounts", problem));
             }
         };
         Ok(Mount { target: mount.target.clone(), read_only: mount.read_only, source })
@@ -490,10 +490,10 @@ impl Putting<'_> {
     fn files<'a>(
         &mut self,
         kind: FileKind,
-        wanted: impl Iterator<Item = (&'a str, &'a str, Option<&'a docker::FileTarget>)>,
+        requested: impl Iterator<Item = (&'a str, &'a str, Option<&'a docker::FileTarget>)>,
     ) -> Outcome<Vec<FileReference>> {
         let mut references = Vec::new();
-        for (id, name, target) in wanted {
+        for (id, name, target) in requested {
             let file = files::find(self.state, kind, if id.is_empty() { name } else { id })?;
             let full = |key: &str, given: &Option<String>| self.stack.name.full_name(given.as_ref(), key);
             let present = self.stack.files(kind).iter().find(|(key, present)| full(key, &present.name) == file.name);
@@ -504,7 +504,7 @@ impl Putting<'_> {
                         "{kind} {} belongs to another stack: create one that is shared by all stacks",
                         file.name
                     );
-                    return Err(Refused::Conflict(message));
+                    return Err(SwarmError::Conflict(message));
                 }
                 None => {
                     let shared = SharedFile {
@@ -521,7 +521,9 @@ impl Putting<'_> {
             let place = if target.name.is_empty() { &file.name } else { &target.name };
             let owner = |field: &str, text: &str| match text {
                 "" => Ok(0),
-                text => text.parse::<u32>().map_err(|_| Refused::of(field, format_args!("`{text}` is not a number"))),
+                text => {
+                    text.parse::<u32>().map_err(|_| SwarmError::of(field, format_args!("`{text}` is not a number")))
+                }
             };
             references.push(FileReference {
                 source,
@@ -563,15 +565,15 @@ fn restart(spec: &mut ServiceSpec, old: &docker::RestartPolicy, new: &docker::Re
         "none" => RestartCondition::None,
         other => {
             let problem = format!("expected `none`, `on-failure` or `any`, not `{other}`");
-            return Err(Refused::of("RestartPolicy.Condition", problem));
+            return Err(SwarmError::of("RestartPolicy.Condition", problem));
         }
     });
     changed!(old, new, delay => {
         policy.delay = new.delay.map(|delay| span("RestartPolicy.Delay", delay)).transpose()?;
     });
     changed!(old, new, max_attempts => {
-        let most = new.max_attempts.filter(|most| *most > 0);
-        policy.max_attempts = most.map(|most| number("RestartPolicy.MaxAttempts", most)).transpose()?;
+        let max = new.max_attempts.filter(|max| *max > 0);
+        policy.max_attempts = max.map(|max| number("RestartPolicy.MaxAttempts", max)).transpose()?;
     });
     changed!(old, new, window => policy.window = some_span("RestartPolicy.Window", new.window.unwrap_or_default())?);
     Ok(())
@@ -600,9 +602,9 @@ fn privileges(spec: &mut ContainerSpec, old: &docker::Privileges, new: &docker::
             "custom" => {
                 let bytes = base64::engine::general_purpose::STANDARD.decode(&seccomp.profile).ok();
                 let profile = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
-                SeccompProfile::Custom(profile.ok_or_else(|| Refused::of("Seccomp.Profile", "it is not base64"))?)
+                SeccompProfile::Custom(profile.ok_or_else(|| SwarmError::of("Seccomp.Profile", "it is not base64"))?)
             }
-            other => return Err(Refused::of("Seccomp.Mode", format_args!("unknown value `{other}`"))),
+            other => return Err(SwarmError::of("Seccomp.Mode", format_args!("unknown value `{other}`"))),
         };
     });
     changed!(old, new, app_armor => {
@@ -610,7 +612,7 @@ fn privileges(spec: &mut ContainerSpec, old: &docker::Privileges, new: &docker::
         spec.apparmor = match mode.as_str() {
             "" | "default" => AppArmorProfile::Default,
             "disabled" => AppArmorProfile::Unconfined,
-            other => return Err(Refused::of("AppArmor.Mode", format_args!("unknown value `{other}`"))),
+            other => return Err(SwarmError::of("AppArmor.Mode", format_args!("unknown value `{other}`"))),
         };
     });
     Ok(())
@@ -633,6 +635,6 @@ fn hosts(line: &str) -> Outcome<Vec<(String, String)>> {
         line.split_once(char::is_whitespace).map(|(address, names)| (names, address)).or_else(|| line.split_once(':'));
     let found = found.filter(|(_, address)| *address == "host-gateway" || address.parse::<IpAddr>().is_ok());
     let (names, address) =
-        found.ok_or_else(|| Refused::of("Hosts", format_args!("expected `ADDRESS NAME`, not `{line}`")))?;
+        found.ok_or_else(|| SwarmError::of("Hosts", format_args!("expected `ADDRESS NAME`, not `{line}`")))?;
     Ok(names.split_whitespace().map(|name| (name.to_owned(), address.to_owned())).collect())
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::describe;
-use super::types::{ServiceSpec, Words};
+use super::types::{ServiceSpec, StringMap};
 
 /// Holds a JSON object of values keyed by JSON pointer.
 pub const LABEL: &str = "stack.docker.as-sent";
@@ -51,7 +51,7 @@ fn collect(pointer: &str, value: Value, found: &mut serde_json::Map<String, Valu
 }
 
 /// Records the original values in the labels of the stored service.
-pub fn record(sent: &ServiceSpec, labels: &mut Words) {
+pub fn record(sent: &ServiceSpec, labels: &mut StringMap) {
     let mut found = serde_json::Map::new();
     collect("", serde_json::to_value(sent).unwrap_or_default(), &mut found);
     labels.remove(LABEL);
@@ -61,7 +61,7 @@ pub fn record(sent: &ServiceSpec, labels: &mut Words) {
 }
 
 /// The document with the recorded values restored. `None` if there are none.
-pub fn restore(normal: &ServiceSpec, labels: &Words) -> Option<ServiceSpec> {
+pub fn restore(normal: &ServiceSpec, labels: &StringMap) -> Option<ServiceSpec> {
     let noted: BTreeMap<String, Value> = serde_json::from_str(labels.get(LABEL)?).ok()?;
     let mut document = serde_json::to_value(normal).ok()?;
     for (pointer, sent) in noted {

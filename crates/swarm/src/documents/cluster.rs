@@ -65,13 +65,17 @@ pub fn document(state: &State) -> Value {
 }
 
 /// The first setting in a client's `Spec` that differs from the cluster's. Zero values are ignored.
-pub fn other_setting(wanted: &Value, present: &Value) -> Option<String> {
-    match wanted {
+pub fn other_setting(requested: &Value, present: &Value) -> Option<String> {
+    match requested {
         Value::Object(members) => members.iter().find_map(|(name, value)| {
             let below = other_setting(value, member(present, name).unwrap_or(&Value::Null))?;
             Some(format!(".{name}{below}"))
         }),
-        _ if wanted == present || [Value::Null, json!(0), json!(""), json!(false), json!([])].contains(wanted) => None,
+        _ if requested == present
+            || [Value::Null, json!(0), json!(""), json!(false), json!([])].contains(requested) =>
+        {
+            None
+        }
         _ => Some(String::new()),
     }
 }

@@ -13,7 +13,7 @@ use stack_model::{FileKind, Milliseconds, ServiceKey, TaskFile, TaskSpec};
 use super::as_sent;
 use super::names::{ALONE, IMAGE, NAMESPACE, OWN_NAME, file_id, service_name};
 use super::types as docker;
-use stack_docker_api::encode::network::between_id;
+use stack_docker_api::encode::network::overlay_id;
 use stack_docker_api::encode::text::{identifier, signed};
 
 /// The default directory for secret files.
@@ -159,7 +159,7 @@ pub fn task(spec: &TaskSpec, key: &ServiceKey, alone: bool) -> docker::TaskSpec 
         // The service's own name is not an alias.
         let own = |alias: &&String| ***alias != *key.service.as_str();
         docker::NetworkAttachment {
-            target: between_id(name),
+            target: overlay_id(name),
             aliases: attachment.aliases.iter().filter(own).cloned().collect(),
             driver_opts: BTreeMap::new(),
         }

@@ -9,8 +9,8 @@ use stack_planner::State;
 
 use super::names::{NAMESPACE, TEMPLATE, file_id};
 use super::types::Driver;
-use super::{Version, is_meant};
-use crate::Refused;
+use super::{Version, matches_prefix};
+use crate::SwarmError;
 use stack_docker_api::decode::{DecodeError, Filters};
 use stack_docker_api::encode::text::milliseconds;
 
@@ -73,7 +73,7 @@ pub fn all(state: &State, kind: FileKind) -> Vec<File> {
 }
 
 /// Finds one by id, name or id prefix.
-pub fn find(state: &State, kind: FileKind, text: &str) -> Result<File, Refused> {
+pub fn find(state: &State, kind: FileKind, text: &str) -> Result<File, SwarmError> {
     let mut files = all(state, kind);
     if let Some(at) = files.iter().position(|file| file.id == text || file.name == text) {
         return Ok(files.swap_remove(at));
@@ -81,8 +81,10 @@ pub fn find(state: &State, kind: FileKind, text: &str) -> Result<File, Refused> 
     files.retain(|file| !text.is_empty() && file.id.starts_with(text));
     match (files.pop(), files.len()) {
         (Some(file), 0) => Ok(file),
-        (Some(_), others) => Err(Refused::Ambiguous { kind: kind.as_str(), name: text.to_owned(), count: others + 1 }),
-        (None, _) => Err(Refused::NotFound { kind: kind.as_str(), name: text.to_owned() }),
+        (Some(_), others) => {
+            Err(SwarmError::Ambiguous { kind: kind.as_str(), name: text.to_owned(), count: others + 1 })
+        }
+        (None, _) => Err(SwarmError::NotFound { kind: kind.as_str(), name: text.to_owned() }),
     }
 }
 
@@ -128,11 +130,11 @@ pub fn document(state: &State, kind: FileKind, file: File) -> Document {
 
 /// The documents that match the filters.
 pub fn list(state: &State, kind: FileKind, filters: &Filters) -> Result<Vec<Document>, DecodeError> {
-    super::know(filters, &["id", "name", "names", "label"])?;
+    super::check_filters(filters, &["id", "name", "names", "label"])?;
     let meant = |file: &File| {
         let names = filters.values("names");
-        is_meant(filters.values("id"), &file.id)
-            && is_meant(filters.values("name"), &file.name)
+        matches_prefix(filters.values("id"), &file.id)
+            && matches_prefix(filters.values("name"), &file.name)
             && (names.is_empty() || names.contains(&file.name))
             && filters.match_labels(|label| file.labels.get(label).map(String::as_str))
     };

@@ -24,19 +24,20 @@ impl Listing {
     /// `former` must have been built with the same `documents`.
     pub fn new<'a, T: Serialize>(
         state: &'a Arc<State>,
-        former: Option<&Self>,
+        previous: Option<&Self>,
         documents: impl Fn(&'a ServiceKey, &'a Service) -> Vec<T>,
     ) -> serde_json::Result<Self> {
-        let former = former.filter(|former| is_same(&former.state, state));
-        let mut body = Vec::with_capacity(former.map_or(0, |former| former.body.len() + former.body.len() / 16));
-        let former: Option<(&Self, BTreeSet<ServiceKey>)> =
-            former.and_then(|former| Some((former, touched_services(&former.state, state)?)));
+        let previous = previous.filter(|previous| is_same(&previous.state, state));
+        let mut body =
+            Vec::with_capacity(previous.map_or(0, |previous| previous.body.len() + previous.body.len() / 16));
+        let previous: Option<(&Self, BTreeSet<ServiceKey>)> =
+            previous.and_then(|previous| Some((previous, touched_services(&previous.state, state)?)));
         let mut parts = HashMap::with_capacity(state.services.len());
         body.push(b'[');
         for (key, service) in &state.services {
             let start = body.len();
-            let valid = former.as_ref().filter(|(_, touched)| !touched.contains(key));
-            match valid.and_then(|(former, _)| former.body.get(former.parts.get(key)?.clone())) {
+            let valid = previous.as_ref().filter(|(_, touched)| !touched.contains(key));
+            match valid.and_then(|(previous, _)| previous.body.get(previous.parts.get(key)?.clone())) {
                 Some(part) => body.extend_from_slice(part),
                 None => {
                     for document in documents(key, service) {

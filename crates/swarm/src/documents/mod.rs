@@ -4,12 +4,12 @@ pub mod accept;
 mod as_sent;
 pub mod cluster;
 pub mod describe;
+pub mod events;
 pub mod files;
-pub mod former;
-pub mod happenings;
 pub mod listing;
 pub mod names;
 pub mod nodes;
+pub mod previous;
 #[cfg(test)]
 mod samples;
 pub mod services;
@@ -31,7 +31,7 @@ pub struct Version {
 }
 
 /// Rejects unknown filters.
-fn know(filters: &Filters, known: &[&str]) -> Result<(), DecodeError> {
+fn check_filters(filters: &Filters, known: &[&str]) -> Result<(), DecodeError> {
     match filters.names().find(|name| !known.contains(name)) {
         Some(name) => Err(DecodeError::Filter { name: name.to_owned() }),
         None => Ok(()),
@@ -39,7 +39,7 @@ fn know(filters: &Filters, known: &[&str]) -> Result<(), DecodeError> {
 }
 
 /// Rejects unknown values of a filter.
-fn know_values(filters: &Filters, name: &'static str, known: &[&str]) -> Result<(), DecodeError> {
+fn check_filter_values(filters: &Filters, name: &'static str, known: &[&str]) -> Result<(), DecodeError> {
     match filters.values(name).iter().find(|value| !known.contains(&value.as_str())) {
         Some(value) => Err(DecodeError::FilterValue { name, value: value.chars().take(80).collect() }),
         None => Ok(()),
@@ -52,6 +52,6 @@ fn is_among(values: &[String], text: &str) -> bool {
 }
 
 /// Whether a string starts with one of a filter's values. True if there are none.
-fn is_meant(values: &[String], text: &str) -> bool {
+fn matches_prefix(values: &[String], text: &str) -> bool {
     values.is_empty() || values.iter().any(|value| text.starts_with(value.as_str()))
 }

@@ -42,7 +42,7 @@ pub fn is_named(key: &ServiceKey, labels: &BTreeMap<String, String>, name: &str)
 
 /// Where a new service goes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct ServiceLocation {
     /// Its stack and its name within that stack.
     pub key: ServiceKey,
     /// The labels that preserve its name for clients.
@@ -50,15 +50,15 @@ pub struct Place {
 }
 
 /// Places a service with this name in the stack that its label specifies. `None` if the name is invalid.
-pub fn place(name: &str, namespace: Option<&str>, taken: impl Fn(&StackName) -> bool) -> Option<Place> {
+pub fn place(name: &str, namespace: Option<&str>, taken: impl Fn(&StackName) -> bool) -> Option<ServiceLocation> {
     let mark = BTreeMap::from([(OWN_NAME.to_owned(), name.to_owned())]);
     if let Some(namespace) = namespace {
         let stack: StackName = namespace.parse().ok()?;
         let rest = name.strip_prefix(stack.as_str()).and_then(|rest| rest.strip_prefix('_'));
         if let Some(service) = rest.and_then(|rest| rest.parse::<ServiceName>().ok()) {
-            return Some(Place { key: ServiceKey { stack, service }, marks: BTreeMap::new() });
+            return Some(ServiceLocation { key: ServiceKey { stack, service }, marks: BTreeMap::new() });
         }
-        return Some(Place { key: ServiceKey { stack, service: name.parse().ok()? }, marks: mark });
+        return Some(ServiceLocation { key: ServiceKey { stack, service: name.parse().ok()? }, marks: mark });
     }
     let service: ServiceName = name.parse().ok()?;
     let lower = name.to_ascii_lowercase().replace('.', "-");
@@ -66,7 +66,7 @@ pub fn place(name: &str, namespace: Option<&str>, taken: impl Fn(&StackName) -> 
     let names = std::iter::once(lower.to_owned()).chain((2..100).map(|number| format!("{lower}-{number}")));
     let stack = names.filter_map(|name| name.parse::<StackName>().ok()).find(|stack| !taken(stack))?;
     let marks = mark.into_iter().chain([(ALONE.to_owned(), "true".to_owned())]).collect();
-    Some(Place { key: ServiceKey { stack, service }, marks })
+    Some(ServiceLocation { key: ServiceKey { stack, service }, marks })
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use stack_model::{Node, NodeId, NodeRole, Readiness};
 use stack_planner::State;
 
-use super::{Version, is_among, is_meant};
-use crate::Refused;
+use super::{Version, is_among, matches_prefix};
+use crate::SwarmError;
 use stack_docker_api::decode::{DecodeError, Filters};
 use stack_docker_api::encode::text::{milliseconds, signed};
 
@@ -102,8 +102,8 @@ struct ManagerStatus {
 }
 
 /// Finds a node by id, name or id prefix. `self` is the node serving the request.
-pub fn find<'a>(state: &'a State, text: &str, own: NodeId) -> Result<&'a Node, Refused> {
-    let missing = || Refused::NotFound { kind: "node", name: text.to_owned() };
+pub fn find<'a>(state: &'a State, text: &str, own: NodeId) -> Result<&'a Node, SwarmError> {
+    let missing = || SwarmError::NotFound { kind: "node", name: text.to_owned() };
     if text == "self" {
         return state.nodes.get(&own).ok_or_else(missing);
     }
@@ -114,7 +114,7 @@ pub fn find<'a>(state: &'a State, text: &str, own: NodeId) -> Result<&'a Node, R
     let mut found = state.nodes.values().filter(|node| !text.is_empty() && node.id.to_string().starts_with(text));
     match (found.next(), found.count()) {
         (Some(node), 0) => Ok(node),
-        (Some(_), others) => Err(Refused::Ambiguous { kind: "node", name: text.to_owned(), count: others + 1 }),
+        (Some(_), others) => Err(SwarmError::Ambiguous { kind: "node", name: text.to_owned(), count: others + 1 }),
         (None, _) => Err(missing()),
     }
 }
@@ -190,16 +190,16 @@ pub fn document(state: &State, node: &Node, leader: Option<NodeId>) -> Document 
 
 /// The documents that match the filters.
 pub fn list(state: &State, filters: &Filters, leader: Option<NodeId>) -> Result<Vec<Document>, DecodeError> {
-    super::know(filters, &["id", "name", "label", "node.label", "role", "membership"])?;
-    super::know_values(filters, "role", &["manager", "worker"])?;
-    super::know_values(filters, "membership", &["accepted", "pending"])?;
+    super::check_filters(filters, &["id", "name", "label", "node.label", "role", "membership"])?;
+    super::check_filter_values(filters, "role", &["manager", "worker"])?;
+    super::check_filter_values(filters, "membership", &["accepted", "pending"])?;
     let meant = |node: &&Node| {
-        let has = |wanted: &String| match wanted.split_once('=') {
-            None => node.labels.contains_key(wanted),
+        let has = |requested: &String| match requested.split_once('=') {
+            None => node.labels.contains_key(requested),
             Some((key, value)) => node.labels.get(key).is_some_and(|found| found == value),
         };
-        is_meant(filters.values("id"), &node.id.to_string())
-            && is_meant(filters.values("name"), &node.name)
+        matches_prefix(filters.values("id"), &node.id.to_string())
+            && matches_prefix(filters.values("name"), &node.name)
             && is_among(filters.values("role"), role(node))
             && is_among(filters.values("membership"), "accepted")
             && filters.values("node.label").iter().all(has)

@@ -64,11 +64,11 @@ pub fn cluster(nodes: u32, stacks: Vec<StackSpec>, contents: &Contents) -> State
             Command::PutStack { spec: Box::new(spec), expected_revision: None, contents: contents.clone() },
         );
     }
-    let mut drawn = 1_u128 << 100;
+    let mut generated = 1_u128 << 100;
     loop {
         let mut draw = || {
-            drawn += 1;
-            drawn
+            generated += 1;
+            generated
         };
         let plan = plan(&state, state.time, &mut Ids(&mut draw));
         if plan.changes.is_empty() {

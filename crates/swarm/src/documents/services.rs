@@ -6,13 +6,13 @@ use stack_model::{ServiceKey, TaskSpec, Timestamp};
 use stack_planner::state::{Service, UpdateState};
 use stack_planner::{State, service_status};
 
-use super::former::former;
 use super::names::{is_named, service_name};
+use super::previous::previous_spec;
 use super::types::{EndpointSpec, Port, ServiceSpec};
-use super::{Version, describe, is_among, is_meant};
-use crate::Refused;
+use super::{Version, describe, is_among, matches_prefix};
+use crate::SwarmError;
 use stack_docker_api::decode::{DecodeError, Filters};
-use stack_docker_api::encode::network::between_id;
+use stack_docker_api::encode::network::overlay_id;
 use stack_docker_api::encode::text::milliseconds;
 
 /// The document of a service.
@@ -98,7 +98,7 @@ pub fn named<'a>(state: &'a State, name: &str) -> Option<(&'a ServiceKey, &'a Se
 }
 
 /// Finds a service by id, name or id prefix.
-pub fn find<'a>(state: &'a State, text: &str) -> Result<(&'a ServiceKey, &'a Service), Refused> {
+pub fn find<'a>(state: &'a State, text: &str) -> Result<(&'a ServiceKey, &'a Service), SwarmError> {
     let mut by_id = state.services_by_id(text).filter(|(_, service)| !text.is_empty() && !service.removing);
     let (first, others) = (by_id.next(), by_id.count());
     if let Some(found) = first.filter(|(key, _)| key.docker_id() == text).or_else(|| named(state, text)) {
@@ -106,8 +106,8 @@ pub fn find<'a>(state: &'a State, text: &str) -> Result<(&'a ServiceKey, &'a Ser
     }
     match (first, others) {
         (Some(found), 0) => Ok(found),
-        (Some(_), _) => Err(Refused::Ambiguous { kind: "service", name: text.to_owned(), count: others + 1 }),
-        (None, _) => Err(Refused::NotFound { kind: "service", name: text.to_owned() }),
+        (Some(_), _) => Err(SwarmError::Ambiguous { kind: "service", name: text.to_owned(), count: others + 1 }),
+        (None, _) => Err(SwarmError::NotFound { kind: "service", name: text.to_owned() }),
     }
 }
 
@@ -123,7 +123,7 @@ fn virtual_addresses(state: &State, key: &ServiceKey, spec: &TaskSpec) -> Vec<Vi
     let address = |name: &String| {
         let network = state.networks.get(name)?;
         let address = with_length(network, *network.services.get(key)?).into_iter().next()?;
-        Some(VirtualAddress { network: between_id(name), address })
+        Some(VirtualAddress { network: overlay_id(name), address })
     };
     spec.networks.keys().filter_map(address).collect()
 }
@@ -151,7 +151,7 @@ fn update(service: &Service) -> Option<UpdateStatus> {
 pub fn document(state: &State, key: &ServiceKey, service: &Service, with_status: bool) -> Document {
     let (created_at, updated_at) = times(state, key, service);
     let endpoint = describe::endpoint(&service.spec);
-    let previous = former(service).map(|(spec, task_spec)| describe::service(key, spec, task_spec));
+    let previous = previous_spec(service).map(|(spec, task_spec)| describe::service(key, spec, task_spec));
     let status = || {
         let status = service_status(state, key)?;
         Some(Status { running_tasks: status.ready, desired_tasks: status.desired, completed_tasks: status.completed })
@@ -186,11 +186,11 @@ pub fn lister(
     filters: &Filters,
     with_status: bool,
 ) -> Result<impl Fn(&ServiceKey, &Service) -> Vec<Document>, DecodeError> {
-    super::know(filters, &["id", "name", "label", "mode", "runtime"])?;
+    super::check_filters(filters, &["id", "name", "label", "mode", "runtime"])?;
     let is_wanted = |key: &ServiceKey, service: &Service| {
         !service.removing
-            && is_meant(filters.values("name"), &service_name(key, &service.spec.labels))
-            && (filters.values("id").is_empty() || is_meant(filters.values("id"), &key.docker_id()))
+            && matches_prefix(filters.values("name"), &service_name(key, &service.spec.labels))
+            && (filters.values("id").is_empty() || matches_prefix(filters.values("id"), &key.docker_id()))
             && is_among(filters.values("mode"), service.spec.mode.as_str())
             && is_among(filters.values("runtime"), "container")
             && has_labels(filters, key, service)

@@ -12,10 +12,10 @@ use stack_planner::state::Service;
 use stack_planner::{State, is_current};
 
 use super::names::{ALONE, service_name, waiting_id};
-use super::{Version, describe, is_among, is_meant, nodes, services};
-use crate::Refused;
+use super::{Version, describe, is_among, matches_prefix, nodes, services};
+use crate::SwarmError;
 use stack_docker_api::decode::{DecodeError, Filters};
-use stack_docker_api::encode::network::between_id;
+use stack_docker_api::encode::network::overlay_id;
 use stack_docker_api::encode::text::milliseconds;
 
 /// The document of a task.
@@ -175,7 +175,7 @@ impl<'a> Tasks<'a> {
             let subnets: Vec<_> = network.subnets.iter().map(|subnet| json!({"Subnet": subnet.to_string()})).collect();
             let options = json!({"com.docker.network.driver.overlay.vxlanid_list": network.vni.to_string()});
             raw(&json!({
-                "ID": between_id(name),
+                "ID": overlay_id(name),
                 "Version": {"Index": network.id},
                 "Spec": {
                     "Name": name,
@@ -293,8 +293,8 @@ impl<'a> Tasks<'a> {
 }
 
 /// Finds a task by id or id prefix.
-pub fn find(state: &State, text: &str) -> Result<Document, Refused> {
-    let missing = || Refused::NotFound { kind: "task", name: text.to_owned() };
+pub fn find(state: &State, text: &str) -> Result<Document, SwarmError> {
+    let missing = || SwarmError::NotFound { kind: "task", name: text.to_owned() };
     let tasks = Tasks::new(state);
     if let Some(task) = text.parse::<TaskId>().ok().and_then(|id| state.tasks.get(&id)) {
         return Ok(tasks.document(task));
@@ -306,7 +306,7 @@ pub fn find(state: &State, text: &str) -> Result<Document, Refused> {
     }
     match (found.pop().filter(|_| !text.is_empty()), found.len()) {
         (Some(task), 0) => Ok(task),
-        (Some(_), others) => Err(Refused::Ambiguous { kind: "task", name: text.to_owned(), count: others + 1 }),
+        (Some(_), others) => Err(SwarmError::Ambiguous { kind: "task", name: text.to_owned(), count: others + 1 }),
         (None, _) => Err(missing()),
     }
 }
@@ -317,7 +317,7 @@ pub enum ListError {
     Filter(#[from] DecodeError),
     /// An object named in a filter does not exist.
     #[error(transparent)]
-    Refused(#[from] Refused),
+    SwarmError(#[from] SwarmError),
 }
 
 /// The tasks of the services named by the `service` filter. `None` if that filter is not set.
@@ -335,10 +335,13 @@ pub fn lister<'a>(
     filters: &Filters,
     own: NodeId,
 ) -> Result<impl Fn(&'a ServiceKey, &'a Service) -> Vec<Document>, ListError> {
-    super::know(filters, &["id", "name", "label", "service", "node", "desired-state", "runtime", "_up-to-date"])?;
+    super::check_filters(
+        filters,
+        &["id", "name", "label", "service", "node", "desired-state", "runtime", "_up-to-date"],
+    )?;
     let nodes = filters.values("node").iter().map(|text| nodes::find(state, text, own).map(|node| node.id));
     let nodes: BTreeSet<NodeId> = nodes.collect::<Result<_, _>>()?;
-    super::know_values(filters, "desired-state", &STATES)?;
+    super::check_filter_values(filters, "desired-state", &STATES)?;
     let recent = filters.values("_up-to-date").iter().any(|value| matches!(value.as_str(), "true" | "1"));
     let tasks = Tasks::new(state);
     Ok(move |key: &'a ServiceKey, service: &'a Service| {
@@ -353,9 +356,9 @@ pub fn lister<'a>(
                 (None, node) => node.clone().unwrap_or_default(),
             };
             let is_wanted = (nodes.is_empty() || task.is_some_and(|task| nodes.contains(&task.node)))
-                && is_meant(filters.values("id"), &document.id)
+                && matches_prefix(filters.values("id"), &document.id)
                 && (filters.values("name").is_empty()
-                    || is_meant(filters.values("name"), &format!("{name}.{}.{}", place(), document.id)))
+                    || matches_prefix(filters.values("name"), &format!("{name}.{}.{}", place(), document.id)))
                 && is_among(filters.values("desired-state"), document.desired_state)
                 && (!recent || task.is_none_or(|task| is_current(service, task)));
             if is_wanted {

@@ -148,7 +148,7 @@ fn a_spec_comes_back_as_it_was_sent() {
 #[test]
 fn invalid_specs_are_rejected_with_the_field_name() {
     let state = state();
-    for (place, value, said) in [
+    for (place, value, output) in [
         ("/Mode", json!({"Replicated": {"Replicas": -1}}), "invalid value"),
         ("/UpdateConfig/MaxFailureRatio", json!(7), "from 0 to 1"),
         ("/TaskTemplate/Placement/Constraints", json!(["colour==red"]), "node.KEY==VALUE"),
@@ -167,7 +167,7 @@ fn invalid_specs_are_rejected_with_the_field_name() {
         ("/TaskTemplate/Runtime", json!("plugin"), "a plugin"),
     ] {
         let outcome = changed(&state, |spec| *spec.pointer_mut(place).unwrap() = value);
-        assert!(outcome.as_ref().is_err_and(|error| error.contains(said)), "{place}: {outcome:?}");
+        assert!(outcome.as_ref().is_err_and(|error| error.contains(output)), "{place}: {outcome:?}");
     }
 }
 
@@ -229,7 +229,7 @@ fn follow(steps: &[(u8, u32)]) {
             4 => cluster.set_availability(2, if number == 0 { Availability::Drain } else { Availability::Active }),
             5 => cluster.pass(20_000),
             6..9 => drop(cluster.decide()),
-            _ => _ = cluster.hosts_obey(),
+            _ => _ = cluster.follow_assignments(),
         }
         let state = std::sync::Arc::new(cluster.state.clone());
         let listing =

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Labels, options and variables.
-pub type Words = BTreeMap<String, String>;
+pub type StringMap = BTreeMap<String, String>;
 
 fn is_empty<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -19,7 +19,7 @@ pub struct ServiceSpec {
     /// Unique in the cluster.
     pub name: String,
     /// Always serialized, because clients read it without checking.
-    pub labels: Words,
+    pub labels: StringMap,
     /// The template for each task.
     pub task_template: TaskSpec,
     pub mode: Mode,
@@ -88,7 +88,7 @@ documents! {
     ContainerSpec {
         /// With or without a digest.
         image: String,
-        labels: Words,
+        labels: StringMap,
         /// Replaces the entrypoint.
         command: Vec<String>,
         /// Replaces the command.
@@ -129,7 +129,7 @@ documents! {
         /// Windows only.
         isolation: String,
         /// Kernel parameters.
-        sysctls: Words,
+        sysctls: StringMap,
         /// `CAP_NET_ADMIN`.
         capability_add: Vec<String>,
         /// `CAP_NET_RAW`.
@@ -239,7 +239,7 @@ documents! {
     VolumeOptions {
         /// Do not populate an empty volume from the image.
         no_copy: bool,
-        labels: Words,
+        labels: StringMap,
         /// The subdirectory to mount.
         subpath: String,
         driver_config: Option<Driver>,
@@ -261,7 +261,7 @@ documents! {
     /// A driver and its options.
     Driver {
         name: String,
-        options: Words,
+        options: StringMap,
     }
     /// The file for a secret or config in a container.
     FileTarget {
@@ -355,7 +355,7 @@ documents! {
         /// Additional DNS names for the service on this network.
         aliases: Vec<String>,
         /// No options are supported.
-        driver_opts: Words,
+        driver_opts: StringMap,
     }
     /// The service mode. Exactly one field is set.
     Mode {

@@ -14,8 +14,8 @@ use stack_api::{DEFAULT_PORT, routes};
 use stack_model::address_pools::AddressPools;
 
 use super::{Client, Manager};
-use crate::Refused;
 use crate::Swarm;
+use crate::SwarmError;
 use crate::cluster_error;
 use crate::documents::cluster::{document, other_setting};
 use stack_api::bodies::{InitRequest, JoinClusterRequest};
@@ -64,13 +64,13 @@ struct Joining {
 
 impl Joining {
     /// `None` means the configured address. Clients send `0.0.0.0:2377` by default.
-    fn listen(&self) -> Result<Option<SocketAddr>, Refused> {
+    fn listen(&self) -> Result<Option<SocketAddr>, SwarmError> {
         let default = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
         Ok(socket_address("ListenAddr", &self.listen_addr)?.filter(|address| *address != default))
     }
 
     /// If only one of pools and size is given, the other has Docker's default. Docker's CLI always sends a size.
-    fn address_pools(&self) -> Result<Option<AddressPools>, Refused> {
+    fn address_pools(&self) -> Result<Option<AddressPools>, SwarmError> {
         let subnet_size = if self.subnet_size == 0 { DOCKER_SUBNET_SIZE } else { self.subnet_size };
         if self.default_addr_pool.is_empty() {
             return Ok(
@@ -78,33 +78,33 @@ impl Joining {
             );
         }
         let pools = self.default_addr_pool.iter().map(|text| {
-            let wrong = |_| Refused::of("DefaultAddrPool", format_args!("expected an IPv4 subnet, not `{text}`"));
+            let wrong = |_| SwarmError::of("DefaultAddrPool", format_args!("expected an IPv4 subnet, not `{text}`"));
             text.trim().parse().map(|pool: Ipv4Net| pool.trunc()).map_err(wrong)
         });
         Ok(Some(AddressPools { pools: pools.collect::<Result<_, _>>()?, subnet_size }))
     }
 
     /// Rejects settings that would have no effect.
-    fn check(&self) -> Result<(), Refused> {
+    fn check(&self) -> Result<(), SwarmError> {
         let data_path = host_and_port(&self.data_path_addr).0;
         let is_separate = !data_path.is_empty() && data_path != host_and_port(&self.advertise_addr).0;
-        let refusals = [
+        let rejections = [
             (is_separate, "DataPathAddr", "overlay networks use the advertised address"),
             (![0, 4789, 4792].contains(&self.data_path_port), "DataPathPort", "overlay networks use port 4792"),
             (!["", "active"].contains(&self.availability.as_str()), "Availability", "use `docker node update`"),
             (self.auto_lock_managers, "AutoLockManagers", "encrypt the disks of the controllers"),
             (self.force_new_cluster, "ForceNewCluster", "use `stack cluster recover`"),
         ];
-        match refusals.into_iter().find(|(is_given, ..)| *is_given) {
-            Some((_, field, remedy)) => Err(Refused::NotSupported(format!("{field} is not supported: {remedy}"))),
+        match rejections.into_iter().find(|(is_given, ..)| *is_given) {
+            Some((_, field, remedy)) => Err(SwarmError::NotSupported(format!("{field} is not supported: {remedy}"))),
             None => check_settings(&self.spec, &document(&stack_planner::State::default())),
         }
     }
 }
 
-fn check_settings(wanted: &BTreeMap<String, Value>, present: &Value) -> Result<(), Refused> {
-    other_setting(&json!(wanted), &present["Spec"]).map_or(Ok(()), |name| {
-        Err(Refused::NotSupported(format!("Spec{name} cannot be changed here: cluster settings are in stackd.toml")))
+fn check_settings(requested: &BTreeMap<String, Value>, present: &Value) -> Result<(), SwarmError> {
+    other_setting(&json!(requested), &present["Spec"]).map_or(Ok(()), |name| {
+        Err(SwarmError::NotSupported(format!("Spec{name} cannot be changed here: cluster settings are in stackd.toml")))
     })
 }
 
@@ -121,11 +121,11 @@ async fn alone(swarm: &Swarm) -> Result<(), ApiError> {
     }
     let text =
         "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
-    Err(Refused::Membership(text.to_owned()).into())
+    Err(SwarmError::Membership(text.to_owned()).into())
 }
 
 /// An address, or the IPv4 address of an interface. Port 0 leaves the choice to the swarm.
-fn socket_address(field: &str, text: &str) -> Result<Option<SocketAddr>, Refused> {
+fn socket_address(field: &str, text: &str) -> Result<Option<SocketAddr>, SwarmError> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -135,42 +135,42 @@ fn socket_address(field: &str, text: &str) -> Result<Option<SocketAddr>, Refused
         let mut entries = nix::ifaddrs::getifaddrs().ok()?.filter(|entry| entry.interface_name == host);
         entries.find_map(|entry| Some(IpAddr::V4(entry.address?.as_sockaddr_in()?.ip())))
     };
-    let wrong = || Refused::of(field, format_args!("expected an address or an interface, not `{text}`"));
+    let wrong = || SwarmError::of(field, format_args!("expected an address or an interface, not `{text}`"));
     Ok(Some(SocketAddr::new(host.parse().ok().or_else(of_interface).ok_or_else(wrong)?, port.unwrap_or(0))))
 }
 
 /// `POST /swarm/init`.
 pub async fn init(State(swarm): State<Swarm>, body: Bytes) -> Result<Json<String>, ApiError> {
-    let wanted: Joining = json::read(&body)?;
+    let requested: Joining = json::read(&body)?;
     alone(&swarm).await?;
-    wanted.check()?;
-    let advertise = socket_address("AdvertiseAddr", &wanted.advertise_addr)?;
+    requested.check()?;
+    let advertise = socket_address("AdvertiseAddr", &requested.advertise_addr)?;
     let request = InitRequest {
         advertise,
         encrypt_networks: false,
-        listen: wanted.listen()?,
-        address_pools: wanted.address_pools()?,
+        listen: requested.listen()?,
+        address_pools: requested.address_pools()?,
     };
     Ok(Json(swarm.host.init(request).await.map_err(cluster_error)?.node.to_string()))
 }
 
 /// `POST /swarm/join`.
 pub async fn join(State(swarm): State<Swarm>, body: Bytes) -> Result<StatusCode, ApiError> {
-    let wanted: Joining = json::read(&body)?;
+    let requested: Joining = json::read(&body)?;
     alone(&swarm).await?;
-    wanted.check()?;
+    requested.check()?;
     let mut controllers = Vec::new();
-    for text in &wanted.remote_addrs {
+    for text in &requested.remote_addrs {
         let (host, port) = host_and_port(text);
         let found = tokio::net::lookup_host((host, port.unwrap_or(DEFAULT_PORT))).await;
-        controllers.extend(found.map_err(|error| Refused::of("RemoteAddrs", format_args!("`{text}`: {error}")))?);
+        controllers.extend(found.map_err(|error| SwarmError::of("RemoteAddrs", format_args!("`{text}`: {error}")))?);
     }
     if controllers.is_empty() {
-        return Err(Refused::of("RemoteAddrs", "a manager address is required").into());
+        return Err(SwarmError::of("RemoteAddrs", "a manager address is required").into());
     }
-    let advertise = socket_address("AdvertiseAddr", &wanted.advertise_addr)?;
-    let listen = wanted.listen()?;
-    let request = JoinClusterRequest { token: wanted.join_token, controllers, advertise, listen };
+    let advertise = socket_address("AdvertiseAddr", &requested.advertise_addr)?;
+    let listen = requested.listen()?;
+    let request = JoinClusterRequest { token: requested.join_token, controllers, advertise, listen };
     swarm.host.join(request).await.map_err(cluster_error)?;
     Ok(StatusCode::OK)
 }
@@ -178,10 +178,10 @@ pub async fn join(State(swarm): State<Swarm>, body: Bytes) -> Result<StatusCode,
 /// `POST /swarm/leave`.
 pub async fn leave(State(swarm): State<Swarm>, parameters: Parameters) -> Result<StatusCode, ApiError> {
     if swarm.part().await == Part::None {
-        return Err(Refused::Membership("This node is not part of a swarm".to_owned()).into());
+        return Err(SwarmError::Membership("This node is not part of a swarm".to_owned()).into());
     }
     match swarm.host.leave(LeaveRequest { force: parameters.flag("force") }).await.map_err(cluster_error) {
-        Err(ClusterError::Conflict(text)) => Err(Refused::Membership(text).into()),
+        Err(ClusterError::Conflict(text)) => Err(SwarmError::Membership(text).into()),
         left => Ok(left.map(|()| StatusCode::OK)?),
     }
 }
@@ -194,10 +194,10 @@ pub async fn update(
     parameters: Parameters,
     body: Bytes,
 ) -> Result<StatusCode, ApiError> {
-    let wanted = json::read(&body)?;
+    let requested = json::read(&body)?;
     let present = document(&snapshot.state);
     super::in_sequence(&parameters, present["Version"]["Index"].as_u64().unwrap_or_default())?;
-    check_settings(&wanted, &present)?;
+    check_settings(&requested, &present)?;
     for (flag, role) in [("rotateWorkerToken", "worker"), ("rotateManagerToken", "controller")] {
         if parameters.flag(flag) {
             let request = swarm.begin(&actor, routes::ROTATE_TOKEN).await?;
@@ -214,5 +214,5 @@ pub async fn unlock_key(_: Manager) -> Json<Value> {
 
 /// `POST /swarm/unlock`.
 pub async fn unlock(_: Manager) -> Result<StatusCode, ApiError> {
-    Err(Refused::Conflict("swarm is not locked".to_owned()).into())
+    Err(SwarmError::Conflict("swarm is not locked".to_owned()).into())
 }

@@ -10,7 +10,7 @@ use stack_model::{RegistryCredential, ServiceName, StackName, StackSpec};
 use stack_planner::State;
 
 use crate::documents::accept;
-use crate::{Refused, Swarm, cluster_error};
+use crate::{Swarm, SwarmError, cluster_error};
 
 /// Includes the resolution of images at their registries.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,7 +21,7 @@ pub async fn edit(
     actor: &Actor,
     (stack, service): (&StackName, Option<&ServiceName>),
     login: Option<(&str, RegistryCredential)>,
-    change: impl Fn(&State, &mut StackSpec) -> Result<bool, Refused>,
+    change: impl Fn(&State, &mut StackSpec) -> Result<bool, SwarmError>,
 ) -> Result<(), ApiError> {
     let request = swarm.begin(actor, routes::EDIT_STACK).await?;
     let update = ServiceUpdate { stack, service, login, deadline: Deadline::after(TIMEOUT) };
@@ -29,7 +29,7 @@ pub async fn edit(
     match update_service(&request, update, change).await.map_err(cluster_error) {
         Ok(changed) => Ok(changed.map(drop)?),
         // Docker's status for a conflict is 409 for services, and 403 for other objects.
-        Err(ClusterError::Conflict(text)) => Err(Refused::Conflict(text).into()),
+        Err(ClusterError::Conflict(text)) => Err(SwarmError::Conflict(text).into()),
         Err(error) => Err(error.into()),
     }
 }

@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 use stack_api::bodies::CreateFileRequest;
 use stack_api::changes::LabelFileRequest;
 use stack_api::routes;
-use stack_controller::service::files;
+use stack_controller::service::secrets;
 use stack_model::{Content, FileKind};
 use stack_routing::{get, post};
 
 use super::{Client, Manager};
-use crate::Refused;
+use crate::SwarmError;
 use crate::documents::files::{Document, document, find, list};
 use crate::documents::names::TEMPLATE;
 use crate::documents::types::Driver;
@@ -28,7 +28,7 @@ use stack_docker_api::Name;
 use stack_docker_api::decode::{Parameters, json};
 
 /// Maximum body size, enough for the largest secret or config in base64.
-const LARGEST: usize = Content::LARGEST * 2;
+const MAX_BYTES: usize = Content::MAX_BYTES * 2;
 
 /// The routes for either secrets or configs.
 pub fn routes(kind: FileKind) -> Router<Swarm> {
@@ -58,14 +58,14 @@ pub fn routes(kind: FileKind) -> Router<Swarm> {
                        body: Bytes| { update(swarm, client, manager, kind, name, parameters, body) };
     Router::new()
         .route(several, get(all))
-        .route(&format!("{several}/create"), post(make).layer(DefaultBodyLimit::max(LARGEST)))
+        .route(&format!("{several}/create"), post(make).layer(DefaultBodyLimit::max(MAX_BYTES)))
         .route(&format!("{several}/{{id}}"), get(one).merge(stack_routing::delete(delete)))
-        .route(&format!("{several}/{{id}}/update"), post(change).layer(DefaultBodyLimit::max(LARGEST)))
+        .route(&format!("{several}/{{id}}/update"), post(change).layer(DefaultBodyLimit::max(MAX_BYTES)))
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "PascalCase")]
-struct Wanted {
+struct FileRequest {
     name: String,
     labels: BTreeMap<String, String>,
     data: String,
@@ -87,34 +87,37 @@ async fn create(
     kind: FileKind,
     body: Bytes,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let wanted: Wanted = json::read(&body)?;
-    if !wanted.driver.name.is_empty() {
-        return Err(
-            Refused::NotSupported(format!("Driver: plugins are not supported: send the data of the {kind}")).into()
-        );
+    let requested: FileRequest = json::read(&body)?;
+    if !requested.driver.name.is_empty() {
+        return Err(SwarmError::NotSupported(format!(
+            "Driver: plugins are not supported: send the data of the {kind}"
+        ))
+        .into());
     }
-    let template = match wanted.templating.name.as_str() {
+    let template = match requested.templating.name.as_str() {
         "" => false,
         "golang" => true,
-        other => return Err(Refused::of("Templating", format_args!("expected `golang`, not `{other}`")).into()),
+        other => return Err(SwarmError::of("Templating", format_args!("expected `golang`, not `{other}`")).into()),
     };
-    if find(&snapshot.state, kind, &wanted.name).is_ok_and(|file| file.name == wanted.name) {
-        return Err(Refused::Exists { kind: kind.as_str(), name: wanted.name }.into());
+    if find(&snapshot.state, kind, &requested.name).is_ok_and(|file| file.name == requested.name) {
+        return Err(SwarmError::Exists { kind: kind.as_str(), name: requested.name }.into());
     }
-    let content = base64::engine::general_purpose::STANDARD.decode(&wanted.data);
+    let content = base64::engine::general_purpose::STANDARD.decode(&requested.data);
     // Hide the decoder's message, which may reveal a character of the secret.
-    let content = content.map_err(|_| Refused::Invalid("Data is not base64".to_owned()))?;
-    if content.is_empty() || content.len() >= Content::LARGEST {
-        let text = format!("{kind} data must be larger than 0 and less than {} bytes", Content::LARGEST);
-        return Err(Refused::Invalid(text).into());
+    let content = content.map_err(|_| SwarmError::Invalid("Data is not base64".to_owned()))?;
+    if content.is_empty() || content.len() >= Content::MAX_BYTES {
+        let text = format!("{kind} data must be larger than 0 and less than {} bytes", Content::MAX_BYTES);
+        return Err(SwarmError::Invalid(text).into());
     }
     let route = match kind {
         FileKind::Secret => routes::CREATE_SECRET,
         FileKind::Config => routes::CREATE_CONFIG,
     };
-    let body = CreateFileRequest { content: Content(content), labels: marked(wanted.labels, template) };
-    files::create(&*swarm.begin(&actor, route).await?, kind, wanted.name.clone(), body).await.map_err(cluster_error)?;
-    let file = find(&swarm.read(Consistency::Linearizable).await?.state, kind, &wanted.name)?;
+    let body = CreateFileRequest { content: Content(content), labels: marked(requested.labels, template) };
+    secrets::create(&*swarm.begin(&actor, route).await?, kind, requested.name.clone(), body)
+        .await
+        .map_err(cluster_error)?;
+    let file = find(&swarm.read(Consistency::Linearizable).await?.state, kind, &requested.name)?;
     Ok((StatusCode::CREATED, Json(json!({"ID": file.id}))))
 }
 
@@ -126,7 +129,7 @@ async fn remove(
     name: String,
 ) -> Result<StatusCode, ApiError> {
     let file = find(&snapshot.state, kind, &name)?;
-    if !super::leaving::wait_for_file(&swarm, kind, &file.name).await {
+    if !super::removal::wait_for_file(&swarm, kind, &file.name).await {
         return Ok(StatusCode::NO_CONTENT);
     }
     if let Some(stack) = &file.stack {
@@ -139,7 +142,7 @@ async fn remove(
             let Some(key) = key.map(|(key, _)| key.clone()) else { return Ok(false) };
             if let Some((user, _)) = spec.services.iter().find(|(_, service)| used(service, &key)) {
                 let text = format!("{kind} '{}' is in use by the following service: {stack}_{user}", file.name);
-                return Err(Refused::Conflict(text));
+                return Err(SwarmError::Conflict(text));
             }
             spec.files_mut(kind).remove(&key);
             Ok(false)
@@ -151,7 +154,7 @@ async fn remove(
         FileKind::Secret => routes::REMOVE_SECRET,
         FileKind::Config => routes::REMOVE_CONFIG,
     };
-    files::remove(&*swarm.begin(&actor, route).await?, kind, file.name).await.map_err(cluster_error)?;
+    secrets::remove(&*swarm.begin(&actor, route).await?, kind, file.name).await.map_err(cluster_error)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -164,29 +167,29 @@ async fn update(
     parameters: Parameters,
     body: Bytes,
 ) -> Result<StatusCode, ApiError> {
-    let wanted: Wanted = json::read(&body)?;
+    let requested: FileRequest = json::read(&body)?;
     let file = find(&snapshot.state, kind, &name)?;
     super::in_sequence(&parameters, file.stamp.revision)?;
     // `docker stack deploy` resends the existing data every time.
     let same =
-        |data: &[u8]| base64::engine::general_purpose::STANDARD.decode(&wanted.data).is_ok_and(|sent| sent == data);
-    let is_other = !wanted.data.is_empty() && !file.content(&snapshot.state).is_some_and(same);
-    if is_other || (!wanted.name.is_empty() && wanted.name != file.name) {
-        return Err(Refused::Invalid("only updates to Labels are allowed".to_owned()).into());
+        |data: &[u8]| base64::engine::general_purpose::STANDARD.decode(&requested.data).is_ok_and(|sent| sent == data);
+    let is_other = !requested.data.is_empty() && !file.content(&snapshot.state).is_some_and(same);
+    if is_other || (!requested.name.is_empty() && requested.name != file.name) {
+        return Err(SwarmError::Invalid("only updates to Labels are allowed".to_owned()).into());
     }
-    if wanted.labels == file.labels {
+    if requested.labels == file.labels {
         return Ok(StatusCode::OK);
     }
     if let Some(stack) = file.stack {
         let text = format!("{kind} {} belongs to the stack {stack}: change its labels in the stack file", file.name);
-        return Err(Refused::Conflict(text).into());
+        return Err(SwarmError::Conflict(text).into());
     }
     let route = match kind {
         FileKind::Secret => routes::LABEL_SECRET,
         FileKind::Config => routes::LABEL_CONFIG,
     };
     let body =
-        LabelFileRequest { labels: marked(wanted.labels, file.template), expected_revision: file.stamp.revision };
-    files::label(&*swarm.begin(&actor, route).await?, kind, file.name, body).await.map_err(cluster_error)?;
+        LabelFileRequest { labels: marked(requested.labels, file.template), expected_revision: file.stamp.revision };
+    secrets::label(&*swarm.begin(&actor, route).await?, kind, file.name, body).await.map_err(cluster_error)?;
     Ok(StatusCode::OK)
 }

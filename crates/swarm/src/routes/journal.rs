@@ -9,7 +9,7 @@ use stack_docker_api::ClusterEvents;
 use stack_planner::State;
 use tokio::sync::broadcast;
 
-use crate::documents::{cluster, happenings};
+use crate::documents::{cluster, events};
 use stack_docker_api::encode::event::Message;
 
 /// Number of events retained.
@@ -41,7 +41,7 @@ impl Journal {
                 }
                 // The state that a controller loads at startup produces no events.
                 if before.revision > 0 {
-                    writer.add(happenings::messages(&before, &after));
+                    writer.add(events::messages(&before, &after));
                 }
                 before = after;
             }

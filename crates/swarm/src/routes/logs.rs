@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::Manager;
-use crate::Refused;
+use crate::SwarmError;
 use crate::documents::services::find;
 use crate::{Consistency, Swarm};
 use crate::{READER, cluster_error};
@@ -30,7 +30,7 @@ use stack_docker_api::encode::text::nanoseconds;
 use stack_docker_api::frame::{Channel, Framing, frame, put};
 
 /// Interval for discovering new tasks of a followed service.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `GET /services/{id}/logs`.
 pub async fn of_service(
@@ -40,7 +40,7 @@ pub async fn of_service(
     parameters: Parameters,
 ) -> Result<Response, ApiError> {
     let (key, service) = find(&snapshot.state, &name)?;
-    answer(swarm, &parameters, key.clone(), None, service.spec.container.tty)
+    respond(swarm, &parameters, key.clone(), None, service.spec.container.tty)
 }
 
 /// `GET /tasks/{id}/logs`.
@@ -50,11 +50,11 @@ pub async fn of_task(
     Name(name): Name,
     parameters: Parameters,
 ) -> Result<Response, ApiError> {
-    let missing = || Refused::NotFound { kind: "task", name: name.clone() };
+    let missing = || SwarmError::NotFound { kind: "task", name: name.clone() };
     let id = crate::documents::tasks::find(&snapshot.state, &name)?.id.parse::<TaskId>().map_err(|_| missing())?;
     // A task that cannot be scheduled has no output.
     let task = snapshot.state.tasks.get(&id).ok_or_else(missing)?;
-    answer(swarm, &parameters, task.service.clone(), Some(id), task.spec.container.tty)
+    respond(swarm, &parameters, task.service.clone(), Some(id), task.spec.container.tty)
 }
 
 #[derive(Clone)]
@@ -67,7 +67,7 @@ struct Reader {
     to: mpsc::Sender<Result<Bytes, std::io::Error>>,
 }
 
-fn answer(
+fn respond(
     swarm: Swarm,
     parameters: &Parameters,
     service: ServiceKey,
@@ -110,7 +110,7 @@ impl Reader {
             known.retain(|id| snapshot.state.tasks.contains_key(id));
             failures.extend(std::iter::from_fn(|| readers.try_join_next()).filter_map(|read| read.ok()?.err()));
             tokio::select! {
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
                 () = self.to.closed() => return,
             }
         }
@@ -147,11 +147,11 @@ impl Reader {
             let Some(block) = block.map_err(|error| format!("task {id}: {error}"))? else { return Ok(()) };
             let mut chunk = BytesMut::new();
             for line in block.iter() {
-                let (wanted, channel) = match line.stream {
+                let (requested, channel) = match line.stream {
                     OutputStream::Stdout => (self.request.output, Channel::Output),
                     OutputStream::Stderr => (self.request.error, Channel::Error),
                 };
-                if !wanted {
+                if !requested {
                     continue;
                 }
                 let stamp = if self.request.timestamps {

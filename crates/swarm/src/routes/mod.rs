@@ -1,13 +1,13 @@
 //! The handlers. Except for `init`, `join` and `leave` they need a controller on this host.
 
-mod answers;
 mod cluster;
 mod editing;
 mod files;
 mod journal;
-pub mod leaving;
 mod logs;
 mod nodes;
+pub mod removal;
+mod response_cache;
 mod services;
 mod tasks;
 
@@ -19,10 +19,10 @@ use stack_docker_api::{Cluster as _, Part, ReadOnly};
 use stack_model::FileKind;
 use stack_routing::{delete, get, post};
 
-pub use self::answers::Answers;
 pub use self::journal::Journal;
-pub use self::leaving::Departed;
-use crate::Refused;
+pub use self::removal::Departed;
+pub use self::response_cache::ResponseCache;
+use crate::SwarmError;
 use crate::{Consistency, Swarm};
 use stack_docker_api::ApiError;
 use stack_docker_api::decode::{DecodeError, Parameters};
@@ -86,5 +86,5 @@ fn in_sequence(parameters: &Parameters, present: u64) -> Result<(), ApiError> {
         expected: "the Version.Index of the object",
     };
     let based_on: u64 = given.parse().map_err(|_| wrong())?;
-    if based_on == present { Ok(()) } else { Err(Refused::OutOfSequence.into()) }
+    if based_on == present { Ok(()) } else { Err(SwarmError::OutOfSequence.into()) }
 }

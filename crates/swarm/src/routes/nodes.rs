@@ -12,8 +12,8 @@ use stack_controller::service::{nodes, roles};
 use stack_model::{Availability, NodeRole};
 
 use super::{Client, Manager};
-use crate::Refused;
 use crate::Swarm;
+use crate::SwarmError;
 use crate::documents::nodes::{Document, Spec, document, find, list as listed};
 use stack_docker_api::ApiError;
 use stack_docker_api::Name;
@@ -39,28 +39,29 @@ pub async fn update(
     parameters: Parameters,
     body: Bytes,
 ) -> Result<StatusCode, ApiError> {
-    let wanted: Spec = json::read(&body)?;
+    let requested: Spec = json::read(&body)?;
     let node = find(&snapshot.state, &name, snapshot.node)?;
     super::in_sequence(&parameters, node.stamp.revision)?;
-    let role = match wanted.role.as_str() {
+    let role = match requested.role.as_str() {
         "manager" => NodeRole::Controller,
         "worker" => NodeRole::Worker,
-        other => return Err(Refused::Invalid(format!("invalid Role: \"{other}\"")).into()),
+        other => return Err(SwarmError::Invalid(format!("invalid Role: \"{other}\"")).into()),
     };
-    let availability = match wanted.availability.as_str() {
+    let availability = match requested.availability.as_str() {
         "" | "active" => Availability::Active,
         "drain" => Availability::Drain,
         "pause" => Availability::Pause,
-        other => return Err(Refused::Invalid(format!("invalid Availability: \"{other}\"")).into()),
+        other => return Err(SwarmError::Invalid(format!("invalid Availability: \"{other}\"")).into()),
     };
-    if !wanted.name.is_empty() && wanted.name != node.name {
-        return Err(Refused::NotSupported("Name: a node is always named after its host".to_owned()).into());
+    if !requested.name.is_empty() && requested.name != node.name {
+        return Err(SwarmError::NotSupported("Name: a node is always named after its host".to_owned()).into());
     }
     let gone =
-        node.labels.keys().filter(|label| !wanted.labels.contains_key(*label)).map(|label| (label.clone(), None));
-    let labels = wanted.labels.iter().map(|(label, value)| (label.clone(), Some(value.clone()))).chain(gone).collect();
+        node.labels.keys().filter(|label| !requested.labels.contains_key(*label)).map(|label| (label.clone(), None));
+    let labels =
+        requested.labels.iter().map(|(label, value)| (label.clone(), Some(value.clone()))).chain(gone).collect();
     let id = node.id.to_string();
-    if availability != node.availability || wanted.labels != node.labels {
+    if availability != node.availability || requested.labels != node.labels {
         let body = UpdateNodeRequest {
             availability: Some(availability),
             labels,

@@ -14,12 +14,12 @@ use stack_planner::state::State as ClusterState;
 
 use super::editing::edit;
 use super::{Client, Manager, in_sequence};
-use crate::Refused;
 use crate::Swarm;
+use crate::SwarmError;
 use crate::documents::names::{NAMESPACE, OWN_NAME, place, service_name};
 use crate::documents::services::{Document, document, find, lister, named, version};
 use crate::documents::types::ServiceSpec;
-use crate::documents::{accept, former};
+use crate::documents::{accept, previous};
 use stack_docker_api::ApiError;
 use stack_docker_api::Name;
 use stack_docker_api::decode::{Parameters, json};
@@ -32,7 +32,7 @@ pub async fn list(
     parameters: Parameters,
 ) -> Result<Response, ApiError> {
     let (filters, status) = (parameters.filters()?, parameters.flag("status"));
-    swarm.answers.answer(&snapshot.state, address, lister(&snapshot.state, &filters, status)?)
+    swarm.answers.respond(&snapshot.state, address, lister(&snapshot.state, &filters, status)?)
 }
 
 /// `GET /services/{id}`.
@@ -78,39 +78,40 @@ pub async fn create(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let mut wanted: ServiceSpec = json::read(&body)?;
-    move_networks(&mut wanted);
-    let warnings = drop_unknown_platforms(&snapshot.state, &mut wanted);
+    let mut requested: ServiceSpec = json::read(&body)?;
+    move_networks(&mut requested);
+    let warnings = drop_unknown_platforms(&snapshot.state, &mut requested);
     let state = &snapshot.state;
-    if wanted.name.is_empty() {
-        wanted.name = stack_docker_api::names::drawn(rand::random(), true);
+    if requested.name.is_empty() {
+        requested.name = stack_docker_api::names::generated(rand::random(), true);
     }
-    let namespace = wanted.labels.get(NAMESPACE).map(String::as_str);
+    let namespace = requested.labels.get(NAMESPACE).map(String::as_str);
     if let Some(Err(error)) = namespace.map(str::parse::<StackName>) {
-        return Err(Refused::of(NAMESPACE, error).into());
+        return Err(SwarmError::of(NAMESPACE, error).into());
     }
-    let invalid = || Refused::Invalid(format!("the name {:?} must be valid as a DNS name component", wanted.name));
+    let invalid =
+        || SwarmError::Invalid(format!("the name {:?} must be valid as a DNS name component", requested.name));
     let is_taken = |stack: &StackName| state.stacks.get(stack).is_some_and(|stack| !stack.removing);
-    let place = place(&wanted.name, namespace, is_taken).ok_or_else(invalid)?;
+    let place = place(&requested.name, namespace, is_taken).ok_or_else(invalid)?;
     let change = |state: &ClusterState, spec: &mut StackSpec| {
-        if spec.services.contains_key(&place.key.service) || named(state, &wanted.name).is_some() {
-            return Err(Refused::Exists { kind: "service", name: wanted.name.clone() });
+        if spec.services.contains_key(&place.key.service) || named(state, &requested.name).is_some() {
+            return Err(SwarmError::Exists { kind: "service", name: requested.name.clone() });
         }
-        accept::put(state, spec, &place.key.service, &wanted)?;
+        accept::put(state, spec, &place.key.service, &requested)?;
         if let Some(service) = spec.services.get_mut(&place.key.service).filter(|_| !place.marks.is_empty()) {
             service.labels.extend(place.marks.clone());
-            service.container.labels.insert(OWN_NAME.to_owned(), wanted.name.clone());
+            service.container.labels.insert(OWN_NAME.to_owned(), requested.name.clone());
         }
         Ok(false)
     };
-    let login = registry_login(&headers, &wanted);
+    let login = registry_login(&headers, &requested);
     edit(&swarm, &actor, (&place.key.stack, Some(&place.key.service)), login, change).await?;
     Ok((StatusCode::CREATED, Json(json!({"ID": place.key.docker_id(), "Warnings": warnings}))))
 }
 
 /// Docker's CLI sends platforms with every registry image, so rejecting them would block all deploys during an upgrade.
 fn drop_unknown_platforms(state: &ClusterState, spec: &mut ServiceSpec) -> Option<[&'static str; 1]> {
-    let placement = spec.task_template.placement.as_mut().filter(|_| !state.controllers_know(SWARM_OPTIONS))?;
+    let placement = spec.task_template.placement.as_mut().filter(|_| !state.controllers_support(SWARM_OPTIONS))?;
     let warning = "Placement.Platforms is ignored: update `stackd` on all controllers first";
     (!std::mem::take(&mut placement.platforms).is_empty()).then_some([warning])
 }
@@ -135,34 +136,34 @@ pub async fn update(
 ) -> Result<Json<Value>, ApiError> {
     let (key, service) = find(&snapshot.state, &name)?;
     in_sequence(&parameters, version(service))?;
-    let mut wanted: ServiceSpec = json::read(&body)?;
-    move_networks(&mut wanted);
-    let warnings = drop_unknown_platforms(&snapshot.state, &mut wanted);
+    let mut requested: ServiceSpec = json::read(&body)?;
+    move_networks(&mut requested);
+    let warnings = drop_unknown_platforms(&snapshot.state, &mut requested);
     let rolls_back = match parameters.text("rollback").unwrap_or_default() {
         "" | "none" => false,
         "previous" => true,
-        other => return Err(Refused::of("rollback", format_args!("expected `previous`, not `{other}`")).into()),
+        other => return Err(SwarmError::of("rollback", format_args!("expected `previous`, not `{other}`")).into()),
     };
-    if !rolls_back && wanted.name != service_name(key, &service.spec.labels) {
-        return Err(Refused::NotSupported("renaming services is not supported".to_owned()).into());
+    if !rolls_back && requested.name != service_name(key, &service.spec.labels) {
+        return Err(SwarmError::NotSupported("renaming services is not supported".to_owned()).into());
     }
     let change = |state: &ClusterState, spec: &mut StackSpec| {
         is_still(state, key, version(service))?;
         if rolls_back {
-            former::roll_back(state, spec, key).map(|()| false)
+            previous::roll_back(state, spec, key).map(|()| false)
         } else {
-            accept::put(state, spec, &key.service, &wanted)
+            accept::put(state, spec, &key.service, &requested)
         }
     };
-    let login = registry_login(&headers, &wanted).filter(|_| !rolls_back);
+    let login = registry_login(&headers, &requested).filter(|_| !rolls_back);
     edit(&swarm, &actor, (&key.stack, Some(&key.service)), login, change).await?;
     Ok(Json(json!({"Warnings": warnings})))
 }
 
 /// Rejects a change if a concurrent change to the same service came first.
-fn is_still(state: &ClusterState, key: &ServiceKey, based_on: u64) -> Result<(), Refused> {
+fn is_still(state: &ClusterState, key: &ServiceKey, based_on: u64) -> Result<(), SwarmError> {
     let present = state.services.get(key).filter(|present| !present.removing && version(present) == based_on);
-    present.map(drop).ok_or(Refused::OutOfSequence)
+    present.map(drop).ok_or(SwarmError::OutOfSequence)
 }
 
 /// `DELETE /services/{id}`.

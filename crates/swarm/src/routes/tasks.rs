@@ -23,7 +23,7 @@ pub async fn list(
     match of_named(&snapshot.state, &filters, snapshot.node)? {
         // Proxies query each service in turn. These responses are small and would evict the large ones from the cache.
         Some(documents) => Ok(Json(documents).into_response()),
-        None => swarm.answers.answer(&snapshot.state, address, lister(&snapshot.state, &filters, snapshot.node)?),
+        None => swarm.answers.respond(&snapshot.state, address, lister(&snapshot.state, &filters, snapshot.node)?),
     }
 }
 
@@ -31,7 +31,7 @@ impl From<ListError> for ApiError {
     fn from(error: ListError) -> Self {
         match error {
             ListError::Filter(error) => error.into(),
-            ListError::Refused(error) => error.into(),
+            ListError::SwarmError(error) => error.into(),
         }
     }
 }

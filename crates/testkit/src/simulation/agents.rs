@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stack_agent::ledger;
-use stack_agent::memory::Memory;
-use stack_agent::plan::Circumstances;
+use stack_agent::reconcile::ledger;
+use stack_agent::reconcile::plan::PlanInputs;
+use stack_agent::reconcile::restart_state::Memory;
 use stack_agent::{Step, pass};
 use stack_model::{Assignment, DesiredState, Health, HostState, NodeId, Report, TaskId, Timestamp};
 use stack_planner::Command;
@@ -18,7 +18,7 @@ const TICK: u64 = 500;
 /// Same value as in the real agent.
 const START_WITHOUT_CONTROLLER: u64 = 5_000;
 /// The interval at which an unchanged report is resent, as in the real agent.
-const SAY_AGAIN: u64 = 15_000;
+const RESEND_INTERVAL: u64 = 15_000;
 
 /// One machine.
 pub(super) struct SimulatedHost {
@@ -101,7 +101,7 @@ impl World {
         agent.pulled.retain(|task| assigned.contains_key(task));
         let busy: BTreeSet<TaskId> = agent.running.keys().copied().collect();
         let circumstances =
-            Circumstances { memory: &agent.memory, busy: &busy, pulled: &agent.pulled, start_not_before, now: clock };
+            PlanInputs { memory: &agent.memory, busy: &busy, pulled: &agent.pulled, start_not_before, now: clock };
         let decided = pass(&agent.assignment, &have, circumstances);
         super::invariants::check_pass(&agent.assignment, &have, circumstances, &decided)
             .map_err(|what| format!("{}: {what}", host.name))?;
@@ -111,12 +111,12 @@ impl World {
         let mut lasting = Vec::new();
         for step in decided.steps {
             agent.running.insert(step.task(), step.clone());
-            lasting.push((host.host.least_time(&step).0, step));
+            lasting.push((host.host.min_time(&step).0, step));
         }
-        for (least, step) in lasting {
+        for (min, step) in lasting {
             self.summary.steps += 1;
             self.tell(|world| format!("{}: begins to {} t{}", world.name(node), step.kind(), step.task().bits()));
-            let time = least + self.dice.below(least.max(2));
+            let time = min + self.dice.below(min.max(2));
             self.schedule(time, Event::StepEnds { node, life, step });
         }
         if let Some(at) = decided.wake_at {
@@ -245,7 +245,7 @@ impl World {
         let Some(agent) = self.agent_mut(node) else { return Ok(()) };
         let asks = !agent.contact || agent.assignment.generation < generation;
         let says = agent.report.is_some()
-            && (agent.report != agent.acknowledged || now.saturating_sub(agent.said_at) >= SAY_AGAIN);
+            && (agent.report != agent.acknowledged || now.saturating_sub(agent.said_at) >= RESEND_INTERVAL);
         if asks {
             self.send_assignment(node);
         }

@@ -11,7 +11,7 @@ use stack_planner::{
 use super::world::{EPOCH, Event, World};
 
 /// The heartbeat timeout after which a node is down, as in the real controllers.
-const SILENCE: u64 = 2_500;
+const HEARTBEAT_TIMEOUT: u64 = 2_500;
 const LIVENESS_TICK: u64 = 250;
 
 /// The leader's volatile state, which is lost on a leader change.
@@ -143,10 +143,10 @@ impl World {
             return Ok(());
         }
         let clock = self.leader_clock();
-        let drawn = &mut self.drawn_ids;
+        let generated = &mut self.generated_ids;
         let mut draw = || {
-            *drawn += 1;
-            *drawn
+            *generated += 1;
+            *generated
         };
         let decided = plan(&self.state, clock, &mut Ids(&mut draw));
         self.check_plan(&decided, clock)?;
@@ -170,7 +170,7 @@ impl World {
     }
 
     /// Commits a leader's proposal. A previous leader's proposal is lost or committed late.
-    pub(super) fn proposal_lands(&mut self, term: u64, command: Command, late: bool) -> Result<(), String> {
+    pub(super) fn commit_proposal(&mut self, term: u64, command: Command, late: bool) -> Result<(), String> {
         if term < self.operator.restored_term {
             return Ok(());
         }
@@ -201,9 +201,9 @@ impl World {
         self.images_follow()?;
         let mut nodes = BTreeMap::new();
         for node in self.state.nodes.values() {
-            let heard = self.leader.last_heard.get(&node.id);
-            let readiness = match heard {
-                Some(heard) if self.now - heard <= SILENCE => Readiness::Ready,
+            let received = self.leader.last_heard.get(&node.id);
+            let readiness = match received {
+                Some(received) if self.now - received <= HEARTBEAT_TIMEOUT => Readiness::Ready,
                 _ => Readiness::Down,
             };
             if readiness != node.readiness {
@@ -214,9 +214,9 @@ impl World {
             return Ok(());
         }
         self.tell(|world| {
-            let said: Vec<String> =
+            let message: Vec<String> =
                 nodes.iter().map(|(node, readiness)| format!("{} {readiness:?}", world.name(*node))).collect();
-            format!("leader: {}", said.join(", "))
+            format!("leader: {}", message.join(", "))
         });
         self.commit(Command::SetReadiness { nodes }).map(drop)
     }

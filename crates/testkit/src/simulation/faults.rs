@@ -4,7 +4,7 @@ use stack_model::{Availability, NodeId};
 use stack_planner::{Command, State};
 
 use super::world::{Event, World};
-use crate::fake_host::Trouble;
+use crate::fake_host::Faults;
 
 impl World {
     fn some_host(&mut self) -> Option<NodeId> {
@@ -13,7 +13,7 @@ impl World {
     }
 
     /// Injects one random fault.
-    pub(super) fn fault_happens(&mut self) -> Result<(), String> {
+    pub(super) fn inject_fault(&mut self) -> Result<(), String> {
         if !self.troubled || !self.settings.faults {
             return Ok(());
         }
@@ -50,14 +50,14 @@ impl World {
                 self.change_leader(without);
             }
             8 => {
-                let trouble = match self.dice.below(3) {
-                    0 => Trouble { registry_is_down: true, ..Trouble::default() },
-                    1 => Trouble { disk_is_full: true, ..Trouble::default() },
-                    _ => Trouble { rejects_everything: true, ..Trouble::default() },
+                let problem = match self.dice.below(3) {
+                    0 => Faults { registry_is_down: true, ..Faults::default() },
+                    1 => Faults { disk_is_full: true, ..Faults::default() },
+                    _ => Faults { rejects_everything: true, ..Faults::default() },
                 };
-                self.tell(|_| format!("fault: {name}: {trouble:?}"));
+                self.tell(|_| format!("fault: {name}: {problem:?}"));
                 if let Some(host) = self.hosts.get_mut(&node) {
-                    host.host.trouble = trouble;
+                    host.host.problem = problem;
                 }
                 let after = self.dice.between(500, 8_000);
                 self.schedule(after, Event::TroubleEnds { node });
@@ -115,7 +115,7 @@ impl World {
 
     pub(super) fn trouble_ends(&mut self, node: NodeId) {
         if let Some(host) = self.hosts.get_mut(&node) {
-            host.host.trouble = Trouble::default();
+            host.host.problem = Faults::default();
         }
         self.tell(|world| format!("{} has no trouble any more", world.name(node)));
     }

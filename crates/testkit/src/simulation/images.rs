@@ -60,11 +60,11 @@ impl World {
                 continue;
             }
             self.report_images(node)?;
-            let wanted: BTreeSet<Digest> = images::copies_of(&self.state, node).into_keys().collect();
-            self.drop_images(node, &wanted)?;
+            let desired: BTreeSet<Digest> = images::copies_of(&self.state, node).into_keys().collect();
+            self.drop_images(node, &desired)?;
             let reachable = self.disks.images.iter().filter(|(other, _)| self.can_talk(**other));
             let fetched: Vec<Digest> =
-                reachable.flat_map(|(_, present)| present.intersection(&wanted)).cloned().collect();
+                reachable.flat_map(|(_, present)| present.intersection(&desired)).cloned().collect();
             self.disks.images.entry(node).or_default().extend(fetched);
             self.report_images(node)?;
         }
@@ -73,7 +73,7 @@ impl World {
 
     fn report_images(&mut self, node: NodeId) -> Result<(), String> {
         let present = self.disks.images.get(&node).cloned().unwrap_or_default();
-        if images::is_report_news(&self.state, node, &present) {
+        if images::report_changes_state(&self.state, node, &present) {
             self.must(Command::ReportCopies { node, present })?;
         }
         Ok(())

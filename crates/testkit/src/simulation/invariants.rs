@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stack_agent::plan::Circumstances;
+use stack_agent::reconcile::plan::PlanInputs;
 use stack_agent::{Observed, Pass, Step, pass};
 use stack_model::spec::{PublishMode, ServiceMode, UpdateOrder};
 use stack_model::{
@@ -65,12 +65,12 @@ impl World {
 
     /// Checks that every service keeps enough ready slots during a fault-free rollout.
     fn check_rollout(&self) -> Result<(), String> {
-        let Some(least) = self.least_ready else { return Ok(()) };
+        let Some(min) = self.min_ready else { return Ok(()) };
         for key in self.state.services.keys() {
             let slots: BTreeSet<Slot> =
                 self.state.tasks_of(key).filter(|task| task.status.ready).map(|task| task.slot).collect();
-            if slots.len() < least {
-                return Err(format!("{key} has {} slots that serve, and should have {least}", slots.len()));
+            if slots.len() < min {
+                return Err(format!("{key} has {} slots that serve, and should have {min}", slots.len()));
             }
         }
         Ok(())
@@ -100,10 +100,10 @@ impl World {
             return Ok(());
         }
         let mut next = self.state.clone();
-        let mut drawn = self.drawn_ids + 1_000_000_000;
+        let mut generated = self.generated_ids + 1_000_000_000;
         let mut draw = || {
-            drawn += 1;
-            drawn
+            generated += 1;
+            generated
         };
         let mut present = decided.clone();
         let mut touched_before = BTreeSet::new();
@@ -143,10 +143,10 @@ impl World {
             return Err("the state that is read back is another one".to_owned());
         }
         let decide = |state: &State| {
-            let mut drawn = 0;
+            let mut generated = 0;
             let mut draw = || {
-                drawn += 1;
-                drawn
+                generated += 1;
+                generated
             };
             plan(state, self.leader_clock(), &mut Ids(&mut draw))
         };
@@ -241,7 +241,7 @@ impl World {
     }
 
     pub(super) fn describe_changes(&self, changes: &[Change]) -> String {
-        let said: Vec<String> = changes
+        let message: Vec<String> = changes
             .iter()
             .map(|change| match change {
                 Change::StartTask { start } => format!(
@@ -269,7 +269,7 @@ impl World {
                 Change::ForgetStack { stack } => format!("forget {stack}"),
             })
             .collect();
-        said.join("; ")
+        message.join("; ")
     }
 
     fn slot(&self, slot: Slot) -> String {
@@ -413,10 +413,10 @@ fn check_run(state: &State, service: &stack_planner::Service, task: &Task) -> Re
     if others().any(|other| other.slot == task.slot && other.spec_version == service.version && is_done(other)) {
         return Err(format!("t{id} repeats slot {} of {}, which has succeeded", task.slot, task.service));
     }
-    let ServiceMode::ReplicatedJob { max_concurrent: most @ 1.., .. } = service.spec.mode else { return Ok(()) };
+    let ServiceMode::ReplicatedJob { max_concurrent: max @ 1.., .. } = service.spec.mode else { return Ok(()) };
     let running = others().filter(|other| other.is_active()).count();
-    if running >= most as usize {
-        return Err(format!("t{id} of {} runs beside {running} others, and at most {most} may", task.service));
+    if running >= max as usize {
+        return Err(format!("t{id} of {} runs beside {running} others, and at most {max} may", task.service));
     }
     Ok(())
 }
@@ -470,7 +470,7 @@ fn check_published_ports(state: &State) -> Result<(), String> {
 pub fn check_pass(
     want: &Assignment,
     have: &Observed,
-    circumstances: Circumstances<'_>,
+    circumstances: PlanInputs<'_>,
     decided: &Pass,
 ) -> Result<(), String> {
     let mut seen = BTreeSet::new();
@@ -501,14 +501,14 @@ pub fn check_pass(
         }
     }
     // Repeating the pass a moment later gives the same result, unless it requested a wake-up.
-    let after = Circumstances { memory: &decided.memory, ..circumstances };
+    let after = PlanInputs { memory: &decided.memory, ..circumstances };
     if decided.steps.is_empty() && circumstances.busy.is_empty() {
         let later = match decided.wake_at {
             None => circumstances.now + MUCH_LATER,
             Some(at) if at > circumstances.now => Timestamp(at.0 - 1),
             Some(_) => return Err("the agent asks to be woken at a time that has passed".to_owned()),
         };
-        let then = pass(want, have, Circumstances { now: later, ..after });
+        let then = pass(want, have, PlanInputs { now: later, ..after });
         if !then.steps.is_empty() {
             return Err(format!("the agent sleeps, but would have done by {later:?}: {:?}", then.steps));
         }

@@ -86,7 +86,7 @@ fn check_document(state: &State, document: &NetworkDocument) -> Result<(), Strin
 /// Checks that a task keeps its addresses while it may run, and is not stopped while a live host may still send it new
 /// connections.
 fn check_tasks(before: &State, after: &State) -> Result<(), String> {
-    let mut told: BTreeMap<NodeId, stack_model::Assignment> = BTreeMap::new();
+    let mut reported: BTreeMap<NodeId, stack_model::Assignment> = BTreeMap::new();
     for task in after.tasks.values().filter(|task| !task.status.phase.is_terminal()) {
         let id: TaskId = task.id;
         if !task.spec.networks.keys().eq(task.addresses.keys()) {
@@ -101,9 +101,9 @@ fn check_tasks(before: &State, after: &State) -> Result<(), String> {
             }
         }
         let Some(draining) = before.tasks.get(&id).and_then(|task| task.draining) else { continue };
-        let assigned = told.entry(task.node).or_insert_with(|| assignment(after, task.node));
+        let assigned = reported.entry(task.node).or_insert_with(|| assignment(after, task.node));
         if assigned.tasks.get(&id).is_some_and(|task| task.desired == DesiredState::Stopped) {
-            let late = after.time >= draining.since + stack_model::Draining::LONGEST;
+            let late = after.time >= draining.since + stack_model::Draining::MAX_WAIT;
             // A host that joined the network later never routed to the task.
             let missing = task.spec.networks.keys().filter_map(|name| before.networks.get(name)).any(|network| {
                 network

@@ -4,7 +4,7 @@
 use stack_model::spec::StandbySpec;
 use stack_model::{Availability, Milliseconds, NodeId, ServiceKey};
 use stack_planner::moves::VolumeChange;
-use stack_planner::recovery::go_on_without_controllers;
+use stack_planner::recovery::recover_without_controllers;
 use stack_planner::{Command, State, inventory};
 
 use super::data::{STACK, mount};
@@ -156,7 +156,7 @@ impl World {
         // Assume that two restores never happen within one millisecond, and that clock skew is smaller than the time
         // between them.
         let now = self.leader_clock().max(self.state.time) + Milliseconds::from_seconds(1);
-        go_on_without_controllers(&mut state, now, None);
+        recover_without_controllers(&mut state, now, None);
         self.state = state;
         self.change_leader(50);
         (self.operator.restored_revision, self.operator.restored_term) = (self.state.revision, self.leader.term);

@@ -7,8 +7,8 @@ use stack_model::spec::{
     FailureAction, NetworkSpec, PublishMode, RestartCondition, RestartPolicy, ServiceMode, UpdateOrder,
 };
 use stack_model::{
-    Availability, GuestWishes, Milliseconds, NodeDescription, NodeId, NodeRole, Readiness, ServiceKey, ServiceSpec,
-    StackName, StackSpec, Wish,
+    AttachmentRequests, Availability, Milliseconds, NodeDescription, NodeId, NodeRole, Readiness, ServiceKey,
+    ServiceSpec, StackName, StackSpec, Wish,
 };
 use stack_planner::command::{ClusterIdentity, Secret};
 use stack_planner::{Command, Said, are_as_declared};
@@ -120,7 +120,7 @@ impl World {
             (7, _) => self.remove_stack(),
             (8, _) => self.deploy_again(),
             (9, _) => self.rejoin(),
-            (10, Some(node)) => self.guests_come_and_go(node),
+            (10, Some(node)) => self.churn_standalone_containers(node),
             (20 | 21, _) => self.deploy_data(),
             (22 | 23, _) => self.move_volume(),
             (24 | 25, _) => self.deploy_jobs(),
@@ -155,20 +155,23 @@ impl World {
     }
 
     /// Creates and removes standalone containers on a host's networks. Late declarations are ignored.
-    fn guests_come_and_go(&mut self, node: NodeId) -> Result<(), String> {
+    fn churn_standalone_containers(&mut self, node: NodeId) -> Result<(), String> {
         let names: Vec<String> = self.state.networks.keys().cloned().collect();
-        let mut guests = GuestWishes::new();
+        let mut guests = AttachmentRequests::new();
         for number in 0..self.dice.below(4) {
             if let Some(name) = self.dice.pick(&names) {
                 let container = format!("{}-{number}", node.bits());
-                let wish = Wish { names: vec![container.clone()], ..Wish::default() };
-                guests.entry(name.clone()).or_default().insert(container, wish);
+                let request = Wish { names: vec![container.clone()], ..Wish::default() };
+                guests.entry(name.clone()).or_default().insert(container, request);
             }
         }
-        let said = Said { life: self.dice.below(2), sequence: self.dice.below(1_000) };
-        let is_late =
-            self.state.said.get(&node).is_some_and(|last| last.life == said.life && last.sequence >= said.sequence);
-        self.must(Command::DeclareGuests { node, said, guests: guests.clone() })?;
+        let message = Said { life: self.dice.below(2), sequence: self.dice.below(1_000) };
+        let is_late = self
+            .state
+            .said
+            .get(&node)
+            .is_some_and(|last| last.life == message.life && last.sequence >= message.sequence);
+        self.must(Command::DeclareGuests { node, said: message, guests: guests.clone() })?;
         if !is_late && !are_as_declared(&self.state, node, &guests) {
             return Err(format!("{}: its guests are not what it said", self.name(node)));
         }
@@ -211,14 +214,14 @@ impl World {
             .map(|stack| StackSpec::clone(&stack.spec))
             .collect();
         let Some(spec) = self.dice.pick(&same).cloned() else { return Ok(()) };
-        let rolled_back = spec.services.iter().any(|(name, wanted)| {
+        let rolled_back = spec.services.iter().any(|(name, desired)| {
             let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
             self.state.services.get(&key).is_none_or(|service| {
                 // The current state differs from the file, so a redeploy is expected to change it.
                 service.removing
                     || service.stopped
-                    || service.spec.container != wanted.container
-                    || *service.spec != with_ports(wanted, &service.spec)
+                    || service.spec.container != desired.container
+                    || *service.spec != with_ports(desired, &service.spec)
             })
         });
         let before = (self.state.services.clone(), self.state.generations.clone());
@@ -435,12 +438,12 @@ impl World {
 }
 
 /// The desired service with the ports that were allocated for it.
-fn with_ports(wanted: &ServiceSpec, present: &ServiceSpec) -> ServiceSpec {
-    let mut wanted = wanted.clone();
-    for (port, filled) in wanted.ports.iter_mut().zip(&present.ports) {
+fn with_ports(desired: &ServiceSpec, present: &ServiceSpec) -> ServiceSpec {
+    let mut desired = desired.clone();
+    for (port, filled) in desired.ports.iter_mut().zip(&present.ports) {
         if port.published.is_none() && port.target == filled.target && port.mode == PublishMode::Ingress {
             port.published = filled.published;
         }
     }
-    wanted
+    desired
 }

@@ -19,13 +19,13 @@ use crate::specs;
 /// The start of virtual time. Non-zero so that clocks can be skewed in both directions.
 pub(super) const EPOCH: u64 = 1_700_000_000_000;
 /// The duration of the fault injection phase.
-const TROUBLED: u64 = 25_000;
+const FAULT_PHASE: u64 = 25_000;
 /// The time allowed for convergence after the faults end.
-const TO_CONVERGE: u64 = 150_000;
+const CONVERGENCE_TIMEOUT: u64 = 150_000;
 /// How long the cluster must then stay quiescent. Longer than any planner or agent delay.
 const QUIET: u64 = 75_000;
 /// The number of trace lines kept.
-const STORY: usize = 1_500;
+const MAX_TRACE_LINES: usize = 1_500;
 
 /// A scheduled event.
 #[derive(Debug, Clone)]
@@ -122,9 +122,9 @@ pub(super) struct World {
     pub(super) troubled: bool,
     /// The time and description of the last state change or report.
     pub(super) last_movement: (u64, String),
-    pub(super) drawn_ids: u128,
+    pub(super) generated_ids: u128,
     /// In rollout-only runs, the minimum number of ready slots per service.
-    pub(super) least_ready: Option<usize>,
+    pub(super) min_ready: Option<usize>,
     /// Makes every deploy differ from the one before.
     pub(super) deploys: u64,
     pub(super) summary: Summary,
@@ -147,8 +147,8 @@ impl World {
             operator: Operator::default(),
             troubled: true,
             last_movement: (0, String::new()),
-            drawn_ids: 0,
-            least_ready: None,
+            generated_ids: 0,
+            min_ready: None,
             deploys: 0,
             summary: Summary::default(),
             story: VecDeque::new(),
@@ -164,7 +164,7 @@ impl World {
         if self.settings.traced {
             let line = format!("{:>7}.{:03} {}", self.now / 1000, self.now % 1000, line(self));
             self.story.push_back(line);
-            if self.story.len() > STORY {
+            if self.story.len() > MAX_TRACE_LINES {
                 self.story.pop_front();
             }
         }
@@ -188,18 +188,18 @@ impl World {
     /// Runs the whole simulation.
     pub(super) fn play(&mut self) -> Result<Summary, String> {
         self.found_cluster()?;
-        self.play_until(TROUBLED)?;
+        self.play_until(FAULT_PHASE)?;
         self.heal_everything()?;
-        self.play_until(TROUBLED + TO_CONVERGE)?;
+        self.play_until(FAULT_PHASE + CONVERGENCE_TIMEOUT)?;
         self.check_convergence()?;
-        let (converged, told) = (self.now, self.story.len());
-        self.play_until(TROUBLED + TO_CONVERGE + QUIET)?;
+        let (converged, reported) = (self.now, self.story.len());
+        self.play_until(FAULT_PHASE + CONVERGENCE_TIMEOUT + QUIET)?;
         // A rollout that cannot be scheduled leaves old tasks in place, including crash-looping ones.
         if self.last_movement.0 > converged && !self.some_rollout_waits_for_a_place() {
             let (at, what) = &self.last_movement;
             return Err(format!(
                 "the cluster is not quiet: at {at} ms there was still {what} ({} lines since)",
-                self.story.len().saturating_sub(told)
+                self.story.len().saturating_sub(reported)
             ));
         }
         self.check_convergence()?;
@@ -237,7 +237,7 @@ impl World {
             self.play_until(self.now + 60_000)?;
             self.check_convergence()?;
             let may_miss = if starts_first { 0 } else { parallelism };
-            self.least_ready = usize::try_from(replicas.saturating_sub(may_miss)).ok();
+            self.min_ready = usize::try_from(replicas.saturating_sub(may_miss)).ok();
         }
         Ok(self.summary)
     }
@@ -270,10 +270,10 @@ impl World {
             Event::NodeTicks { node } => self.node_ticks(node),
             Event::LeaderTicks => self.leader_ticks(),
             Event::LeaderPlans { due } => self.leader_plans(due),
-            Event::ProposalLands { term, command, late } => self.proposal_lands(term, *command, late),
+            Event::ProposalLands { term, command, late } => self.commit_proposal(term, *command, late),
             Event::OperatorRepairs => self.follow_hints(),
             Event::UserActs => self.user_acts(),
-            Event::FaultHappens => self.fault_happens(),
+            Event::FaultHappens => self.inject_fault(),
             Event::HostReturns { node } => {
                 self.host_returns(node);
                 Ok(())

@@ -33,7 +33,7 @@ fn main() -> std::io::Result<()> {
         let Ok(connection) = connection else { continue };
         let service = Arc::clone(&service);
         std::thread::spawn(move || {
-            if let Err(error) = answer(&service, connection) {
+            if let Err(error) = respond(&service, connection) {
                 log(&format!("a visitor disconnected: {error}"));
             }
         });
@@ -49,12 +49,12 @@ fn probe() -> std::io::Result<()> {
     let mut connection = TcpStream::connect(("127.0.0.1", 8080))?;
     connection.set_read_timeout(Some(Duration::from_secs(2)))?;
     connection.write_all(b"GET /healthy HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer)?;
-    if answer.contains(" 200 ") { Ok(()) } else { Err(std::io::Error::other(answer)) }
+    let mut response = String::new();
+    connection.read_to_string(&mut response)?;
+    if response.contains(" 200 ") { Ok(()) } else { Err(std::io::Error::other(response)) }
 }
 
-fn answer(service: &Service, mut connection: TcpStream) -> std::io::Result<()> {
+fn respond(service: &Service, mut connection: TcpStream) -> std::io::Result<()> {
     connection.set_read_timeout(Some(Duration::from_secs(5)))?;
     let peer = connection.peer_addr()?;
     let mut reader = BufReader::new(connection.try_clone()?);

@@ -19,10 +19,10 @@ fn the_rows_survive_a_kill_a_restart_and_a_redeploy() {
     let deploy = || {
         let mut command = cluster.command(&["deploy", "--timeout", "5m", "guestbook/compose.yaml"]);
         let output = command.env("DATABASE_PASSWORD", "secret").output().unwrap();
-        let said = text(&output);
-        assert!(output.status.success(), "{said}\n{}", cluster.logs());
-        assert!(!["warning:", "DATA WARNING", "note:", "[E0"].iter().any(|word| said.contains(word)), "{said}");
-        said
+        let message = text(&output);
+        assert!(output.status.success(), "{message}\n{}", cluster.logs());
+        assert!(!["warning:", "DATA WARNING", "note:", "[E0"].iter().any(|word| message.contains(word)), "{message}");
+        message
     };
     let address = cluster.host("node1").address;
     let mut rows = "Welcome!\n".to_owned();

@@ -126,8 +126,8 @@ fn changing_a_service_affects_nothing_else() {
     assert_eq!(service("shop_web")["Spec"]["TaskTemplate"], web["Spec"]["TaskTemplate"]);
     assert_eq!(service("shop_watcher"), watcher);
     let path = format!("/services/shop_web/update?version={}", web["Version"]["Index"]);
-    let (status, answer) = ask(&docker.socket, "POST", &path, Some(&web["Spec"].to_string()));
-    assert!(status == 409 && answer.to_string().contains("update out of sequence"), "{status} {answer}");
+    let (status, response) = ask(&docker.socket, "POST", &path, Some(&web["Spec"].to_string()));
+    assert!(status == 409 && response.to_string().contains("update out of sequence"), "{status} {response}");
     docker.ok("service rollback -q shop_web");
     assert_eq!(service("shop_web")["Spec"], web["Spec"]);
     let scaled = "events --since 1h --until 0s -f service=shop_web -f event=update --format '{{index .Actor.Attributes \"replicas.new\"}}'";

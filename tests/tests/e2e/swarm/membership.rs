@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 
-use stack_testkit::namespaced::{self, PATIENCE};
+use stack_testkit::namespaced::{self, TIMEOUT};
 
 use super::{Docker, ask, get, with_shop};
 
@@ -13,7 +13,7 @@ fn a_swarm_is_reset_with_other_ports_and_pools_while_clients_stay_connected() {
     let [manager, worker] = ["node1", "node2"].map(|host| Docker::on(&cluster, host));
     let address = cluster.host("node1").address;
     let mut events = UnixStream::connect(&manager.socket).unwrap();
-    events.set_read_timeout(Some(PATIENCE)).unwrap();
+    events.set_read_timeout(Some(TIMEOUT)).unwrap();
     events.write_all(b"GET /events HTTP/1.0\r\n\r\n").unwrap();
     assert_eq!(manager.ok("service ls -q").lines().count(), 2);
     cluster.wait("the published port", || namespaced::get((address, 8080), "/"));

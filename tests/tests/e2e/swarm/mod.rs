@@ -2,8 +2,8 @@
 
 mod commands;
 mod examples;
+mod malformed;
 mod membership;
-mod nonsense;
 mod programs;
 mod requests;
 
@@ -12,7 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Command, Output};
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, PATIENCE, text};
+use stack_testkit::namespaced::{NamespacedCluster, TIMEOUT, text};
 
 /// The current Docker CLI on one host.
 struct Docker<'a> {
@@ -29,7 +29,7 @@ impl<'a> Docker<'a> {
     fn run(&self, line: &str) -> Output {
         let mut command = Command::new("sh");
         command
-            .args(["-c", &format!("exec timeout {} \"$0\" {line}", PATIENCE.as_secs())])
+            .args(["-c", &format!("exec timeout {} \"$0\" {line}", TIMEOUT.as_secs())])
             .arg(stack_testenv::tool("new/docker"));
         command.env("DOCKER_HOST", format!("unix://{}", self.socket)).env_remove("DOCKER_CONTEXT");
         command.env("DOCKER_CONFIG", self.cluster.scratch().join("docker")).current_dir(self.cluster.scratch());
@@ -70,16 +70,16 @@ fn ask(socket: &str, method: &str, path: &str, body: Option<&str>) -> (u16, Valu
 /// Like `ask`, for any API.
 fn request(socket: &str, method: &str, path: &str, body: &str) -> (u16, Value) {
     let mut stream = UnixStream::connect(socket).expect("the daemon listens");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     let length = body.len();
     let head = format!(
         "{method} {path} HTTP/1.0\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: {length}"
     );
     stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).expect("sent");
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).expect("an answer");
-    let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).expect("an answer");
+    let response = String::from_utf8_lossy(&response);
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
     (status, serde_json::from_str(body).unwrap_or(Value::Null))
 }

@@ -99,12 +99,12 @@ fn prometheus_finds_and_scrapes_services_tasks_and_nodes() {
     deploy(&cluster, "prometheus", arguments, &configuration);
     let address = (cluster.host("node1").address, 9000);
     cluster.wait("the samples of all targets", || {
-        let answer = get(address, "/api/v1/query?query=orders").map_err(|error| error.to_string())?;
-        let answer: Value = serde_json::from_str(&answer).map_err(|_| answer)?;
+        let response = get(address, "/api/v1/query?query=orders").map_err(|error| error.to_string())?;
+        let response: Value = serde_json::from_str(&response).map_err(|_| response)?;
         let count = |job| {
-            list(&answer["data"]["result"]).iter().filter(|one| one["metric"]["job"].as_str() == Some(job)).count()
+            list(&response["data"]["result"]).iter().filter(|one| one["metric"]["job"].as_str() == Some(job)).count()
         };
-        if ["services", "tasks", "nodes"].map(count) == [1, 2, 2] { Ok(()) } else { Err(answer.to_string()) }
+        if ["services", "tasks", "nodes"].map(count) == [1, 2, 2] { Ok(()) } else { Err(response.to_string()) }
     });
     cluster.down();
 }
@@ -122,19 +122,19 @@ fn a_task_reaches_the_cluster_by_its_socket() {
         "name: tool\nservices:\n  full: {{{service}{full}}}\n  reader: {{{service}, x-stack-docker-socket: read-only}}\n"
     );
     cluster.stack_ok(&["deploy", &cluster.file("tool.yml", &file)]);
-    let answers = |task: &str, line: &str, expected: &str| {
+    let responses = |task: &str, line: &str, expected: &str| {
         cluster.wait(&format!("{expected:?} of docker {line} in {task}"), || {
-            let answer = text(&cluster.stack(&["exec", task, "sh", "-c", &format!("/program {line}")]));
-            if answer.contains(expected) { Ok(answer) } else { Err(answer) }
+            let response = text(&cluster.stack(&["exec", task, "sh", "-c", &format!("/program {line}")]));
+            if response.contains(expected) { Ok(response) } else { Err(response) }
         })
     };
     for restarts in [true, false] {
-        answers("full", "node update --label-add a=b node1", "stdout: node1");
-        answers("full", "swarm join-token -q worker", "STK-");
-        answers("reader", "service ls", "tool_reader");
-        answers("reader", "service rm tool_full", "this socket is read-only");
-        answers("reader", "cp $HOSTNAME:/etc/hosts /tmp", "this socket is read-only");
-        assert!(!answers("reader", "swarm join-token worker", "To add a worker").contains("STK-"));
+        responses("full", "node update --label-add a=b node1", "stdout: node1");
+        responses("full", "swarm join-token -q worker", "STK-");
+        responses("reader", "service ls", "tool_reader");
+        responses("reader", "service rm tool_full", "this socket is read-only");
+        responses("reader", "cp $HOSTNAME:/etc/hosts /tmp", "this socket is read-only");
+        assert!(!responses("reader", "swarm join-token worker", "To add a worker").contains("STK-"));
         if restarts {
             cluster.dev(&["restart", "node1", "--daemon"]);
         }

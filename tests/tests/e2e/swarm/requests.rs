@@ -58,8 +58,8 @@ fn portainer_requests_work() {
     assert_eq!(labels["com.docker.swarm.service.name"], "shop_watcher");
     assert_eq!(labels["com.docker.stack.namespace"], "shop");
     cluster.wait("the addresses of the agents", || {
-        let answer = text(&cluster.stack(&["exec", "shop/watcher", "nslookup", "-type=a", "tasks.shop_watcher."]));
-        if answer.contains(network["IPAddress"].as_str().expect("an address")) { Ok(()) } else { Err(answer) }
+        let response = text(&cluster.stack(&["exec", "shop/watcher", "nslookup", "-type=a", "tasks.shop_watcher."]));
+        if response.contains(network["IPAddress"].as_str().expect("an address")) { Ok(()) } else { Err(response) }
     });
     let network = get(socket, &format!("/networks/{}", network["NetworkID"].as_str().expect("an id")));
     assert_eq!((&network["Scope"], &network["Ingress"]), (&json!("swarm"), &json!(false)));
@@ -92,8 +92,8 @@ fn swarm_cronjob_requests_work() {
         service["Spec"]["Mode"]["Replicated"]["Replicas"] = json!(1);
         service["Spec"]["TaskTemplate"]["ForceUpdate"] = version.clone();
         let path = format!("/services/{}/update?version={version}", service["ID"].as_str().expect("an id"));
-        let (status, answer) = ask(socket, "POST", &path, Some(&service["Spec"].to_string()));
-        assert_eq!(status, 200, "{answer}");
+        let (status, response) = ask(socket, "POST", &path, Some(&service["Spec"].to_string()));
+        assert_eq!(status, 200, "{response}");
         cluster.wait("a run of the job", || {
             let tasks = get(socket, &format!("/tasks?filters={}", encoded(r#"{"service":["nightly"]}"#)));
             let tasks = tasks.as_array().expect("a list");

@@ -76,7 +76,7 @@ impl<D: Disk> fmt::Debug for LogStore<D> {
 impl LogStore {
     /// Opens the log in a directory, creating it if needed. Takes an exclusive lock.
     pub fn open(directory: &Path) -> Result<Self, OpenLogError> {
-        let refused = |action: &str| {
+        let rejected = |action: &str| {
             let action = format!("{action} {}", directory.display());
             move |source| OpenLogError::Disk { action, source }
         };
@@ -84,21 +84,21 @@ impl LogStore {
             .recursive(true)
             .mode(0o700)
             .create(directory)
-            .map_err(refused("create the directory"))?;
+            .map_err(rejected("create the directory"))?;
         let lock = OpenOptions::new()
             .create(true)
             .truncate(false)
             .write(true)
             .mode(0o600)
             .open(directory.join("lock"))
-            .map_err(refused("open the lock file in"))?;
+            .map_err(rejected("open the lock file in"))?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let source = io::Error::new(io::ErrorKind::WouldBlock, "another process is using it");
-                return Err(refused("take the lock")(source));
+                return Err(rejected("take the lock")(source));
             }
-            Err(TryLockError::Error(source)) => return Err(refused("take the lock")(source)),
+            Err(TryLockError::Error(source)) => return Err(rejected("take the lock")(source)),
         }
         Self::open_on(Arc::new(HostDisk::new(directory)), Some(lock))
     }

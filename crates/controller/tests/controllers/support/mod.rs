@@ -30,7 +30,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub const CALL: Duration = Duration::from_secs(10);
 
 /// A registry that has every image except those named `missing`, and never responds for those named `silent`.
@@ -311,7 +311,7 @@ async fn start_anew_for_distance(hosts: &mut [Host]) {
     for host in hosts {
         // Skip those that already have longer timeouts.
         if host.controller().store().tuning().heartbeat == host.tuning.heartbeat {
-            tokio::time::timeout(PATIENCE, host.controller().store().is_too_hasty()).await.unwrap();
+            tokio::time::timeout(TIMEOUT, host.controller().store().needs_longer_timeouts()).await.unwrap();
             host.shutdown().await;
             host.start().await;
         }
@@ -325,10 +325,10 @@ pub async fn leader(hosts: &[Host]) -> usize {
 
 /// Polls until `ask` returns `Some`.
 pub async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
-        if let Some(answer) = ask().await {
-            return answer;
+        if let Some(response) = ask().await {
+            return response;
         }
         assert!(tokio::time::Instant::now() < deadline, "not in time: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -338,8 +338,8 @@ pub async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T 
 pub async fn operator(host: &Host, name: &str) -> Identity {
     let (key, certificate_request) = new_key().unwrap();
     let request = CertificateRequest { name: Some(name.to_owned()), certificate_request };
-    let answer: CertificateResponse = post(&host.local(), routes::OPERATORS, &[], &request).await.unwrap();
-    Identity { ca_certificate: answer.ca_certificate, certificate: answer.certificate, key: key.to_string() }
+    let response: CertificateResponse = post(&host.local(), routes::OPERATORS, &[], &request).await.unwrap();
+    Identity { ca_certificate: response.ca_certificate, certificate: response.certificate, key: key.to_string() }
 }
 
 pub async fn post<B: Serialize + Sync, A: DeserializeOwned>(

@@ -5,7 +5,7 @@ use stack_engine::container::{
     AppArmorChoice, ContainerConfig, ContainerId, NamespaceMode, SeccompChoice, UserNamespaceMode,
 };
 
-use super::{Creation, CreationError, World, invalid, said};
+use super::{Creation, CreationError, HostContext, invalid, said};
 use crate::error::ApiError;
 use crate::select;
 
@@ -14,11 +14,11 @@ use crate::select;
 const RUNTIMES: [&str; 4] = ["", "stack", "runc", "io.containerd.runc.v2"];
 
 /// Resolves the container in a `container:NAME` mode.
-pub(super) fn other(world: &World, name: &str) -> Result<ContainerId, ApiError> {
+pub(super) fn other(world: &HostContext, name: &str) -> Result<ContainerId, ApiError> {
     select::container(&world.containers, name).map(|container| container.id)
 }
 
-pub(super) fn apply(creation: &mut Creation, host: &HostConfig, world: &World) -> Result<(), ApiError> {
+pub(super) fn apply(creation: &mut Creation, host: &HostConfig, world: &HostContext) -> Result<(), ApiError> {
     let config = &mut creation.config;
     config.cap_add = host.cap_add.clone().unwrap_or_default();
     config.cap_drop = host.cap_drop.clone().unwrap_or_default();
@@ -47,7 +47,7 @@ pub(super) fn apply(creation: &mut Creation, host: &HostConfig, world: &World) -
     Ok(())
 }
 
-fn namespaces(config: &mut ContainerConfig, host: &HostConfig, world: &World) -> Result<(), ApiError> {
+fn namespaces(config: &mut ContainerConfig, host: &HostConfig, world: &HostContext) -> Result<(), ApiError> {
     let shared = |field: &'static str, mode: &Option<String>| -> Result<NamespaceMode, ApiError> {
         match mode.as_deref().unwrap_or_default() {
             "" | "private" | "shareable" => Ok(NamespaceMode::Private),

@@ -5,7 +5,7 @@ use bollard_stubs::models::{
 };
 use stack_engine::container::{Container, ContainerMount, ContainerMountSource, ImageDefaults, volumes as volumes_of};
 
-use super::{Creation, CreationError, NewVolume, World, invalid, nonempty, said, without};
+use super::{Creation, CreationError, HostContext, NewVolume, invalid, nonempty, said, without};
 use stack_engine::selinux::Relabel;
 use stack_engine::volume::VolumeDescription;
 
@@ -16,7 +16,7 @@ pub(super) fn apply(
     creation: &mut Creation,
     body: &ContainerCreateBody,
     host: &HostConfig,
-    world: &World,
+    world: &HostContext,
 ) -> Result<(), ApiError> {
     let mut all = Vec::new();
     for text in host.binds.iter().flatten() {
@@ -95,16 +95,16 @@ fn has(all: &[ContainerMount], target: &str) -> bool {
 
 /// Parses `SOURCE:TARGET[:OPTIONS]`, where the source is an absolute path or a volume name.
 fn bind(text: &str) -> Result<ContainerMount, CreationError> {
-    let refuse = || invalid("volume specification", text, "expected SOURCE:TARGET or SOURCE:TARGET:OPTIONS");
+    let reject = || invalid("volume specification", text, "expected SOURCE:TARGET or SOURCE:TARGET:OPTIONS");
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, options) = match parts.as_slice() {
         [target] => ("", *target, ""),
         [source, target] => (*source, *target, ""),
         [source, target, options] => (*source, *target, *options),
-        _ => return Err(refuse()),
+        _ => return Err(reject()),
     };
     if target.is_empty() || (source.is_empty() && parts.len() > 1) {
-        return Err(refuse());
+        return Err(reject());
     }
     if plain(target).is_empty() {
         return Err(invalid("volume specification", text, "destination can't be '/'"));
@@ -155,9 +155,9 @@ fn bind(text: &str) -> Result<ContainerMount, CreationError> {
 /// Converts one `--mount`.
 fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, CreationError> {
     let target = mount.target.clone().unwrap_or_default();
-    let refuse = |expected| invalid("mount config", mount.target.clone().unwrap_or_default(), expected);
+    let reject = |expected| invalid("mount config", mount.target.clone().unwrap_or_default(), expected);
     if !target.starts_with('/') || plain(&target).is_empty() {
-        return Err(refuse("the target must be an absolute path, and not `/`"));
+        return Err(reject("the target must be an absolute path, and not `/`"));
     }
     let source = mount.source.clone().unwrap_or_default();
     let kind = mount.typ.unwrap_or(MountTypeEnum::EMPTY);
@@ -166,12 +166,12 @@ fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, C
         || (kind != MountTypeEnum::TMPFS && mount.tmpfs_options.is_some())
         || (kind != MountTypeEnum::IMAGE && mount.image_options.is_some());
     if foreign {
-        return Err(refuse("it has options for a different mount type"));
+        return Err(reject("it has options for a different mount type"));
     }
     let source = match kind {
         MountTypeEnum::BIND => {
             if !source.starts_with('/') {
-                return Err(refuse("the source of a bind mount must be an absolute path"));
+                return Err(reject("the source of a bind mount must be an absolute path"));
             }
             let options = mount.bind_options.clone().unwrap_or_default();
             bound(source, mount.read_only.unwrap_or(false), &options)?
@@ -179,13 +179,13 @@ fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, C
         MountTypeEnum::VOLUME => volume(source, &target, mount.volume_options.clone().unwrap_or_default(), creation)?,
         MountTypeEnum::TMPFS => {
             if !source.is_empty() {
-                return Err(refuse("a tmpfs cannot have a source"));
+                return Err(reject("a tmpfs cannot have a source"));
             }
             let options = mount.tmpfs_options.clone().unwrap_or_default();
             let words = options.options.unwrap_or_default().into_iter().map(|words| words.join("="));
             let number = |number: Option<i64>, expected| match number.unwrap_or(0) {
                 0 => Ok(None),
-                number => u64::try_from(number).map(Some).map_err(|_| refuse(expected)),
+                number => u64::try_from(number).map(Some).map_err(|_| reject(expected)),
             };
             let mode = number(options.mode, "the mode of a tmpfs cannot be negative")?;
             ContainerMountSource::Tmpfs {
@@ -196,20 +196,20 @@ fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, C
         }
         MountTypeEnum::IMAGE => {
             if source.is_empty() {
-                return Err(refuse("field Source must not be empty"));
+                return Err(reject("field Source must not be empty"));
             }
             // Docker accepts any value for it, and an image mount is read-only regardless.
             let subpath = nonempty(mount.image_options.clone().unwrap_or_default().subpath);
             let climbs = |path: &String| path.starts_with('/') || path.split('/').any(|part| part == "..");
             if subpath.as_ref().is_some_and(climbs) {
-                return Err(refuse("the subpath of an image must be a relative path that stays within the image"));
+                return Err(reject("the subpath of an image must be a relative path that stays within the image"));
             }
             ContainerMountSource::Image { reference: source, subpath }
         }
         MountTypeEnum::NPIPE | MountTypeEnum::CLUSTER => {
             return Err(CreationError::NotSupported { field: format!("a mount of type `{kind}`") });
         }
-        MountTypeEnum::EMPTY => return Err(refuse("the type must be bind, volume, tmpfs or image")),
+        MountTypeEnum::EMPTY => return Err(reject("the type must be bind, volume, tmpfs or image")),
     };
     Ok(ContainerMount { target, read_only: mount.read_only.unwrap_or(false), relabel: None, source })
 }
@@ -217,25 +217,25 @@ fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, C
 fn bound(source: String, read_only: bool, options: &MountBindOptions) -> Result<ContainerMountSource, CreationError> {
     let writable_below = options.read_only_non_recursive.unwrap_or(false);
     let non_recursive = options.non_recursive.unwrap_or(false);
-    let refuse = |value: &str, expected| Err(invalid("mount config", value, expected));
+    let reject = |value: &str, expected| Err(invalid("mount config", value, expected));
     if writable_below && !read_only {
-        return refuse("ReadOnlyNonRecursive", "must be specified together with ReadOnly");
+        return reject("ReadOnlyNonRecursive", "must be specified together with ReadOnly");
     }
     // Read-only mounts are recursive unless the client opts out. If the kernel cannot do that, the container does not
     // start.
     if options.read_only_force_recursive.unwrap_or(false) {
         if !read_only {
-            return refuse("ReadOnlyForceRecursive", "must be specified together with ReadOnly");
+            return reject("ReadOnlyForceRecursive", "must be specified together with ReadOnly");
         }
         if writable_below {
-            return refuse("ReadOnlyForceRecursive", "conflicts with ReadOnlyNonRecursive");
+            return reject("ReadOnlyForceRecursive", "conflicts with ReadOnlyNonRecursive");
         }
         if non_recursive {
-            return refuse("ReadOnlyForceRecursive", "conflicts with NonRecursive");
+            return reject("ReadOnlyForceRecursive", "conflicts with NonRecursive");
         }
         let propagation = options.propagation.map(|propagation| propagation.to_string()).unwrap_or_default();
         if !["", "rprivate"].contains(&propagation.as_str()) {
-            return refuse("ReadOnlyForceRecursive", "must be specified together with the propagation `rprivate`");
+            return reject("ReadOnlyForceRecursive", "must be specified together with the propagation `rprivate`");
         }
     }
     Ok(ContainerMountSource::Bind {
@@ -281,7 +281,7 @@ fn volume(
 }
 
 /// The volumes and bind mounts inherited from another container.
-fn taken_over(world: &World, text: &str) -> Result<Vec<ContainerMount>, ApiError> {
+fn taken_over(world: &HostContext, text: &str) -> Result<Vec<ContainerMount>, ApiError> {
     let (name, mode) = text.rsplit_once(':').unwrap_or((text, "rw"));
     let (read_only, relabel) = match mode {
         "ro" => (true, None),

@@ -8,12 +8,12 @@ use stack_engine::container::{ContainerId, NetworkMode};
 use stack_network::{MacAddress, NetworkEndpoint, NetworkRecord, PortBinding, Protocol};
 
 use super::isolation::other;
-use super::{Creation, CreationError, Reach, World, invalid};
+use super::{Creation, CreationError, HostContext, Reach, invalid};
 use crate::error::{ApiError, full_text};
 use crate::version::ApiVersion;
 
 /// The default network. It may not exist yet.
-const USUAL: &str = "bridge";
+const DEFAULT_NETWORK: &str = "bridge";
 /// Since this API version, each endpoint has its own MAC address.
 const MAC_MOVED: ApiVersion = ApiVersion { major: 1, minor: 44 };
 /// The driver option for the interface name.
@@ -34,7 +34,7 @@ pub(super) fn apply(
     creation: &mut Creation,
     body: &ContainerCreateBody,
     host: &HostConfig,
-    world: &World,
+    world: &HostContext,
 ) -> Result<(), ApiError> {
     names(creation, host)?;
     let mode = host.network_mode.as_deref().unwrap_or_default();
@@ -42,7 +42,7 @@ pub(super) fn apply(
     let mut endpoints: Vec<(String, &EndpointSettings)> = Vec::new();
     let asked = body.networking_config.as_ref().and_then(|networking| networking.endpoints_config.as_ref());
     for (name, settings) in asked.into_iter().flatten() {
-        endpoints.push((if name == "default" { USUAL.to_owned() } else { name.clone() }, settings));
+        endpoints.push((if name == "default" { DEFAULT_NETWORK.to_owned() } else { name.clone() }, settings));
     }
     // The JSON order is lost, so sort to be deterministic.
     endpoints.sort_by(|one, other| one.0.cmp(&other.0));
@@ -158,12 +158,12 @@ fn names(creation: &mut Creation, host: &HostConfig) -> Result<(), CreationError
         return Err(invalid("DNS option", wrong, "it must be a single line"));
     }
     for text in host.extra_hosts.iter().flatten() {
-        let refuse = || invalid("extra host", text, "expected NAME:ADDRESS, or NAME:host-gateway");
-        let (name, address) = text.split_once('=').or_else(|| text.split_once(':')).ok_or_else(refuse)?;
+        let reject = || invalid("extra host", text, "expected NAME:ADDRESS, or NAME:host-gateway");
+        let (name, address) = text.split_once('=').or_else(|| text.split_once(':')).ok_or_else(reject)?;
         let plain = address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(address);
         let is_address = plain == "host-gateway" || plain.parse::<IpAddr>().is_ok();
         if name.is_empty() || name.contains(char::is_whitespace) || !is_address {
-            return Err(refuse());
+            return Err(reject());
         }
         config.extra_hosts.push((name.to_owned(), plain.to_owned()));
     }
@@ -171,7 +171,7 @@ fn names(creation: &mut Creation, host: &HostConfig) -> Result<(), CreationError
 }
 
 /// Converts the endpoint settings for an overlay network.
-pub fn endpoint_between(
+pub fn overlay_endpoint(
     name: &str,
     settings: &EndpointSettings,
     attachable: bool,
@@ -207,7 +207,7 @@ pub fn endpoint(
 ) -> Result<NetworkEndpoint, CreationError> {
     let text = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
     let aliases = settings.aliases.clone().unwrap_or_default();
-    if name == USUAL && !aliases.is_empty() {
+    if name == DEFAULT_NETWORK && !aliases.is_empty() {
         return Err(CreationError::Rule(
             "network-scoped alias is supported only for containers in user defined networks",
         ));
@@ -230,7 +230,7 @@ pub fn endpoint(
         ),
         None => None,
     };
-    if (address.is_some() || address6.is_some()) && name == USUAL {
+    if (address.is_some() || address6.is_some()) && name == DEFAULT_NETWORK {
         return Err(CreationError::Rule("user specified IP address is supported on user defined networks only"));
     }
     // An IPv6 address on a network without IPv6 is stored, but not assigned.
@@ -278,7 +278,7 @@ fn interface_name(text: &str) -> Result<String, CreationError> {
 
 /// Parses `net.ipv4.conf.IFNAME.log_martians=1,…`. Only per-interface sysctls are allowed.
 fn interface_sysctls(text: &str) -> Result<Vec<(String, String)>, CreationError> {
-    let refuse = || {
+    let reject = || {
         invalid(
             "endpoint sysctl",
             text,
@@ -288,14 +288,14 @@ fn interface_sysctls(text: &str) -> Result<Vec<(String, String)>, CreationError>
     };
     let mut all = Vec::new();
     for setting in text.split(',').filter(|setting| !setting.is_empty()) {
-        let (name, value) = setting.split_once('=').ok_or_else(refuse)?;
+        let (name, value) = setting.split_once('=').ok_or_else(reject)?;
         let parts: Vec<&str> = name.split('.').collect();
         let plain = |part: &&str| {
             !part.is_empty() && part.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
         };
         match parts.as_slice() {
             ["net", "ipv4" | "ipv6" | "mpls", "conf" | "neigh", "IFNAME", last] if plain(last) => {}
-            _ => return Err(refuse()),
+            _ => return Err(reject()),
         }
         all.push((parts.get(1..).unwrap_or_default().join("."), value.to_owned()));
     }
@@ -304,12 +304,12 @@ fn interface_sysctls(text: &str) -> Result<Vec<(String, String)>, CreationError>
 
 /// The networks to join, starting with the one from the network mode.
 fn networks(
-    world: &World,
+    world: &HostContext,
     mode: &str,
     endpoints: &[(String, &EndpointSettings)],
 ) -> Result<Vec<NetworkEndpoint>, ApiError> {
     let find = |text: &str| -> Result<(String, Reach), ApiError> {
-        let name = if ["", "default"].contains(&text) { USUAL } else { text };
+        let name = if ["", "default"].contains(&text) { DEFAULT_NETWORK } else { text };
         let exact = world.networks.iter().find(|network| network.name == name || network.id == name);
         let begun = || {
             let mut begun = world.networks.iter().filter(|network| network.id.starts_with(name));
@@ -326,7 +326,7 @@ fn networks(
             let record = world.bridges.iter().find(|network| network.name == name);
             endpoint(name, settings, record).map_err(ApiError::from)
         }
-        Reach::Cluster { attachable } => endpoint_between(name, settings, attachable),
+        Reach::Cluster { attachable } => overlay_endpoint(name, settings, attachable),
     };
     let (first, reach) = find(mode)?;
     let mut all = vec![decoded(&first, reach, &EndpointSettings::default())?];
@@ -335,22 +335,22 @@ fn networks(
         if ["host", "none"].contains(&name.as_str()) {
             return Err(invalid("NetworkingConfig", name, "it cannot be combined with other networks").into());
         }
-        let wanted = decoded(&name, reach, settings)?;
+        let requested = decoded(&name, reach, settings)?;
         match all.iter_mut().find(|endpoint| endpoint.name == name) {
-            Some(endpoint) if endpoint.between_hosts != wanted.between_hosts => {
+            Some(endpoint) if endpoint.between_hosts != requested.between_hosts => {
                 let rule = "a local network and an overlay network both have this name, and a container can join only one \
                      of them";
                 return Err(invalid("NetworkingConfig", name, rule).into());
             }
-            Some(endpoint) => *endpoint = wanted,
-            None => all.push(wanted),
+            Some(endpoint) => *endpoint = requested,
+            None => all.push(requested),
         }
     }
     Ok(all)
 }
 
 /// `NAME` or `NAME:ALIAS`.
-fn link(world: &World, text: &str) -> Result<(ContainerId, String), ApiError> {
+fn link(world: &HostContext, text: &str) -> Result<(ContainerId, String), ApiError> {
     // Older documents use `/NAME:/OWN/ALIAS`.
     let (name, alias) = text.split_once(':').unwrap_or((text, text));
     let alias = alias.rsplit('/').next().unwrap_or(alias);
@@ -364,15 +364,15 @@ fn link(world: &World, text: &str) -> Result<(ContainerId, String), ApiError> {
 
 /// A port with its protocol: `80/tcp`, `80`.
 fn port(text: &str) -> Result<(u16, Protocol), CreationError> {
-    let refuse = || invalid("port", text, "expected a number from 1 to 65535 and tcp, udp or sctp, such as 80/tcp");
+    let reject = || invalid("port", text, "expected a number from 1 to 65535 and tcp, udp or sctp, such as 80/tcp");
     let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = match protocol.to_ascii_lowercase().as_str() {
         "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
         "sctp" => Protocol::Sctp,
-        _ => return Err(refuse()),
+        _ => return Err(reject()),
     };
-    let number = number.parse().ok().filter(|&number| number > 0).ok_or_else(refuse)?;
+    let number = number.parse().ok().filter(|&number| number > 0).ok_or_else(reject)?;
     Ok((number, protocol))
 }
 
@@ -392,22 +392,22 @@ fn exposed(body: &ContainerCreateBody) -> Result<Vec<String>, CreationError> {
 
 /// Parses a host port or port range.
 fn host_ports(text: &str) -> Result<(u16, Option<u16>), CreationError> {
-    let refuse = || invalid("HostPort", text, "expected a number from 0 to 65535, or a range such as 8000-8010");
-    let number = |text: &str| text.parse::<u16>().map_err(|_| refuse());
+    let reject = || invalid("HostPort", text, "expected a number from 0 to 65535, or a range such as 8000-8010");
+    let number = |text: &str| text.parse::<u16>().map_err(|_| reject());
     match text.split_once('-') {
         None if text.is_empty() => Ok((0, None)),
         None => Ok((number(text)?, None)),
         Some((first, last)) => {
             let (first, last) = (number(first)?, number(last)?);
             if first == 0 || last < first {
-                return Err(refuse());
+                return Err(reject());
             }
             Ok((first, Some(last).filter(|last| *last > first)))
         }
     }
 }
 
-fn ports(host: &HostConfig, world: &World, exposed: &[String]) -> Result<Vec<PortBinding>, CreationError> {
+fn ports(host: &HostConfig, world: &HostContext, exposed: &[String]) -> Result<Vec<PortBinding>, CreationError> {
     let mut all = Vec::new();
     let mut bound = BTreeSet::new();
     for (text, bindings) in host.port_bindings.iter().flatten() {

@@ -5,10 +5,10 @@ use stack_engine::container::{
     BlkioLimit, BlkioThrottle, BlkioWeight, ContainerConfig, DeviceMapping, Resources, Ulimit,
 };
 
-use super::{CreationError, World, invalid, nonempty, said, without};
+use super::{CreationError, HostContext, invalid, nonempty, said, without};
 
 /// Docker's minimum memory limit, in bytes.
-const LEAST_MEMORY: i64 = 6 << 20;
+const MIN_MEMORY: i64 = 6 << 20;
 
 /// A positive number. Zero means unset.
 fn positive(field: &'static str, number: Option<i64>) -> Result<Option<u64>, CreationError> {
@@ -28,8 +28,8 @@ fn shares(number: Option<i64>) -> Result<Option<u64>, CreationError> {
     })
 }
 
-pub(super) fn apply(config: &mut ContainerConfig, host: &HostConfig, world: &World) -> Result<(), CreationError> {
-    refuse(host)?;
+pub(super) fn apply(config: &mut ContainerConfig, host: &HostConfig, world: &HostContext) -> Result<(), CreationError> {
+    reject(host)?;
     if (1..1_000).contains(&host.cpu_quota.unwrap_or(0)) {
         return Err(CreationError::Rule("CPU cfs quota can not be less than 1ms (i.e. 1000)"));
     }
@@ -103,7 +103,7 @@ fn bytes(text: &str) -> Option<u64> {
 }
 
 /// Applies the given limits on top of an existing container's.
-pub(super) fn changed(host: &HostConfig, now: &Resources, world: &World) -> Result<Resources, CreationError> {
+pub(super) fn changed(host: &HostConfig, now: &Resources, world: &HostContext) -> Result<Resources, CreationError> {
     let mut host = host.clone();
     // Validate related limits against their values after the update.
     let signed = |bytes: Option<u64>| bytes.map(|bytes| i64::try_from(bytes).unwrap_or(-1));
@@ -213,7 +213,7 @@ fn is_for_gpus(request: &DeviceRequest) -> bool {
 fn nvidia_devices(ids: &[String], count: i64) -> Result<Vec<String>, CreationError> {
     const KIND: &str = "nvidia.com/gpu";
     /// More than any host has.
-    const MOST: i64 = 1024;
+    const MAX_DEVICE_COUNT: i64 = 1024;
     if count != 0 && !ids.is_empty() {
         return Err(CreationError::Rule("cannot set both Count and DeviceIDs on device request"));
     }
@@ -223,13 +223,13 @@ fn nvidia_devices(ids: &[String], count: i64) -> Result<Vec<String>, CreationErr
             Ok(ids.iter().map(name).collect())
         }
         ..0 => Ok(vec![format!("{KIND}=all")]),
-        1..=MOST => Ok((0..count).map(|index| format!("{KIND}={index}")).collect()),
+        1..=MAX_DEVICE_COUNT => Ok((0..count).map(|index| format!("{KIND}={index}")).collect()),
         _ => Err(CreationError::Rule("a device request's Count must be at most 1024, or -1 for all devices")),
     }
 }
 
 /// Rejects fields that do not apply to this daemon's Linux containers.
-fn refuse(host: &HostConfig) -> Result<(), CreationError> {
+fn reject(host: &HostConfig) -> Result<(), CreationError> {
     let is_set = |number: Option<i64>| number.unwrap_or(0) != 0;
     let for_windows = [host.cpu_count, host.cpu_percent, host.io_maximum_iops, host.io_maximum_bandwidth];
     if for_windows.into_iter().any(is_set) {
@@ -259,12 +259,12 @@ fn set(
 ) -> Result<Option<String>, CreationError> {
     let Some(asked) = asked.filter(|asked| !asked.is_empty()) else { return Ok(None) };
     let short = |text: &str| text.chars().take(200).collect::<String>();
-    let wanted = listed(asked).ok_or_else(|| CreationError::NoSet { field, value: short(asked) })?;
+    let requested = listed(asked).ok_or_else(|| CreationError::NoSet { field, value: short(asked) })?;
     let there = listed(available).unwrap_or_default();
     let is_there = |number: u32| there.iter().any(|range| range.contains(&number));
     // If the available set is unknown, leave the check to the kernel. Huge ranges are checked only up to a plausible
     // maximum.
-    if !there.is_empty() && wanted.into_iter().any(|range| range.take(1 << 16).any(|number| !is_there(number))) {
+    if !there.is_empty() && requested.into_iter().any(|range| range.take(1 << 16).any(|number| !is_there(number))) {
         return Err(CreationError::NotOnline { what, asked: short(asked), available: available.to_owned() });
     }
     Ok(Some(asked.clone()))
@@ -282,7 +282,7 @@ fn period(period: Option<i64>) -> Result<Option<u64>, CreationError> {
 }
 
 /// The CPU limit, in millicores.
-fn processors(host: &HostConfig, world: &World) -> Result<Option<u64>, CreationError> {
+fn processors(host: &HostConfig, world: &HostContext) -> Result<Option<u64>, CreationError> {
     let Some(billionths) = positive("HostConfig.NanoCpus", host.nano_cpus)? else { return Ok(None) };
     if host.cpu_quota.unwrap_or(0) > 0 {
         return Err(CreationError::Conflict { one: "Nano CPUs", other: "CPU Quota cannot both be set" });
@@ -298,7 +298,7 @@ fn processors(host: &HostConfig, world: &World) -> Result<Option<u64>, CreationE
 
 fn memory(host: &HostConfig) -> Result<Resources, CreationError> {
     let memory = positive("HostConfig.Memory", host.memory)?;
-    if host.memory.is_some_and(|bytes| bytes > 0 && bytes < LEAST_MEMORY) {
+    if host.memory.is_some_and(|bytes| bytes > 0 && bytes < MIN_MEMORY) {
         return Err(CreationError::Rule("Minimum memory limit allowed is 6MB"));
     }
     let both = match host.memory_swap.unwrap_or(0) {

@@ -8,23 +8,23 @@ use bollard_stubs::models::{
     ResourcesBlkioWeightDevice, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum, ThrottleDevice,
 };
 use stack_engine::container::{
-    AppArmorChoice, BlkioLimit, ContainerConfig as EngineConfig, ContainerMountSource, NamespaceMode, SeccompChoice,
-    USUAL_MASKED_PATHS, USUAL_READ_ONLY_PATHS, UserNamespaceMode,
+    AppArmorChoice, BlkioLimit, ContainerConfig as EngineConfig, ContainerMountSource, DEFAULT_MASKED_PATHS,
+    DEFAULT_READ_ONLY_PATHS, NamespaceMode, SeccompChoice, UserNamespaceMode,
 };
 use std::collections::HashMap;
 
 fn restart_policy(policy: stack_engine::container::RestartPolicy) -> RestartPolicy {
     use stack_engine::container::RestartPolicy as Policy;
-    let (name, most) = match policy {
+    let (name, max) = match policy {
         Policy::No => (RestartPolicyNameEnum::NO, 0),
-        Policy::OnFailure { most } => (RestartPolicyNameEnum::ON_FAILURE, most),
+        Policy::OnFailure { most: max } => (RestartPolicyNameEnum::ON_FAILURE, max),
         Policy::Always => (RestartPolicyNameEnum::ALWAYS, 0),
         Policy::UnlessStopped => (RestartPolicyNameEnum::UNLESS_STOPPED, 0),
     };
-    RestartPolicy { name: Some(name), maximum_retry_count: Some(i64::from(most)) }
+    RestartPolicy { name: Some(name), maximum_retry_count: Some(i64::from(max)) }
 }
 
-fn usual_paths(privileged: bool, paths: &[impl ToString]) -> Option<Vec<String>> {
+fn default_paths(privileged: bool, paths: &[impl ToString]) -> Option<Vec<String>> {
     (!privileged).then(|| paths.iter().map(ToString::to_string).collect())
 }
 
@@ -180,11 +180,11 @@ fn found_host_config(subject: &Subject) -> HostConfig {
             NamespaceMode::Host => HostConfigCgroupnsModeEnum::HOST,
             NamespaceMode::Private | NamespaceMode::Container(_) => HostConfigCgroupnsModeEnum::PRIVATE,
         }),
-        masked_paths: config.masked_paths.clone().or_else(|| usual_paths(config.privileged, &USUAL_MASKED_PATHS)),
+        masked_paths: config.masked_paths.clone().or_else(|| default_paths(config.privileged, &DEFAULT_MASKED_PATHS)),
         readonly_paths: config
             .read_only_paths
             .clone()
-            .or_else(|| usual_paths(config.privileged, &USUAL_READ_ONLY_PATHS)),
+            .or_else(|| default_paths(config.privileged, &DEFAULT_READ_ONLY_PATHS)),
         device_cgroup_rules: Some(config.device_cgroup_rules.clone()),
         links: Some(links(subject)).filter(|links| !links.is_empty()),
         annotations: Some(config.annotations.clone().into_iter().collect::<HashMap<_, _>>())

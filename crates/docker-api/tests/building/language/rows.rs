@@ -86,8 +86,8 @@ fn parse(table: &str) -> Vec<Row> {
                 continue;
             }
         };
-        let (subject, answer) = if kind == Kind::Inspected { rest.split_once(' ').unwrap() } else { (rest, "") };
-        row.expected.push(Expectation { line, kind, subject: subject.to_owned(), answer: answer.to_owned() });
+        let (subject, response) = if kind == Kind::Inspected { rest.split_once(' ').unwrap() } else { (rest, "") };
+        row.expected.push(Expectation { line, kind, subject: subject.to_owned(), answer: response.to_owned() });
     }
     rows
 }
@@ -189,8 +189,8 @@ pub fn differences(docker: Docker<'_>, directory: &Path, table: &str, commands: 
     }
     for row in alone {
         let (fine, output) = build(&row.whole(), &["-t", "row"]);
-        let refused = row.of(Kind::Refused).next();
-        match (refused, row.expected.first()) {
+        let rejected = row.of(Kind::Refused).next();
+        match (rejected, row.expected.first()) {
             (Some(one), _) if fine || !output.contains(&one.subject) => {
                 all.push(Difference { is_reason: !fine, ..row.difference(one, output) });
             }

@@ -11,7 +11,7 @@ use stack_images::ImportChanges;
 
 use crate::project::{Project, import_box};
 use crate::served::{Served, loopback_up, run, served};
-use crate::support::PATIENCE;
+use crate::support::TIMEOUT;
 
 const SERVICES: [(&str, &str); 15] = [
     ("busybox", include_str!("busybox.Dockerfile")),
@@ -45,7 +45,7 @@ async fn check(served: &Served, proxy: &str, name: &str, text: &str) -> Result<(
         .env("DOCKER_HOST", format!("unix://{}", served.socket.display()))
         .env("DOCKER_CONFIG", served.root.join("cli"));
     build.args(["build", "--network=host", "-t", name, "--build-arg", &proxies[0], "--build-arg", &proxies[1], &place]);
-    let output = tokio::time::timeout(10 * PATIENCE, build.kill_on_drop(true).output()).await.expect("the build ends");
+    let output = tokio::time::timeout(10 * TIMEOUT, build.kill_on_drop(true).output()).await.expect("the build ends");
     let output = output.unwrap();
     if !output.status.success() {
         let text = [output.stdout, output.stderr].concat();
@@ -59,16 +59,16 @@ async fn check(served: &Served, proxy: &str, name: &str, text: &str) -> Result<(
     run(served, &["run", "-d", "--name", &container, name]).await;
     let address = format!("http://127.0.0.1:{port}{path}");
     let network = format!("--network=container:{container}");
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     let outcome = loop {
         let ask = ["run", "--rm", &network, "box:1", "wget", "-qO-", &address];
-        let (_, answer, error) = crate::served::docker(served, &ask).await;
-        if answer.contains(expected) {
+        let (_, response, error) = crate::served::docker(served, &ask).await;
+        if response.contains(expected) {
             break Ok(());
         }
         if tokio::time::Instant::now() > deadline {
             let logs = crate::served::docker(served, &["logs", &container]).await;
-            break Err(format!("it answers {answer:?} {error} {logs:?}"));
+            break Err(format!("it answers {response:?} {error} {logs:?}"));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     };

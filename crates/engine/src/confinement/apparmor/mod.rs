@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-pub use profile::{DEFAULT_PROFILE, UNCONFINED, Wanted, default_profile, wanted};
+pub use profile::{DEFAULT_PROFILE, RequestedProfile, UNCONFINED, default_profile, wanted};
 use stack_shim::launch::{Confinement, ConfinementMoment};
 
 use crate::config::ContainerConfig;
@@ -96,9 +96,9 @@ impl AppArmor {
     /// [`AppArmorError::Absent`].
     pub fn check(&self, config: &ContainerConfig) -> Result<(), AppArmorError> {
         let name = match wanted(config) {
-            Wanted::Nothing | Wanted::Usual => return Ok(()),
-            Wanted::Default => DEFAULT_PROFILE,
-            Wanted::Named(name) => name,
+            RequestedProfile::Nothing | RequestedProfile::DefaultIfAvailable => return Ok(()),
+            RequestedProfile::Default => DEFAULT_PROFILE,
+            RequestedProfile::Named(name) => name,
         };
         match *self.support {
             Support::Absent => Err(AppArmorError::Absent { name: name.to_owned() }),
@@ -113,8 +113,9 @@ impl AppArmor {
     pub fn confinement(&self, config: &ContainerConfig) -> Result<Option<Confinement>, AppArmorError> {
         self.check(config)?;
         match (wanted(config), &*self.support) {
-            (Wanted::Nothing, _) | (Wanted::Usual, Support::Absent | Support::Unmanaged { .. }) => Ok(None),
-            (Wanted::Usual | Wanted::Default, Support::Managed { parser }) => {
+            (RequestedProfile::Nothing, _)
+            | (RequestedProfile::DefaultIfAvailable, Support::Absent | Support::Unmanaged { .. }) => Ok(None),
+            (RequestedProfile::DefaultIfAvailable | RequestedProfile::Default, Support::Managed { parser }) => {
                 if !is_loaded(DEFAULT_PROFILE)? {
                     load_default(parser).map_err(|reason| AppArmorError::Default { reason })?;
                 }
@@ -122,8 +123,8 @@ impl AppArmor {
                 Ok(Some(Confinement { profile: DEFAULT_PROFILE.to_owned(), moment: ConfinementMoment::Now }))
             }
             // Another daemon may have loaded it, such as the host's when this one is nested.
-            (Wanted::Default, Support::Absent | Support::Unmanaged { .. }) => named(config, DEFAULT_PROFILE),
-            (Wanted::Named(name), _) => named(config, name),
+            (RequestedProfile::Default, Support::Absent | Support::Unmanaged { .. }) => named(config, DEFAULT_PROFILE),
+            (RequestedProfile::Named(name), _) => named(config, name),
         }
     }
 
@@ -132,9 +133,11 @@ impl AppArmor {
     pub fn shown(&self, config: &ContainerConfig) -> String {
         match (wanted(config), &*self.support) {
             (_, Support::Absent) => String::new(),
-            (Wanted::Nothing, _) | (Wanted::Usual, Support::Unmanaged { .. }) => UNCONFINED.to_owned(),
-            (Wanted::Usual | Wanted::Default, _) => DEFAULT_PROFILE.to_owned(),
-            (Wanted::Named(name), _) => name.to_owned(),
+            (RequestedProfile::Nothing, _) | (RequestedProfile::DefaultIfAvailable, Support::Unmanaged { .. }) => {
+                UNCONFINED.to_owned()
+            }
+            (RequestedProfile::DefaultIfAvailable | RequestedProfile::Default, _) => DEFAULT_PROFILE.to_owned(),
+            (RequestedProfile::Named(name), _) => name.to_owned(),
         }
     }
 
@@ -190,7 +193,7 @@ fn find_parser() -> Option<PathBuf> {
 
 /// Loads the default profile, replacing any profile of the same name.
 fn load_default(parser: &Path) -> Result<(), String> {
-    let told = |error: io::Error| format!("{}: {error}", parser.display());
+    let reported = |error: io::Error| format!("{}: {error}", parser.display());
     let own = fs::read_to_string("/proc/self/attr/current").unwrap_or_default();
     // `NAME (MODE)`, or just `unconfined`.
     let own = own.trim_end_matches(['\n', '\0']);
@@ -204,18 +207,18 @@ fn load_default(parser: &Path) -> Result<(), String> {
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
-        .map_err(told)?;
+        .map_err(reported)?;
     if let Some(mut input) = child.stdin.take() {
         // If the parser does not read its input, it fails with its own message.
         let _ = input.write_all(text.as_bytes());
     }
-    let output = child.wait_with_output().map_err(told)?;
+    let output = child.wait_with_output().map_err(reported)?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let said: Vec<&str> = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    Err(format!("{} exited with {}: {}", parser.display(), output.status, said.join("; ")))
+    let message = String::from_utf8_lossy(&output.stderr);
+    let message: Vec<&str> = message.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    Err(format!("{} exited with {}: {}", parser.display(), output.status, message.join("; ")))
 }
 
 #[cfg(test)]
@@ -239,8 +242,8 @@ mod tests {
         assert_eq!(host.shown(&config(None)), "");
         assert!(!host.is_enforced() && host.warning().is_none());
         for name in ["web", "docker-default"] {
-            let refusal = host.check(&config(Some(name))).unwrap_err().to_string();
-            assert!(refusal.starts_with("AppArmor is not enabled on this host, so the profile `"), "{refusal}");
+            let rejection = host.check(&config(Some(name))).unwrap_err().to_string();
+            assert!(rejection.starts_with("AppArmor is not enabled on this host, so the profile `"), "{rejection}");
         }
         let unconfined = ContainerConfig { apparmor: AppArmorChoice::Unconfined, ..ContainerConfig::default() };
         assert_eq!(host.confinement(&unconfined).unwrap(), None);

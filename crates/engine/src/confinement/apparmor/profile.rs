@@ -13,10 +13,10 @@ pub const UNCONFINED: &str = "unconfined";
 
 /// The profile that a container requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted<'a> {
+pub enum RequestedProfile<'a> {
     Nothing,
     /// The default profile, if the host supports it.
-    Usual,
+    DefaultIfAvailable,
     /// The default profile, explicitly required.
     Default,
     /// A profile that the host's administrator has loaded.
@@ -25,13 +25,15 @@ pub enum Wanted<'a> {
 
 /// The profile that a configuration requests. As in Docker, a named profile also applies to privileged containers.
 #[must_use]
-pub fn wanted(config: &ContainerConfig) -> Wanted<'_> {
+pub fn wanted(config: &ContainerConfig) -> RequestedProfile<'_> {
     match &config.apparmor {
-        AppArmorChoice::Default if config.privileged => Wanted::Nothing,
-        AppArmorChoice::Default => Wanted::Usual,
-        AppArmorChoice::Unconfined => Wanted::Nothing,
-        AppArmorChoice::Profile(name) if [DEFAULT_PROFILE, DOCKERS_DEFAULT].contains(&name.as_str()) => Wanted::Default,
-        AppArmorChoice::Profile(name) => Wanted::Named(name),
+        AppArmorChoice::Default if config.privileged => RequestedProfile::Nothing,
+        AppArmorChoice::Default => RequestedProfile::DefaultIfAvailable,
+        AppArmorChoice::Unconfined => RequestedProfile::Nothing,
+        AppArmorChoice::Profile(name) if [DEFAULT_PROFILE, DOCKERS_DEFAULT].contains(&name.as_str()) => {
+            RequestedProfile::Default
+        }
+        AppArmorChoice::Profile(name) => RequestedProfile::Named(name),
     }
 }
 
@@ -116,12 +118,12 @@ mod tests {
             ..ContainerConfig::default()
         };
         let named = |name: &str| AppArmorChoice::Profile(name.to_owned());
-        assert_eq!(wanted(&config(AppArmorChoice::Default, false)), Wanted::Usual);
-        assert_eq!(wanted(&config(AppArmorChoice::Default, true)), Wanted::Nothing);
-        assert_eq!(wanted(&config(AppArmorChoice::Unconfined, false)), Wanted::Nothing);
-        assert_eq!(wanted(&config(named("docker-default"), false)), Wanted::Default);
-        assert_eq!(wanted(&config(named("stack-default"), true)), Wanted::Default);
-        assert_eq!(wanted(&config(named("web"), true)), Wanted::Named("web"));
+        assert_eq!(wanted(&config(AppArmorChoice::Default, false)), RequestedProfile::DefaultIfAvailable);
+        assert_eq!(wanted(&config(AppArmorChoice::Default, true)), RequestedProfile::Nothing);
+        assert_eq!(wanted(&config(AppArmorChoice::Unconfined, false)), RequestedProfile::Nothing);
+        assert_eq!(wanted(&config(named("docker-default"), false)), RequestedProfile::Default);
+        assert_eq!(wanted(&config(named("stack-default"), true)), RequestedProfile::Default);
+        assert_eq!(wanted(&config(named("web"), true)), RequestedProfile::Named("web"));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use stack_shim::launch::{DeviceKind, DeviceNode as Node, Hook, Mount, MountSource, Propagation};
 
 use super::document::{DeviceNode, Document, Edits, Mount as DescribedMount};
-use crate::confinement::FoundDevice;
+use crate::confinement::ResolvedDevice;
 use crate::mount_options::mount_attribute;
 
 /// The only supported hook. The others are for standalone runtimes or from an older specification.
@@ -62,7 +62,7 @@ pub struct Injection {
     /// `KEY=value`. The last value of a key wins.
     pub environment: Vec<String>,
     /// Device nodes and their permissions.
-    pub devices: Vec<FoundDevice>,
+    pub devices: Vec<ResolvedDevice>,
     /// These replace other mounts with the same target.
     pub mounts: Vec<Mount>,
     /// Additional groups for its first process.
@@ -151,12 +151,12 @@ impl Catalogue {
         for name in names {
             let Some(&(at, position)) = self.devices.get(name) else { continue };
             let Some(Description { path, document: Ok(document), .. }) = self.descriptions.get(at) else { continue };
-            let refuse = |reason| CdiError::Edit { file: path.clone(), device: name.clone(), reason };
+            let reject = |reason| CdiError::Edit { file: path.clone(), device: name.clone(), reason };
             // Apply a spec's common edits once, however many of its devices are requested.
             let common = applied.insert((at, None)).then_some(&document.edits);
             let own = document.devices.get(position).filter(|_| applied.insert((at, Some(position))));
             for edits in common.into_iter().chain(own.map(|device| &device.edits)) {
-                apply(&mut injection, edits, owner, look).map_err(refuse)?;
+                apply(&mut injection, edits, owner, look).map_err(reject)?;
             }
         }
         Ok(injection)
@@ -213,30 +213,30 @@ fn device(
     node: &DeviceNode,
     (uid, gid): (u32, u32),
     look: &dyn Fn(&Path) -> io::Result<Option<HostNode>>,
-) -> Result<FoundDevice, String> {
+) -> Result<ResolvedDevice, String> {
     let path = plain(&node.path)?;
-    let wanted = match node.kind.as_deref().unwrap_or_default() {
+    let requested = match node.kind.as_deref().unwrap_or_default() {
         "" => None,
         "c" | "u" => Some(DeviceKind::Character),
         "b" => Some(DeviceKind::Block),
         other => return Err(format!("deviceNodes `{path}`: this engine cannot create a node of type `{other}`")),
     };
     let number = |number: Option<i64>| number.and_then(|number| u64::try_from(number).ok());
-    let found = match (wanted, number(node.major).filter(|major| *major != 0)) {
+    let found = match (requested, number(node.major).filter(|major| *major != 0)) {
         (Some(kind), Some(major)) => HostNode { kind, major, minor: number(node.minor).unwrap_or(0), mode: 0o666 },
         _ => {
             let host = node.host_path.as_deref().filter(|host| !host.is_empty()).unwrap_or(&path);
             let found = look(Path::new(host))
                 .map_err(|error| format!("deviceNodes `{path}`: {host} on this host: {error}"))?
                 .ok_or_else(|| format!("deviceNodes `{path}`: {host} is not a device on this host"))?;
-            if wanted.is_some_and(|wanted| wanted != found.kind) {
+            if requested.is_some_and(|requested| requested != found.kind) {
                 return Err(format!("deviceNodes `{path}`: {host} has a different device type on this host"));
             }
             found
         }
     };
     let access = node.permissions.clone().filter(|permissions| !permissions.is_empty());
-    Ok(FoundDevice {
+    Ok(ResolvedDevice {
         node: Node {
             path,
             kind: found.kind,
@@ -252,18 +252,18 @@ fn device(
 
 fn bind(mount: &DescribedMount) -> Result<Mount, String> {
     let target = plain(&mount.container_path)?;
-    let refuse = |what: String| format!("mounts `{target}`: {what}");
+    let reject = |what: String| format!("mounts `{target}`: {what}");
     if target == "/" || target == "/proc" || target.starts_with("/proc/") {
-        return Err(refuse("nothing can be mounted there".to_owned()));
+        return Err(reject("nothing can be mounted there".to_owned()));
     }
     if !["", "bind", "rbind", "none"].contains(&mount.kind.as_deref().unwrap_or_default()) {
         let kind = mount.kind.as_deref().unwrap_or_default();
-        return Err(refuse(format!(
+        return Err(reject(format!(
             "file system type `{kind}` is not supported: this engine only supports bind mounts"
         )));
     }
     if !mount.host_path.starts_with('/') {
-        return Err(refuse(format!("hostPath `{}` must be absolute", mount.host_path)));
+        return Err(reject(format!("hostPath `{}` must be absolute", mount.host_path)));
     }
     let (mut attributes, mut propagation, mut recursive) = (0, Propagation::Private, true);
     for option in &mount.options {
@@ -280,7 +280,7 @@ fn bind(mount: &DescribedMount) -> Result<Mount, String> {
                 };
                 (0, true)
             }
-            other => mount_attribute(other).ok_or_else(|| refuse(format!("unknown bind mount option `{other}`")))?,
+            other => mount_attribute(other).ok_or_else(|| reject(format!("unknown bind mount option `{other}`")))?,
         };
         if is_set {
             attributes |= attribute;
@@ -362,16 +362,16 @@ mod tests {
             described("/etc/cdi/b.yaml", 0, &one("x", "{env: [A=1]}")),
             described("/etc/cdi/c.yaml", 0, "kind: 5"),
         ]);
-        let said = inject(&twice, &["x", "y"]).unwrap_err().to_string();
+        let message = inject(&twice, &["x", "y"]).unwrap_err().to_string();
         assert!(
-            said.starts_with(
+            message.starts_with(
                 "CDI device injection failed: unresolvable CDI devices vendor.com/device=x, vendor.com/device=y (/etc/cdi/c.yaml: "
             ),
-            "{said}"
+            "{message}"
         );
         assert!(
-            said.ends_with("vendor.com/device=x is defined in both /etc/cdi/a.yaml and /etc/cdi/b.yaml)"),
-            "{said}"
+            message.ends_with("vendor.com/device=x is defined in both /etc/cdi/a.yaml and /etc/cdi/b.yaml)"),
+            "{message}"
         );
         let none = Catalogue::new(Vec::new());
         assert_eq!(
@@ -412,8 +412,8 @@ mod tests {
                 "mounts `/a`: unknown bind mount option `loud`",
             ),
         ] {
-            let said = told(edits);
-            assert!(said.starts_with(&format!("{start}{reason}")), "{edits}: {said}");
+            let message = told(edits);
+            assert!(message.starts_with(&format!("{start}{reason}")), "{edits}: {message}");
         }
     }
 }

@@ -341,7 +341,7 @@ devices:
         let with = |edits: &str| {
             format!("cdiVersion: 1.1.0\nkind: a.b/c\ndevices:\n  - name: x\n    containerEdits: {edits}\n")
         };
-        for (text, said) in [
+        for (text, message) in [
             (
                 "cdiVersion: 9.0.0\nkind: a/b\ndevices: []\n".to_owned(),
                 "unknown cdiVersion `9.0.0`: versions up to 1.1.0 are supported",
@@ -360,8 +360,8 @@ devices:
             (with("{hooks: [{hookName: poststop, path: x}]}"), "hooks `x`: path must be absolute"),
             (with("{mounts: [{hostPath: /x, containerPath: y}]}"), "mounts `y`: hostPath must not be empty"),
         ] {
-            let told = parse(&text, Format::Yaml).unwrap_err();
-            assert!(told.contains(said), "{text}: {told}");
+            let reported = parse(&text, Format::Yaml).unwrap_err();
+            assert!(reported.contains(message), "{text}: {reported}");
         }
     }
 
@@ -382,8 +382,8 @@ devices:
             ("1.1.0", "1.0.0", "x", "{netDevices: [{hostInterfaceName: a, name: b}]}"),
         ] {
             assert!(of(enough, name, edits).is_ok(), "{edits}");
-            let told = of(little, name, edits).unwrap_err();
-            assert!(told.starts_with(&format!("cdiVersion {little} is too old for ")), "{told}");
+            let reported = of(little, name, edits).unwrap_err();
+            assert!(reported.starts_with(&format!("cdiVersion {little} is too old for ")), "{reported}");
         }
     }
 }

@@ -16,7 +16,7 @@ pub use name::{is_device, is_kind, is_qualified};
 /// The default spec directories. Later ones take precedence.
 pub const DIRECTORIES: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 /// Maximum size of a spec file.
-const LONGEST: u64 = 16 << 20;
+const MAX_SPEC_BYTES: u64 = 16 << 20;
 
 /// Reads all specs in these directories, skipping missing ones. Blocks.
 #[must_use]
@@ -49,8 +49,8 @@ pub fn read(directories: &[PathBuf]) -> Catalogue {
 
 fn read_file(path: &Path) -> Result<String, String> {
     let metadata = fs::metadata(path).map_err(|error| error.to_string())?;
-    if !metadata.is_file() || metadata.len() > LONGEST {
-        return Err(format!("it is not a regular file, or is larger than {LONGEST} bytes"));
+    if !metadata.is_file() || metadata.len() > MAX_SPEC_BYTES {
+        return Err(format!("it is not a regular file, or is larger than {MAX_SPEC_BYTES} bytes"));
     }
     fs::read_to_string(path).map_err(|error| error.to_string())
 }

@@ -22,7 +22,7 @@ const RUNTIME: &str = "cpu.rt_runtime_us";
 /// The real-time period.
 const PERIOD: &str = "cpu.rt_period_us";
 /// How long to wait for cgroups to empty after their processes were killed.
-const EMPTYING: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An error creating or removing cgroups.
 #[derive(Debug, thiserror::Error)]
@@ -256,7 +256,7 @@ fn children(directory: &Path) -> Vec<PathBuf> {
 /// # Errors
 /// Tries all of them and returns the last error.
 pub fn remove(cgroups: &Cgroups) -> Result<(), CgroupError> {
-    let deadline = Instant::now() + EMPTYING;
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
     let mut result = Ok(());
     for directory in directories(cgroups) {
         if let Err(source) = remove_tree(directory, deadline) {
@@ -307,7 +307,7 @@ pub fn freeze(cgroups: &Cgroups, frozen: bool) -> io::Result<()> {
     let unsupported = || io::Error::new(io::ErrorKind::Unsupported, "this host has no cgroup freezer");
     let (path, words) = freezer(cgroups).ok_or_else(unsupported)?;
     fs::write(&path, words[usize::from(frozen)])?;
-    let deadline = Instant::now() + EMPTYING;
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
     let mut pause = Duration::from_micros(200);
     while is_frozen(cgroups) != frozen {
         if Instant::now() >= deadline {
@@ -341,14 +341,14 @@ pub fn change(plan: &Plan) -> Result<(), CgroupError> {
     }
     let mut writes: Vec<&Write> = plan.writes.iter().collect();
     // Some limits are constrained by others that still have their old value, so retry to find a working order.
-    let mut refused = None;
+    let mut rejected = None;
     while !writes.is_empty() {
         let before = writes.len();
         writes.retain(|write| match fs::write(&write.path, &write.text) {
             Ok(()) => false,
             Err(error) if write.optional && error.kind() == io::ErrorKind::NotFound => false,
             Err(source) => {
-                refused = Some(CgroupError::Write { path: write.path.clone(), text: write.text.clone(), source });
+                rejected = Some(CgroupError::Write { path: write.path.clone(), text: write.text.clone(), source });
                 true
             }
         });
@@ -356,10 +356,10 @@ pub fn change(plan: &Plan) -> Result<(), CgroupError> {
             break;
         }
         if writes.is_empty() {
-            refused = None;
+            rejected = None;
         }
     }
-    refused.map_or(Ok(()), Err)
+    rejected.map_or(Ok(()), Err)
 }
 
 fn number(path: &Path) -> Option<u64> {

@@ -98,7 +98,7 @@ fn quota(millis: u64) -> u64 {
 }
 
 /// The CPU quota, if any, and period, in microseconds.
-fn processor_time(resources: &Resources) -> Option<(Option<u64>, u64)> {
+fn cpu_quota(resources: &Resources) -> Option<(Option<u64>, u64)> {
     if let Some(millis) = resources.cpu_limit_millis {
         return Some((Some(quota(millis)), PERIOD));
     }
@@ -165,7 +165,7 @@ pub fn plan_change(hierarchies: &Hierarchies, name: &str, resources: &Resources)
             lift(parent.join(name).join("pids.max"), "max");
         }
     }
-    if processor_time(resources).is_none() {
+    if cpu_quota(resources).is_none() {
         for unified in hierarchies.unified.iter().filter(|unified| !unified.bare) {
             lift(unified.parent.join(name).join("cpu.max"), "max");
         }
@@ -189,7 +189,7 @@ fn unified_writes(directory: &Path, resources: &Resources, writes: &mut Vec<Writ
     let mut write = |name: &str, text: String, optional: bool| {
         writes.push(Write { path: directory.join(name), text, optional });
     };
-    if let Some((quota, period)) = processor_time(resources) {
+    if let Some((quota, period)) = cpu_quota(resources) {
         let quota = quota.map_or_else(|| "max".to_owned(), |quota| quota.to_string());
         write("cpu.max", format!("{quota} {period}"), false);
     }
@@ -251,7 +251,7 @@ fn legacy_writes(
         writes.push(Write { path: directory.join(name), text, optional });
     };
     if has("cpu") {
-        if let Some((quota, period)) = processor_time(resources) {
+        if let Some((quota, period)) = cpu_quota(resources) {
             write("cpu.cfs_period_us", period.to_string(), false);
             if let Some(quota) = quota {
                 write("cpu.cfs_quota_us", quota.to_string(), false);

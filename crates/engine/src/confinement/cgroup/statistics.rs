@@ -146,10 +146,10 @@ fn read_memory(directory: &Path, found: &mut Statistics) {
         ["memory.usage_in_bytes", "memory.max_usage_in_bytes", "memory.limit_in_bytes", "memory.failcnt"],
         ["memory.current", "memory.peak", "memory.max", ""],
     ];
-    for [current, most, limit, failures] in names {
+    for [current, max, limit, failures] in names {
         let Some(bytes) = number(&directory.join(current)) else { continue };
         found.memory_bytes = bytes;
-        found.memory_most_bytes = number(&directory.join(most));
+        found.memory_most_bytes = number(&directory.join(max));
         // Cgroup v1 reports "unlimited" as the largest multiple of the page size.
         found.memory_limit_bytes = number(&directory.join(limit)).filter(|&bytes| bytes < u64::MAX >> 2);
         found.memory_failures = (!failures.is_empty()).then(|| number(&directory.join(failures))).flatten();

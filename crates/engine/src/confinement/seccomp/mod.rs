@@ -32,9 +32,9 @@ pub enum FilterError {
 }
 
 /// The cache format version. Bump it when the same rules compile differently.
-const FORM: &str = "2";
+const CACHE_VERSION: &str = "2";
 /// The prefix of a filter file that is still being written.
-const UNNAMED: &str = ".filter-";
+const TEMPORARY_PREFIX: &str = ".filter-";
 
 /// Removes partial files that a killed process left in `directory`.
 pub fn sweep(directory: &Path) -> io::Result<()> {
@@ -44,7 +44,7 @@ pub fn sweep(directory: &Path) -> io::Result<()> {
     };
     for entry in entries {
         let entry = entry?;
-        if entry.file_name().as_encoded_bytes().starts_with(UNNAMED.as_bytes()) {
+        if entry.file_name().as_encoded_bytes().starts_with(TEMPORARY_PREFIX.as_bytes()) {
             fs::remove_file(entry.path())?;
         }
     }
@@ -56,7 +56,7 @@ pub fn cached(directory: &Path, filter: &Filter) -> Result<PathBuf, FilterError>
     let key = serde_json::to_vec(filter).map_err(ProfileError::Form)?;
     // Include the format version, since a newer engine may compile the same rules better.
     let mut hash = Sha256::new();
-    hash.update(FORM);
+    hash.update(CACHE_VERSION);
     hash.update(std::env::consts::ARCH);
     hash.update(key);
     let path = directory.join(format!("{}.bpf", hex::encode(hash.finalize())));
@@ -67,7 +67,7 @@ pub fn cached(directory: &Path, filter: &Filter) -> Result<PathBuf, FilterError>
     let bytes = program::bytes(&program);
     let keep = |source| FilterError::Keep { path: path.clone(), source };
     fs::create_dir_all(directory).map_err(keep)?;
-    let file = Replacement::concurrent(&path, stack_durable::PRIVATE, UNNAMED)
+    let file = Replacement::concurrent(&path, stack_durable::PRIVATE, TEMPORARY_PREFIX)
         .and_then(|file| file.with(&bytes))
         .map_err(keep)?;
     file.file().sync_all().map_err(keep)?;
@@ -99,7 +99,7 @@ mod tests {
         let filter = default_profile(capability::resolve(&[], &[], false).unwrap(), std::env::consts::ARCH);
         let bytes = fs::read(cached(place.path(), &filter).unwrap()).unwrap();
         // A filter only applies to the thread that loads it.
-        let (refused, disguised, newer) = std::thread::spawn(move || {
+        let (rejected, disguised, newer) = std::thread::spawn(move || {
             let instruction = |bytes: &[u8]| libc::sock_filter {
                 code: u16::from_ne_bytes([bytes[0], bytes[1]]),
                 jt: bytes[2],
@@ -114,7 +114,7 @@ mod tests {
                     | libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program)
             };
             assert_eq!(set, 0, "{}", std::io::Error::last_os_error());
-            let is_refused = |family: &i32| {
+            let is_rejected = |family: &i32| {
                 // SAFETY: no pointers. The descriptor is closed when the process exits.
                 let socket = unsafe { libc::socket(*family, libc::SOCK_SEQPACKET, 0) };
                 socket < 0 && std::io::Error::last_os_error().raw_os_error() == Some(libc::EPERM)
@@ -126,13 +126,13 @@ mod tests {
             // SAFETY: no kernel has this system call.
             let newer = unsafe { libc::syscall(4000) };
             let newer = (newer, std::io::Error::last_os_error().raw_os_error());
-            ((1..=44).filter(is_refused).collect::<Vec<i32>>(), disguised, newer)
+            ((1..=44).filter(is_rejected).collect::<Vec<i32>>(), disguised, newer)
         })
         .join()
         .unwrap();
         assert_eq!(disguised, (-1, Some(libc::EPERM)), "a number above 32 bits hides the family");
         assert_eq!(newer, (-1, Some(libc::ENOSYS)), "a program does without calls that are newer than the profile");
-        assert!(refused.contains(&libc::AF_ALG) && refused.contains(&libc::AF_VSOCK), "{refused:?}");
-        assert!(!refused.contains(&libc::AF_UNIX) && !refused.contains(&(libc::AF_ALG + 1)), "{refused:?}");
+        assert!(rejected.contains(&libc::AF_ALG) && rejected.contains(&libc::AF_VSOCK), "{rejected:?}");
+        assert!(!rejected.contains(&libc::AF_UNIX) && !rejected.contains(&(libc::AF_ALG + 1)), "{rejected:?}");
     }
 }

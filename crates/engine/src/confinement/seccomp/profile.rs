@@ -264,8 +264,8 @@ pub fn parse(text: &str, capabilities: Set, processor: &str) -> Result<Filter, P
     for rule in document.syscalls {
         let has = |name: &String| capability::has(capabilities, name.strip_prefix("CAP_").unwrap_or(name));
         let here = |name: &String| name == architecture || name == processor;
-        if rule.includes.is_some_and(|wanted| {
-            !wanted.caps.iter().all(has) || (!wanted.arches.is_empty() && !wanted.arches.iter().any(here))
+        if rule.includes.is_some_and(|requested| {
+            !requested.caps.iter().all(has) || (!requested.arches.is_empty() && !requested.arches.iter().any(here))
         }) || rule.excludes.is_some_and(|unwanted| unwanted.caps.iter().any(has) || unwanted.arches.iter().any(here))
         {
             continue;

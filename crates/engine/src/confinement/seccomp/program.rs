@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::profile::{Action, Comparison, Condition, Filter};
-use super::table::{self, Interface};
+use super::table::{self, Abi};
 
 /// The kernel's instruction limit (`BPF_MAXINSNS`).
-const LONGEST: usize = 4096;
+const MAX_INSTRUCTIONS: usize = 4096;
 
 /// Offsets in `struct seccomp_data`.
 const NUMBER: u32 = 0;
@@ -191,7 +191,7 @@ fn verdict(action: Action) -> u32 {
 }
 
 /// The decision for each system call of an ABI that has a rule.
-fn decisions(filter: &Filter, interface: &Interface) -> BTreeMap<u32, Decision> {
+fn decisions(filter: &Filter, interface: &Abi) -> BTreeMap<u32, Decision> {
     let mut decided = BTreeMap::<u32, Decision>::new();
     let mut add = |number: u32, tests: Vec<Test>, action: Action| {
         let decision = decided.entry(number).or_default();
@@ -217,10 +217,13 @@ fn decisions(filter: &Filter, interface: &Interface) -> BTreeMap<u32, Decision> 
                 add(number, tests.collect(), rule.action);
             }
             // A multiplexed call's arguments are behind a pointer, so only unconditional rules apply.
-            if let Some(behind) = (interface.behind)(name).filter(|_| rule.conditions.is_empty()) {
-                let condition =
-                    Condition { argument: 0, comparison: Comparison::Masked(behind.mask), value: behind.which };
-                add(behind.number, vec![Test { condition, is_whole: false }], rule.action);
+            if let Some(multiplexer) = (interface.multiplexer)(name).filter(|_| rule.conditions.is_empty()) {
+                let condition = Condition {
+                    argument: 0,
+                    comparison: Comparison::Masked(multiplexer.mask),
+                    value: multiplexer.which,
+                };
+                add(multiplexer.number, vec![Test { condition, is_whole: false }], rule.action);
             }
         }
     }
@@ -232,7 +235,7 @@ fn ranges<'a>(
     decided: &'a BTreeMap<u32, Decision>,
     default: &'a Decision,
     unknown: &'a Decision,
-    interface: &Interface,
+    interface: &Abi,
 ) -> Vec<(u32, &'a Decision)> {
     let mut starts = BTreeMap::from([(0, default)]);
     for (first, last) in interface.rows {
@@ -269,7 +272,7 @@ pub fn compile(filter: &Filter, processor: &str) -> Option<Vec<Instruction>> {
         next = program.branch(libc::BPF_JEQ, interface.architecture, own, next);
     }
     program.load(ARCHITECTURE);
-    (program.reversed.len() <= LONGEST).then(|| program.reversed.into_iter().rev().collect())
+    (program.reversed.len() <= MAX_INSTRUCTIONS).then(|| program.reversed.into_iter().rev().collect())
 }
 
 /// Serializes a program for the kernel.

@@ -12,7 +12,7 @@ const AARCH64: u32 = 0xc000_00b7;
 const ARM: u32 = 0x4000_0028;
 
 const ALLOWED: u32 = libc::SECCOMP_RET_ALLOW;
-const REFUSED: u32 = libc::SECCOMP_RET_ERRNO | libc::EPERM.unsigned_abs();
+const DENIED: u32 = libc::SECCOMP_RET_ERRNO | libc::EPERM.unsigned_abs();
 const MISSING: u32 = libc::SECCOMP_RET_ERRNO | libc::ENOSYS.unsigned_abs();
 
 /// Returns the program's result and the number of instructions executed.
@@ -63,7 +63,7 @@ fn rules_apply_to_every_abi() {
         (&arm, ARM, 3, 21),
     ] {
         assert_eq!(run(program, architecture, read, none).0, ALLOWED, "{architecture:#x}");
-        assert_eq!(run(program, architecture, mount, none).0, REFUSED, "{architecture:#x}");
+        assert_eq!(run(program, architecture, mount, none).0, DENIED, "{architecture:#x}");
         assert_eq!(run(program, architecture, 2000, none).0, MISSING, "{architecture:#x}");
     }
     // ioctl has a different number on x32, and some calls exist only on 32-bit ARM.
@@ -89,8 +89,8 @@ fn denied_calls_are_also_denied_when_multiplexed() {
     let program = compile(&filter, "x86_64").unwrap();
     let asks = |number, which| run(&program, X86, number, [which, 0, 0, 0, 0, 0]).0;
     // socketcall and ipc: a socket, a connection; shared memory, also with a version above it; a semaphore.
-    assert_eq!([asks(102, 1), asks(102, 3)], [REFUSED, ALLOWED]);
-    assert_eq!([asks(117, 23), asks(117, 0x1_0017), asks(117, 2)], [REFUSED, REFUSED, ALLOWED]);
+    assert_eq!([asks(102, 1), asks(102, 3)], [DENIED, ALLOWED]);
+    assert_eq!([asks(117, 23), asks(117, 0x1_0017), asks(117, 2)], [DENIED, DENIED, ALLOWED]);
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn oversized_program_is_rejected() {
     let rule = |value| Rule { names: vec!["ioctl".into()], action: Action::Allow, conditions: vec![equal(value)] };
     let of = |count| Filter { default: Action::Errno(1), rules: (1..=count).map(rule).collect() };
     let program = compile(&of(300), "x86_64").unwrap();
-    for (value, expected) in [(1, ALLOWED), (300, ALLOWED), (301, REFUSED), (1 << 32 | 1, REFUSED)] {
+    for (value, expected) in [(1, ALLOWED), (300, ALLOWED), (301, DENIED), (1 << 32 | 1, DENIED)] {
         assert_eq!(run(&program, X86_64, 16, [value, 0, 0, 0, 0, 0]).0, expected, "{value}");
     }
     assert!(compile(&of(2000), "x86_64").is_none());

@@ -17,7 +17,7 @@ io_setup io_submit execveat preadv2 pwritev2";
 const PRIVATE_OF_ARM: u32 = 0x000f_0000;
 
 /// A system call ABI.
-pub struct Interface {
+pub struct Abi {
     /// The AUDIT_ARCH_* value.
     pub architecture: u32,
     /// Whether arguments have 64 bits.
@@ -27,11 +27,11 @@ pub struct Interface {
     /// Looks up a call's numbers by name.
     pub numbers: fn(&str) -> Vec<u32>,
     /// Looks up the multiplexer that older programs use for a call.
-    pub behind: fn(&str) -> Option<Behind>,
+    pub multiplexer: fn(&str) -> Option<Multiplexed>,
 }
 
 /// A call through a multiplexer system call.
-pub struct Behind {
+pub struct Multiplexed {
     /// The multiplexer's number.
     pub number: u32,
     /// The bits of the first argument that select the call.
@@ -40,43 +40,43 @@ pub struct Behind {
     pub which: u64,
 }
 
-static X86_64: [Interface; 2] = [
-    Interface {
+static X86_64: [Abi; 2] = [
+    Abi {
         architecture: 0xc000_003e,
         is_wide: true,
         rows: &[(0, X32 - 1), (X32, u32::MAX - 1)],
         numbers: numbers_of_x86_64,
-        behind: |_| None,
+        multiplexer: |_| None,
     },
-    Interface {
+    Abi {
         architecture: 0x4000_0003,
         is_wide: false,
         rows: &[(0, u32::MAX - 1)],
         numbers: |name| x86::Sysno::from_str(name).into_iter().map(|call| call.id().unsigned_abs()).collect(),
-        behind: behind_on_x86,
+        multiplexer: multiplexer_on_x86,
     },
 ];
 
-static AARCH64: [Interface; 2] = [
-    Interface {
+static AARCH64: [Abi; 2] = [
+    Abi {
         architecture: 0xc000_00b7,
         is_wide: true,
         rows: &[(0, u32::MAX - 1)],
         numbers: |name| aarch64::Sysno::from_str(name).into_iter().map(|call| call.id().unsigned_abs()).collect(),
-        behind: |_| None,
+        multiplexer: |_| None,
     },
-    Interface {
+    Abi {
         architecture: 0x4000_0028,
         is_wide: false,
         rows: &[(0, PRIVATE_OF_ARM - 1), (PRIVATE_OF_ARM, u32::MAX - 1)],
         numbers: numbers_of_arm,
-        behind: |_| None,
+        multiplexer: |_| None,
     },
 ];
 
 /// The ABIs of a kernel for this architecture, the native one first. `None` if there is no table.
 #[must_use]
-pub fn interfaces(processor: &str) -> Option<&'static [Interface]> {
+pub fn interfaces(processor: &str) -> Option<&'static [Abi]> {
     match processor {
         "x86_64" => Some(&X86_64),
         "aarch64" => Some(&AARCH64),
@@ -111,7 +111,7 @@ fn numbers_of_arm(name: &str) -> Vec<u32> {
 }
 
 /// `socketcall` and `ipc` select the operation by their first argument.
-fn behind_on_x86(name: &str) -> Option<Behind> {
+fn multiplexer_on_x86(name: &str) -> Option<Multiplexed> {
     const SOCKETS: &str = "socket bind connect listen accept getsockname getpeername socketpair send recv sendto recvfrom \
 shutdown setsockopt getsockopt sendmsg recvmsg accept4 recvmmsg sendmmsg";
     const COMMUNICATION: [(&str, u64); 12] = [
@@ -129,9 +129,9 @@ shutdown setsockopt getsockopt sendmsg recvmsg accept4 recvmmsg sendmmsg";
         ("shmctl", 24),
     ];
     if let Some((_, which)) = SOCKETS.split_whitespace().zip(1..).find(|(other, _)| *other == name) {
-        return Some(Behind { number: x86::Sysno::socketcall.id().unsigned_abs(), mask: u64::MAX, which });
+        return Some(Multiplexed { number: x86::Sysno::socketcall.id().unsigned_abs(), mask: u64::MAX, which });
     }
     // The upper bits hold a version.
     let (_, which) = COMMUNICATION.into_iter().find(|(other, _)| *other == name)?;
-    Some(Behind { number: x86::Sysno::ipc.id().unsigned_abs(), mask: 0xffff, which })
+    Some(Multiplexed { number: x86::Sysno::ipc.id().unsigned_abs(), mask: 0xffff, which })
 }

@@ -88,14 +88,14 @@ impl SelinuxOptions {
     /// # Errors
     /// Fails if the option is unknown or its value is invalid in a label.
     pub fn add(&mut self, text: &str) -> Result<(), LabelOptionError> {
-        let refuse = || LabelOptionError { text: text.chars().take(200).collect() };
+        let reject = || LabelOptionError { text: text.chars().take(200).collect() };
         if text == "disable" {
             self.disabled = true;
             return Ok(());
         }
-        let (key, value) = text.split_once(':').ok_or_else(refuse)?;
+        let (key, value) = text.split_once(':').ok_or_else(reject)?;
         if !is_part(value) || (key != "level" && value.contains(':')) {
-            return Err(refuse());
+            return Err(reject());
         }
         let place = match key {
             "user" => &mut self.user,
@@ -103,7 +103,7 @@ impl SelinuxOptions {
             "type" => &mut self.kind,
             "level" => &mut self.level,
             "filetype" => &mut self.file_kind,
-            _ => return Err(refuse()),
+            _ => return Err(reject()),
         };
         *place = Some(value.to_owned());
         Ok(())
@@ -188,9 +188,9 @@ impl PolicyLabels {
     /// container labels. `has_levels` is whether the policy has levels.
     #[must_use]
     pub fn read(lxc_contexts: &str, has_levels: bool) -> Self {
-        let named = |wanted: &str| {
+        let named = |requested: &str| {
             let lines = lxc_contexts.lines().filter_map(|line| line.split_once('='));
-            let mut values = lines.filter(|(key, _)| key.trim() == wanted);
+            let mut values = lines.filter(|(key, _)| key.trim() == requested);
             values.next_back().and_then(|(_, value)| value.trim().trim_matches('"').parse::<Context>().ok())
         };
         let usual = |role: &str, kind: &str| Context {

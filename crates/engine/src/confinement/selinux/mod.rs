@@ -275,9 +275,9 @@ mod tests {
             let host = host(support);
             host.check(&config("disable")).unwrap();
             host.check(&ContainerConfig::default()).unwrap();
-            let refusal = host.check(&config("type:web_t")).unwrap_err().to_string();
-            let wanted = format!("the security option `label=type:web_t` cannot be applied: {reason}; remove it");
-            assert!(refusal.starts_with(&wanted), "{refusal}");
+            let rejection = host.check(&config("type:web_t")).unwrap_err().to_string();
+            let requested = format!("the security option `label=type:web_t` cannot be applied: {reason}; remove it");
+            assert!(rejection.starts_with(&requested), "{rejection}");
             assert_eq!(host.labels(&config("type:web_t"), &[], std::iter::empty(), 0).unwrap(), None);
             assert!(!host.is_labelling());
         }

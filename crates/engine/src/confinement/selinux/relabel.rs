@@ -14,10 +14,10 @@ use nix::sys::stat::Mode;
 
 const NAME: &CStr = c"security.selinux";
 /// Maximum directory depth. Each level holds a file descriptor, and a container can nest without limit.
-const DEEPEST: usize = 256;
+const MAX_DEPTH: usize = 256;
 
 /// System directories that a container label would break. The list is Docker's.
-const REFUSED: [&str; 25] = [
+const PROTECTED_DIRECTORIES: [&str; 25] = [
     "/",
     "/bin",
     "/boot",
@@ -59,8 +59,8 @@ pub enum RelabelError {
 }
 
 /// Whether a path must keep its label. `home` is the daemon user's home directory.
-fn is_refused(path: &Path, home: Option<&Path>) -> bool {
-    REFUSED.iter().any(|refused| path == Path::new(refused)) || home == Some(path)
+fn is_rejected(path: &Path, home: Option<&Path>) -> bool {
+    PROTECTED_DIRECTORIES.iter().any(|rejected| path == Path::new(rejected)) || home == Some(path)
 }
 
 /// Recursively labels a file or directory, following symlinks only in `path` itself. Skips files that already have the
@@ -76,7 +76,7 @@ pub fn relabel(path: &Path, label: &str, whole: bool) -> Result<(), RelabelError
     };
     let found = fs::canonicalize(path).map_err(failed(path))?;
     let home = std::env::var_os("HOME").map(PathBuf::from);
-    if is_refused(&found, home.as_deref()) {
+    if is_rejected(&found, home.as_deref()) {
         return Err(RelabelError::Refused { path: found });
     }
     let text = CString::new(label).map_err(|error| failed(path)(error.into()))?;
@@ -96,12 +96,12 @@ pub fn relabel(path: &Path, label: &str, whole: bool) -> Result<(), RelabelError
 }
 
 /// An error and the path at which it occurred.
-type Trouble = (PathBuf, io::Error);
+type PathError = (PathBuf, io::Error);
 
 /// Labels everything in a directory.
-fn label_below(directory: &OwnedFd, path: &Path, label: &CStr, depth: usize) -> Result<(), Trouble> {
-    if depth > DEEPEST {
-        let error = format!("its directories are nested more than {DEEPEST} deep");
+fn label_below(directory: &OwnedFd, path: &Path, label: &CStr, depth: usize) -> Result<(), PathError> {
+    if depth > MAX_DEPTH {
+        let error = format!("its directories are nested more than {MAX_DEPTH} deep");
         return Err((path.to_owned(), io::Error::other(error)));
     }
     let here = |errno: Errno| (path.to_owned(), io::Error::from(errno));
@@ -165,10 +165,10 @@ mod tests {
     fn system_directories_are_not_relabelled() {
         let home = Path::new("/users/somebody");
         for path in ["/", "/usr", "/etc", "/home", "/var/lib", "/users/somebody"] {
-            assert!(is_refused(Path::new(path), Some(home)), "{path}");
+            assert!(is_rejected(Path::new(path), Some(home)), "{path}");
         }
         for path in ["/srv/data", "/home/somebody/site", "/var/lib/web", "/users"] {
-            assert!(!is_refused(Path::new(path), Some(home)), "{path}");
+            assert!(!is_rejected(Path::new(path), Some(home)), "{path}");
         }
         for path in ["/usr/", "/usr/../etc/.", "/proc/self/root"] {
             let error = relabel(Path::new(path), "u:r:t:s0", true).unwrap_err().to_string();
@@ -213,7 +213,7 @@ mod tests {
         assert!(has("data/new"));
         relabel(&at("data/file"), "system_u:object_r:container_file_t:s0", true).unwrap();
         assert!(!has("data/file"));
-        fs::create_dir_all(at("deep").join("d/".repeat(DEEPEST + 1))).unwrap();
+        fs::create_dir_all(at("deep").join("d/".repeat(MAX_DEPTH + 1))).unwrap();
         let RelabelError::File { source, .. } = relabel(&at("deep"), label, true).unwrap_err() else { panic!() };
         assert_eq!(source.to_string(), "its directories are nested more than 256 deep");
     }

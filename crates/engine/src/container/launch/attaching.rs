@@ -9,31 +9,38 @@ use stack_faults::{crash_point, full_text};
 use super::Launcher;
 use crate::config::{ContainerConfig, ContainerId, NetworkMode};
 use crate::container::errors::StartError;
-use crate::container::files::Surroundings;
+use crate::container::files::NetworkContext;
 use crate::container::record::Record;
 use crate::container::shim::Shim;
 use crate::container::spec;
 use stack_network::dns::{Client, Layer, NAME_SERVER, ServeError, Sockets, Upstream};
 use stack_network::overlay::{OverlayEndpoint, link_address};
-use stack_network::{Endpoint, GrantError, NetworkEndpoint, NetworkRequest, OverlayGrant, USUAL_NETWORK};
+use stack_network::{DEFAULT_NETWORK, Endpoint, GrantError, NetworkEndpoint, NetworkRequest, OverlayGrant};
 
 impl Launcher {
     /// Attaches the container with this first process to its networks, and starts its DNS server.
-    pub(super) async fn attach(&self, record: &Record, pid: i32, shim: &mut Shim) -> Result<Surroundings, StartError> {
+    pub(super) async fn attach(
+        &self,
+        record: &Record,
+        pid: i32,
+        shim: &mut Shim,
+    ) -> Result<NetworkContext, StartError> {
         let (id, config) = (&record.id, &record.config);
         let networks = match &config.network_mode {
-            NetworkMode::Host | NetworkMode::Container(_) => return Ok(Surroundings::default()),
+            NetworkMode::Host | NetworkMode::Container(_) => return Ok(NetworkContext::default()),
             NetworkMode::None => Vec::new(),
-            NetworkMode::Networks => config.networks.iter().map(|network| as_set(config, network)).collect(),
+            NetworkMode::Networks => {
+                config.networks.iter().map(|network| effective_endpoint(config, network)).collect()
+            }
         };
-        let (between, mut networks): (Vec<NetworkEndpoint>, Vec<NetworkEndpoint>) =
+        let (overlay, mut networks): (Vec<NetworkEndpoint>, Vec<NetworkEndpoint>) =
             networks.into_iter().partition(|endpoint| endpoint.between_hosts);
-        if networks.is_empty() && !between.is_empty() && !config.ports.is_empty() {
+        if networks.is_empty() && !overlay.is_empty() && !config.ports.is_empty() {
             // Published host ports need a local network.
-            networks.push(NetworkEndpoint { name: USUAL_NETWORK.to_owned(), ..NetworkEndpoint::default() });
+            networks.push(NetworkEndpoint { name: DEFAULT_NETWORK.to_owned(), ..NetworkEndpoint::default() });
         }
         let guests = self
-            .guests(record, &between, &networks)
+            .guests(record, &overlay, &networks)
             .await
             .map_err(|source| StartError::Between { id: id.clone(), source })?;
         let netns = File::open(format!("/proc/{pid}/ns/net")).map_err(|source| StartError::Shim {
@@ -81,12 +88,12 @@ impl Launcher {
         }
         // The host is unreachable from a container on a macvlan or ipvlan network.
         let leading =
-            [attachment.leading4().map(|(leading, _)| leading), attachment.leading6().map(|(leading, _)| leading)];
+            [attachment.primary4().map(|(leading, _)| leading), attachment.primary6().map(|(leading, _)| leading)];
         let by_bridges = leading.into_iter().flatten().chain(&attachment.endpoints);
         let by_bridges = by_bridges.filter(|endpoint| self.networking.networks.is_bridge(&endpoint.network));
         let gateways = by_bridges.flat_map(Endpoint::gateways);
         let own = attachment.endpoints.iter().flat_map(Endpoint::addresses);
-        Ok(Surroundings {
+        Ok(NetworkContext {
             addresses: own.chain(overlays.iter().flat_map(|endpoint| endpoint.own_addresses())).collect(),
             gateway: gateways.chain(overlays.iter().flat_map(|endpoint| endpoint.gateways.iter().copied())).next(),
             name_servers,
@@ -98,18 +105,18 @@ impl Launcher {
     async fn guests(
         &self,
         record: &Record,
-        between: &[NetworkEndpoint],
+        overlay: &[NetworkEndpoint],
         beside: &[NetworkEndpoint],
     ) -> Result<Vec<OverlayEndpoint>, GrantError> {
-        if between.is_empty() {
+        if overlay.is_empty() {
             return Ok(Vec::new());
         }
-        let places = self.places(record, between).await?;
+        let request_grants = self.request_grants(record, overlay).await?;
         let led = [false, true].map(|is_ipv6| {
-            beside.iter().any(|endpoint| self.networking.networks.leads_outside(&endpoint.name, is_ipv6))
+            beside.iter().any(|endpoint| self.networking.networks.has_external_route(&endpoint.name, is_ipv6))
         });
-        let leading = leading_place(&places, between).map(|place| place.network.clone());
-        let numbered = places.into_iter().zip(beside.len()..);
+        let leading = primary_grant(&request_grants, overlay).map(|place| place.network.clone());
+        let numbered = request_grants.into_iter().zip(beside.len()..);
         let made = numbered.map(|(place, number)| {
             let leads = leading.as_deref() == Some(place.network.as_str());
             overlay_endpoint(place, format!("eth{number}"), |gateway| {
@@ -119,17 +126,21 @@ impl Launcher {
         Ok(made.collect())
     }
 
-    async fn places(&self, record: &Record, between: &[NetworkEndpoint]) -> Result<Vec<OverlayGrant>, GrantError> {
+    async fn request_grants(
+        &self,
+        record: &Record,
+        overlay: &[NetworkEndpoint],
+    ) -> Result<Vec<OverlayGrant>, GrantError> {
         let Some(asked) = self.networking.access() else {
-            let names: Vec<&str> = between.iter().map(|endpoint| endpoint.name.as_str()).collect();
+            let names: Vec<&str> = overlay.iter().map(|endpoint| endpoint.name.as_str()).collect();
             let names = names.join(", ");
             return Err(GrantError::new(format!("network {names} not found: this host is not in a cluster")));
         };
-        asked.join(record.id.as_str(), &guest_names(record), between).await
+        asked.join(record.id.as_str(), &overlay_names(record), overlay).await
     }
 
     /// Connects a running container to an overlay network.
-    pub async fn join_between(
+    pub async fn join_overlay(
         &self,
         record: &Record,
         netns: &File,
@@ -148,8 +159,8 @@ impl Launcher {
             gateways.any(|gateway| gateway.is_ipv6() == is_ipv6)
         };
         let led =
-            [attached.leading4().is_some() || led_by_other(false), attached.leading6().is_some() || led_by_other(true)];
-        let place = self.places(record, std::slice::from_ref(endpoint)).await?.into_iter().next();
+            [attached.primary4().is_some() || led_by_other(false), attached.primary6().is_some() || led_by_other(true)];
+        let place = self.request_grants(record, std::slice::from_ref(endpoint)).await?.into_iter().next();
         let place = place.ok_or_else(|| GrantError::new(format!("network {} has no address", endpoint.name)))?;
         let is_internal = place.internal;
         let made = overlay_endpoint(place, interface.unwrap_or_else(|| "eth0".to_owned()), |gateway| {
@@ -157,20 +168,20 @@ impl Launcher {
         });
         self.networking
             .networks
-            .note_between(id, |between| between.push(made.clone()))
+            .update_overlay_endpoints(id, |overlay| overlay.push(made.clone()))
             .map_err(|error| failed(&error))?;
         self.networking.overlay.attach(id, netns, &made).await.map_err(|error| failed(&error))?;
         Ok(made.own_addresses().collect())
     }
 
     /// Disconnects a container from an overlay network. Returns its addresses there.
-    pub async fn leave_between(&self, id: &ContainerId, network: &str) -> Result<Vec<IpAddr>, GrantError> {
+    pub async fn leave_overlay(&self, id: &ContainerId, network: &str) -> Result<Vec<IpAddr>, GrantError> {
         let attached = self.networking.networks.attachment(id.as_str()).unwrap_or_default();
         let gone = attached.between.iter().filter(|endpoint| endpoint.network == network);
         let addresses = gone.flat_map(OverlayEndpoint::own_addresses).collect();
         let taken_off = self.networking.overlay.detach(id.as_str(), network).await;
-        let noted = self.networking.networks.note_between(id.as_str(), |between| {
-            between.retain(|endpoint| endpoint.network != network);
+        let noted = self.networking.networks.update_overlay_endpoints(id.as_str(), |overlay| {
+            overlay.retain(|endpoint| endpoint.network != network);
         });
         if let Some(asked) = self.networking.access() {
             asked.leave(id.as_str(), Some(network));
@@ -223,13 +234,13 @@ async fn open_kept(id: &ContainerId, netns: &File, shim: &mut Shim) -> Result<So
 
 /// A container's DNS client settings. `None` if none of its networks has DNS names.
 pub(crate) fn name_client(config: &ContainerConfig) -> Option<Client> {
-    let named = || config.networks.iter().map(|network| &network.name).filter(|name| *name != USUAL_NETWORK);
+    let named = || config.networks.iter().map(|network| &network.name).filter(|name| *name != DEFAULT_NETWORK);
     if config.network_mode != NetworkMode::Networks || (config.overlays.is_empty() && named().next().is_none()) {
         return None;
     }
-    let leads_outside = config.overlays.iter().any(|endpoint| !endpoint.gateways.is_empty());
+    let has_external_route = config.overlays.iter().any(|endpoint| !endpoint.gateways.is_empty());
     let upstream = match config.dns.as_slice() {
-        [] if leads_outside || !config.networks.is_empty() => Upstream::Host,
+        [] if has_external_route || !config.networks.is_empty() => Upstream::Host,
         [] => Upstream::Nobody,
         servers => Upstream::Servers(servers.to_vec()),
     };
@@ -249,7 +260,7 @@ pub(crate) fn name_client(config: &ContainerConfig) -> Option<Client> {
 }
 
 /// A requested network endpoint, adjusted for the container's own network settings.
-pub(crate) fn as_set(config: &ContainerConfig, network: &NetworkEndpoint) -> NetworkEndpoint {
+pub(crate) fn effective_endpoint(config: &ContainerConfig, network: &NetworkEndpoint) -> NetworkEndpoint {
     let is_off =
         |of: &str| config.sysctls.get(&format!("net.ipv6.conf.{of}.disable_ipv6")).is_some_and(|set| set == "1");
     NetworkEndpoint { without_ipv6: network.without_ipv6 || is_off("all") || is_off("default"), ..network.clone() }
@@ -259,7 +270,7 @@ pub(crate) fn as_set(config: &ContainerConfig, network: &NetworkEndpoint) -> Net
 const SHORT_ID: usize = 12;
 
 /// A container's DNS names on overlay networks, apart from its aliases.
-pub(crate) fn guest_names(record: &Record) -> Vec<String> {
+pub(crate) fn overlay_names(record: &Record) -> Vec<String> {
     let short: String = record.id.as_str().chars().take(SHORT_ID).collect();
     vec![record.config.name.clone().unwrap_or_else(|| record.id.to_string()), short]
 }
@@ -276,11 +287,11 @@ fn overlay_endpoint(place: OverlayGrant, interface: String, leads: impl Fn(&IpAd
 }
 
 /// The non-internal network with the highest priority. Ties are broken by name.
-fn leading_place<'a>(places: &'a [OverlayGrant], asked: &[NetworkEndpoint]) -> Option<&'a OverlayGrant> {
+fn primary_grant<'a>(request_grants: &'a [OverlayGrant], asked: &[NetworkEndpoint]) -> Option<&'a OverlayGrant> {
     let priority = |place: &OverlayGrant| {
         let endpoint = asked.iter().find(|endpoint| endpoint.name == place.network);
         endpoint.map_or(0, |endpoint| endpoint.priority)
     };
-    let outside = places.iter().filter(|place| !place.internal);
+    let outside = request_grants.iter().filter(|place| !place.internal);
     outside.min_by(|one, other| (priority(other), &one.network).cmp(&(priority(one), &other.network)))
 }

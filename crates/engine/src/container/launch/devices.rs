@@ -9,12 +9,12 @@ use stack_shim::launch::{DeviceKind, DeviceNode};
 
 use crate::cdi::{self, HostNode, Injection};
 use crate::config::{ContainerConfig, ContainerId, Resources};
-use crate::confinement::FoundDevice;
+use crate::confinement::ResolvedDevice;
 use crate::container::errors::StartError;
 use crate::container::record::Record;
 
 /// The devices that a container requests, or all host devices if it is privileged.
-pub(super) fn find_devices(id: &ContainerId, config: &ContainerConfig) -> Result<Vec<FoundDevice>, StartError> {
+pub(super) fn find_devices(id: &ContainerId, config: &ContainerConfig) -> Result<Vec<ResolvedDevice>, StartError> {
     let mut all = Vec::new();
     if config.privileged {
         // Scan /dev and its subdirectories, except for terminals and shared memory, which are private to the container.
@@ -36,10 +36,10 @@ pub(super) fn find_devices(id: &ContainerId, config: &ContainerConfig) -> Result
         }
     }
     for device in &config.devices {
-        let refuse = |cause| StartError::Device { id: id.clone(), path: device.source.clone(), cause };
+        let reject = |cause| StartError::Device { id: id.clone(), path: device.source.clone(), cause };
         let found = found_device(Path::new(&device.source), &device.target, &device.permissions)
-            .map_err(|error| refuse(Some(error)))?
-            .ok_or_else(|| refuse(None))?;
+            .map_err(|error| reject(Some(error)))?
+            .ok_or_else(|| reject(None))?;
         all.push(found);
     }
     Ok(all)
@@ -57,7 +57,7 @@ pub(super) fn injection(directories: &[PathBuf], record: &Record) -> Result<Inje
     let number = |text: &str| text.parse().unwrap_or(0);
     let look = |path: &Path| {
         let found = found_device(path, "", "")?;
-        Ok(found.map(|FoundDevice { node, .. }| HostNode {
+        Ok(found.map(|ResolvedDevice { node, .. }| HostNode {
             kind: node.kind,
             major: node.major,
             minor: node.minor,
@@ -75,17 +75,17 @@ pub(super) fn with_device_numbers(id: &ContainerId, resources: &Resources) -> Re
     let throttled = resources.blkio_throttles.iter_mut().map(|throttle| &mut throttle.device);
     let weighed = resources.blkio_device_weights.iter_mut().map(|weight| &mut weight.device);
     for device in throttled.chain(weighed) {
-        let refuse = |cause| StartError::Device { id: id.clone(), path: device.clone(), cause };
-        let metadata = fs::metadata(&*device).map_err(|error| refuse(Some(error)))?;
+        let reject = |cause| StartError::Device { id: id.clone(), path: device.clone(), cause };
+        let metadata = fs::metadata(&*device).map_err(|error| reject(Some(error)))?;
         if !metadata.file_type().is_block_device() {
-            return Err(refuse(None));
+            return Err(reject(None));
         }
         *device = format!("{}:{}", libc::major(metadata.rdev()), libc::minor(metadata.rdev()));
     }
     Ok(resources)
 }
 
-fn found_device(source: &Path, target: &str, access: &str) -> io::Result<Option<FoundDevice>> {
+fn found_device(source: &Path, target: &str, access: &str) -> io::Result<Option<ResolvedDevice>> {
     let metadata = fs::metadata(source)?;
     let kind = match metadata.file_type() {
         kind if kind.is_char_device() => DeviceKind::Character,
@@ -93,7 +93,7 @@ fn found_device(source: &Path, target: &str, access: &str) -> io::Result<Option<
         _ => return Ok(None),
     };
     let (major, minor) = (libc::major(metadata.rdev()), libc::minor(metadata.rdev()));
-    Ok(Some(FoundDevice {
+    Ok(Some(ResolvedDevice {
         node: DeviceNode {
             path: target.to_owned(),
             kind,

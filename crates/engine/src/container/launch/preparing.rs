@@ -12,7 +12,7 @@ use super::{Launcher, chosen_filter};
 use crate::cdi::Injection;
 use crate::cgroup::{self, Hierarchies};
 use crate::config::{ContainerConfig, ContainerId, ContainerMountSource, NetworkMode, Resources};
-use crate::confinement::FoundDevice;
+use crate::confinement::ResolvedDevice;
 use crate::confinement::capability;
 use crate::container::errors::StartError;
 use crate::container::oci::{self, OciError};
@@ -23,8 +23,8 @@ use crate::seccomp;
 use crate::selinux::{Relabel, RelabelError, SelinuxLabels, relabel};
 
 /// Facts about the host that a start depends on.
-struct Found {
-    devices: Vec<FoundDevice>,
+struct HostFacts {
+    devices: Vec<ResolvedDevice>,
     injection: Injection,
     /// The container's limits, with device numbers resolved.
     resources: Resources,
@@ -32,13 +32,13 @@ struct Found {
     confinement: Option<Confinement>,
     /// `KEY=value` variables for its linked containers.
     link_variables: Vec<String>,
-    processors: usize,
+    possible_cpus: usize,
     /// Whether the daemon itself runs in a user namespace.
     in_user_namespace: bool,
 }
 
 /// This container's paths.
-struct Places {
+struct ContainerPaths {
     state: PathBuf,
     run: PathBuf,
     exit_file: PathBuf,
@@ -47,7 +47,7 @@ struct Places {
 }
 
 /// The decisions that follow from the configuration and the host alone.
-struct Decided {
+struct StartPlan {
     seccomp: Option<seccomp::Filter>,
     rules: Vec<cgroup::DeviceRule>,
     plan: cgroup::Plan,
@@ -84,21 +84,21 @@ impl Prepared {
 impl Launcher {
     /// Plans a start. Creates volumes, missing bind mount sources and compiled filters.
     pub fn prepare(&self, record: &Record, joined: Joined, users: Option<Users>) -> Result<Prepared, StartError> {
-        let found = self.look(record)?;
+        let found = self.inspect_host(record)?;
         let decided = decide(record, &found, &self.hierarchies)?;
         let provided = self.provide(record, decided.seccomp.as_ref())?;
         let labels = record.selinux.as_ref().filter(|_| self.confining.selinux.is_labelling());
-        let Found {
+        let HostFacts {
             devices,
             injection,
             resources,
             runtime,
             confinement,
             link_variables,
-            processors,
+            possible_cpus,
             in_user_namespace,
         } = found;
-        let places = self.places_of(record);
+        let places = self.paths_of(record);
         let host = Host {
             root: Root {
                 lower: record.overlay.lower.clone(),
@@ -128,7 +128,7 @@ impl Launcher {
             attempt: record.starts,
             joined,
             users: users.map(|users| Users { layers: layers(&record.overlay), ..users }),
-            processors,
+            processors: possible_cpus,
         };
         let mut launch = spec::launch(&record.id, &record.config, &record.image, &host)
             .map_err(|source| StartError::Spec { id: record.id.clone(), source })?;
@@ -146,9 +146,9 @@ impl Launcher {
     }
 
     /// Inspects the host without changing it.
-    fn look(&self, record: &Record) -> Result<Found, StartError> {
+    fn inspect_host(&self, record: &Record) -> Result<HostFacts, StartError> {
         let (id, config) = (&record.id, &record.config);
-        Ok(Found {
+        Ok(HostFacts {
             devices: find_devices(id, config)?,
             injection: injection(&self.cdi_directories, record)?,
             resources: with_device_numbers(id, &config.resources)?,
@@ -159,14 +159,14 @@ impl Launcher {
                 .confinement(config)
                 .map_err(|source| StartError::AppArmor { id: id.clone(), source })?,
             link_variables: self.link_variables(record),
-            processors: processors(),
+            possible_cpus: possible_cpus(),
             in_user_namespace: stack_shim::user_namespace::in_user_namespace(),
         })
     }
 
-    fn places_of(&self, record: &Record) -> Places {
+    fn paths_of(&self, record: &Record) -> ContainerPaths {
         let state = self.records.directory(&record.id);
-        Places {
+        ContainerPaths {
             network_files: match &record.config.network_mode {
                 // Sharing a network includes its hosts and resolver files.
                 NetworkMode::Container(other) => self.records.directory(other),
@@ -212,13 +212,13 @@ impl Launcher {
 }
 
 /// Pure. Plans the seccomp filter, devices and cgroups.
-fn decide(record: &Record, found: &Found, hierarchies: &Hierarchies) -> Result<Decided, StartError> {
+fn decide(record: &Record, found: &HostFacts, hierarchies: &Hierarchies) -> Result<StartPlan, StartError> {
     let (id, config) = (&record.id, &record.config);
     let capabilities = capability::resolve(&config.cap_add, &config.cap_drop, config.privileged)
         .map_err(|name| StartError::Spec { id: id.clone(), source: spec::SpecError::Capability { name } })?;
     let seccomp = chosen_filter(config, capabilities)
         .map_err(|source| StartError::Filter { id: id.clone(), source: source.into() })?;
-    let allowed: Vec<FoundDevice> = found.devices.iter().chain(&found.injection.devices).cloned().collect();
+    let allowed: Vec<ResolvedDevice> = found.devices.iter().chain(&found.injection.devices).cloned().collect();
     // In a user namespace, the kernel rejects device rules. It also rejects new nodes, and the outer rules still apply.
     let rules = if found.in_user_namespace {
         vec![cgroup::DeviceRule { kind: 'a', major: None, minor: None, access: "rwm".to_owned() }]
@@ -227,7 +227,7 @@ fn decide(record: &Record, found: &Found, hierarchies: &Hierarchies) -> Result<D
     };
     let groups = cgroup::place(hierarchies, config.cgroup_parent.as_deref());
     let plan = cgroup::plan(&groups, id.as_str(), &found.resources, &rules);
-    Ok(Decided { seccomp, rules, plan })
+    Ok(StartPlan { seccomp, rules, plan })
 }
 
 /// Adds variables that are not set. Explicit ones take precedence over those of links.
@@ -279,7 +279,7 @@ fn label_mounts(
 }
 
 /// The number of possible CPUs on this host, including offline ones.
-fn processors() -> usize {
+fn possible_cpus() -> usize {
     let known = nix::unistd::sysconf(nix::unistd::SysconfVar::_NPROCESSORS_CONF);
     known.ok().flatten().and_then(|count| usize::try_from(count).ok()).unwrap_or(1)
 }

@@ -280,7 +280,7 @@ pub(super) fn chosen_mounts(
 }
 
 /// The files in /proc that may be overmounted, so that tools like lxcfs can provide per-container values.
-const SHOWN_IN_PROC: [&str; 8] = [
+const PROC_OVERMOUNTS: [&str; 8] = [
     "/proc/cpuinfo",
     "/proc/diskstats",
     "/proc/loadavg",
@@ -296,7 +296,7 @@ pub(super) fn outside_proc(target: &str, source: Option<&ContainerMountSource>) 
     let target = absolute("the target of a mount", target)?;
     let is_hosts_own =
         matches!(source, Some(ContainerMountSource::Bind { path, .. }) if path == std::path::Path::new("/proc"));
-    let is_shown = SHOWN_IN_PROC.contains(&target.as_str()) && source.is_some();
+    let is_shown = PROC_OVERMOUNTS.contains(&target.as_str()) && source.is_some();
     let is_in_proc = target == "/proc" || target.starts_with("/proc/");
     if is_in_proc && !is_shown && !(is_hosts_own && target == "/proc") {
         return Err(SpecError::Proc { target });
@@ -314,7 +314,7 @@ pub(super) struct TmpfsOptions {
 pub(super) fn tmpfs_options(target: &str, options: &[String]) -> Result<TmpfsOptions, SpecError> {
     let mut chosen = TmpfsOptions { attributes: CLOSED, values: Vec::new() };
     for option in options.iter().map(|option| option.trim()).filter(|option| !option.is_empty()) {
-        let refuse = || SpecError::TmpfsOption { target: target.to_owned(), option: option.to_owned() };
+        let reject = || SpecError::TmpfsOption { target: target.to_owned(), option: option.to_owned() };
         if let Some((key, value)) = option.split_once('=') {
             let fits = match key {
                 "mode" => u32::from_str_radix(value, 8).is_ok(),
@@ -326,7 +326,7 @@ pub(super) fn tmpfs_options(target: &str, options: &[String]) -> Result<TmpfsOpt
                 _ => false,
             };
             if !fits {
-                return Err(refuse());
+                return Err(reject());
             }
             chosen.values.retain(|(name, _)| name != key);
             chosen.values.push((key.to_owned(), value.to_owned()));
@@ -335,7 +335,7 @@ pub(super) fn tmpfs_options(target: &str, options: &[String]) -> Result<TmpfsOpt
         let (attribute, is_set) = match option {
             "strictatime" => (libc::MOUNT_ATTR_STRICTATIME, true),
             "async" => (0, true),
-            option => mount_attribute(option).ok_or_else(refuse)?,
+            option => mount_attribute(option).ok_or_else(reject)?,
         };
         if is_set {
             chosen.attributes |= attribute;

@@ -19,7 +19,7 @@ use crate::logs::message::{Batch, acknowledges};
 /// Connect timeout.
 const CONNECT: Duration = Duration::from_secs(10);
 /// How often to check whether the peer has received the sent data.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Possible socket paths of the local syslog daemon.
 const LOCAL_SYSLOG: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
 
@@ -192,7 +192,7 @@ impl Connection {
                     stream.write_all(&batch.messages.concat()).await?;
                     stream.flush().await?;
                     match &batch.acknowledgement {
-                        Some(wanted) => confirmed(stream, wanted).await,
+                        Some(requested) => confirmed(stream, requested).await,
                         None => taken(socket.as_fd()).await,
                     }
                 };
@@ -235,21 +235,21 @@ async fn taken(socket: BorrowedFd<'_>) -> io::Result<()> {
         if waiting == 0 {
             return Ok(());
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits for the peer's acknowledgement.
-async fn confirmed(stream: &mut Box<dyn ReadWrite>, wanted: &str) -> io::Result<()> {
-    let mut answer = Vec::new();
+async fn confirmed(stream: &mut Box<dyn ReadWrite>, requested: &str) -> io::Result<()> {
+    let mut response = Vec::new();
     loop {
-        if stream.read_buf(&mut answer).await? == 0 {
+        if stream.read_buf(&mut response).await? == 0 {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
-        if acknowledges(&answer, wanted) {
+        if acknowledges(&response, requested) {
             return Ok(());
         }
-        if answer.len() > 1024 {
+        if response.len() > 1024 {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected acknowledgement"));
         }
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::logs::message::UnderWay;
+use crate::logs::message::PartialLines;
 
 /// The file name, next to the log directory.
 pub const FILE: &str = "shipped.json";
@@ -20,7 +20,7 @@ pub struct Cursor {
     pub offset: u64,
     /// Long lines that started before this position and are incomplete.
     #[serde(default)]
-    pub under_way: UnderWay,
+    pub under_way: PartialLines,
     #[serde(default)]
     pub lost: Lost,
 }

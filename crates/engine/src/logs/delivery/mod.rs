@@ -27,9 +27,9 @@ use super::reader::{Reader, numbers};
 use super::{LogRecord, NamesGuard};
 
 /// How often to poll for new output.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The poll interval when the log is quiet.
-const LOOK_SELDOM: Duration = Duration::from_millis(500);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum retry backoff.
 const PAUSE: Duration = Duration::from_secs(30);
 /// How often the cursor is saved under load.
@@ -39,31 +39,31 @@ const AFTER_REMOVAL: Duration = Duration::from_secs(60);
 
 /// The status of a container's log forwarding.
 #[derive(Debug, Clone, Default)]
-pub struct Status(Arc<Mutex<Told>>);
+pub struct Status(Arc<Mutex<StatusData>>);
 
 #[derive(Debug, Default)]
-struct Told {
-    trouble: Option<String>,
+struct StatusData {
+    problem: Option<String>,
     lost: Lost,
 }
 
 impl Status {
-    fn change(&self, change: impl FnOnce(&mut Told)) {
+    fn change(&self, change: impl FnOnce(&mut StatusData)) {
         change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
     /// Human-readable problems. Empty if all is well.
-    pub fn troubles(&self) -> Vec<String> {
-        let told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut all: Vec<String> = told.trouble.iter().cloned().collect();
-        if told.lost.files > 0 {
+    pub fn problems(&self) -> Vec<String> {
+        let reported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all: Vec<String> = reported.problem.iter().cloned().collect();
+        if reported.lost.files > 0 {
             all.push(format!(
                 "{} log files were rotated out before they were sent: raise cache-max-size or cache-max-file",
-                told.lost.files
+                reported.lost.files
             ));
         }
-        if told.lost.lines > 0 {
-            all.push(format!("{} log lines could not be sent and were dropped", told.lost.lines));
+        if reported.lost.lines > 0 {
+            all.push(format!("{} log lines could not be sent and were dropped", reported.lost.lines));
         }
         all
     }
@@ -106,7 +106,7 @@ pub async fn reach(remote: &Remote) -> Result<(), SendError> {
 }
 
 /// Why forwarding ended.
-enum Over {
+enum Finished {
     /// The container was removed, and its remaining log was sent or dropped.
     Removed,
 }
@@ -144,7 +144,7 @@ impl Delivery {
         let cursor = loaded.unwrap_or_else(|| Cursor { file: first, ..Cursor::default() });
         let mut reader = Reader::at(&self.logs, cursor.file, cursor.offset);
         reader.chunk = self.remote.chunk;
-        self.status.change(|told| told.lost = cursor.lost);
+        self.status.change(|reported| reported.lost = cursor.lost);
         let mut sender = Sender {
             file,
             saved: cursor.clone(),
@@ -156,13 +156,13 @@ impl Delivery {
             deadline: None,
             delivery: self,
         };
-        let Over::Removed = sender.run().await;
+        let Finished::Removed = sender.run().await;
     }
 }
 
 impl Sender {
-    async fn run(&mut self) -> Over {
-        let mut look = LOOK;
+    async fn run(&mut self) -> Finished {
+        let mut look = POLL_INTERVAL;
         loop {
             // Check before reading, so that output written before the exit is not missed.
             let writing = *self.delivery.writing.borrow_and_update();
@@ -177,16 +177,16 @@ impl Sender {
                         error = stack_faults::full_text(&error),
                         "could not read its log for forwarding"
                     );
-                    sleep(LOOK_SELDOM).await;
+                    sleep(IDLE_POLL_INTERVAL).await;
                     if self.delivery.writing.has_changed().is_err() {
-                        return Over::Removed;
+                        return Finished::Removed;
                     }
                     true
                 }
             };
             self.count_missed();
             if !records.is_empty() {
-                look = LOOK;
+                look = POLL_INTERVAL;
                 if let Err(over) = self.send(records.make_contiguous()).await {
                     return over;
                 }
@@ -198,19 +198,19 @@ impl Sender {
             }
             self.save(Duration::ZERO);
             if self.deadline.is_some() {
-                return Over::Removed;
+                return Finished::Removed;
             }
             if !writing {
                 // There is no more output until it restarts.
                 self.open = None;
                 match self.delivery.writing.changed().await {
                     Ok(()) => {}
-                    Err(_removed) => return Over::Removed,
+                    Err(_removed) => return Finished::Removed,
                 }
                 continue;
             }
             let next = look;
-            look = (look * 2).min(LOOK_SELDOM);
+            look = (look * 2).min(IDLE_POLL_INTERVAL);
             tokio::select! {
                 () = sleep(next) => {}
                 changed = self.delivery.writing.changed() => self.note_removal(changed.is_err()),
@@ -253,7 +253,7 @@ impl Sender {
         self.cursor.lost.files = self.cursor.lost.files.saturating_add(missed);
         self.delivery.counters.lost_files.inc_by(missed);
         let lost = self.cursor.lost;
-        self.delivery.status.change(|told| told.lost = lost);
+        self.delivery.status.change(|reported| reported.lost = lost);
         tracing::warn!(
             container = %self.delivery.id,
             files = missed,
@@ -269,7 +269,7 @@ impl Sender {
         self.cursor.lost.lines = self.cursor.lost.lines.saturating_add(lines);
         self.delivery.counters.lost_lines.inc_by(lines);
         let lost = self.cursor.lost;
-        self.delivery.status.change(|told| told.lost = lost);
+        self.delivery.status.change(|reported| reported.lost = lost);
         tracing::warn!(
             container = %self.delivery.id,
             lines,
@@ -279,7 +279,7 @@ impl Sender {
     }
 
     /// Sends records, retrying indefinitely or up to the configured limit.
-    async fn send(&mut self, records: &[LogRecord]) -> Result<(), Over> {
+    async fn send(&mut self, records: &[LogRecord]) -> Result<(), Finished> {
         let mut under_way = self.cursor.under_way.clone();
         let id = &self.delivery.id;
         // The records are from one file and end at the reader's position.
@@ -310,22 +310,22 @@ impl Sender {
     }
 
     /// Returns the number of oversized messages, or `None` if the batch was dropped.
-    async fn deliver(&mut self, batch: &Batch) -> Result<Option<u64>, Over> {
+    async fn deliver(&mut self, batch: &Batch) -> Result<Option<u64>, Finished> {
         let mut pause = self.delivery.remote.retry_wait;
         let mut attempts = 0u32;
         loop {
             match self.attempt(batch).await {
                 Ok(unfit) => {
-                    self.well();
+                    self.mark_healthy();
                     return Ok(Some(unfit));
                 }
                 Err(error) => {
                     self.open = None;
                     self.delivery.counters.failures.inc();
-                    self.unwell(&error);
+                    self.mark_failing(&error);
                 }
             }
-            if self.delivery.remote.max_retries.is_some_and(|most| attempts >= most) {
+            if self.delivery.remote.max_retries.is_some_and(|max| attempts >= max) {
                 return Ok(None);
             }
             attempts = attempts.saturating_add(1);
@@ -336,7 +336,7 @@ impl Sender {
 
     async fn attempt(&mut self, batch: &Batch) -> Result<u64, SendError> {
         let remote = &self.delivery.remote;
-        let is_old = |open: &Open| remote.reconnect_after.is_some_and(|most| open.since.elapsed() >= most);
+        let is_old = |open: &Open| remote.reconnect_after.is_some_and(|max| open.since.elapsed() >= max);
         let mut open = match self.open.take().filter(|open| !is_old(open)) {
             Some(open) => open,
             None => {
@@ -349,7 +349,7 @@ impl Sender {
     }
 
     /// Waits before the next attempt. If the container exits meanwhile, opens its files.
-    async fn wait(&mut self, pause: Duration) -> Result<(), Over> {
+    async fn wait(&mut self, pause: Duration) -> Result<(), Finished> {
         self.save(SAVE);
         let until = Instant::now() + pause;
         loop {
@@ -366,7 +366,7 @@ impl Sender {
                             endpoint = %self.delivery.remote.endpoint,
                             "the container was removed before the end of its log could be sent"
                         );
-                        return Err(Over::Removed);
+                        return Err(Finished::Removed);
                     }
                     return Ok(());
                 }
@@ -377,21 +377,21 @@ impl Sender {
         }
     }
 
-    fn unwell(&self, error: &SendError) {
+    fn mark_failing(&self, error: &SendError) {
         let text = error.text();
         let mut begins = false;
-        self.delivery.status.change(|told| {
-            begins = told.trouble.is_none();
-            told.trouble = Some(format!("log forwarding is failing: {text}"));
+        self.delivery.status.change(|reported| {
+            begins = reported.problem.is_none();
+            reported.problem = Some(format!("log forwarding is failing: {text}"));
         });
         if begins {
             tracing::warn!(container = %self.delivery.id, error = text, "log forwarding failed; keeping the log and retrying");
         }
     }
 
-    fn well(&self) {
+    fn mark_healthy(&self) {
         let mut ends = false;
-        self.delivery.status.change(|told| ends = told.trouble.take().is_some());
+        self.delivery.status.change(|reported| ends = reported.problem.take().is_some());
         if ends {
             let endpoint: &Endpoint = &self.delivery.remote.endpoint;
             tracing::info!(container = %self.delivery.id, %endpoint, "log forwarding has recovered");

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use jiff::tz::TimeZone;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
-use stack_shim::log_record::{LONGEST_OUTPUT, Record, encode, file_name};
+use stack_shim::log_record::{MAX_OUTPUT, Record, encode, file_name};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, UdpSocket, UnixListener};
 use tokio::task::JoinHandle;
@@ -20,7 +20,7 @@ use crate::logs::message::Sender as Origin;
 use crate::logs::options::decide;
 use crate::logs::subject::example;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Fixture {
     directory: tempfile::TempDir,
@@ -92,7 +92,7 @@ impl Fixture {
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(PATIENCE, work).await.unwrap_or_else(|_| panic!("{what}: {:?}", self.status.troubles()));
+        timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("{what}: {:?}", self.status.problems()));
     }
 }
 
@@ -102,7 +102,7 @@ fn append(path: &Path, bytes: &[u8]) {
 }
 
 async fn soon<T>(work: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, work).await.expect("it takes too long")
+    timeout(TIMEOUT, work).await.expect("it takes too long")
 }
 
 /// The next syslog line, without its header.
@@ -135,8 +135,8 @@ async fn syslog_over_tcp_resumes_after_receiver_and_sender_restarts() {
     // With no listener, the problem is reported. Output written meanwhile arrives later, including from later files.
     drop((reader, listener));
     place.lines(1, 3..5);
-    place.until("it is told", |place| !place.status.troubles().is_empty()).await;
-    assert!(place.status.troubles()[0].contains(&format!("tcp://{address}")), "{:?}", place.status.troubles());
+    place.until("it is told", |place| !place.status.problems().is_empty()).await;
+    assert!(place.status.problems()[0].contains(&format!("tcp://{address}")), "{:?}", place.status.problems());
     assert!(place.counters.failures.get() > 0);
     place.lines(2, 5..8);
     let listener = TcpListener::bind(address).await.unwrap();
@@ -146,7 +146,7 @@ async fn syslog_over_tcp_resumes_after_receiver_and_sender_restarts() {
         seen.push(next(&mut reader).await);
     }
     assert_eq!(seen, numbered(0..8));
-    place.until("all is well", |place| place.status.troubles().is_empty()).await;
+    place.until("all is well", |place| place.status.problems().is_empty()).await;
     // A new process resumes from the saved position.
     place.until("the cursor is written", |place| place.cursor().is_some_and(|cursor| cursor.file == 2)).await;
     task.abort();
@@ -168,7 +168,7 @@ async fn files_rotated_out_unsent_are_counted_and_reported() {
     drop(listener);
     let url = format!("tcp://{address}");
     let _task = place.start("syslog", &[("syslog-address", &url)]);
-    place.until("it is told", |place| !place.status.troubles().is_empty()).await;
+    place.until("it is told", |place| !place.status.problems().is_empty()).await;
     // The first file is being sent; the second and third are never seen.
     for file in 1..=4 {
         place.lines(file, 10 * u32::try_from(file).unwrap()..10 * u32::try_from(file).unwrap() + 1);
@@ -185,7 +185,7 @@ async fn files_rotated_out_unsent_are_counted_and_reported() {
     }
     assert_eq!(seen, ["line 0", "line 1", "line 10", "line 40"]);
     place.until("the loss is told", |place| place.cursor().is_some_and(|cursor| cursor.lost.files == 2)).await;
-    assert!(place.status.troubles()[0].starts_with("2 log files were rotated out"), "{:?}", place.status.troubles());
+    assert!(place.status.problems()[0].starts_with("2 log files were rotated out"), "{:?}", place.status.problems());
     assert_eq!(place.counters.lost_files.get(), 2);
 }
 
@@ -198,7 +198,7 @@ async fn log_of_a_removed_container_is_sent_completely() {
     let url = format!("tcp://{address}");
     let task = place.start("syslog", &[("syslog-address", &url)]);
     place.lines(1, 0..1);
-    place.until("it is told", |place| !place.status.troubles().is_empty()).await;
+    place.until("it is told", |place| !place.status.problems().is_empty()).await;
     place.lines(1, 1..3);
     place.lines(2, 3..4);
     // Mimic the engine's removal: the container exits, and its files are deleted once the lock is free.
@@ -300,8 +300,8 @@ async fn syslog_over_tls_verifies_the_server() {
     let task = place.start("syslog", &[("syslog-address", &url), format]);
     let (stream, _) = soon(listener.accept()).await.unwrap();
     assert!(soon(acceptor.accept(stream)).await.is_err());
-    place.until("it is told", |place| !place.status.troubles().is_empty()).await;
-    assert!(place.status.troubles()[0].contains("certificate"), "{:?}", place.status.troubles());
+    place.until("it is told", |place| !place.status.problems().is_empty()).await;
+    assert!(place.status.problems()[0].contains("certificate"), "{:?}", place.status.problems());
     task.abort();
     let authority = authority.display().to_string();
     for trust in [("syslog-tls-ca-cert", authority.as_str()), ("syslog-tls-skip-verify", "true")] {
@@ -421,7 +421,7 @@ async fn message(stream: &mut (impl AsyncRead + Unpin), bytes: &mut Vec<u8>) -> 
 #[tokio::test]
 async fn fluentd_gets_long_lines_in_parts_and_unacknowledged_data_again() {
     let place = Fixture::new();
-    let long = vec![b'z'; LONGEST_OUTPUT];
+    let long = vec![b'z'; MAX_OUTPUT];
     place.write(1, &[b"one\n", &long, &long, b"end\n", b"\xff\n"]);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -455,8 +455,8 @@ async fn fluentd_gets_long_lines_in_parts_and_unacknowledged_data_again() {
     assert_eq!(again, sent);
     assert_eq!(place.cursor(), None, "nothing is confirmed");
     let chunk = again[2]["chunk"].as_str().unwrap();
-    let answer = [&[0x81, 0xa3][..], b"ack", &[0xa0 | u8::try_from(chunk.len()).unwrap()], chunk.as_bytes()].concat();
-    second.write_all(&answer).await.unwrap();
+    let response = [&[0x81, 0xa3][..], b"ack", &[0xa0 | u8::try_from(chunk.len()).unwrap()], chunk.as_bytes()].concat();
+    second.write_all(&response).await.unwrap();
     place.until("the cursor is written", |place| place.cursor().is_some()).await;
     place.write(1, &[b"two\n"]);
     let next = message(&mut second, &mut bytes).await;
@@ -474,8 +474,8 @@ async fn fluentd_gives_up_after_the_retry_limit() {
     let _task = place.start("fluentd", &options);
     place.until("it is given up", |place| place.cursor().is_some_and(|cursor| cursor.lost.lines == 3)).await;
     assert_eq!((place.counters.failures.get(), place.counters.lost_lines.get()), (3, 3));
-    let troubles = place.status.troubles();
-    assert!(troubles[1].starts_with("3 log lines could not be sent"), "{troubles:?}");
+    let problems = place.status.problems();
+    assert!(problems[1].starts_with("3 log lines could not be sent"), "{problems:?}");
 }
 
 #[tokio::test]
@@ -533,12 +533,12 @@ async fn stalled_receiver_times_out_and_is_retried() {
     });
     // Accept the connection but read nothing.
     let (_deaf, _) = soon(listener.accept()).await.unwrap();
-    place.until("it is told", |place| !place.status.troubles().is_empty()).await;
-    assert!(place.status.troubles()[0].contains("the server did not read the data"), "{:?}", place.status.troubles());
+    place.until("it is told", |place| !place.status.problems().is_empty()).await;
+    assert!(place.status.problems()[0].contains("the server did not read the data"), "{:?}", place.status.problems());
     let (stream, _) = soon(listener.accept()).await.unwrap();
     let mut reader = BufReader::new(stream);
     assert_eq!(next(&mut reader).await, "line 0");
-    place.until("all is well", |place| place.status.troubles().is_empty()).await;
+    place.until("all is well", |place| place.status.problems().is_empty()).await;
 }
 
 #[tokio::test]

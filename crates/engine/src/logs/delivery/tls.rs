@@ -40,8 +40,8 @@ fn client(files: &TlsFiles) -> io::Result<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?;
-    let builder = if files.trusts_anybody {
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(TrustsAnybody(provider)))
+    let builder = if files.skip_verify {
+        builder.dangerous().with_custom_certificate_verifier(Arc::new(NoVerification(provider)))
     } else {
         let mut roots = RootCertStore::empty();
         // Skip unparsable system roots. A server that needs one then fails verification with its own error.
@@ -65,9 +65,9 @@ fn client(files: &TlsFiles) -> io::Result<ClientConfig> {
 
 /// For `syslog-tls-skip-verify`: encrypts the connection without verifying the server.
 #[derive(Debug)]
-struct TrustsAnybody(Arc<CryptoProvider>);
+struct NoVerification(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for TrustsAnybody {
+impl ServerCertVerifier for NoVerification {
     fn verify_server_cert(
         &self,
         _certificate: &CertificateDer<'_>,

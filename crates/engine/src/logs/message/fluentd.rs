@@ -78,12 +78,12 @@ fn record(to: &mut Vec<u8>, pairs: &[(String, String)], line: &Line<'_>) {
 }
 
 /// Whether the response is the map `{"ack": wanted}`.
-pub(super) fn acknowledges(answer: &[u8], wanted: &str) -> bool {
+pub(super) fn acknowledges(response: &[u8], requested: &str) -> bool {
     let found = || {
-        let (&0x81, rest) = answer.split_first()? else { return None };
+        let (&0x81, rest) = response.split_first()? else { return None };
         let (key, rest) = read_text(rest)?;
         let (value, rest) = read_text(rest)?;
-        Some(key == b"ack" && value == wanted.as_bytes() && rest.is_empty())
+        Some(key == b"ack" && value == requested.as_bytes() && rest.is_empty())
     };
     found().unwrap_or(false)
 }

@@ -17,7 +17,7 @@ const DATAGRAM: usize = 1420;
 /// The chunk header: two magic bytes, an eight-byte message id, the chunk's index and the chunk count.
 const HEAD: usize = 12;
 /// Maximum chunks per message.
-const MOST: usize = 128;
+const MAX_CHUNKS: usize = 128;
 
 /// The fields that are the same in every message.
 #[derive(Debug, Clone)]
@@ -85,7 +85,7 @@ pub(super) fn datagrams(message: &[u8], compression: GelfCompression, level: u32
         return Some(vec![bytes]);
     }
     let chunks = bytes.chunks(DATAGRAM - HEAD);
-    let count = u8::try_from(chunks.len()).ok().filter(|count| usize::from(*count) <= MOST)?;
+    let count = u8::try_from(chunks.len()).ok().filter(|count| usize::from(*count) <= MAX_CHUNKS)?;
     let datagrams = (0..).zip(chunks).map(|(number, chunk)| {
         let mut datagram = vec![0x1e, 0x0f];
         datagram.extend(id);

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::options::{Format, Plan};
 use super::subject::{Attributes, Subject};
 use super::{LogRecord, Source};
-use stack_shim::log_record::LONGEST_OUTPUT;
+use stack_shim::log_record::MAX_OUTPUT;
 
 /// A line or part of one, without its newline.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,18 +39,18 @@ pub struct Part {
 
 /// The incomplete long lines. Saved as part of the log cursor.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnderWay {
+pub struct PartialLines {
     #[serde(default)]
     output: Option<(String, u64)>,
     #[serde(default)]
     error: Option<(String, u64)>,
 }
 
-impl UnderWay {
+impl PartialLines {
     /// Determines which part of its line a record is. `begins` supplies the id if the line starts here.
     pub fn part(&mut self, record: &LogRecord, begins: impl FnOnce() -> String) -> Option<Part> {
         // A shorter record without a newline is the end of the output.
-        let goes_on = record.partial && record.output.len() >= LONGEST_OUTPUT;
+        let goes_on = record.partial && record.output.len() >= MAX_OUTPUT;
         let state = match record.source {
             Source::Stdout => &mut self.output,
             Source::Stderr => &mut self.error,
@@ -179,8 +179,8 @@ impl Encoder {
 }
 
 /// Whether a fluentd response acknowledges the sent chunk.
-pub fn acknowledges(answer: &[u8], wanted: &str) -> bool {
-    fluentd::acknowledges(answer, wanted)
+pub fn acknowledges(response: &[u8], requested: &str) -> bool {
+    fluentd::acknowledges(response, requested)
 }
 
 #[cfg(test)]

@@ -16,9 +16,9 @@ pub(super) fn text(to: &mut Vec<u8>, bytes: &[u8]) {
     to.extend_from_slice(bytes);
 }
 
-fn head(to: &mut Vec<u8>, length: usize, (fixed, most): (u8, u8), byte: Option<u8>, (short, long): (u8, u8)) {
+fn head(to: &mut Vec<u8>, length: usize, (fixed, max): (u8, u8), byte: Option<u8>, (short, long): (u8, u8)) {
     match (u8::try_from(length), u16::try_from(length), byte) {
-        (Ok(length), _, _) if length <= most => to.push(fixed | length),
+        (Ok(length), _, _) if length <= max => to.push(fixed | length),
         (Ok(length), _, Some(byte)) => to.extend([byte, length]),
         (_, Ok(length), _) => {
             to.push(short);

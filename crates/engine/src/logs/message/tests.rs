@@ -113,12 +113,12 @@ fn forward_messages_are_messagepack() {
     assert_eq!(batch.messages[0][5..15], event_time);
     let chunk = batch.acknowledgement.unwrap();
     assert_eq!(chunk, "BwcHBwcHBwcHBwcHBwcHBw==");
-    let mut answer = vec![0x81, 0xa3];
-    answer.extend(b"ack");
-    answer.push(0xa0 | 24);
-    answer.extend(chunk.as_bytes());
-    assert!(acknowledges(&answer, &chunk));
-    assert!(!acknowledges(&answer[..20], &chunk) && !acknowledges(&answer, "other") && !acknowledges(b"", &chunk));
+    let mut response = vec![0x81, 0xa3];
+    response.extend(b"ack");
+    response.push(0xa0 | 24);
+    response.extend(chunk.as_bytes());
+    assert!(acknowledges(&response, &chunk));
+    assert!(!acknowledges(&response[..20], &chunk) && !acknowledges(&response, "other") && !acknowledges(b"", &chunk));
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn together(datagrams: &[Vec<u8>]) -> Vec<u8> {
 proptest! {
     #[test]
     fn gelf_datagrams_hold_the_message(
-        text in proptest::collection::vec(any::<u8>(), 0..LONGEST_OUTPUT),
+        text in proptest::collection::vec(any::<u8>(), 0..MAX_OUTPUT),
         kind in prop_oneof!["gzip", "zlib", "none"],
     ) {
         let options = [("gelf-address", "udp://host:12201"), ("gelf-compression-type", kind.as_str())];
@@ -207,15 +207,15 @@ fn message_with_too_many_chunks_is_counted_as_dropped() {
 fn parts_of_a_long_line_are_numbered() {
     let record =
         |source, length, partial| LogRecord { time: 1, source, output: Bytes::from(vec![b'x'; length]), partial };
-    let mut lines = UnderWay::default();
+    let mut lines = PartialLines::default();
     let mut part = |record: &LogRecord, id: &str| {
         lines.part(record, || id.to_owned()).map(|part| (part.id, part.ordinal, part.last))
     };
     let whole = |id: &str, ordinal, last| Some((id.to_owned(), ordinal, last));
     assert_eq!(part(&record(Source::Stdout, 10, false), "a"), None);
-    assert_eq!(part(&record(Source::Stdout, LONGEST_OUTPUT, true), "b"), whole("b", 1, false));
+    assert_eq!(part(&record(Source::Stdout, MAX_OUTPUT, true), "b"), whole("b", 1, false));
     assert_eq!(part(&record(Source::Stderr, 10, false), "c"), None);
-    assert_eq!(part(&record(Source::Stdout, LONGEST_OUTPUT, true), "d"), whole("b", 2, false));
+    assert_eq!(part(&record(Source::Stdout, MAX_OUTPUT, true), "d"), whole("b", 2, false));
     assert_eq!(part(&record(Source::Stdout, 1, false), "e"), whole("b", 3, true));
     // The output ends without a newline.
     assert_eq!(part(&record(Source::Stdout, 5, true), "f"), None);

@@ -186,7 +186,7 @@ pub struct Request {
 
 /// A response from the fake registry.
 #[derive(Default)]
-pub struct Answer {
+pub struct FakeResponse {
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
@@ -203,41 +203,41 @@ pub struct FakeRegistry {
 }
 
 impl FakeRegistry {
-    pub fn start(answer: impl Fn(&Request) -> Answer + Send + Sync + 'static) -> Self {
-        Self::start_with(None, answer)
+    pub fn start(handler: impl Fn(&Request) -> FakeResponse + Send + Sync + 'static) -> Self {
+        Self::start_with(None, handler)
     }
 
     /// Like `start`, with TLS.
     pub fn start_tls(
         config: Arc<rustls::ServerConfig>,
-        answer: impl Fn(&Request) -> Answer + Send + Sync + 'static,
+        handler: impl Fn(&Request) -> FakeResponse + Send + Sync + 'static,
     ) -> Self {
-        Self::start_with(Some(config), answer)
+        Self::start_with(Some(config), handler)
     }
 
     fn start_with(
         tls: Option<Arc<rustls::ServerConfig>>,
-        answer: impl Fn(&Request) -> Answer + Send + Sync + 'static,
+        handler: impl Fn(&Request) -> FakeResponse + Send + Sync + 'static,
     ) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
         let requests = Arc::new(Mutex::new(Vec::new()));
         let stopping = Arc::new(AtomicBool::new(false));
-        let (seen, stop, answer) = (Arc::clone(&requests), Arc::clone(&stopping), Arc::new(answer));
+        let (seen, stop, handler) = (Arc::clone(&requests), Arc::clone(&stopping), Arc::new(handler));
         let thread = std::thread::spawn(move || {
             for stream in listener.incoming() {
                 if stop.load(Ordering::SeqCst) {
                     break;
                 }
-                let (seen, answer, tls) = (Arc::clone(&seen), Arc::clone(&answer), tls.clone());
+                let (seen, handler, tls) = (Arc::clone(&seen), Arc::clone(&handler), tls.clone());
                 std::thread::spawn(move || {
                     let stream = stream.unwrap();
                     match tls {
                         Some(config) => {
                             let connection = rustls::ServerConnection::new(config).unwrap();
-                            serve(rustls::StreamOwned::new(connection, stream), &seen, &*answer);
+                            serve(rustls::StreamOwned::new(connection, stream), &seen, &*handler);
                         }
-                        None => serve(stream, &seen, &*answer),
+                        None => serve(stream, &seen, &*handler),
                     }
                 });
             }
@@ -246,7 +246,10 @@ impl FakeRegistry {
     }
 
     /// A handler that serves these blobs and manifests by digest, and the first manifest as `latest`.
-    pub fn of(manifests: Vec<(String, Vec<u8>)>, blobs: Vec<Vec<u8>>) -> impl Fn(&Request) -> Answer + Send + Sync {
+    pub fn of(
+        manifests: Vec<(String, Vec<u8>)>,
+        blobs: Vec<Vec<u8>>,
+    ) -> impl Fn(&Request) -> FakeResponse + Send + Sync {
         move |request| {
             let last = request.path.rsplit('/').next().unwrap_or("");
             if request.path.contains("/manifests/") {
@@ -259,15 +262,15 @@ impl FakeRegistry {
                         ("Content-Type".to_owned(), media_type.clone()),
                         ("Docker-Content-Digest".to_owned(), Digest::of(content).to_string()),
                     ];
-                    return Answer { status: 200, headers, body: content.clone(), cut_after: None };
+                    return FakeResponse { status: 200, headers, body: content.clone(), cut_after: None };
                 }
             }
             if request.path.contains("/blobs/")
                 && let Some(content) = blobs.iter().find(|content| Digest::of(content).as_str() == last)
             {
-                return Answer { status: 200, body: content.clone(), ..Answer::default() };
+                return FakeResponse { status: 200, body: content.clone(), ..FakeResponse::default() };
             }
-            Answer { status: 404, ..Answer::default() }
+            FakeResponse { status: 404, ..FakeResponse::default() }
         }
     }
 
@@ -287,7 +290,11 @@ impl Drop for FakeRegistry {
     }
 }
 
-fn serve(stream: impl Read + Write, seen: &Mutex<Vec<Request>>, answer: &(dyn Fn(&Request) -> Answer + Send + Sync)) {
+fn serve(
+    stream: impl Read + Write,
+    seen: &Mutex<Vec<Request>>,
+    handler: &(dyn Fn(&Request) -> FakeResponse + Send + Sync),
+) {
     let mut reader = BufReader::new(stream);
     loop {
         let mut line = String::new();
@@ -308,15 +315,15 @@ fn serve(stream: impl Read + Write, seen: &Mutex<Vec<Request>>, answer: &(dyn Fn
         }
         let request = Request { method, path, headers };
         seen.lock().unwrap().push(request.clone());
-        let answer = answer(&request);
-        let mut head = format!("HTTP/1.1 {} Answer\r\nContent-Length: {}\r\n", answer.status, answer.body.len());
-        for (name, value) in &answer.headers {
+        let response = handler(&request);
+        let mut head = format!("HTTP/1.1 {} Answer\r\nContent-Length: {}\r\n", response.status, response.body.len());
+        for (name, value) in &response.headers {
             head.push_str(&format!("{name}: {value}\r\n"));
         }
         head.push_str("\r\n");
         let writer = reader.get_mut();
-        let body = if request.method == "HEAD" { &[][..] } else { &answer.body };
-        let cut = answer.cut_after.filter(|&cut| cut < body.len());
+        let body = if request.method == "HEAD" { &[][..] } else { &response.body };
+        let cut = response.cut_after.filter(|&cut| cut < body.len());
         // Ignore write errors, because the client may have disconnected.
         let sent =
             writer.write_all(head.as_bytes()).and_then(|()| writer.write_all(&body[..cut.unwrap_or(body.len())]));

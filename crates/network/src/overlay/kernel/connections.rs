@@ -7,8 +7,8 @@ use std::os::unix::fs::FileExt;
 use stack_netlink::{Connection, Conntrack, Filter};
 
 use crate::dns::NAME_SERVER;
-use crate::kernel::{KernelError, forget_each, inside, refused};
-use crate::overlay::services::Forgotten;
+use crate::kernel::{KernelError, delete_flows, inside, refused};
+use crate::overlay::services::StaleFlows;
 
 /// The kernel's UDP socket tables. An open file stays bound to the namespace it was opened in.
 const SOCKETS: [&str; 2] = ["/proc/thread-self/net/udp", "/proc/thread-self/net/udp6"];
@@ -22,7 +22,7 @@ pub struct Tracked {
 
 impl Tracked {
     /// Deletes the conntrack entries that match `forgotten`.
-    pub fn forget(&mut self, netns: &File, forgotten: &Forgotten) -> Result<(), KernelError> {
+    pub fn forget(&mut self, netns: &File, forgotten: &StaleFlows) -> Result<(), KernelError> {
         // A conntrack dump walks the entries of all namespaces, which takes about 10 ms. Most containers have no UDP
         // socket, so skip it.
         if forgotten.is_empty() || !self.has_sockets(netns).unwrap_or(true) {
@@ -34,7 +34,7 @@ impl Tracked {
             .connections(Filter::Datagrams)
             .map_err(refused(|| "list a container's conntrack entries".to_owned()))?;
         let forgotten = datagrams.iter().filter(|connection| is_forgotten(connection, forgotten));
-        forget_each(&tracking, forgotten, || "delete a container's conntrack entry".to_owned())
+        delete_flows(&tracking, forgotten, || "delete a container's conntrack entry".to_owned())
     }
 
     fn has_sockets(&mut self, netns: &File) -> io::Result<bool> {
@@ -77,7 +77,7 @@ fn lists_sockets(list: &str) -> bool {
     addresses.any(|address| !address.starts_with(&own))
 }
 
-fn is_forgotten(connection: &Connection, forgotten: &Forgotten) -> bool {
+fn is_forgotten(connection: &Connection, forgotten: &StaleFlows) -> bool {
     let (Some(asked), Some(answering)) = (connection.asked.destination, connection.answering.source) else {
         return false;
     };

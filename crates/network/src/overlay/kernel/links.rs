@@ -89,9 +89,9 @@ impl<'a> Links<'a> {
                 return vec![refused(|| "add FDB and neighbour entries for overlay networks".to_owned())(error)];
             }
         };
-        let refusals = steps.iter().zip(entries).zip(outcomes).filter(|(_, outcome)| outcome.is_err());
+        let rejections = steps.iter().zip(entries).zip(outcomes).filter(|(_, outcome)| outcome.is_err());
         // A conflicting entry may have appeared meanwhile. Retrying individually replaces it.
-        refusals
+        rejections
             .filter_map(|((step, entry), _)| {
                 self.connection.replace_neighbour(entry).map_err(refused(|| step.to_string())).err()
             })

@@ -14,5 +14,5 @@ pub use connections::Tracked;
 pub use links::Links;
 pub use observe::{observe, other_routes};
 pub use ports::{make_port, remove_port, set_inner_mtu};
-pub use settings::pass_on;
+pub use settings::enable_ip_forwarding;
 pub use underlay::{mtu_of, own_address};

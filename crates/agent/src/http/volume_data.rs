@@ -1,0 +1,109 @@
+//! Volume data: backups and restores for controllers, and transfers between hosts.
+
+use std::io;
+
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use axum::http::{HeaderValue, header};
+use axum::response::Response;
+use axum::{Extension, Json};
+use stack_api::volumes::{
+    FetchVolumeRequest, HostBackupQuery, HostRestoreQuery, OfferVolumeRequest, TAR, TransferQuery,
+};
+use stack_api::{ErrorCode, routes};
+use stack_engine::volume::{Origin, Volume, VolumeDataError};
+use stack_engine::{Consistency, Engine, Form};
+use tokio_util::io::StreamReader;
+
+use crate::body::reader;
+use crate::error::Rejection;
+use crate::error::{code_of, volume_rejection};
+use crate::images::sharing::{Asker, Sharing};
+
+pub(crate) fn tar(stream: stack_engine::copying::ArchiveStream) -> Response {
+    let mut response = Response::new(Body::from_stream(stream));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(TAR));
+    response
+}
+
+pub(crate) async fn backup(
+    State(engine): State<Engine>,
+    Path(name): Path<String>,
+    Query(HostBackupQuery { live }): Query<HostBackupQuery>,
+) -> Result<Response, Rejection> {
+    if !live {
+        return crate::volumes::standby::staging::archive(&engine, &name, Form::Plain).await.map(tar);
+    }
+    engine
+        .volume_data()
+        .archive_volume(&name, Consistency::Live, Form::Plain)
+        .await
+        .map(tar)
+        .map_err(|error| volume_rejection(&error))
+}
+
+pub(crate) async fn restore(
+    State(engine): State<Engine>,
+    Path(name): Path<String>,
+    Query(query): Query<HostRestoreQuery>,
+    body: Body,
+) -> Result<Json<Option<String>>, Rejection> {
+    let origin = Origin::Backup { keep: query.keep };
+    let labels = serde_json::from_str(&query.labels).map_err(|error| Rejection::of(ErrorCode::BadRequest, &error))?;
+    let restored =
+        engine.volume_data().restore_volume(&name, labels, (query.generation, origin), &mut reader(body)).await;
+    restored.map(Json).map_err(|error| volume_rejection(&error))
+}
+
+/// Allows another host to fetch a volume's data once.
+pub(crate) async fn offer(
+    State((engine, sharing)): State<(Engine, Sharing)>,
+    Path(name): Path<String>,
+    Json(OfferVolumeRequest { to, generation }): Json<OfferVolumeRequest>,
+) -> Result<Json<std::collections::BTreeMap<String, String>>, Rejection> {
+    let volume: Volume = engine.volumes().inspect(&name).map_err(|error| Rejection::of(code_of(&error), &error))?;
+    sharing.offer(&name, to, generation);
+    Ok(Json(volume.labels))
+}
+
+/// Sends a volume's data to the host that it was offered to. No container can start with the volume meanwhile.
+pub(crate) async fn transfer(
+    State((engine, sharing)): State<(Engine, Sharing)>,
+    Extension(Asker(asker)): Extension<Asker>,
+    Path(name): Path<String>,
+    Query(TransferQuery { generation }): Query<TransferQuery>,
+) -> Result<Response, Rejection> {
+    if !sharing.take_offer(&name, asker, generation) {
+        return Err(Rejection::new(ErrorCode::Forbidden, format!("volume `{name}` was not offered to host {asker}")));
+    }
+    engine
+        .volume_data()
+        .archive_volume(&name, Consistency::Alone, Form::Plain)
+        .await
+        .map(tar)
+        .map_err(|error| volume_rejection(&error))
+}
+
+/// Fetches a volume's data from another host. Returns once it is on disk and its digest is verified.
+pub(crate) async fn fetch(
+    State((engine, sharing)): State<(Engine, Sharing)>,
+    Path(name): Path<String>,
+    Json(request): Json<FetchVolumeRequest>,
+) -> Result<Json<()>, Rejection> {
+    let FetchVolumeRequest { from, address, generation, labels } = request;
+    let path = routes::fill(routes::HOST_VOLUME_TRANSFER.path, &[&name]);
+    let opened = sharing.open_volume((from, address), format!("{path}?generation={generation}"), None).await;
+    let broken = |error: &dyn std::fmt::Display| {
+        Rejection::new(ErrorCode::Upstream, format!("could not fetch the data of volume `{name}`: {error}"))
+    };
+    let mut archive = StreamReader::new(opened.map_err(|error: io::Error| broken(&error))?);
+    let fetched = engine.volume_data().restore_volume(&name, labels, (generation, Origin::Move), &mut archive).await;
+    fetched.map(|_| Json(())).map_err(|error| match error {
+        // The source or the connection failed. The same data can be sent again.
+        VolumeDataError::Archive(_)
+        | VolumeDataError::Compression(_)
+        | VolumeDataError::CutOff
+        | VolumeDataError::Damaged => broken(&stack_api::error::full_text(&error)),
+        error => volume_rejection(&error),
+    })
+}

@@ -1,0 +1,6 @@
+//! Overlay networks on this host: their conversion for the engine, their keys, and standalone containers on them.
+
+pub mod encryption;
+pub mod names;
+pub mod overlay;
+pub mod standalone;

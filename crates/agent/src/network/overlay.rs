@@ -1,0 +1,299 @@
+//! Pure. Converts the overlay networks of this host to the value that the engine applies.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr};
+
+use ipnet::IpNet;
+use stack_model::spec::PublishMode;
+use stack_model::{
+    AssignedNetwork, AssignedTask, EndpointState, NetworkDocument, NetworkEndpoint, NetworkHost, NetworkService,
+    NodeId, ServiceKey, TaskId,
+};
+use stack_network::encryption::PublicKey;
+use stack_network::overlay::{
+    Ingress, Neighbour, OVERHEAD_IPV4, OVERHEAD_IPV6, OverlayEndpoint, OverlayNetwork, Overlays, VirtualService,
+    link_address,
+};
+
+use crate::network::encryption::tunnel_mtu;
+use crate::reconcile::networks::HostNetworks;
+
+/// This host's underlay address and MTU.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Underlay {
+    pub address: IpAddr,
+    /// In bytes.
+    pub mtu: u32,
+}
+
+/// All of the host's networks. One whose document has not arrived yet is included without other members.
+#[must_use]
+pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Overlays {
+    let mut made = Overlays::default();
+    for (name, assigned) in &networks.assigned {
+        let document = networks.whole(name).map(|(_, document)| document);
+        // Use the largest MTU that every member host can receive.
+        let mtus = document.iter().flat_map(|document| document.hosts.values()).filter_map(|host| host.mtu);
+        let underlay = Underlay { mtu: mtus.fold(underlay.mtu, u32::min), ..underlay };
+        let fitting = if assigned.encrypted {
+            u32::from(tunnel_mtu(underlay)).saturating_sub(OVERHEAD_IPV6)
+        } else {
+            underlay.mtu.saturating_sub(if underlay.address.is_ipv4() { OVERHEAD_IPV4 } else { OVERHEAD_IPV6 })
+        };
+        let mut network = OverlayNetwork {
+            name: name.clone(),
+            vni: assigned.vni,
+            mtu: assigned.mtu.unwrap_or(fitting),
+            internal: assigned.internal,
+            encrypted: assigned.encrypted,
+            // Inside tunnels, the source address is that of the sending key.
+            underlay: if assigned.encrypted { Ipv6Addr::UNSPECIFIED.into() } else { underlay.address },
+            addresses: assigned.addresses.clone(),
+            neighbours: Vec::new(),
+            services: Vec::new(),
+            ingress: Vec::new(),
+        };
+        if let Some(document) = document {
+            network.neighbours = neighbours(node, document, assigned.encrypted);
+            let serving = Serving { node, ready: &networks.ready, document };
+            network.services = serving.services();
+            network.ingress = serving.ingress();
+        }
+        made.networks.insert(name.clone(), network);
+    }
+    made
+}
+
+fn neighbours(node: NodeId, document: &NetworkDocument, encrypted: bool) -> Vec<Neighbour> {
+    let hosts = document.hosts.iter().map(|(host, entry)| (*host, &entry.addresses));
+    let tasks = document.endpoints.values().map(|endpoint| (endpoint.node, &endpoint.addresses));
+    let guests = document.guests.values().map(|guest| (guest.node, &guest.addresses));
+    let mut neighbours = Vec::new();
+    for (host, addresses) in hosts.chain(tasks).chain(guests).filter(|(host, _)| *host != node) {
+        // Encrypted traffic cannot be sent to a host without a key.
+        let Some(host) = document.hosts.get(&host).and_then(|entry| place(entry, encrypted)) else { continue };
+        let mac = link_address(addresses.iter().copied());
+        neighbours.extend(addresses.iter().map(|&address| Neighbour { address, mac, host }));
+    }
+    neighbours
+}
+
+/// A host's underlay address, or its tunnel address if the network is encrypted.
+fn place(host: &NetworkHost, encrypted: bool) -> Option<IpAddr> {
+    if !encrypted {
+        return Some(host.underlay);
+    }
+    let key = host.keys.first()?.public_key.parse::<PublicKey>().ok()?;
+    Some(key.address().into())
+}
+
+/// Determines which tasks on a network receive new connections. The document decides for remote tasks and for draining
+/// ones; for other local tasks, the host's own view is fresher.
+pub(crate) struct Serving<'a> {
+    pub(crate) node: NodeId,
+    pub(crate) ready: &'a BTreeSet<TaskId>,
+    pub(crate) document: &'a NetworkDocument,
+}
+
+impl<'a> Serving<'a> {
+    fn of(&self, service: &'a ServiceKey) -> impl Iterator<Item = &'a NetworkEndpoint> {
+        let endpoints = self.document.endpoints.iter().filter(move |(_, endpoint)| endpoint.service == *service);
+        endpoints.filter(|(task, endpoint)| self.serves(**task, endpoint)).map(|(_, endpoint)| endpoint)
+    }
+
+    pub(crate) fn serves(&self, task: TaskId, endpoint: &NetworkEndpoint) -> bool {
+        match endpoint.state {
+            EndpointState::Draining => false,
+            _ if endpoint.node == self.node => self.ready.contains(&task),
+            EndpointState::Serving => true,
+            EndpointState::NotReady => false,
+        }
+    }
+
+    fn services(&self) -> Vec<VirtualService> {
+        let one = |(key, service): (&'a ServiceKey, &NetworkService)| VirtualService {
+            addresses: service.addresses.clone(),
+            backends: addresses(self.of(key)),
+            sticky: service.sticky,
+        };
+        self.document.services.iter().map(one).collect()
+    }
+
+    fn ingress(&self) -> Vec<Ingress> {
+        let mut published = Vec::new();
+        for (key, service) in &self.document.services {
+            for port in &service.published {
+                let Some(number) = port.published else { continue };
+                let on_this_host = |endpoint: &&NetworkEndpoint| endpoint.node == self.node;
+                // On other hosts, the port may belong to another service.
+                let is_elsewhere = port.mode == PublishMode::Host
+                    && !self
+                        .document
+                        .endpoints
+                        .values()
+                        .any(|endpoint| endpoint.service == *key && on_this_host(&endpoint));
+                if is_elsewhere {
+                    continue;
+                }
+                let remote = match port.mode {
+                    PublishMode::Ingress => addresses(self.of(key).filter(|endpoint| !on_this_host(endpoint))),
+                    PublishMode::Host => Vec::new(),
+                };
+                published.push(Ingress {
+                    protocol: port.protocol,
+                    host_ip: port.host_ip.filter(|address| !address.is_unspecified()),
+                    port: number,
+                    target: port.target,
+                    local: addresses(self.of(key).filter(on_this_host)),
+                    remote,
+                    sticky: service.sticky,
+                    proxy_protocol: port.proxy_protocol,
+                });
+            }
+        }
+        published
+    }
+}
+
+fn addresses<'a>(endpoints: impl Iterator<Item = &'a NetworkEndpoint>) -> Vec<IpAddr> {
+    endpoints.flat_map(|endpoint| endpoint.addresses.iter().copied()).collect()
+}
+
+/// A task's interfaces, sorted by descending priority and then by network name. The non-internal one with the highest
+/// `gateway_priority` gets the default route; ties are broken by name.
+#[must_use]
+pub fn endpoints(assigned: &AssignedTask, networks: &BTreeMap<String, AssignedNetwork>) -> Vec<OverlayEndpoint> {
+    let attachment = |name: &String| assigned.spec.networks.get(name);
+    let mut ordered: Vec<(&String, &Vec<IpAddr>)> = assigned.addresses.iter().collect();
+    ordered.sort_by_key(|(name, _)| Reverse(attachment(name).map_or(0, |attachment| attachment.priority)));
+    let routed = assigned
+        .addresses
+        .keys()
+        .filter(|name| networks.get(*name).is_some_and(|network| !network.internal))
+        .min_by_key(|name| Reverse(attachment(name).map_or(0, |attachment| attachment.gateway_priority)));
+    let chosen: BTreeSet<&str> =
+        assigned.spec.networks.values().filter_map(|attachment| attachment.interface_name.as_deref()).collect();
+    let mut numbers = (0_u32..).map(|number| format!("eth{number}")).filter(|name| !chosen.contains(name.as_str()));
+    let mut made = Vec::new();
+    for (name, addresses) in ordered {
+        // A network that has not arrived yet keeps its interface number.
+        let own = attachment(name).and_then(|attachment| attachment.interface_name.clone());
+        let interface = own.or_else(|| numbers.next()).unwrap_or_else(|| "eth0".to_owned());
+        let Some(network) = networks.get(name) else { continue };
+        let with_length = |address: &IpAddr| {
+            let subnet = network.addresses.iter().find(|own| own.contains(address))?;
+            IpNet::new(*address, subnet.prefix_len()).ok()
+        };
+        let has_external_route = routed == Some(name);
+        made.push(OverlayEndpoint {
+            network: name.clone(),
+            interface,
+            addresses: addresses.iter().filter_map(with_length).collect(),
+            mac: link_address(addresses.iter().copied()),
+            gateways: if has_external_route { network.addresses.iter().map(IpNet::addr).collect() } else { Vec::new() },
+        });
+    }
+    made
+}
+
+#[cfg(test)]
+mod tests {
+    use stack_model::TunnelKey;
+    use stack_network::encryption::PrivateKey;
+
+    use super::*;
+
+    /// This host (1), and another with an MTU of 1,400 bytes that has announced `keys`.
+    fn told(encrypted: bool, keys: &[&PrivateKey]) -> HostNetworks {
+        let host = |last: u8, mtu: Option<u32>, keys: Vec<TunnelKey>| NetworkHost {
+            underlay: IpAddr::from([192, 0, 2, last]),
+            addresses: vec![IpAddr::from([10, 0, 0, last])],
+            mtu,
+            keys,
+        };
+        let key = |key: &&PrivateKey| TunnelKey { public_key: key.public().to_string(), port: 4794 };
+        let document = NetworkDocument {
+            name: "net".to_owned(),
+            id: 1,
+            generation: 1,
+            hosts: BTreeMap::from([
+                (NodeId::from_bits(1), host(1, Some(1500), Vec::new())),
+                (NodeId::from_bits(2), host(2, Some(1400), keys.iter().map(key).collect())),
+            ]),
+            endpoints: BTreeMap::new(),
+            services: BTreeMap::new(),
+            guests: BTreeMap::new(),
+        };
+        let assigned = AssignedNetwork {
+            id: 1,
+            vni: 4096,
+            addresses: vec!["10.0.0.1/24".parse().expect("an address")],
+            internal: false,
+            encrypted,
+            mtu: None,
+        };
+        HostNetworks {
+            assigned: BTreeMap::from([("net".to_owned(), assigned)]),
+            documents: BTreeMap::from([("net".to_owned(), document)]),
+            ..HostNetworks::default()
+        }
+    }
+
+    const UNDERLAY: Underlay = Underlay { address: IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)), mtu: 9000 };
+
+    fn network(networks: &HostNetworks) -> OverlayNetwork {
+        let overlays = overlays(NodeId::from_bits(1), networks, UNDERLAY);
+        overlays.check().expect("it makes sense");
+        overlays.networks["net"].clone()
+    }
+
+    #[test]
+    fn network_mtu_is_the_minimum_of_its_hosts() {
+        assert_eq!(network(&told(false, &[])).mtu, 1400 - OVERHEAD_IPV4);
+        assert_eq!(network(&told(true, &[])).mtu, 1400 - 60 - OVERHEAD_IPV6);
+        let mut chosen = told(false, &[]);
+        chosen.assigned.get_mut("net").expect("it").mtu = Some(1280);
+        assert_eq!(network(&chosen).mtu, 1280);
+    }
+
+    #[test]
+    fn host_mode_port_belongs_to_the_service_with_a_local_task() {
+        let mut networks = told(false, &[]);
+        let document = networks.documents.get_mut("net").expect("it");
+        let port = |target: u16| serde_json::json!({"target": target, "published": 9090, "mode": "host"});
+        for (name, node, target) in [("edge/one", 1, 80), ("edge/two", 2, 81)] {
+            let key: ServiceKey = name.parse().expect("a service");
+            let service = serde_json::json!({
+                "addresses": [format!("10.0.0.{}", 10 + node)],
+                "endpoint_mode": "vip",
+                "names": [],
+                "published": [port(target)],
+            });
+            document.services.insert(key.clone(), serde_json::from_value(service).expect("a service on a network"));
+            let endpoint = NetworkEndpoint {
+                service: key,
+                slot: stack_model::Slot::Replica(1),
+                node: NodeId::from_bits(node),
+                addresses: vec![IpAddr::from([10, 0, 0, 20 + u8::try_from(node).expect("small")])],
+                state: EndpointState::Serving,
+                names: Vec::new(),
+            };
+            document.endpoints.insert(TaskId::from_bits(node), endpoint);
+        }
+        let published: Vec<u16> = network(&networks).ingress.iter().map(|ingress| ingress.target).collect();
+        assert_eq!(published, [80]);
+    }
+
+    #[test]
+    fn encrypted_network_uses_the_first_key_and_skips_hosts_without_one() {
+        let [first, second] = [PrivateKey::generate(), PrivateKey::generate()];
+        let sealed = network(&told(true, &[&second, &first]));
+        assert!(sealed.encrypted);
+        assert_eq!(sealed.neighbours.len(), 1);
+        assert_eq!(sealed.neighbours[0].host, IpAddr::V6(second.public().address()));
+        assert_eq!(network(&told(true, &[])).neighbours, []);
+        let plain = network(&told(false, &[&first]));
+        assert_eq!(plain.neighbours[0].host, IpAddr::from([192, 0, 2, 2]));
+    }
+}

@@ -1,0 +1,243 @@
+//! Standalone containers (guests) of this host that are on overlay networks.
+//!
+//! The host declares all of them at once, on every change and periodically. The response has each one's addresses or
+//! the reason for its rejection. Nothing is stored: after a restart, the engine knows the running containers.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use ipnet::IpNet;
+use stack_model::{AttachmentRequests, AttachmentResponse, Wish};
+use stack_network::{GrantError, NetworkEndpoint, OverlayAccess, OverlayGrant};
+use tokio::sync::watch;
+
+use crate::reconcile::networks::Networks;
+
+/// The timeout of a container's start, covering the leader's response and then the host joining the network.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The desired standalone containers of this host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Wanted {
+    /// Incremented by every change.
+    pub sequence: u64,
+    /// By network and container.
+    pub guests: AttachmentRequests,
+    /// The engine has reported its containers. Nothing is sent to the leader before then.
+    pub is_known: bool,
+}
+
+/// The leader's last response.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Granted {
+    sequence: u64,
+    guests: BTreeMap<String, BTreeMap<String, AttachmentResponse>>,
+}
+
+/// Shared by the engine, which requests addresses, and the session, which gets them from the leader.
+#[derive(Debug, Clone)]
+pub struct Guests {
+    wanted: watch::Sender<Wanted>,
+    answered: watch::Sender<Granted>,
+    /// The error of the last request to the leader, if it failed.
+    problem: Arc<Mutex<Option<String>>>,
+    networks: Networks,
+    timeout: Duration,
+}
+
+impl Guests {
+    #[must_use]
+    pub fn new(networks: Networks) -> Self {
+        Self {
+            wanted: watch::Sender::new(Wanted::default()),
+            answered: watch::Sender::new(Granted::default()),
+            problem: Arc::default(),
+            networks,
+            timeout: ATTACH_TIMEOUT,
+        }
+    }
+
+    /// Registers the containers that are already running, each with its names and networks.
+    pub fn begin_with(&self, containers: impl IntoIterator<Item = (String, Vec<String>, Vec<NetworkEndpoint>)>) {
+        self.wanted.send_modify(|desired| {
+            for (container, names, endpoints) in containers {
+                insert(&mut desired.guests, &container, &names, &endpoints);
+            }
+            desired.sequence += 1;
+            desired.is_known = true;
+        });
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<Wanted> {
+        self.wanted.subscribe()
+    }
+
+    /// Records the leader's response to the request with this sequence number.
+    pub(crate) fn hear(&self, sequence: u64, guests: BTreeMap<String, BTreeMap<String, AttachmentResponse>>) {
+        *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.answered.send_replace(Granted { sequence, guests });
+    }
+
+    /// Records a failed request to the leader.
+    pub(crate) fn fail(&self, reason: String) {
+        *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
+    }
+
+    fn change(&self, change: impl FnOnce(&mut AttachmentRequests)) -> u64 {
+        let mut sequence = 0;
+        self.wanted.send_if_modified(|desired| {
+            let before = desired.guests.clone();
+            change(&mut desired.guests);
+            desired.guests.retain(|_, containers| !containers.is_empty());
+            let is_news = desired.guests != before;
+            if is_news {
+                desired.sequence += 1;
+            }
+            sequence = desired.sequence;
+            is_news
+        });
+        sequence
+    }
+
+    fn take_off(&self, container: &str, network: Option<&str>) {
+        self.change(|guests| {
+            for (name, containers) in guests.iter_mut() {
+                if network.is_none_or(|network| network == name) {
+                    containers.remove(container);
+                }
+            }
+        });
+    }
+
+    async fn places(
+        &self,
+        container: &str,
+        names: &[String],
+        endpoints: &[NetworkEndpoint],
+    ) -> Result<Vec<OverlayGrant>, GrantError> {
+        let sequence = self.change(|guests| insert(guests, container, names, endpoints));
+        let mut answered = self.answered.subscribe();
+        let received =
+            tokio::time::timeout(self.timeout, answered.wait_for(|answered| answered.sequence >= sequence)).await;
+        let Ok(Ok(answered)) = received.map(|received| received.map(|answered| answered.clone())) else {
+            let problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let why = problem.unwrap_or_else(|| "no controller has responded yet".to_owned());
+            return Err(GrantError::new(format!("could not get an address from the cluster: {why}")));
+        };
+        let mut addresses = Vec::new();
+        for endpoint in endpoints {
+            match answered.guests.get(&endpoint.name).and_then(|containers| containers.get(container)) {
+                Some(AttachmentResponse::Addresses(found)) => addresses.push(found.clone()),
+                Some(AttachmentResponse::Refused(reason)) => return Err(GrantError::new(reason.clone())),
+                None => {
+                    return Err(GrantError::new(format!("the container has meanwhile left network {}", endpoint.name)));
+                }
+            }
+        }
+        let there = self.networks.wait_for(endpoints.iter().map(|endpoint| &endpoint.name), self.timeout).await;
+        there.map_err(|failure| GrantError::new(failure.message))?;
+        let desired = self.networks.wanted();
+        let place = |(endpoint, addresses): (&NetworkEndpoint, Vec<IpAddr>)| {
+            let network = desired.assigned.get(&endpoint.name)?;
+            let with_length = |address: &IpAddr| {
+                let subnet = network.addresses.iter().find(|own| own.contains(address))?;
+                IpNet::new(*address, subnet.prefix_len()).ok()
+            };
+            Some(OverlayGrant {
+                network: endpoint.name.clone(),
+                addresses: addresses.iter().filter_map(with_length).collect(),
+                gateways: network.addresses.iter().map(IpNet::addr).collect(),
+                internal: network.internal,
+            })
+        };
+        Ok(endpoints.iter().zip(addresses).filter_map(place).collect())
+    }
+}
+
+/// Adds a container's declaration for each of these networks.
+fn insert(guests: &mut AttachmentRequests, container: &str, names: &[String], endpoints: &[NetworkEndpoint]) {
+    for endpoint in endpoints {
+        let mut all: Vec<String> = Vec::new();
+        for name in names.iter().chain(&endpoint.aliases) {
+            if !name.is_empty() && !all.contains(name) {
+                all.push(name.clone());
+            }
+        }
+        let request = Wish { names: all, address: endpoint.address, address6: endpoint.address6 };
+        guests.entry(endpoint.name.clone()).or_default().insert(container.to_owned(), request);
+    }
+}
+
+impl OverlayAccess for Guests {
+    fn join<'a>(
+        &'a self,
+        container: &'a str,
+        names: &'a [String],
+        endpoints: &'a [NetworkEndpoint],
+    ) -> BoxFuture<'a, Result<Vec<OverlayGrant>, GrantError>> {
+        async move {
+            let places = self.places(container, names, endpoints).await;
+            if places.is_err() {
+                for endpoint in endpoints {
+                    self.take_off(container, Some(&endpoint.name));
+                }
+            }
+            places
+        }
+        .boxed()
+    }
+
+    fn leave(&self, container: &str, network: Option<&str>) {
+        self.take_off(container, network);
+    }
+
+    fn rename(&self, container: &str, names: &[String], endpoints: &[NetworkEndpoint]) {
+        self.change(|guests| insert(guests, container, names, endpoints));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::reconcile::networks::HostNetworks;
+
+    fn endpoint(name: &str) -> NetworkEndpoint {
+        NetworkEndpoint { name: name.to_owned(), aliases: vec!["alias".to_owned()], ..NetworkEndpoint::default() }
+    }
+
+    #[tokio::test]
+    async fn rejection_and_timeout_leave_no_pending_request() {
+        let mut guests = Guests::new(Networks::new(HostNetworks::default()));
+        guests.timeout = Duration::from_millis(200);
+        let mut desired = guests.watch();
+        assert!(!desired.borrow().is_known);
+        guests.begin_with([("running".to_owned(), vec!["old".to_owned()], vec![endpoint("shared")])]);
+        let seen = desired.borrow_and_update().clone();
+        assert!(seen.is_known && seen.guests["shared"]["running"].names == ["old", "alias"]);
+
+        let asking = guests.clone();
+        let asked = tokio::spawn(async move {
+            asking.join("new", &["new".to_owned(), "new".to_owned()], &[endpoint("shared")]).await
+        });
+        desired.changed().await.unwrap();
+        let seen = desired.borrow_and_update().clone();
+        assert_eq!(seen.guests["shared"]["new"].names, ["new", "alias"]);
+        let rejected = AttachmentResponse::Refused("network shared not manually attachable".to_owned());
+        let response = BTreeMap::from([("shared".to_owned(), BTreeMap::from([("new".to_owned(), rejected)]))]);
+        guests.hear(seen.sequence, response);
+        let rejection = asked.await.unwrap().unwrap_err();
+        assert_eq!(rejection.to_string(), "network shared not manually attachable");
+        assert!(!guests.watch().borrow().guests["shared"].contains_key("new"));
+
+        guests.fail("the leader is gone".to_owned());
+        let rejection = guests.join("late", &[], &[endpoint("shared")]).await.unwrap_err();
+        assert!(rejection.to_string().contains("the leader is gone"), "{rejection}");
+        assert_eq!(guests.watch().borrow().guests["shared"].len(), 1);
+        guests.leave("running", None);
+        assert!(guests.watch().borrow().guests.is_empty());
+    }
+}

@@ -1,0 +1,101 @@
+//! The agent's interface to a host: observe it, execute a step. The engine and the simulated host implement it, and both pass the
+//! same conformance test.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+
+use serde::{Deserialize, Serialize};
+use stack_model::inventory::Inventory;
+use stack_model::{Health, TaskId, Timestamp};
+
+use crate::reconcile::networks::HostNetworks;
+use crate::reconcile::plan::Step;
+
+/// The cluster-owned state of a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Observed {
+    /// The containers, by task.
+    pub containers: BTreeMap<TaskId, ObservedContainer>,
+    /// The named volumes, read after the containers.
+    pub inventory: Inventory,
+}
+
+/// A task's container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ObservedContainer {
+    /// The engine's container id.
+    pub id: String,
+    pub state: ObservedState,
+    /// The host ports that it holds while running, as (number, protocol name).
+    pub ports: Vec<(u16, &'static str)>,
+    /// The output of the latest health check, if that made it unhealthy.
+    pub complaint: Option<String>,
+    /// Its data outside the volumes named in the stack file.
+    pub volumes: ObservedVolumes,
+}
+
+/// A container's data outside the volumes named in the stack file.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ObservedVolumes {
+    /// The volumes of relative mounts that a container has written to.
+    pub written: BTreeSet<String>,
+    /// The paths with an anonymous volume.
+    pub anonymous: BTreeSet<String>,
+    /// The slot whose next container inherits them, as `STACK/SERVICE.SLOT`. `None` if there are none.
+    pub heir: Option<String>,
+}
+
+/// The state of a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ObservedState {
+    /// Created but never started.
+    Created,
+    Running {
+        /// The pid of its first process.
+        pid: u32,
+        /// When it was started.
+        since: Timestamp,
+        /// `None` if it has no health check.
+        health: Option<Health>,
+    },
+    Exited {
+        /// 128 plus the signal number if a signal killed it.
+        code: i32,
+        /// It was OOM-killed.
+        out_of_memory: bool,
+        /// When it was started.
+        started: Timestamp,
+        finished: Timestamp,
+    },
+}
+
+/// A failed step.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[error("{message}")]
+pub struct StepFailure {
+    /// A user-facing description of the problem and its remedy.
+    pub message: String,
+    /// Whether a retry may succeed, e.g. if the registry is down, the disk is full or a port is taken.
+    pub may_heal: bool,
+}
+
+impl StepFailure {
+    pub(crate) fn retryable(error: &(dyn std::error::Error + 'static)) -> Self {
+        Self { message: stack_api::error::full_text(error), may_heal: true }
+    }
+}
+
+/// The agent's view of a host.
+pub trait Host: Send + Sync + 'static {
+    /// Everything on the host that belongs to a task, read from the host rather than a cache.
+    fn observe(&self) -> impl Future<Output = Observed> + Send;
+
+    /// Protects the volumes of services from pruning.
+    fn keep_volumes(&self, names: &BTreeSet<String>);
+
+    /// Executes one step. Idempotent.
+    fn execute(&self, step: &Step) -> impl Future<Output = Result<(), StepFailure>> + Send;
+
+    /// Reconciles all of the host's networks with the given state. Idempotent.
+    fn apply_networks(&self, networks: &HostNetworks) -> impl Future<Output = Result<(), StepFailure>> + Send;
+}

@@ -1,0 +1,230 @@
+//! This host's overlay networks: the desired state, the applied state, and the loop that reconciles them.
+//!
+//! The assignment contains the networks and the host's own addresses; the documents contain all other members. Both are
+//! persisted, for operation without a controller.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use stack_model::{AssignedNetwork, NetworkDocument, NodeId, TaskId};
+use stack_network::encryption::OwnKey;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::reconcile::host::{Host, StepFailure};
+
+/// The interval for repairing external changes and retrying failures.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The desired state of the host's networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostNetworks {
+    /// By full name, from the assignment.
+    #[serde(default)]
+    pub assigned: BTreeMap<String, AssignedNetwork>,
+    /// By full name, from the leader.
+    #[serde(default)]
+    pub documents: BTreeMap<String, NetworkDocument>,
+    /// This host's serving tasks, as observed locally. It is fresher than the documents, and works without a
+    /// controller.
+    #[serde(skip)]
+    pub ready: BTreeSet<TaskId>,
+    /// Whether [`HostNetworks::ready`] has been observed since this daemon started.
+    #[serde(skip)]
+    pub observed: bool,
+    /// The state revision that the documents were read from; 0 for those loaded from a previous run.
+    #[serde(skip)]
+    pub revision: u64,
+    /// The host's keys for encrypted networks, with the sending key first. Stored separately.
+    #[serde(skip)]
+    pub keys: Vec<OwnKey>,
+}
+
+impl HostNetworks {
+    /// The host's underlay address, according to its documents.
+    #[must_use]
+    pub fn underlay(&self, node: NodeId) -> Option<IpAddr> {
+        self.documents.values().find_map(|document| document.hosts.get(&node)).map(|host| host.underlay)
+    }
+
+    /// A network's assignment and document. `None` if either is missing, or they refer to different networks of the
+    /// same name.
+    #[must_use]
+    pub fn whole(&self, name: &str) -> Option<(&AssignedNetwork, &NetworkDocument)> {
+        let assigned = self.assigned.get(name)?;
+        let document = self.documents.get(name)?;
+        (assigned.id == document.id).then_some((assigned, document))
+    }
+}
+
+/// The applied state of the host's networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct InForce {
+    /// The ids of the networks that are fully applied, including all members, by full name.
+    pub networks: BTreeMap<String, u64>,
+    /// The generations of the applied documents, by full name.
+    pub generations: BTreeMap<String, u64>,
+    /// Everything up to this revision has been applied.
+    pub revision: u64,
+    /// The error that prevents applying the rest.
+    pub failure: Option<StepFailure>,
+}
+
+/// Shared by the session that receives the state, the loop that applies it, and the steps that wait for it.
+#[derive(Debug, Clone)]
+pub struct Networks {
+    wanted: watch::Sender<HostNetworks>,
+    in_force: watch::Sender<InForce>,
+}
+
+impl Networks {
+    /// Starts from the persisted state.
+    #[must_use]
+    pub fn new(known: HostNetworks) -> Self {
+        Self { wanted: watch::Sender::new(known), in_force: watch::Sender::new(InForce::default()) }
+    }
+
+    /// The current desired state.
+    #[must_use]
+    pub fn wanted(&self) -> HostNetworks {
+        self.wanted.borrow().clone()
+    }
+
+    /// Applies a new assignment's networks.
+    pub fn assign(&self, assigned: &BTreeMap<String, AssignedNetwork>) {
+        self.wanted.send_if_modified(|desired| {
+            let is_news = desired.assigned != *assigned;
+            if is_news {
+                desired.assigned.clone_from(assigned);
+            }
+            is_news
+        });
+    }
+
+    /// Updates the set of serving tasks.
+    pub fn observe(&self, ready: BTreeSet<TaskId>) {
+        self.wanted.send_if_modified(|desired| {
+            let is_news = desired.ready != ready || !desired.observed;
+            desired.ready = ready;
+            desired.observed = true;
+            is_news
+        });
+    }
+
+    /// Updates the host's keys for encrypted networks.
+    pub fn set_keys(&self, keys: Vec<OwnKey>) {
+        self.wanted.send_if_modified(|desired| {
+            let is_news = desired.keys != keys;
+            desired.keys = keys;
+            is_news
+        });
+    }
+
+    /// Applies a membership update from the leader.
+    pub fn hear(&self, networks: &BTreeMap<String, u64>, documents: Vec<NetworkDocument>, revision: u64) {
+        self.wanted.send_modify(|desired| {
+            desired.documents.retain(|name, _| networks.contains_key(name));
+            desired.documents.extend(documents.into_iter().map(|document| (document.name.clone(), document)));
+            desired.revision = revision;
+        });
+    }
+
+    /// Subscribes to the applied state.
+    #[must_use]
+    pub fn in_force(&self) -> watch::Receiver<InForce> {
+        self.in_force.subscribe()
+    }
+
+    /// Waits until all these networks are applied.
+    ///
+    /// # Errors
+    /// On timeout, reports which networks are not ready and why.
+    pub async fn wait_for<'a>(
+        &self,
+        names: impl Iterator<Item = &'a String> + Clone + Send,
+        longest: Duration,
+    ) -> Result<(), StepFailure> {
+        let is_there = |state: &InForce, name: &String| {
+            let id = state.networks.get(name);
+            id.is_some() && id == self.wanted.borrow().assigned.get(name).map(|network| &network.id)
+        };
+        let mut in_force = self.in_force.subscribe();
+        let all_there = in_force.wait_for(|state| names.clone().all(|name| is_there(state, name)));
+        if let Ok(Ok(_)) = tokio::time::timeout(longest, all_there).await {
+            return Ok(());
+        }
+        let state = self.in_force.borrow().clone();
+        let missing: Vec<String> =
+            names.filter(|name| !is_there(&state, name)).map(|name| format!("`{name}`")).collect();
+        let why = match state.failure {
+            Some(failure) => failure.message,
+            None => "no controller has sent its members yet".to_owned(),
+        };
+        let (noun, verb) = if missing.len() == 1 { ("network", "is") } else { ("networks", "are") };
+        Err(StepFailure {
+            message: format!("{noun} {} {verb} not ready on this host: {why}", missing.join(", ")),
+            may_heal: true,
+        })
+    }
+
+    /// Reconciles the host's networks until `stop`.
+    pub async fn run<H: Host>(&self, host: Arc<H>, stop: CancellationToken) {
+        let mut desired = self.wanted.subscribe();
+        // Wait for the first observation, so that a starting agent does not remove its own tasks from load balancing.
+        tokio::select! {
+            () = stop.cancelled() => return,
+            seen = desired.wait_for(|desired| desired.observed) => if seen.is_err() { return },
+        }
+        loop {
+            let target = desired.borrow_and_update().clone();
+            let outcome = tokio::select! {
+                () = stop.cancelled() => return,
+                outcome = host.apply_networks(&target) => outcome,
+            };
+            self.take_outcome(&target, outcome);
+            tokio::select! {
+                () = stop.cancelled() => return,
+                changed = desired.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
+            }
+        }
+    }
+
+    fn take_outcome(&self, target: &HostNetworks, outcome: Result<(), StepFailure>) {
+        self.in_force.send_if_modified(|state| {
+            let next = match outcome {
+                Ok(()) => InForce {
+                    networks: target
+                        .assigned
+                        .keys()
+                        .filter_map(|name| target.whole(name))
+                        .map(|(assigned, document)| (document.name.clone(), assigned.id))
+                        .collect(),
+                    generations: target
+                        .assigned
+                        .keys()
+                        .filter_map(|name| target.whole(name))
+                        .map(|(_, document)| (document.name.clone(), document.generation))
+                        .collect(),
+                    revision: target.revision,
+                    failure: None,
+                },
+                Err(failure) => {
+                    if state.failure.as_ref() != Some(&failure) {
+                        tracing::warn!("could not reconcile the host's networks: {failure}");
+                    }
+                    InForce { failure: Some(failure), ..state.clone() }
+                }
+            };
+            if state.failure.is_some() && next.failure.is_none() {
+                tracing::info!("the host's networks have recovered");
+            }
+            let is_news = *state != next;
+            *state = next;
+            is_news
+        });
+    }
+}

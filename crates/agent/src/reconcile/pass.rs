@@ -1,0 +1,104 @@
+//! Pure. One pass of the reconcile loop: from the whole state to steps, report and memory. The loop and the simulation run this
+//! function.
+
+use std::collections::BTreeSet;
+
+use stack_model::{Assignment, Report, TaskId, Timestamp};
+
+use crate::reconcile::host::{Observed, ObservedState};
+use crate::reconcile::plan::{PlanInputs, Step, plan};
+use crate::reconcile::report::{end_text, remember, report};
+use crate::reconcile::restart_state::Memory;
+
+/// The result of a pass.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pass {
+    /// The steps to start now.
+    pub steps: Vec<Step>,
+    /// The status of every assigned task.
+    pub report: Report,
+    /// Must be saved before the steps start.
+    pub memory: Memory,
+    /// When to run again without an event. `None` if no timer is needed.
+    pub wake_at: Option<Timestamp>,
+}
+
+/// Computes one pass.
+#[must_use]
+pub fn pass(want: &Assignment, have: &Observed, circumstances: PlanInputs<'_>) -> Pass {
+    let steps = plan(want, have, circumstances);
+    let mut memory = circumstances.memory.clone();
+    for step in &steps.steps {
+        memory.begin(step);
+        let Some(container) = have.containers.get(&step.task()) else { continue };
+        let of_task = memory.tasks.entry(step.task()).or_default();
+        match (step, &container.state) {
+            (Step::Start { restart: Some(_), .. }, ObservedState::Exited { code, out_of_memory, .. }) => {
+                of_task.last_code = Some(*code);
+                of_task.last_end = Some(end_text(*code, *out_of_memory, of_task));
+            }
+            (Step::Stop { unhealthy: true, .. }, _) => of_task.complaint.clone_from(&container.complaint),
+            _ => {}
+        }
+    }
+    let report = report(want, have, PlanInputs { memory: &memory, ..circumstances });
+    remember(&mut memory, &report);
+    let known: BTreeSet<TaskId> =
+        want.tasks.keys().chain(have.containers.keys()).chain(circumstances.busy).copied().collect();
+    memory.retain(&known);
+    Pass { steps: steps.steps, report, memory, wake_at: steps.wake_at }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use stack_model::{NodeId, Phase};
+
+    use super::*;
+    use crate::reconcile::host::ObservedContainer;
+
+    #[test]
+    fn exit_of_a_failed_start_does_not_end_the_task() {
+        let task = TaskId::from_bits(1);
+        let want: Assignment = serde_json::from_value(serde_json::json!({
+            "node": NodeId::from_bits(2),
+            "generation": 1,
+            "tasks": { task.to_string(): {
+                "service": "shop/once",
+                "slot": {"replica": 1},
+                "spec": {"container": {"image": {"reference": "once"}}, "restart": {"condition": "none"}},
+                "desired": "running",
+            }},
+        }))
+        .unwrap();
+        let exited =
+            ObservedState::Exited { code: 128, out_of_memory: false, started: Timestamp(5), finished: Timestamp(5) };
+        let container = ObservedContainer {
+            id: "c".to_owned(),
+            state: exited,
+            ports: Vec::new(),
+            complaint: None,
+            volumes: Default::default(),
+        };
+        let have = Observed { containers: BTreeMap::from([(task, container)]), ..Observed::default() };
+        let (idle, pulled) = (BTreeSet::new(), BTreeSet::new());
+        let mut memory = Memory::default();
+        let start = Step::Start { task, container: "c".to_owned(), restart: None, hooks: Vec::new() };
+        memory.begin(&start);
+        // The engine reports the exit before the step reports its outcome.
+        let busy = BTreeSet::from([task]);
+        let of = |memory: &Memory, busy: &BTreeSet<TaskId>| {
+            let circumstances = PlanInputs { memory, busy, pulled: &pulled, start_not_before: None, now: Timestamp(6) };
+            pass(&want, &have, circumstances)
+        };
+        let decided = of(&memory, &busy);
+        assert_eq!(decided.report.tasks[&task].phase, Phase::Starting);
+        memory = decided.memory;
+        let failure = crate::reconcile::host::StepFailure { message: "no".to_owned(), may_heal: true };
+        memory.end(&start, Err(failure), Timestamp(7));
+        let decided = of(&memory, &idle);
+        let status = &decided.report.tasks[&task];
+        assert_eq!((status.phase, status.message.as_deref()), (Phase::Starting, Some("no; trying again after 100ms")));
+    }
+}

@@ -1,0 +1,443 @@
+//! The engine as a [`Host`]. A task's container has the task's id and a label.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use stack_api::bodies::LogQuery;
+use stack_api::clock::now;
+use stack_api::error::full_text;
+use stack_engine::container::{Container, ContainerId, ContainerState, StartError, StopError};
+use stack_engine::volume::{VolumeError, Volumes};
+use stack_engine::{Engine, RemoveOptions};
+use stack_images::registry::{Credentials, PullError};
+use stack_images::{Reach, Reference};
+use stack_model::lifecycle::Hook;
+use stack_model::spec::{Image, PullPolicy};
+use stack_model::{AssignedTask, Health, NodeId, RegistryCredential, TaskId, Timestamp, registry_of};
+use stack_network::dns::Layer;
+use stack_network::encryption::Tunnels;
+use stack_network::overlay::Reconciled;
+use tokio::sync::Notify;
+use tokio::sync::broadcast::error::RecvError;
+use tokio_util::sync::CancellationToken;
+
+use crate::hooks;
+use crate::network::encryption::encryption;
+use crate::network::names;
+use crate::network::overlay::{self, Underlay};
+use crate::reconcile::host::{Host, Observed, ObservedContainer, ObservedState, ObservedVolumes, StepFailure};
+use crate::reconcile::networks::{HostNetworks, Networks};
+use crate::reconcile::plan::Step;
+use crate::runtime::docker_socket;
+use crate::runtime::mounts::{RelativeVolumes, anonymous};
+use crate::runtime::translate::{
+    DescribedVolume, TASK_LABEL, TaskHost, container_config, described_volumes, external_volumes, filled, slot_of,
+};
+use crate::secrets::Files;
+use crate::volumes::inventory::{self, InventoryCache};
+
+/// Converts a registry credential to the engine's type.
+#[must_use]
+pub fn credentials(credential: &RegistryCredential) -> Credentials {
+    Credentials { username: credential.username.clone(), password: credential.password.clone() }
+}
+
+/// Converts a log query to the engine's type, which uses nanoseconds.
+#[must_use]
+pub fn log_query(query: &LogQuery) -> stack_engine::logs::LogQuery {
+    stack_engine::logs::LogQuery {
+        follow: query.follow,
+        // Follow the task across restarts of its container.
+        restarts: true,
+        since: query.since.map(|at| at.saturating_mul(1_000_000)),
+        until: query.until.map(|at| at.saturating_mul(1_000_000)),
+        tail: query.tail.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX)),
+    }
+}
+
+/// How long a step waits for its task's networks before it is retried later.
+const NETWORKS_WAIT: Duration = Duration::from_secs(5);
+/// The underlay MTU to assume if the interface with the host's address is not found.
+const DEFAULT_MTU: u32 = 1500;
+/// Maximum length of a health check output excerpt, in bytes.
+const MAX_STDERR_LENGTH: usize = 300;
+
+/// The engine of this host.
+pub struct EngineHost {
+    engine: Engine,
+    relative: RelativeVolumes,
+    tunnels: Arc<Tunnels>,
+    node: NodeId,
+    node_name: String,
+    networks: Networks,
+    files: Files,
+    address: IpAddr,
+    inventory: InventoryCache,
+}
+
+impl EngineHost {
+    /// `node_name` fills placeholders such as `{{.Node.Hostname}}`. `address` is where other hosts reach this one.
+    #[must_use]
+    pub fn new(
+        relative: RelativeVolumes,
+        tunnels: Arc<Tunnels>,
+        node: NodeId,
+        node_name: String,
+        networks: Networks,
+        files: Files,
+        address: IpAddr,
+    ) -> Self {
+        let (engine, inventory) = (relative.engine().clone(), InventoryCache::default());
+        Self { engine, relative, tunnels, node, node_name, networks, files, address, inventory }
+    }
+
+    /// Wakes the reconcile loop on every container event, until `stop`.
+    pub fn wake_on_events(
+        &self,
+        wake: Arc<Notify>,
+        stop: CancellationToken,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        let (mut events, volumes) = (self.engine.events().listen(), self.engine.volumes().clone());
+        async move {
+            loop {
+                tokio::select! {
+                    () = stop.cancelled() => return,
+                    () = volumes.standby_changed() => wake.notify_one(),
+                    event = events.recv() => match event {
+                        // Missed events do not matter, since the loop inspects everything.
+                        Ok(_) | Err(RecvError::Lagged(_)) => wake.notify_one(),
+                        Err(RecvError::Closed) => return,
+                    },
+                }
+            }
+        }
+    }
+
+    async fn create(&self, task: TaskId, assigned: &AssignedTask) -> Result<(), StepFailure> {
+        let id = container_id(&task.to_string())?;
+        if self.engine.inspect(&id).is_some() {
+            return Ok(());
+        }
+        self.networks.wait_for(assigned.addresses.keys(), NETWORKS_WAIT).await?;
+        let known = self.networks.wanted();
+        let place = TaskHost {
+            node: self.node,
+            node_name: &self.node_name,
+            networks: &known.assigned,
+            files: self.files.root(),
+        };
+        inventory::claim(self.engine.volumes(), assigned).await?;
+        require_volumes(self.engine.volumes(), &external_volumes(task, assigned, place))?;
+        make_volumes(self.engine.volumes(), &described_volumes(task, assigned, place))?;
+        self.prepare_files(task, assigned)?;
+        let mut config = container_config(task, assigned, place);
+        docker_socket::give(&mut config, self.engine.run_directory());
+        self.relative.configure(&assigned.spec, &mut config).await?;
+        anonymous::inherit(&self.engine, &id, &mut config)?;
+        let created = self.engine.create(Some(id), config).await;
+        created.map_err(|error| StepFailure { may_heal: error.is_retryable(), message: full_text(&error) })?;
+        // For the volumes that were created with the container.
+        inventory::claim(self.engine.volumes(), assigned).await
+    }
+
+    /// Creates a task's secrets and configs before its container needs them.
+    fn prepare_files(&self, task: TaskId, assigned: &AssignedTask) -> Result<(), StepFailure> {
+        let networks = BTreeMap::new();
+        let place =
+            TaskHost { node: self.node, node_name: &self.node_name, networks: &networks, files: self.files.root() };
+        self.files.prepare(task, &assigned.spec.files, &|text| filled(text, task, assigned, place))
+    }
+
+    async fn start(&self, task: TaskId, container: &str, hooks: &[Hook]) -> Result<(), StepFailure> {
+        // The files do not survive a reboot.
+        if let Some(assigned) = self.files.of(task) {
+            self.prepare_files(task, &assigned)?;
+        }
+        let id = container_id(container)?;
+        let locks = self.relative.before_start(&id).await?;
+        let started = self.engine.start(&id).await;
+        drop(locks);
+        match started {
+            Ok(()) => {}
+            // Another caller started it, or an earlier attempt succeeded after all.
+            Err(StartError::State { state: "running", .. }) => {}
+            Err(error) => return Err(StepFailure { may_heal: error.is_retryable(), message: full_text(&error) }),
+        }
+        let Err(reason) = hooks::run(&self.engine, &id, hooks, hooks::POST_START_TIMEOUT).await else { return Ok(()) };
+        // Stop it, so that the retry starts from the beginning.
+        if let Err(error) = self.engine.stop(&id, None).await {
+            tracing::warn!(error = %full_text(&error), "could not stop a container whose `post_start` failed");
+        }
+        Err(StepFailure { message: format!("`post_start`: {reason}"), may_heal: true })
+    }
+}
+
+/// Ensures that a task's images are on this host.
+pub(crate) async fn pull(
+    engine: &Engine,
+    assigned: &AssignedTask,
+    credentials: &BTreeMap<String, RegistryCredential>,
+) -> Result<(), StepFailure> {
+    let container = &assigned.spec.container;
+    for image in container.images() {
+        let credential = credentials.get(registry_of(&image.reference));
+        pull_image(engine, image, container.pull_policy, credential).await?;
+    }
+    Ok(())
+}
+
+async fn pull_image(
+    engine: &Engine,
+    image: &Image,
+    policy: PullPolicy,
+    credential: Option<&RegistryCredential>,
+) -> Result<(), StepFailure> {
+    if let Some(digest) = &image.digest
+        && engine.images().get(digest.as_str()).is_ok()
+    {
+        return Ok(());
+    }
+    let reference = match &image.digest {
+        // Append the pinned digest unless the reference already has one. The tag stays as its name.
+        Some(digest) if !image.reference.contains('@') => format!("{}@{digest}", image.reference),
+        _ => image.reference.clone(),
+    };
+    let reject = |error: &(dyn std::error::Error + 'static), may_heal| StepFailure {
+        message: format!("image {}: {}", image.reference, full_text(error)),
+        may_heal,
+    };
+    let reference: Reference = reference.parse().map_err(|error| reject(&error, false))?;
+    let credentials = credential.map(credentials);
+    let reach = if policy == PullPolicy::Never { Reach::Cluster } else { Reach::Everywhere };
+    let pulled = engine.images().pull_for_task(&reference, credentials.as_ref(), reach, &|_progress| {}).await;
+    pulled.map(|_| ()).map_err(|error| {
+        if let (PullPolicy::Never, PullError::NoHost { reason, .. }) = (policy, &error) {
+            return StepFailure {
+                message: format!(
+                    "image {}: it is not on this host, and its pull policy is `never`: load it ({reason})",
+                    image.reference
+                ),
+                // The image can still be loaded.
+                may_heal: true,
+            };
+        }
+        // Retryable: a user may push the image or add a credential to the cluster.
+        let may_come =
+            matches!(error, PullError::NotFound { .. } | PullError::Unauthorized { .. } | PullError::Denied { .. });
+        reject(&error, may_come || error.is_retryable())
+    })
+}
+
+impl EngineHost {
+    async fn remove(&self, container: &str) -> Result<(), StepFailure> {
+        let Some(container) = self.engine.inspect(&container_id(container)?) else { return Ok(()) };
+        let (engine, volumes) = (self.engine.clone(), anonymous::of(&self.engine, &container));
+        let options = RemoveOptions { force: true, volumes: true };
+        engine.remove(&container.id, options).await.map_err(|error| StepFailure::retryable(&error))?;
+        self.relative.release(&container).await;
+        let released = tokio::task::spawn_blocking(move || anonymous::release(&engine, &volumes));
+        released.await.map_err(|error| StepFailure::retryable(&error))
+    }
+
+    async fn stop(&self, container: &str, hooks: &[Hook]) -> Result<(), StepFailure> {
+        let id = container_id(container)?;
+        let grace = self.engine.inspect(&id).and_then(|container| container.config.stop_grace);
+        let grace = grace.unwrap_or(hooks::DEFAULT_GRACE);
+        // Stop the container anyway.
+        if let Err(reason) = hooks::run(&self.engine, &id, hooks, grace).await {
+            tracing::warn!(container, "`pre_stop`: {reason}");
+        }
+        match self.engine.stop(&id, None).await {
+            // It was removed meanwhile, so it is not running.
+            Ok(()) | Err(StopError::Missing { .. }) => Ok(()),
+            Err(error) => Err(StepFailure::retryable(&error)),
+        }
+    }
+}
+
+/// Never creates an external volume: an empty one would be mistaken for the data that the task expects.
+pub(crate) fn require_volumes(volumes: &Volumes, names: &BTreeSet<String>) -> Result<(), StepFailure> {
+    for name in names {
+        match volumes.inspect(name) {
+            Ok(_) => {}
+            Err(VolumeError::Missing { .. }) => {
+                return Err(StepFailure {
+                    message: format!("volume `{name}` is external and is not on this host: create it first"),
+                    may_heal: true,
+                });
+            }
+            Err(error) => {
+                let may_heal = !matches!(error, VolumeError::Name { .. });
+                return Err(StepFailure { message: full_text(&error), may_heal });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Creates the missing volumes that have labels or options. An existing volume keeps its labels.
+pub(crate) fn make_volumes(
+    volumes: &Volumes,
+    described: &BTreeMap<String, DescribedVolume>,
+) -> Result<(), StepFailure> {
+    for (name, described) in described {
+        if described.options.is_empty() && volumes.inspect(name).is_ok() {
+            continue;
+        }
+        volumes.create(name, &described.labels, &described.options).map_err(|error| StepFailure {
+            message: full_text(&error),
+            // Retryable: a user may remove the conflicting volume.
+            may_heal: !matches!(error, VolumeError::Name { .. } | VolumeError::Options { .. }),
+        })?;
+    }
+    Ok(())
+}
+
+fn container_id(text: &str) -> Result<ContainerId, StepFailure> {
+    text.parse().map_err(|error| StepFailure { message: full_text(&error), may_heal: false })
+}
+
+/// Pure. The last non-empty line, where programs usually print their error after progress output and traces.
+fn last_line(output: &str) -> Option<String> {
+    let line = output.lines().rev().map(str::trim).find(|line| !line.is_empty())?;
+    let end = line.floor_char_boundary(MAX_STDERR_LENGTH);
+    Some(line[..end].to_owned())
+}
+
+fn observed(container: &Container, volumes: ObservedVolumes) -> ObservedContainer {
+    let health = container.health.as_ref().map(|state| state.health);
+    let state = match &container.state {
+        ContainerState::Created | ContainerState::Starting => ObservedState::Created,
+        ContainerState::Running { pid, started_at } => {
+            ObservedState::Running { pid: u32::try_from(*pid).unwrap_or(0), since: Timestamp(*started_at), health }
+        }
+        ContainerState::Exited(status) => ObservedState::Exited {
+            code: status.code,
+            out_of_memory: status.oom,
+            started: Timestamp(status.started_at.unwrap_or(status.finished_at)),
+            finished: Timestamp(status.finished_at),
+        },
+        // Its removal has started and must be completed.
+        ContainerState::Removing => {
+            let now = now();
+            ObservedState::Exited { code: 0, out_of_memory: false, started: now, finished: now }
+        }
+    };
+    let ports = container.config.ports.iter().map(|port| (port.host_port, port.protocol.as_str())).collect();
+    let unhealthy = container.health.as_ref().filter(|state| state.health == Health::Unhealthy);
+    let complaint = unhealthy.and_then(|state| last_line(&state.last_output));
+    ObservedContainer { id: container.id.to_string(), state, ports, complaint, volumes }
+}
+
+impl Host for EngineHost {
+    async fn observe(&self) -> Observed {
+        let mut containers = BTreeMap::new();
+        for container in self.engine.list() {
+            let Some(task) = container.labels.get(TASK_LABEL).and_then(|task| task.parse().ok()) else { continue };
+            let anonymous: BTreeSet<String> =
+                anonymous::in_use(&self.engine, &container).into_iter().map(|volume| volume.target).collect();
+            let heir = if anonymous.is_empty() { None } else { slot_of(&container.labels) };
+            let volumes = ObservedVolumes { written: self.relative.written(&container).await, anonymous, heir };
+            containers.insert(task, observed(&container, volumes));
+        }
+        Observed { containers, inventory: self.inventory.get(self.engine.volumes()).await }
+    }
+
+    fn keep_volumes(&self, names: &BTreeSet<String>) {
+        self.engine.volumes().keep(names);
+    }
+
+    async fn apply_networks(&self, networks: &HostNetworks) -> Result<(), StepFailure> {
+        let address = networks.underlay(self.node).unwrap_or(self.address);
+        let mtu = match self.engine.overlay().mtu_of(address).await {
+            Ok(Some(mtu)) => mtu,
+            Ok(None) => DEFAULT_MTU,
+            Err(error) => return Err(StepFailure::retryable(&error)),
+        };
+        let underlay = Underlay { address, mtu };
+        let desired = overlay::overlays(self.node, networks, underlay);
+        // Create tunnels before the networks that use them, and remove them afterwards. A failing tunnel does not block
+        // other networks.
+        let encryption = encryption(self.node, networks, underlay);
+        let mut tunnels = Ok(());
+        if encryption.is_some() {
+            tunnels = self.tunnels.set(encryption.as_ref()).await.map(drop);
+        }
+        // Publish the names before containers on the networks can query them.
+        self.engine.names().directory().replace(Layer::Cluster, names::names(self.node, networks));
+        let since = Instant::now();
+        match self.engine.overlay().set(desired).await {
+            Ok(done) => {
+                if done != Reconciled::default() {
+                    let milliseconds = since.elapsed().as_millis();
+                    tracing::debug!(steps = done.steps, tables = done.tables, milliseconds, "networks changed");
+                }
+            }
+            Err(error) => return Err(StepFailure::retryable(&error)),
+        }
+        if encryption.is_none() {
+            tunnels = self.tunnels.set(None).await.map(drop);
+        }
+        tunnels.map_err(|error| StepFailure::retryable(&error))
+    }
+
+    async fn execute(&self, step: &Step) -> Result<(), StepFailure> {
+        match step {
+            Step::Pull { assigned, credentials, .. } => {
+                pull(&self.engine, assigned, credentials).await?;
+                self.relative.pull(&assigned.spec).await
+            }
+            Step::Create { task, assigned } => self.create(*task, assigned).await,
+            Step::Start { task, container, hooks, .. } => self.start(*task, container, hooks).await,
+            Step::Stop { container, hooks, .. } => self.stop(container, hooks).await,
+            Step::Remove { container, .. } => self.remove(container).await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_external_volume_must_be_on_the_host() {
+        let assigned: AssignedTask = serde_json::from_value(serde_json::json!({
+            "service": "shop/web",
+            "slot": {"replica": 3},
+            "spec": {
+                "container": {"image": {"reference": "web"}},
+                "volumes": {
+                    "own": {"name": "shop_own"},
+                    "data": {"name": "data-{{.Task.Slot}}", "external": true},
+                },
+            },
+            "desired": "running"
+        }))
+        .expect("an assigned task");
+        let networks = BTreeMap::new();
+        let place = TaskHost {
+            node: NodeId::from_bits(2),
+            node_name: "alpha",
+            networks: &networks,
+            files: std::path::Path::new(""),
+        };
+        let names = external_volumes(TaskId::from_bits(1), &assigned, place);
+        assert_eq!(names, BTreeSet::from(["data-3".to_owned()]));
+
+        let directory = tempfile::tempdir().expect("a directory");
+        let volumes = Volumes::open(directory.path()).expect("volumes");
+        let failure = require_volumes(&volumes, &names).expect_err("it is not there");
+        assert_eq!(failure.message, "volume `data-3` is external and is not on this host: create it first");
+        assert!(failure.may_heal);
+        assert!(volumes.list().is_empty(), "it was made");
+
+        volumes.ensure("data-3", &BTreeMap::new(), None).expect("a volume");
+        require_volumes(&volumes, &names).expect("it is there");
+
+        let failure = require_volumes(&volumes, &BTreeSet::from(["../etc".to_owned()])).expect_err("no name");
+        assert!(!failure.may_heal, "{}", failure.message);
+    }
+}

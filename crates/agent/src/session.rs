@@ -1,0 +1,690 @@
+//! The node's session with the leader: register, heartbeat, watch the assignment, send reports.
+//!
+//! Six loops share the current leader's address. They make no decisions about tasks: they store assignments in the
+//! ledger and send the latest report.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use stack_api::routes::{self, Route};
+use stack_api::session::{
+    AllNetworksQuery, AssignmentQuery, AssignmentResponse, CopiesNews, CopiesRequest, CopiesResponse, GuestsRequest,
+    GuestsResponse, HeartbeatRequest, HeartbeatResponse, ImagesAnswer, ImagesQuestion, ImagesRequest, LeavingRequest,
+    Life, NetworksRequest, NetworksResponse, RegisterRequest, RegisterResponse, RegistryAnswer, RegistryQuestion,
+    RegistryRequest, RoleRequest, RoleResponse, Seat,
+};
+use stack_api::views::NetworkView;
+use stack_api::{Client, ClientError, ErrorCode};
+use stack_model::{Digest, HostState, NodeDescription, NodeId, Report};
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::network::encryption::KeyRing;
+use crate::network::standalone::Guests;
+use crate::reconcile::Contact;
+use crate::reconcile::ledger::{Ledger, LedgerError, SharedLedger};
+use crate::reconcile::metrics::AgentMetrics;
+use crate::reconcile::networks::Networks;
+use crate::secrets::Files;
+
+/// The maximum backoff between attempts to reach a controller.
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+/// The number of consecutive failed heartbeats after which a warning is logged.
+const FAILURES_BEFORE_WARNING: u32 = 3;
+/// The maximum backoff while the cluster rejects this host.
+const MAX_ERROR_BODY: Duration = Duration::from_secs(60);
+/// How long to omit the daemon's incarnation after meeting an older leader.
+const OLDER_LEADER: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// If the leader takes longer than this, another controller is tried.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1200);
+/// The controller answers a long poll within 30 s.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// An unchanged report is resent at this interval. The leader only writes changes to the log.
+const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Creates a client for one controller, with the node's current certificate.
+pub type Connect = Arc<dyn Fn(SocketAddr) -> Result<Client, ClientError> + Send + Sync>;
+
+/// Receives the controllers' addresses whenever a controller sends them, to save for the next start.
+pub type KeepControllers = Arc<dyn Fn(&[SocketAddr]) + Send + Sync>;
+
+/// Called with the leader's explanation when another host has taken over this node's identity. This daemon must stop.
+pub type GiveWay = Arc<dyn Fn(String) + Send + Sync>;
+
+/// A rejected clone: another host that uses this host's identity.
+#[derive(Debug, Clone, Default)]
+pub struct Twin(Arc<Mutex<Option<SocketAddr>>>);
+
+impl Twin {
+    /// The clone's address, if there is one.
+    #[must_use]
+    pub fn get(&self) -> Option<SocketAddr> {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Stores the leader's latest information.
+    pub fn set(&self, address: Option<SocketAddr>) {
+        let before = std::mem::replace(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), address);
+        if let (None, Some(address)) = (before, address) {
+            tracing::warn!(%address, "another host has a copy of this host's disk and is being rejected");
+        }
+    }
+}
+
+/// The configuration of a session.
+pub struct SessionConfig {
+    pub node: NodeId,
+    /// The address that its `stackd` listens on.
+    pub address: SocketAddr,
+    /// The description that it registers with.
+    pub description: NodeDescription,
+    /// The last known controller addresses.
+    pub controllers: Vec<SocketAddr>,
+    pub connect: Connect,
+    /// Receives updated controller addresses.
+    pub keep_controllers: KeepControllers,
+    /// The incarnation of this daemon.
+    pub life: Life,
+    /// Called when another host takes over this node's identity.
+    pub give_way: GiveWay,
+    /// Records a rejected clone.
+    pub twin: Twin,
+}
+
+struct KnownControllers {
+    controllers: Vec<SocketAddr>,
+    current: Option<(SocketAddr, Client)>,
+}
+
+/// One node's session.
+pub struct Session {
+    config: SessionConfig,
+    known: Mutex<KnownControllers>,
+    ledger: SharedLedger,
+    contact: Contact,
+    wake: Arc<Notify>,
+    reports: watch::Receiver<Option<Report>>,
+    networks: Networks,
+    files: Files,
+    keys: KeyRing,
+    metrics: AgentMetrics,
+    guests: Guests,
+    /// False while the cluster rejects this host. Only one loop sends requests then.
+    admitted: watch::Sender<bool>,
+    /// When a leader first accepted this incarnation.
+    known_since: OnceLock<Instant>,
+    /// When a leader of an older version was last seen.
+    older_leader: Mutex<Option<Instant>>,
+    /// The node's controller role, as of the last heartbeat.
+    seat: watch::Sender<Option<Seat>>,
+}
+
+impl Session {
+    /// Creates a session without starting it.
+    #[must_use]
+    #[expect(clippy::too_many_arguments, reason = "the host's components, each needed once")]
+    pub fn new(
+        config: SessionConfig,
+        ledger: SharedLedger,
+        contact: Contact,
+        wake: Arc<Notify>,
+        reports: watch::Receiver<Option<Report>>,
+        networks: Networks,
+        files: Files,
+        keys: KeyRing,
+        metrics: AgentMetrics,
+        guests: Guests,
+    ) -> Self {
+        let known = Mutex::new(KnownControllers { controllers: config.controllers.clone(), current: None });
+        Self {
+            config,
+            known,
+            ledger,
+            contact,
+            wake,
+            reports,
+            networks,
+            files,
+            keys,
+            metrics,
+            guests,
+            admitted: watch::Sender::new(true),
+            known_since: OnceLock::new(),
+            older_leader: Mutex::default(),
+            seat: watch::Sender::new(None),
+        }
+    }
+
+    /// Asks the cluster to remove this host.
+    ///
+    /// # Errors
+    /// Fails if the cluster rejects the request or no leader responds.
+    pub async fn leave(&self, force: bool) -> Result<(), ClientError> {
+        let request = LeavingRequest { node: self.config.node, force };
+        let left: Result<serde::de::IgnoredAny, _> =
+            self.call(routes::NODE_LEAVE, None::<&()>, Some(&request), CALL_TIMEOUT).await;
+        left.map(|_| ())
+    }
+
+    /// Waits until the leader assigns a role other than `own`.
+    pub async fn other_seat(&self, own: Seat) {
+        // The sender lives as long as the session.
+        let _ = self.seat.subscribe().wait_for(|seat| seat.is_some_and(|seat| seat != own)).await;
+    }
+
+    /// Requests a certificate for the role that the cluster assigns to this host.
+    ///
+    /// # Errors
+    /// Fails if its controller is still needed or no leader responds.
+    pub async fn ask_for_role(&self, certificate_request: String) -> Result<RoleResponse, ClientError> {
+        let request = RoleRequest { node: self.config.node, certificate_request };
+        self.call(routes::NODE_ROLE, None::<&()>, Some(&request), CALL_TIMEOUT).await
+    }
+
+    /// Makes the agent remove all of this host's tasks and networks. Later assignments are ignored.
+    pub async fn give_up_tasks(&self) {
+        let mut nothing = self.ledger.change(|ledger| ledger.assignment().clone()).await;
+        nothing.generation = u64::MAX;
+        nothing.tasks.clear();
+        nothing.networks.clear();
+        // Cannot fail: it has the highest generation.
+        let _ = self.ledger.change(move |ledger| ledger.accept(nothing)).await;
+        self.networks.assign(&BTreeMap::new());
+        self.wake.notify_one();
+    }
+
+    /// Runs until `stop`.
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let session = self;
+        let heartbeat = Arc::clone(&session);
+        let assignment = Arc::clone(&session);
+        let networks = Arc::clone(&session);
+        let guests = Arc::clone(&session);
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = async { tokio::join!(
+                heartbeat.register_and_beat(),
+                assignment.watch_assignment(),
+                networks.watch_networks(),
+                guests.declare_guests(),
+                session.send_reports(),
+            ); } => {}
+        }
+    }
+
+    async fn register_and_beat(&self) {
+        let mut pause = Backoff::default();
+        let mut keys = self.keys.changes();
+        let mut reported: Option<Instant> = None;
+        loop {
+            keys.mark_unchanged();
+            let mut description = self.config.description.clone();
+            description.encryption = Some(self.keys.announced());
+            let (node, address, life) = (self.config.node, self.config.address, self.life());
+            let request = RegisterRequest { node, address, description, life };
+            let registered: Result<RegisterResponse, _> =
+                self.call(routes::NODE_REGISTER, None::<&()>, Some(&request), CALL_TIMEOUT).await;
+            match registered {
+                Ok(response) => {
+                    pause.reset();
+                    reported = None;
+                    self.known_since.get_or_init(Instant::now);
+                    self.admitted.send_replace(true);
+                    tracing::info!(node = %self.config.node, "registered with the leader");
+                    self.learn(&response.controllers);
+                    let every = Duration::from_millis(response.heartbeat_milliseconds.clamp(50, 60_000));
+                    tokio::select! {
+                        () = self.beat(every, request.life.is_none()) => {}
+                        // The host's description has changed.
+                        _ = keys.changed() => {}
+                    }
+                }
+                Err(error) if request.life.is_some() && self.is_of_older_leader(&error) => {}
+                Err(error) => match rejection(&error) {
+                    Some(reason) => {
+                        if error.refused().is_some_and(|body| body.code == ErrorCode::Conflict) {
+                            (self.config.give_way)(reason.to_owned());
+                        }
+                        self.admitted.send_replace(false);
+                        if reported.is_none_or(|reported| reported.elapsed() >= MAX_ERROR_BODY) {
+                            tracing::warn!(reason, "the cluster rejects this host; its tasks keep running");
+                            reported = Some(Instant::now());
+                        }
+                        pause.wait_at_most(MAX_ERROR_BODY).await;
+                    }
+                    None => {
+                        tracing::debug!(%error, "cannot register");
+                        pause.wait().await;
+                    }
+                },
+            }
+        }
+    }
+
+    /// This daemon's incarnation, unless the leader is too old to understand it.
+    fn life(&self) -> Option<Life> {
+        let older = *self.older_leader.lock().unwrap_or_else(PoisonError::into_inner);
+        if older.is_some_and(|met| met.elapsed() < OLDER_LEADER) {
+            return None;
+        }
+        let known_for = self.known_since.get().map_or(0, |since| since.elapsed().as_millis());
+        Some(Life { known_for: u64::try_from(known_for).unwrap_or(u64::MAX), ..self.config.life.clone() })
+    }
+
+    /// An older leader rejects unknown fields. The request is then retried immediately without the incarnation.
+    fn is_of_older_leader(&self, error: &ClientError) -> bool {
+        let is_older = error.refused().is_some_and(|body| body.code == ErrorCode::BadRequest);
+        if is_older {
+            *self.older_leader.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        }
+        is_older
+    }
+
+    /// Waits until this host is admitted. Only blocks while the cluster rejects it.
+    async fn until_admitted(&self) {
+        // The sender lives as long as the session.
+        let _ = self.admitted.subscribe().wait_for(|admitted| *admitted).await;
+    }
+
+    /// Sends heartbeats until one fails permanently; the node then registers again with the current leader.
+    /// `with_older` means that it registered with an older leader, which did not store the full description, so a newer
+    /// leader gets it again.
+    async fn beat(&self, every: Duration, with_older: bool) {
+        let mut interval = tokio::time::interval(every);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut failures = 0;
+        let mut pause = INITIAL_BACKOFF;
+        loop {
+            interval.tick().await;
+            let request = HeartbeatRequest { node: self.config.node, life: self.life() };
+            let answer: Result<HeartbeatResponse, _> =
+                self.call(routes::NODE_HEARTBEAT, None::<&()>, Some(&request), HEARTBEAT_TIMEOUT).await;
+            match answer {
+                Ok(response) => {
+                    if failures >= FAILURES_BEFORE_WARNING {
+                        tracing::info!("the leader is responding again");
+                    }
+                    failures = 0;
+                    pause = INITIAL_BACKOFF;
+                    self.keys.acknowledge(response.keys_in_force);
+                    self.seat.send_if_modified(|seat| std::mem::replace(seat, response.seat) != response.seat);
+                    self.config.twin.set(response.twin);
+                    self.learn(&response.controllers);
+                    if with_older && request.life.is_some() {
+                        return;
+                    }
+                }
+                Err(error) if request.life.is_some() && self.is_of_older_leader(&error) => interval.reset_immediately(),
+                Err(error) => {
+                    failures += 1;
+                    tracing::debug!(%error, failures, "heartbeat failed");
+                    if error.refused().is_some_and(|body| body.code == ErrorCode::NotFound)
+                        || rejection(&error).is_some()
+                    {
+                        return;
+                    }
+                    if failures == FAILURES_BEFORE_WARNING {
+                        tracing::warn!(%error, "no controller accepts this node's heartbeats; its tasks keep running");
+                    }
+                    // Try another controller before the next regular tick.
+                    interval.reset_after(pause.min(every));
+                    pause = (pause * 2).min(every);
+                }
+            }
+        }
+    }
+
+    async fn watch_assignment(&self) {
+        let mut pause = Backoff::default();
+        let mut after = None;
+        loop {
+            self.until_admitted().await;
+            // The first request asks for any generation, so that contact is made even if nothing changed.
+            let query = AssignmentQuery { node: self.config.node, after: after.unwrap_or(0) };
+            let response: Result<AssignmentResponse, _> =
+                self.call(routes::NODE_ASSIGNMENT, Some(&query), None::<&()>, WATCH_TIMEOUT).await;
+            let response = match response {
+                Ok(response) => response,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot watch the assignment");
+                    pause.wait().await;
+                    continue;
+                }
+            };
+            if response.reconcile {
+                if let Err(error) = self.reconcile().await {
+                    tracing::warn!(%error, "the restored cluster did not accept this host's state; its tasks keep running");
+                    pause.wait().await;
+                }
+                continue;
+            }
+            pause.reset();
+            let Some(mut assignment) = response.assignment else {
+                self.contact.made();
+                continue;
+            };
+            let generation = assignment.generation;
+            let networks = assignment.networks.clone();
+            let contents = std::mem::take(&mut assignment.contents);
+            let files = self.files.clone();
+            let accept = move |ledger: &mut Ledger| {
+                let accepted = ledger.accept(assignment);
+                // Store the file contents before any reader of the ledger can miss them.
+                if accepted.is_ok() {
+                    files.hear(ledger.assignment(), contents);
+                }
+                accepted
+            };
+            let accepted = self.ledger.change(accept).await;
+            match accepted {
+                Ok(is_news) => {
+                    after = Some(generation);
+                    self.networks.assign(&networks);
+                    self.contact.made();
+                    if is_news {
+                        tracing::debug!(generation, "received a new assignment");
+                    }
+                    self.wake.notify_one();
+                }
+                Err(error @ LedgerError::Stale { .. }) => {
+                    // This controller is lagging, or leads a group that a recovery has superseded. Another may be more
+                    // current.
+                    tracing::warn!(%error);
+                    pause.wait().await;
+                    self.turn_to_next();
+                }
+                Err(error) => {
+                    tracing::error!(%error, "the assignment is not for this host");
+                    pause.wait().await;
+                }
+            }
+        }
+    }
+
+    /// Reports this host's tasks and volumes to a restored cluster.
+    async fn reconcile(&self) -> Result<(), ClientError> {
+        let mut assignment = self.ledger.lock().await.assignment().clone();
+        assignment.registry_credentials.clear();
+        if assignment.generation == 0 {
+            // Without an assignment, the agent only reports once it has reached a controller.
+            self.contact.made();
+            self.wake.notify_one();
+        }
+        let mut reports = self.reports.clone();
+        let is_current =
+            |report: &Option<Report>| report.as_ref().is_some_and(|report| report.generation >= assignment.generation);
+        let Some(report) = reports.wait_for(is_current).await.ok().and_then(|report| report.clone()) else {
+            return Ok(());
+        };
+        let documents = self.networks.wanted().documents.into_iter();
+        let services = documents.map(|(name, document)| (name, document.services)).collect();
+        let host = HostState { assignment, services, report };
+        let _: serde::de::IgnoredAny =
+            self.call(routes::NODE_RECONCILE, None::<&()>, Some(&host), CALL_TIMEOUT).await?;
+        tracing::info!("the cluster was restored or recovered, and has taken over the tasks and volumes of this host");
+        Ok(())
+    }
+
+    /// Watches the members of the host's networks. Each request acknowledges the applied revision, so that stopping
+    /// tasks can wait for it.
+    async fn watch_networks(&self) {
+        let mut pause = Backoff::default();
+        // The first request asks for everything, since state loaded from a previous run has no revision to acknowledge.
+        let mut known = BTreeMap::new();
+        let mut in_force = self.networks.in_force();
+        loop {
+            self.until_admitted().await;
+            let applied = in_force.borrow().revision;
+            let request = NetworksRequest { node: self.config.node, known: known.clone(), applied };
+            let response: Result<NetworksResponse, _> = tokio::select! {
+                response = self.call(routes::NODE_NETWORKS, None::<&()>, Some(&request), WATCH_TIMEOUT) => response,
+                // Acknowledge a slow change immediately: a stopping task waits for it, and the next update may be far
+                // off.
+                _ = in_force.wait_for(|state| state.revision > applied) => continue,
+            };
+            let news = match response {
+                Ok(response) => response.news,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot watch the networks");
+                    pause.wait().await;
+                    continue;
+                }
+            };
+            pause.reset();
+            let Some(news) = news else { continue };
+            known = news.networks.clone();
+            self.networks.hear(&news.networks, news.documents, news.revision);
+            let desired = self.networks.wanted();
+            self.ledger.change(|ledger| ledger.set_networks(desired)).await;
+            // Most changes take milliseconds: the next request then acknowledges them.
+            let done = in_force.wait_for(|state| state.revision >= news.revision);
+            let _ = tokio::time::timeout(MAX_BACKOFF, done).await;
+        }
+    }
+
+    /// Declares the standalone containers on overlay networks, on every change and periodically, so that a lost or late
+    /// request is soon corrected.
+    async fn declare_guests(&self) {
+        let life = rand::random();
+        let mut desired = self.guests.watch();
+        let mut pause = Backoff::default();
+        loop {
+            self.until_admitted().await;
+            let now = desired.borrow_and_update().clone();
+            if now.is_known {
+                let request =
+                    GuestsRequest { node: self.config.node, life, sequence: now.sequence, guests: now.guests };
+                let response: Result<GuestsResponse, _> =
+                    self.call(routes::NODE_GUESTS, None::<&()>, Some(&request), CALL_TIMEOUT).await;
+                match response {
+                    Ok(response) => {
+                        pause.reset();
+                        self.guests.hear(now.sequence, response.guests);
+                    }
+                    Err(error) => {
+                        tracing::debug!(%error, "could not declare the standalone containers");
+                        self.guests.fail(stack_api::error::full_text(&error));
+                        pause.wait().await;
+                        desired.mark_changed();
+                    }
+                }
+            }
+            if let Ok(Err(_closed)) = tokio::time::timeout(REPORT_INTERVAL, desired.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Lists the cluster's overlay networks from the leader.
+    pub async fn all_networks(&self) -> Result<Vec<NetworkView>, ClientError> {
+        let query = AllNetworksQuery { node: self.config.node };
+        self.call(routes::NODE_ALL_NETWORKS, Some(&query), None::<&()>, CALL_TIMEOUT).await
+    }
+
+    async fn send_reports(&self) {
+        let mut reports = self.reports.clone();
+        let mut pause = Backoff::default();
+        loop {
+            self.until_admitted().await;
+            let report = reports.borrow_and_update().clone();
+            if let Some(mut report) = report {
+                if self.ledger.lock().await.assignment().kept_volumes.is_none() {
+                    report.inventory = None;
+                }
+                let sent: Result<serde::de::IgnoredAny, _> =
+                    self.call(routes::NODE_REPORT, None::<&()>, Some(&report), CALL_TIMEOUT).await;
+                match sent {
+                    Ok(_) => {
+                        pause.reset();
+                        self.metrics.reported();
+                    }
+                    Err(error) => {
+                        tracing::debug!(%error, "cannot send the report");
+                        pause.wait().await;
+                        reports.mark_changed();
+                    }
+                }
+            }
+            // Resend the last report periodically. Otherwise a delayed older report, or a controller restored from a
+            // backup, could leave stale state.
+            if let Ok(Err(_closed)) = tokio::time::timeout(REPORT_INTERVAL, reports.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Asks the leader where to fetch an image, and which hosts may fetch it.
+    ///
+    /// # Errors
+    /// Fails if no leader responds or it does not support the request.
+    pub async fn ask_about_images(&self, question: ImagesQuestion) -> Result<ImagesAnswer, ClientError> {
+        let request = ImagesRequest { node: self.config.node, question };
+        self.call(routes::NODE_IMAGE_SOURCES, None::<&()>, Some(&request), CALL_TIMEOUT).await
+    }
+
+    /// The cluster images that this host should keep, if they changed since generation `known`. `present` lists the
+    /// complete ones.
+    ///
+    /// # Errors
+    /// Fails if no leader responds or it does not support the request.
+    pub async fn copies(&self, known: u64, present: BTreeSet<Digest>) -> Result<Option<CopiesNews>, ClientError> {
+        let request = CopiesRequest { node: self.config.node, known, present };
+        let response: CopiesResponse =
+            self.call(routes::NODE_COPIES, None::<&()>, Some(&request), WATCH_TIMEOUT).await?;
+        Ok(response.news)
+    }
+
+    /// Queries the leader about the names and tags of the cluster's images.
+    ///
+    /// # Errors
+    /// Fails if no leader responds, or it rejects or does not support the request.
+    pub async fn ask_registry(&self, question: RegistryQuestion) -> Result<RegistryAnswer, ClientError> {
+        let request = RegistryRequest { node: self.config.node, question };
+        self.call(routes::NODE_REGISTRY, None::<&()>, Some(&request), WATCH_TIMEOUT).await
+    }
+
+    fn learn(&self, controllers: &[SocketAddr]) {
+        if controllers.is_empty() {
+            return;
+        }
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.controllers != controllers {
+            known.controllers = controllers.to_vec();
+            drop(known);
+            (self.config.keep_controllers)(controllers);
+        }
+    }
+
+    /// Calls the presumed leader and follows one redirect. On any other failure, moves on to the next controller.
+    async fn call<Q, B, A>(
+        &self,
+        route: Route,
+        query: Option<&Q>,
+        body: Option<&B>,
+        timeout: Duration,
+    ) -> Result<A, ClientError>
+    where
+        Q: Serialize + Sync,
+        B: Serialize + Sync,
+        A: DeserializeOwned,
+    {
+        let mut tried = 0;
+        loop {
+            let (address, client) = self.current()?;
+            match client.call(route, &[], query, body, timeout).await {
+                Ok(response) => return Ok(response),
+                Err(error) => {
+                    self.metrics.failed_call();
+                    let hint = error
+                        .refused()
+                        .filter(|body| body.code == ErrorCode::NotLeader)
+                        .and_then(|body| body.leader.as_deref())
+                        .and_then(|leader| leader.parse::<SocketAddr>().ok());
+                    let transient = error.is_transient();
+                    if transient {
+                        self.turn_from(address, hint);
+                    }
+                    tried += 1;
+                    if hint.is_none() || tried > 2 {
+                        return Err(error);
+                    }
+                }
+            }
+        }
+    }
+
+    fn current(&self) -> Result<(SocketAddr, Client), ClientError> {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(current) = &known.current {
+            return Ok(current.clone());
+        }
+        let Some(&address) = known.controllers.first() else {
+            return Err(ClientError::Unexpected {
+                target: "the controllers".to_owned(),
+                reason: "no address is known".to_owned(),
+            });
+        };
+        let client = (self.config.connect)(address)?;
+        known.current = Some((address, client.clone()));
+        Ok((address, client))
+    }
+
+    /// Switches from the current controller to the next.
+    fn turn_to_next(&self) {
+        let current =
+            self.known.lock().unwrap_or_else(PoisonError::into_inner).current.as_ref().map(|(address, _)| *address);
+        if let Some(current) = current {
+            self.turn_from(current, None);
+        }
+    }
+
+    /// Switches from a controller that failed to the one that it named, or to the next.
+    fn turn_from(&self, address: SocketAddr, hint: Option<SocketAddr>) {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.current.as_ref().is_some_and(|(current, _)| *current != address) {
+            return;
+        }
+        known.current = None;
+        let next = hint.or_else(|| {
+            let position = known.controllers.iter().position(|known| *known == address);
+            let next = position.map_or(0, |position| position + 1);
+            known.controllers.get(next).or_else(|| known.controllers.first()).copied()
+        });
+        if let Some(next) = next {
+            known.current = (self.config.connect)(next).ok().map(|client| (next, client));
+        }
+    }
+}
+
+/// The reason, if the error means that the cluster does not accept this host as a member.
+fn rejection(error: &ClientError) -> Option<&str> {
+    let body = error.refused()?;
+    matches!(body.code, ErrorCode::Forbidden | ErrorCode::Conflict).then_some(body.message.as_str())
+}
+
+/// Backoff that grows with each consecutive failure.
+#[derive(Default)]
+struct Backoff(Option<Duration>);
+
+impl Backoff {
+    fn reset(&mut self) {
+        self.0 = None;
+    }
+
+    async fn wait(&mut self) {
+        self.wait_at_most(MAX_BACKOFF).await;
+    }
+
+    async fn wait_at_most(&mut self, longest: Duration) {
+        let pause = self.0.unwrap_or(INITIAL_BACKOFF).min(longest);
+        tokio::time::sleep(pause).await;
+        self.0 = Some(pause * 2);
+    }
+}

@@ -1,0 +1,245 @@
+//! Resource usage of this host's tasks: a sample every few seconds, an hour of history, and metrics.
+
+mod history;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::fs;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use stack_api::tasks::usage::{HostUsage, TaskUsage};
+use stack_engine::Engine;
+use stack_engine::container::{Container, ContainerState};
+use stack_model::{ServiceKey, TaskId};
+use tokio_util::sync::CancellationToken;
+
+use crate::runtime::translate::TASK_LABEL;
+use crate::usage::history::{Counters, History};
+
+/// The sampling interval.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A task, as identified by its container's labels.
+#[derive(Debug, Clone)]
+struct Subject {
+    service: ServiceKey,
+    slot: String,
+    memory_limit_bytes: Option<u64>,
+}
+
+impl Subject {
+    fn of(container: &Container) -> Option<(TaskId, Self)> {
+        let label = |name: &str| container.labels.get(name);
+        let service =
+            ServiceKey { stack: label("stack.stack")?.parse().ok()?, service: label("stack.service")?.parse().ok()? };
+        let slot = label("stack.slot")?.clone();
+        Some((label(TASK_LABEL)?.parse().ok()?, Self { service, slot, memory_limit_bytes: None }))
+    }
+}
+
+/// Host-wide usage counters.
+#[derive(Debug, Clone, Copy, Default)]
+struct HostCounters {
+    at: u64,
+    /// Busy and total ticks of all CPUs.
+    busy: u64,
+    all: u64,
+}
+
+#[derive(Debug, Default)]
+struct Samples {
+    host: HostUsage,
+    counters: HostCounters,
+    tasks: BTreeMap<TaskId, (Subject, History)>,
+}
+
+/// The samples of this host. Cheap to clone.
+#[derive(Clone)]
+pub struct Usage {
+    engine: Engine,
+    began: Instant,
+    known: Arc<Mutex<Samples>>,
+}
+
+impl fmt::Debug for Usage {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Usage").finish_non_exhaustive()
+    }
+}
+
+impl Usage {
+    #[must_use]
+    pub fn new(engine: &Engine) -> Self {
+        Self { engine: engine.clone(), began: Instant::now(), known: Arc::default() }
+    }
+
+    /// Registers the metrics of tasks, all named `stack_task_…`.
+    pub fn register(&self, registry: &mut Registry) {
+        registry.register_collector(Box::new(self.clone()));
+    }
+
+    fn known(&self) -> MutexGuard<'_, Samples> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes samples until `stop`.
+    pub async fn sample(self, stop: CancellationToken) {
+        let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+            let usage = self.clone();
+            // Sampling reads several files per container.
+            if let Err(error) = tokio::task::spawn_blocking(move || usage.take_sample()).await {
+                tracing::warn!(%error, "could not sample the tasks' usage");
+            }
+        }
+    }
+
+    fn take_sample(&self) {
+        let at = || u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let running =
+            self.engine.list().into_iter().filter(|found| matches!(found.state, ContainerState::Running { .. }));
+        let samples: Vec<_> = running
+            .filter_map(|container| {
+                let (task, mut subject) = Subject::of(&container)?;
+                let found = self.engine.statistics(&container.id)?;
+                subject.memory_limit_bytes = found.memory_limit_bytes;
+                Some((task, subject, Counters::new(at(), &found)))
+            })
+            .collect();
+        let host = host(at());
+        let mut known = self.known();
+        let mut before = std::mem::take(&mut known.tasks);
+        // Tasks that are no longer running are dropped.
+        for (task, subject, counters) in samples {
+            let history = match before.remove(&task) {
+                Some((_, mut history)) => {
+                    history.add(counters);
+                    history
+                }
+                None => History::new(counters),
+            };
+            known.tasks.insert(task, (subject, history));
+        }
+        if let Some((usage, counters)) = host {
+            let last = std::mem::replace(&mut known.counters, counters);
+            known.host = HostUsage { cpu_millis: busy(&last, &counters, usage.processors), ..usage };
+        }
+    }
+
+    /// The current usage and its history.
+    #[must_use]
+    pub fn view(&self) -> HostUsage {
+        let known = self.known();
+        let tasks = known.tasks.iter().map(|(task, (subject, history))| TaskUsage {
+            task: *task,
+            service: subject.service.clone(),
+            now: history.now,
+            memory_limit_bytes: subject.memory_limit_bytes,
+            minutes: history.minutes.iter().copied().collect(),
+        });
+        HostUsage { tasks: tasks.collect(), ..known.host.clone() }
+    }
+}
+
+/// Pure. The CPU usage between two samples, in millicores. Nothing is known before the first sample.
+fn busy(before: &HostCounters, now: &HostCounters, cpus: u32) -> u64 {
+    let all = now.all.saturating_sub(before.all);
+    if before.at == 0 || all == 0 {
+        return 0;
+    }
+    now.busy.saturating_sub(before.busy).saturating_mul(1000).saturating_mul(u64::from(cpus)) / all
+}
+
+fn host(at: u64) -> Option<(HostUsage, HostCounters)> {
+    let (stat, memory) = (fs::read_to_string("/proc/stat").ok()?, fs::read_to_string("/proc/meminfo").ok()?);
+    let (cpus, busy, all) = cpu_times(&stat)?;
+    let bytes = |name: &str| {
+        let line = memory.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+        Some(line.split_whitespace().next()?.parse::<u64>().ok()?.saturating_mul(1024))
+    };
+    let total = bytes("MemTotal")?;
+    let memory_bytes = total.saturating_sub(bytes("MemAvailable")?);
+    let usage = HostUsage { processors: cpus, memory_bytes, memory_total_bytes: total, ..HostUsage::default() };
+    Some((usage, HostCounters { at: at.max(1), busy, all }))
+}
+
+/// Pure. Parses the CPU count and the busy and total ticks from `/proc/stat`; see proc(5).
+fn cpu_times(stat: &str) -> Option<(u32, u64, u64)> {
+    let cpus = stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count();
+    let ticks: Vec<u64> =
+        stat.lines().next()?.split_whitespace().skip(1).filter_map(|word| word.parse().ok()).collect();
+    // Guest time is already included in user time.
+    let all: u64 = ticks.iter().take(8).sum();
+    let idle: u64 = ticks.iter().skip(3).take(2).sum();
+    Some((u32::try_from(cpus).ok()?, all - idle, all))
+}
+
+impl Collector for Usage {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
+        type Number = fn(&Counters) -> u64;
+        let counters: [(&str, &str, Number); 4] = [
+            ("stack_task_network_received_bytes", "Bytes received by a task", |found| found.received),
+            ("stack_task_network_sent_bytes", "Bytes sent by a task", |found| found.sent),
+            ("stack_task_disk_read_bytes", "Bytes read from disk by a task", |found| found.read),
+            ("stack_task_disk_written_bytes", "Bytes written to disk by a task", |found| found.written),
+        ];
+        let known = self.known();
+        let tasks: Vec<_> = known
+            .tasks
+            .iter()
+            .map(|(task, (subject, history))| {
+                let Subject { service, slot, .. } = subject;
+                let labels = [
+                    ("stack", service.stack.to_string()),
+                    ("service", service.service.to_string()),
+                    ("slot", slot.clone()),
+                    ("task", task.to_string()),
+                ];
+                (labels, history.last)
+            })
+            .collect();
+        drop(known);
+        let (name, help) = ("stack_task_cpu_seconds", "CPU time of a task");
+        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        for (labels, found) in &tasks {
+            #[expect(clippy::cast_precision_loss, reason = "the type represents a century of microseconds exactly")]
+            let seconds = (found.cpu_nanoseconds / 1000) as f64 / 1e6;
+            ConstCounter::new(seconds).encode(family.encode_family(labels)?)?;
+        }
+        for (name, help, number) in counters {
+            let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+            for (labels, found) in &tasks {
+                ConstCounter::new(number(found)).encode(family.encode_family(labels)?)?;
+            }
+        }
+        let (name, help) = ("stack_task_memory_bytes", "Memory of a task, excluding reclaimable page cache");
+        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (labels, found) in &tasks {
+            let bytes = i64::try_from(found.memory_bytes).unwrap_or(i64::MAX);
+            ConstGauge::new(bytes).encode(family.encode_family(labels)?)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_cpu_usage_is_computed() {
+        let stat = "cpu  100 0 100 700 100 0 0 0 50 0\ncpu0 1 2\ncpu1 1 2\nintr 5\n";
+        assert_eq!(cpu_times(stat), Some((2, 200, 1000)));
+        let at = |busy, all| HostCounters { at: 1, busy, all };
+        assert_eq!(busy(&at(200, 1000), &at(250, 1100), 2), 1000);
+        assert_eq!(busy(&HostCounters::default(), &at(250, 1100), 2), 0);
+    }
+}

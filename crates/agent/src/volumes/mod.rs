@@ -1,0 +1,6 @@
+//! This host's volumes: inventory, backups and standby copies.
+
+pub(crate) mod backups;
+pub(crate) mod inventory;
+pub(crate) mod locks;
+pub(crate) mod standby;

@@ -1,0 +1,251 @@
+//! Pure. The preview of a deploy: `apply` and `plan` on a copy of the state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+use stack_api::views::{Difference, PlanAction, PlanView, ResolvedImage, ServicePlan, UnplacedView};
+use stack_model::shipping::RelativeMount;
+use stack_model::spec::{ServiceSpec, StackSpec};
+use stack_model::{Contents, NodeId, ServiceKey, Slot, StackName, TaskFile, TaskId, TaskSpec, Timestamp};
+use stack_planner::volumes::left_path;
+use stack_planner::{Change, Command, Entry, Ids, NewTask, Rejected, Service, State};
+
+/// Simulates a deploy without modifying `state`.
+pub(super) fn dry_run(
+    state: &State,
+    now: Timestamp,
+    spec: StackSpec,
+    expected_revision: Option<u64>,
+    contents: Contents,
+    images: Vec<ResolvedImage>,
+) -> Result<PlanView, Box<Rejected>> {
+    let name = spec.name.clone();
+    let mut after = state.clone();
+    let entry = Entry::new(state.revision + 1, now);
+    let command = Command::PutStack { spec: Box::new(spec), expected_revision, contents };
+    let applied = stack_planner::apply(&mut after, entry, command).map_err(Box::new)?;
+    let mut last = 0u128;
+    let mut draw = || {
+        last += 1;
+        last
+    };
+    let plan = stack_planner::plan(&after, now, &mut Ids(&mut draw));
+    let keys: BTreeSet<&ServiceKey> =
+        state.services.keys().chain(after.services.keys()).filter(|key| key.stack == name).collect();
+    let mut moves = Moves::default();
+    for change in &plan.changes {
+        moves.note(&after, change);
+    }
+    let services: Vec<ServicePlan> = keys
+        .into_iter()
+        .map(|key| service(key, state.services.get(key), after.services.get(key), &after, &mut moves))
+        .collect();
+    let changed = applied.changed;
+    let revision = revision(state, &name);
+    Ok(PlanView {
+        revision,
+        changed,
+        services,
+        images,
+        builds: Vec::new(),
+        data_warnings: Vec::new(),
+        uploads: Vec::new(),
+    })
+}
+
+/// The stack revision that a deploy replaces, or 0 for a new stack.
+pub(super) fn revision(state: &State, name: &StackName) -> u64 {
+    state.stacks.get(name).filter(|stack| !stack.removing).map_or(0, |stack| stack.revision)
+}
+
+#[derive(Default)]
+struct Moves {
+    starts: BTreeMap<ServiceKey, Vec<String>>,
+    stops: BTreeMap<ServiceKey, Vec<String>>,
+    unplaced: BTreeMap<ServiceKey, UnplacedView>,
+    notes: BTreeMap<ServiceKey, Vec<String>>,
+}
+
+fn place(state: &State, slot: Slot, node: NodeId) -> String {
+    let name = state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
+    format!("{slot} on {name}")
+}
+
+impl Moves {
+    fn start(&mut self, state: &State, start: &NewTask) {
+        self.starts.entry(start.service.clone()).or_default().push(place(state, start.slot, start.node));
+        let left =
+            state.services.get(&start.service).and_then(|service| left_path(state, service, start.slot, start.node));
+        if let Some((path, previous)) = left {
+            let named =
+                |node: NodeId| state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
+            let (slot, new, previous) = (start.slot, named(start.node), named(previous));
+            let note =
+                format!("task {slot} of {} starts on {new}; its files in {path} are on {previous}", start.service);
+            self.notes.entry(start.service.clone()).or_default().push(note);
+        }
+    }
+
+    fn stop(&mut self, state: &State, stop: TaskId) {
+        if let Some(task) = state.tasks.get(&stop) {
+            self.stops.entry(task.service.clone()).or_default().push(place(state, task.slot, task.node));
+        }
+    }
+
+    fn note(&mut self, state: &State, change: &Change) {
+        match change {
+            Change::StartTask { start } => {
+                // A held task's predecessor is stopped once the held task is prepared.
+                let before = state.tasks_in(&start.service, start.slot).filter(|task| start.held && task.is_active());
+                for task in before {
+                    self.stop(state, task.id);
+                }
+                self.start(state, start);
+            }
+            Change::StopTask { stop } => self.stop(state, *stop),
+            Change::ReplaceLostTask { stop, start } => {
+                self.stop(state, *stop);
+                self.start(state, start);
+            }
+            Change::SetUnplaced { service, unplaced: Some(unplaced) } => {
+                let view = UnplacedView { count: unplaced.count, reason: unplaced.reason.clone() };
+                self.unplaced.insert(service.clone(), view);
+            }
+            Change::SetUnplaced { unplaced: None, .. }
+            | Change::LaunchTask { .. }
+            | Change::ReleaseTask { .. }
+            | Change::ForgetTask { .. }
+            | Change::OpenGate { .. }
+            | Change::SetUpdate { .. }
+            | Change::RollBack { .. }
+            | Change::ForgetService { .. }
+            | Change::StopWaitingForHosts { .. }
+            | Change::ForgetStack { .. } => {}
+        }
+    }
+}
+
+fn service(
+    key: &ServiceKey,
+    before: Option<&Service>,
+    after: Option<&Service>,
+    state: &State,
+    moves: &mut Moves,
+) -> ServicePlan {
+    let before = before.filter(|service| !service.removing);
+    let after = after.filter(|service| !service.removing);
+    let action = match (before, after) {
+        (None, Some(_)) => PlanAction::Create,
+        (Some(_), None) | (None, None) => PlanAction::Remove,
+        (Some(before), Some(after)) if before.task_spec != after.task_spec => PlanAction::Replace,
+        (Some(before), Some(after)) if before.spec != after.spec => PlanAction::Update,
+        (Some(_), Some(_)) => PlanAction::Keep,
+    };
+    let replaces = match action {
+        PlanAction::Replace => state.tasks_of(key).filter(|task| task.is_active()).count(),
+        PlanAction::Create | PlanAction::Update | PlanAction::Remove | PlanAction::Keep => 0,
+    };
+    ServicePlan {
+        key: key.clone(),
+        action,
+        differences: match (before, after) {
+            (Some(before), Some(after)) => {
+                let mut found = differences(&before.spec, &after.spec);
+                found.extend(files(&before.task_spec, &after.task_spec));
+                if found.is_empty() && before.task_spec.round != after.task_spec.round {
+                    found.push(Difference {
+                        path: "depends_on".to_owned(),
+                        old: None,
+                        new: Some("restart".to_owned()),
+                    });
+                }
+                found
+            }
+            _ => Vec::new(),
+        },
+        starts: moves.starts.remove(key).unwrap_or_default(),
+        stops: moves.stops.remove(key).unwrap_or_default(),
+        replaces: u32::try_from(replaces).unwrap_or(u32::MAX),
+        unplaced: moves.unplaced.remove(key),
+        notes: moves.notes.remove(key).unwrap_or_default(),
+    }
+}
+
+fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<Difference> {
+    let value = |spec: &ServiceSpec| {
+        let mut spec = spec.clone();
+        spec.container.relative_mounts.clear();
+        serde_json::to_value(spec).unwrap_or(Value::Null)
+    };
+    let mut found = Vec::new();
+    for (key, new) in &after.container.relative_mounts {
+        let old = before.container.relative_mounts.get(key);
+        let version = |mount: &RelativeMount| Some(mount.shipped()?.listing.hex().chars().take(12).collect());
+        if old != Some(new) {
+            found.push(Difference {
+                path: format!("files of {}", new.source),
+                old: old.and_then(version),
+                new: version(new),
+            });
+        }
+    }
+    compare(String::new(), Some(&value(before)), Some(&value(after)), &mut found);
+    found
+}
+
+/// The secrets and configs whose content changed. Neither the content nor its opaque id is shown.
+fn files(before: &TaskSpec, after: &TaskSpec) -> Vec<Difference> {
+    let changed = |file: &&TaskFile| {
+        let same = |old: &TaskFile| old.kind == file.kind && old.name == file.name;
+        before.files.iter().any(|old| same(old) && old.content != file.content)
+    };
+    after
+        .files
+        .iter()
+        .filter(changed)
+        .map(|file| Difference {
+            path: format!("{} {}", file.kind, file.name),
+            old: Some("old content".to_owned()),
+            new: Some("new content".to_owned()),
+        })
+        .collect()
+}
+
+/// Recurses where both sides are objects; any other values are compared as a whole.
+fn compare(path: String, before: Option<&Value>, after: Option<&Value>, found: &mut Vec<Difference>) {
+    if before == after {
+        return;
+    }
+    if let (Some(Value::Object(before)), Some(Value::Object(after))) = (before, after) {
+        let keys: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
+        for key in keys {
+            let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
+            compare(path, before.get(key), after.get(key), found);
+        }
+        return;
+    }
+    let text = |value: Option<&Value>| value.filter(|value| !value.is_null()).map(Value::to_string);
+    found.push(Difference { path, old: text(before), new: text(after) });
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn differences_name_the_innermost_field() {
+        let mut found = Vec::new();
+        let before = json!({"a": {"b": 1, "c": [1]}, "gone": true, "same": {}});
+        let after = json!({"a": {"b": 2, "c": [1, 2]}, "new": "x", "same": {}});
+        compare(String::new(), Some(&before), Some(&after), &mut found);
+        let lines: Vec<String> = found
+            .iter()
+            .map(|one| {
+                format!("{} {} {}", one.path, one.old.as_deref().unwrap_or("-"), one.new.as_deref().unwrap_or("-"))
+            })
+            .collect();
+        assert_eq!(lines, ["a.b 1 2", "a.c [1] [1,2]", "gone true -", "new - \"x\""]);
+    }
+}

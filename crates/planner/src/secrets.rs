@@ -1,0 +1,161 @@
+//! Pure. Secrets and configs, and the lifetime of their content.
+//!
+//! Content is stored once, by its id. Specifications and tasks refer to it and never change, so a task keeps its content across
+//! deploys. Unreferenced content is deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stack_model::node::EDITS;
+use stack_model::swarm::NAMESPACE;
+use stack_model::{
+    Content, ContentId, Contents, FileKind, ServiceKey, ServiceSpec, StackName, StackSpec, TaskFile, TaskSpec,
+};
+
+use crate::apply::stamps;
+use crate::history;
+use crate::rejected::Rejected;
+use crate::state::{State, StoredFile};
+
+const KINDS: [FileKind; 2] = [FileKind::Secret, FileKind::Config];
+
+/// Resolves the content of external files, and checks that the content of all others is available.
+pub(crate) fn settle(state: &State, spec: &mut StackSpec, contents: &Contents) -> Result<(), Rejected> {
+    let stack = spec.name.clone();
+    for kind in KINDS {
+        for (key, file) in spec.files_mut(kind) {
+            if file.external {
+                let name = file.name.as_ref().unwrap_or(key);
+                let found = state.files(kind).get(name);
+                let found = found.ok_or_else(|| Rejected::NoExternalFile { kind, name: name.clone() })?;
+                file.content = Some(found.content.clone());
+            }
+            let known = |id: &ContentId| contents.contains_key(id) || state.contents.contains_key(id);
+            if !file.content.as_ref().is_some_and(known) {
+                return Err(Rejected::NoContent { kind, name: stack.full_name(file.name.as_ref(), key) });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The secrets and configs mounted in a service's tasks.
+pub(crate) fn of_task(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec) -> Result<Vec<TaskFile>, Rejected> {
+    let mut files = Vec::new();
+    for kind in KINDS {
+        for reference in service.container.files(kind) {
+            let reject = || Rejected::UnknownFile { service: key.clone(), kind, name: reference.source.clone() };
+            let file = stack.files(kind).get(&reference.source).ok_or_else(reject)?;
+            files.push(TaskFile {
+                kind,
+                name: stack.name.full_name(file.name.as_ref(), &reference.source),
+                content: file.content.clone().ok_or_else(reject)?,
+                template: file.template,
+                reference: reference.clone(),
+            });
+        }
+    }
+    Ok(files)
+}
+
+/// Stores the contents sent with a deploy; [`sweep`] drops those that the spec does not reference.
+pub(crate) fn keep(state: &mut State, contents: Contents) {
+    for (id, content) in contents {
+        state.contents.insert(id, content);
+    }
+}
+
+/// Deletes unreferenced contents.
+pub(crate) fn sweep(state: &mut State) {
+    if state.contents.is_empty() {
+        return;
+    }
+    let mut named: BTreeSet<&ContentId> = BTreeSet::new();
+    for kind in KINDS {
+        named.extend(state.files(kind).values().map(|file| &file.content));
+    }
+    for stack in state.stacks.values() {
+        let previous = stack.versions.iter().filter_map(|version| version.spec.as_ref());
+        named.extend(previous.chain([&stack.spec]).flat_map(|spec| history::contents(spec)));
+    }
+    let of_spec = |spec: &'_ TaskSpec| spec.files.iter().map(|file| file.content.clone()).collect::<Vec<_>>();
+    let mut by_tasks: BTreeSet<ContentId> = state.tasks.values().flat_map(|task| of_spec(&task.spec)).collect();
+    for service in state.services.values() {
+        by_tasks.extend(of_spec(&service.task_spec));
+        by_tasks.extend(service.previous_task_spec.as_deref().into_iter().flat_map(of_spec));
+    }
+    let unnamed: Vec<ContentId> =
+        state.contents.keys().filter(|id| !named.contains(id) && !by_tasks.contains(*id)).cloned().collect();
+    for id in unnamed {
+        state.contents.remove(&id);
+    }
+}
+
+pub(crate) fn create(
+    state: &mut State,
+    kind: FileKind,
+    name: String,
+    labels: BTreeMap<String, String>,
+    id: ContentId,
+    content: Content,
+) -> Result<(), Rejected> {
+    if state.files(kind).contains_key(&name) {
+        return Err(Rejected::FileExists { kind, name });
+    }
+    let (created_at, stamp) = (state.time, stamps::present(state));
+    state.contents.insert(id.clone(), content);
+    state.files_mut(kind).insert(name, StoredFile { content: id, labels, created_at, stamp });
+    Ok(())
+}
+
+pub(crate) fn label(
+    state: &mut State,
+    kind: FileKind,
+    name: &str,
+    labels: BTreeMap<String, String>,
+    expected_revision: u64,
+) -> Result<(), Rejected> {
+    let stamp = stamps::present(state);
+    let file = state.files_mut(kind).get_mut(name);
+    let file = file.ok_or_else(|| Rejected::UnknownStoredFile { kind, name: name.to_owned() })?;
+    if file.stamp.revision != expected_revision {
+        return Err(Rejected::OutOfSequence { what: format!("{kind} `{name}`") });
+    }
+    (file.labels, file.stamp) = (labels, stamp);
+    Ok(())
+}
+
+/// `docker stack deploy` creates a stack's files separately. Replace them with those that the stack now defines, unless
+/// another stack uses them.
+pub(crate) fn adopt(state: &mut State, stack: &StackName) {
+    let present = state.stacks.get(stack).filter(|_| state.controllers_support(EDITS));
+    let Some(spec) = present.map(|present| present.spec.clone()) else { return };
+    for kind in KINDS {
+        for (key, file) in spec.files(kind).iter().filter(|(_, file)| !file.external) {
+            let name = stack.full_name(file.name.as_ref(), key);
+            let owner = state.files(kind).get(&name).and_then(|file| file.labels.get(NAMESPACE));
+            if owner.is_some_and(|owner| owner == stack.as_str()) && users(state, kind, &name).next().is_none() {
+                state.files_mut(kind).remove(&name);
+            }
+        }
+    }
+}
+
+pub(crate) fn remove(state: &mut State, kind: FileKind, name: &str) -> Result<(), Rejected> {
+    if !state.files(kind).contains_key(name) {
+        return Err(Rejected::UnknownStoredFile { kind, name: name.to_owned() });
+    }
+    if let Some(stack) = users(state, kind, name).next() {
+        return Err(Rejected::FileInUse { kind, name: name.to_owned(), stack: stack.clone() });
+    }
+    state.files_mut(kind).remove(name);
+    sweep(state);
+    Ok(())
+}
+
+/// The stacks that use a manually created secret or config.
+pub fn users<'a>(state: &'a State, kind: FileKind, name: &str) -> impl Iterator<Item = &'a StackName> {
+    state.stacks.iter().filter_map(move |(stack, present)| {
+        let mut files = present.spec.files(kind).iter();
+        files.any(|(key, file)| file.external && file.name.as_ref().unwrap_or(key) == name).then_some(stack)
+    })
+}

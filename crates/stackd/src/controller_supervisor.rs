@@ -1,0 +1,223 @@
+//! Runs the controller. If it stops because of a disk error, the daemon keeps running and restarts it once the disk
+//! accepts writes.
+
+use std::io::Write;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use prometheus_client::registry::Registry;
+use stack_agent::doctor::DoctorContext;
+use stack_agent::session::Twin;
+use stack_agent::usage::Usage;
+use stack_agent::{Builds, Loaded, Networks};
+use stack_api::routes::{self, Caller, operations};
+use stack_controller::controller::{Controller, ControllerConfig, StartError};
+use stack_controller::http::guard;
+use stack_controller::identity::Credentials;
+use stack_network::encryption::Tunnels;
+use stack_routing::handle;
+
+use crate::backup_images::ClusterImages;
+use crate::daemon::{Daemon, chain};
+use crate::membership;
+use crate::metrics;
+use crate::recovery;
+use crate::registry;
+use crate::resolver::EngineResolver;
+use crate::sharing;
+use crate::switch::Switch;
+
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(15);
+/// A controller that ran this long is restarted immediately after a failure.
+const STABLE_UPTIME: Duration = Duration::from_secs(60);
+/// How long a planned restart waits for requests in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The disk must accept this many bytes before the controller is restarted. Otherwise its first writes would fail.
+const MIN_FREE_BYTES: usize = 4 * 1024 * 1024;
+
+/// What a member serves, with or without a controller.
+#[derive(Clone)]
+pub struct Served {
+    /// The routes served to other hosts.
+    pub network: Switch,
+    /// The metrics registry.
+    pub registry: Arc<Registry>,
+    /// This host's identity.
+    pub credentials: Arc<Credentials>,
+    /// The desired and applied state of the overlay networks.
+    pub networks: Networks,
+    /// The tunnels that carry encrypted networks.
+    pub tunnels: Arc<Tunnels>,
+    /// Image exchange between hosts.
+    pub loaded: Loaded,
+    /// Image builds on this host.
+    pub builds: Builds,
+    /// The cluster's registry on this host.
+    pub images: stack_registry::Registry,
+    /// Detects another host with the same identity.
+    pub twin: Twin,
+    /// Resource usage of this host's tasks.
+    pub usage: Usage,
+    /// The volumes of relative mounts.
+    pub relative: stack_agent::RelativeVolumes,
+}
+
+impl Daemon {
+    /// Starts serving the member routes, and the controller routes if `controller` is given.
+    pub fn serve_member(self: &Arc<Self>, served: &Served, controller: Option<&Arc<Controller>>) {
+        let store = controller.map(|controller| controller.store().clone());
+        let metrics = metrics::route(Arc::clone(&served.registry), controller.cloned());
+        let mut router = guard::protect(metrics.clone(), routes::METRICS.caller, store.clone());
+        let context = DoctorContext {
+            node: served.credentials.identity().node,
+            cluster_id: served.credentials.identity().cluster_id.clone(),
+            backup_failure: self.backup_failure.subscribe(),
+            state_directory: self.configuration.state_directory.clone(),
+            tunnels: Arc::clone(&served.tunnels),
+            twin: served.twin.clone(),
+        };
+        let images = controller.map(|controller| ClusterImages {
+            controller: Arc::clone(controller),
+            store: self.engine.images().clone(),
+            loaded: served.loaded.clone(),
+        });
+        let for_operators =
+            registry::for_operators(&served.images).merge(images.map(ClusterImages::router).unwrap_or_default());
+        let pushing = guard::protect(for_operators, Caller::Operator, store.clone());
+        router = router.merge(pushing.clone());
+        let own = stack_routing::router([
+            handle(operations::HOST_LEAVE, recovery::removed),
+            handle(operations::HOST_CONFIRM_UPGRADE, recovery::confirm_upgrade),
+        ]);
+        let own = own.with_state(Arc::clone(self));
+        router = router.merge(guard::protect(own, routes::HOST_LEAVE.caller, store.clone()));
+        let networks = served.networks.clone();
+        let engine = self.engine.clone();
+        let Served { loaded, builds, usage, relative, .. } = served;
+        for endpoint in stack_agent::http::host_routes(engine, networks, context, loaded, builds, usage, relative) {
+            let route = endpoint.route;
+            let part = endpoint.into_router().layer(axum::middleware::map_request(sharing::attach_peer_identity));
+            router = router.merge(guard::protect(part, route.caller, store.clone()));
+        }
+        router = match controller {
+            Some(controller) => router.merge(controller.router()),
+            None => router.merge(membership::without_controller(self)),
+        };
+        self.set_local_routes(metrics.merge(pushing), controller.map(|controller| controller.router()));
+        served.network.set(router);
+    }
+
+    /// Starts the controller.
+    ///
+    /// # Errors
+    /// Fails if the stored state is unusable or the disk rejects the first writes.
+    pub async fn start_controller(&self, credentials: &Arc<Credentials>) -> Result<Arc<Controller>, StartError> {
+        let config = ControllerConfig {
+            state_directory: self.configuration.state_directory.clone(),
+            credentials: Arc::clone(credentials),
+            address: self.address(&credentials.identity()),
+            clock: Arc::new(stack_controller::store::now),
+            tuning: self.tuning(),
+            resolver: Arc::new(EngineResolver(self.engine.clone())),
+        };
+        Ok(Arc::new(Controller::start(config).await?))
+    }
+
+    /// Restarts the controller whenever it fails, until the membership or the daemon ends. `failure` is the reason it
+    /// is not running now.
+    pub async fn keep_controller(
+        self: Arc<Self>,
+        served: Served,
+        mut running: Option<Arc<Controller>>,
+        mut failure: Option<String>,
+    ) {
+        let stop = self.member_tasks.token();
+        let mut pause = FIRST_PAUSE;
+        let mut is_well = false;
+        loop {
+            let mut paused = None;
+            if let Some(controller) = running.take() {
+                let since = Instant::now();
+                let reason = tokio::select! {
+                    () = stop.cancelled() => return,
+                    reason = controller.failed() => Some(reason.to_string()),
+                    () = controller.store().needs_longer_timeouts() => None,
+                    reason = controller.store().left_behind() => {
+                        // A controller that is leaving gets the same signal, and needs no restart.
+                        if stop.run_until_cancelled(self.membership.lock()).await.is_none() {
+                            return;
+                        }
+                        tracing::error!(%reason, "restarting the daemon to register with the cluster again");
+                        self.restart_daemon.notify_one();
+                        stop.cancelled().await;
+                        return;
+                    }
+                };
+                if let Some(reason) = &reason {
+                    tracing::error!(
+                        reason,
+                        "the controller of this host stopped: it will restart once its disk accepts writes. \
+                         Containers and the agent keep running"
+                    );
+                    self.serve_member(&served, None);
+                } else {
+                    tracing::info!("round trips to other controllers are slow: restarting Raft with longer timeouts");
+                    paused = stop.run_until_cancelled(self.drain.pause(DRAIN_TIMEOUT)).await;
+                    if paused.is_none() {
+                        return;
+                    }
+                }
+                let reported = reason.clone().unwrap_or_else(|| "it is restarting".to_owned());
+                self.set_controller(None, Some(reported)).await;
+                controller.shutdown().await;
+                self.serve_member(&served, None);
+                if since.elapsed() >= STABLE_UPTIME || reason.is_none() {
+                    pause = FIRST_PAUSE;
+                }
+                is_well = reason.is_none();
+                failure = reason;
+            }
+            let wait = if std::mem::take(&mut is_well) { Duration::ZERO } else { pause };
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(wait) => {}
+            }
+            pause = (pause * 2).min(MAX_BACKOFF);
+            let directory = self.configuration.state_directory.clone();
+            let room = tokio::task::spawn_blocking(move || probe(&directory)).await;
+            let started = match room {
+                Ok(Ok(())) => self.start_controller(&served.credentials).await.map_err(|error| chain(&error)),
+                Ok(Err(error)) => {
+                    let directory = self.configuration.state_directory.display();
+                    Err(format!("cannot write {} MiB to {directory}: {error}", MIN_FREE_BYTES / 1024 / 1024))
+                }
+                Err(error) => Err(error.to_string()),
+            };
+            match started {
+                Ok(controller) => {
+                    tracing::info!("the controller of this host is running again");
+                    self.set_controller(Some(Arc::clone(&controller)), None).await;
+                    self.serve_member(&served, Some(&controller));
+                    running = Some(controller);
+                }
+                Err(reason) => {
+                    if failure.as_ref() != Some(&reason) {
+                        tracing::error!(reason, "could not start the controller of this host; retrying");
+                    }
+                    self.set_controller(None, Some(reason.clone())).await;
+                    failure = Some(reason);
+                }
+            }
+            drop(paused);
+        }
+    }
+}
+
+/// Checks that a directory's disk has room for a controller's first writes.
+fn probe(directory: &Path) -> std::io::Result<()> {
+    let mut file = tempfile::tempfile_in(directory)?;
+    file.write_all(&vec![0xA5; MIN_FREE_BYTES])?;
+    file.sync_all()
+}
