@@ -1,6 +1,8 @@
 //! Cached build contexts, each stored as the directory `kept/NAME`. A build takes the directory and puts it back when
-//! it ends. `kept/NAME.digests` holds the file digests.
+//! it ends. `kept/NAME.digests` holds the file digests. BuildKit sessions and builds of stack files share this cache; the
+//! latter add an extension to the name, which identifies the files.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -49,9 +51,8 @@ pub fn put(from: &Path, kept: &Path, digests: Option<&Digests>) {
 
 /// Evicts the oldest contexts beyond the limit.
 pub fn trim(parent: &Path) {
-    let contexts = paths(parent).filter(|path| path.extension().is_none());
     let mut all: Vec<_> =
-        contexts.filter_map(|path| Some((fs::metadata(&path).ok()?.modified().ok()?, path))).collect();
+        contexts(parent).filter_map(|path| Some((fs::metadata(&path).ok()?.modified().ok()?, path))).collect();
     all.sort();
     for (_, path) in all.iter().take(all.len().saturating_sub(MAX_CONTEXTS)) {
         if let Err(error) = remove(path) {
@@ -73,14 +74,22 @@ pub fn remove(kept: &Path) -> io::Result<()> {
 
 /// Removes leftovers from a crash: digest files without a directory, and partially removed contexts.
 pub fn remove_leftovers(parent: &Path) {
-    let is_left =
-        |path: &PathBuf| path.extension().is_some_and(|ending| ending == REMOVED || !path.with_extension("").exists());
-    for path in paths(parent).filter(is_left) {
+    let stems: BTreeSet<PathBuf> = contexts(parent).map(|path| path.with_extension("")).collect();
+    let is_left = |path: &PathBuf| is_removed(path) || !stems.contains(&path.with_extension(""));
+    for path in paths(parent).filter(|path| path.extension().is_some()).filter(is_left) {
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         if let Err(error) = removed {
             tracing::warn!(%error, "could not remove the files of an old build");
         }
     }
+}
+
+fn is_removed(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == REMOVED)
+}
+
+fn contexts(parent: &Path) -> impl Iterator<Item = PathBuf> {
+    paths(parent).filter(|path| path.is_dir() && !is_removed(path))
 }
 
 fn paths(parent: &Path) -> impl Iterator<Item = PathBuf> {
@@ -89,7 +98,33 @@ fn paths(parent: &Path) -> impl Iterator<Item = PathBuf> {
 
 /// Removes all cached contexts.
 pub fn clear(parent: &Path) -> io::Result<()> {
-    paths(parent).filter(|path| path.extension().is_none()).try_for_each(|path| remove(&path))?;
+    contexts(parent).try_for_each(|path| remove(&path))?;
     remove_leftovers(parent);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn contexts_of_both_protocols_survive_a_restart_and_share_the_limit() {
+        let directory = tempfile::tempdir().unwrap();
+        let parent = directory.path();
+        for number in 0..MAX_CONTEXTS {
+            for name in [format!("session{number}"), format!("image{number}.boot.files")] {
+                fs::create_dir(parent.join(&name)).unwrap();
+                fs::write(parent.join(name).with_extension(DIGESTS), "").unwrap();
+            }
+        }
+        fs::create_dir(parent.join("session0.old")).unwrap();
+        fs::write(parent.join("gone.digests"), "").unwrap();
+
+        remove_leftovers(parent);
+        assert_eq!(paths(parent).count(), 4 * MAX_CONTEXTS);
+        trim(parent);
+        assert_eq!((contexts(parent).count(), paths(parent).count()), (MAX_CONTEXTS, 2 * MAX_CONTEXTS));
+        clear(parent).unwrap();
+        assert_eq!(paths(parent).count(), 0);
+    }
 }
