@@ -7,105 +7,32 @@ use std::process::Command;
 
 const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates");
 
-/// Each crate, and the workspace crates that its production code may use.
-const ALLOWED: &[(&str, &[&str])] = &[
-    ("stack-oci", &[]),
-    ("stack-faults", &[]),
-    ("stack-routing", &[]),
-    ("stack-model", &["stack-oci"]),
-    ("stack-stackfile", &["stack-model"]),
-    ("stack-planner", &["stack-model"]),
-    ("stack-dockerfile", &["stack-oci"]),
-    ("stack-api", &["stack-model", "stack-faults"]),
-    ("stack-controller", &["stack-model", "stack-planner", "stack-api", "stack-routing"]),
-    ("stack-backup", &[]),
-    ("stack-blocksync", &[]),
-    ("stack-shipping", &["stack-model"]),
-    (
-        "stack-agent",
-        &[
-            "stack-model",
-            "stack-shipping",
-            "stack-api",
-            "stack-backup",
-            "stack-blocksync",
-            "stack-faults",
-            "stack-engine",
-            "stack-build",
-            "stack-dockerfile",
-            "stack-routing",
-        ],
-    ),
-    ("stack-images", &["stack-oci", "stack-faults"]),
-    ("stack-registry", &["stack-images", "stack-oci", "stack-faults"]),
-    ("stack-network", &["stack-oci", "stack-faults", "stack-netlink", "stack-tunnel"]),
-    ("stack-engine", &["stack-images", "stack-network", "stack-oci", "stack-faults", "stack-shim"]),
-    ("stack-build", &["stack-engine", "stack-images", "stack-dockerfile", "stack-oci", "stack-faults"]),
-    (
-        "stack-buildkit",
-        &["stack-build", "stack-dockerfile", "stack-engine", "stack-images", "stack-oci", "stack-faults"],
-    ),
-    (
-        "stack-docker-api",
-        &[
-            "stack-model",
-            "stack-planner",
-            "stack-engine",
-            "stack-build",
-            "stack-buildkit",
-            "stack-dockerfile",
-            "stack-api",
-            "stack-oci",
-            "stack-faults",
-            "stack-routing",
-        ],
-    ),
-    ("stack-netlink", &[]),
-    // Replaces the published crate of this name, for openraft.
-    ("base2histogram", &[]),
-    ("stack-shim", &[]),
-    ("stack-tunnel", &[]),
-    ("stack-program", &[]),
-    (
-        "stack",
-        &[
-            "stack-stackfile",
-            "stack-shipping",
-            "stack-dockerfile",
-            "stack-api",
-            "stack-backup",
-            "stack-model",
-            "stack-netlink",
-            "stack-program",
-        ],
-    ),
-    (
-        "stackd",
-        &[
-            "stack-model",
-            "stack-program",
-            "stack-planner",
-            "stack-api",
-            "stack-backup",
-            "stack-controller",
-            "stack-agent",
-            "stack-engine",
-            "stack-build",
-            "stack-docker-api",
-            "stack-registry",
-            "stack-routing",
-        ],
-    ),
-    // Test-only crates, which production code must not use.
-    ("stack-testkit", &["stack-model", "stack-api", "stack-planner", "stack-agent", "stack-testenv"]),
-    ("stack-testenv", &[]),
-    ("stack-test-runner", &["stack-testenv", "stack-netlink"]),
-    ("stack-differential", &["stack-testenv"]),
-    ("stack-tests", &[]),
-    ("visits", &[]),
-];
+/// From the table of ARCHITECTURE.md: each crate, and the workspace crates that its production code may use.
+fn allowed() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
+    let page = include_str!("../../ARCHITECTURE.md");
+    let (_, table) = page
+        .split_once(
+            "| crate | content | may use |
+|---|---|---|
+",
+        )
+        .expect("the table of crates");
+    let names = |cell: &'static str| cell.split('`').skip(1).step_by(2);
+    let rows = table.lines().take_while(|line| line.starts_with('|')).flat_map(|row| {
+        let cells: Vec<&str> = row.split('|').collect();
+        let uses: BTreeSet<&str> = names(cells[3]).collect();
+        names(cells[1]).map(move |name| (name, uses.clone()))
+    });
+    rows.collect()
+}
+
+/// The name of a package in the table.
+fn short(package: &str) -> &str {
+    if package == "stack" { "cli" } else { package.trim_start_matches("stack-") }
+}
+
 /// Crates that contain only logic and do no I/O.
-const PURE: &[&str] = &["stack-oci", "stack-model", "stack-stackfile", "stack-planner", "stack-dockerfile"];
+const PURE: &[&str] = &["oci", "units", "model", "stackfile", "planner", "dockerfile"];
 /// Dependencies that would give a pure crate side effects.
 const EFFECTS: &[&str] = &["tokio", "reqwest", "nix", "libc", "rand", "hyper", "axum", "openraft", "redb"];
 
@@ -118,21 +45,20 @@ fn crates_depend_only_on_what_the_architecture_allows() {
         .expect("cargo metadata runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    let allowed: BTreeMap<&str, BTreeSet<&str>> =
-        ALLOWED.iter().map(|(name, uses)| (*name, uses.iter().copied().collect())).collect();
+    let allowed = allowed();
     let mut wrong = Vec::new();
     let mut seen = BTreeSet::new();
     for package in metadata["packages"].as_array().expect("packages") {
-        let name = package["name"].as_str().expect("a name");
+        let name = short(package["name"].as_str().expect("a name"));
         seen.insert(name.to_owned());
         let Some(allowed_here) = allowed.get(name) else {
-            wrong.push(format!("{name} is not in the list: add it to ARCHITECTURE.md and here, or remove it"));
+            wrong.push(format!("{name} is not in the list: add it to ARCHITECTURE.md, or remove it"));
             continue;
         };
         for dependency in package["dependencies"].as_array().expect("dependencies") {
-            let used = dependency["name"].as_str().expect("a name");
+            let used = short(dependency["name"].as_str().expect("a name"));
             let in_production = dependency["kind"].is_null();
-            if in_production && allowed.contains_key(used) && !allowed_here.contains(used) {
+            if in_production && dependency["path"].is_string() && !allowed_here.contains(used) {
                 wrong.push(format!("{name} may not depend on {used}"));
             }
             if in_production && PURE.contains(&name) && EFFECTS.contains(&used) {
@@ -180,6 +106,26 @@ fn no_crate_is_too_large() {
     assert!(sizes["engine"] > 1000, "{sizes:?}");
     let large: Vec<_> = sizes.iter().filter(|(_, lines)| **lines > MAX_LINES).collect();
     assert!(large.is_empty(), "{large:?}");
+}
+
+#[test]
+fn the_architecture_page_stays_a_map() {
+    let bytes = include_str!("../../ARCHITECTURE.md").len();
+    assert!(bytes <= 15_000, "{bytes} bytes: move details to the README of their crate");
+}
+
+/// Requests reach the log through the service layer, which authorises, validates and admits them. The leader's own tasks and the
+/// start of a controller have no actor.
+#[test]
+fn requests_are_proposed_only_by_the_service_layer() {
+    let sources = sources();
+    let (controller, swarm) = (&sources["controller"], &sources["swarm"]);
+    let of_requests = controller.iter().filter(|(path, _)| path.starts_with("http") || path.starts_with("service"));
+    let callers =
+        of_requests.chain(swarm).filter(|(_, text)| text.contains("store.propose") || text.contains("store().propose"));
+    // The first receives the proposals that a follower has already checked.
+    let expected = ["http/internal.rs", "service/mod.rs"].map(PathBuf::from);
+    assert_eq!(BTreeSet::from_iter(callers.map(|(path, _)| path)), BTreeSet::from_iter(&expected));
 }
 
 /// The modules that a source file references through `crate::`, excluding tests.
