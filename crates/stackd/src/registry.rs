@@ -143,7 +143,7 @@ impl Catalogue for ClusterCatalogue {
 
     fn repositories<'a>(&'a self, page: &'a Page) -> BoxFuture<'a, Result<Vec<String>, CatalogueError>> {
         async move {
-            match self.ask(RegistryQuestion::Repositories { after: page.after.clone(), max: page.most }).await? {
+            match self.ask(RegistryQuestion::Repositories { after: page.after.clone(), most: page.most }).await? {
                 RegistryAnswer::Names { names } => Ok(names),
                 other => Err(unexpected(&other)),
             }

@@ -4,6 +4,8 @@
 //! [`stack_controller::service`] as [`Actor::DockerSocket`], and encodes the result. Validation and admission happen there, so they are
 //! the same as for the REST API.
 
+#![expect(clippy::result_large_err, reason = "handlers return the error of the Docker API, once for a request")]
+
 mod documents;
 mod error;
 mod host;

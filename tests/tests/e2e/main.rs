@@ -35,11 +35,13 @@ mod recovery;
 mod registry;
 mod remote;
 mod removal;
+mod rest_client;
 mod services;
 mod sharing;
 mod stack_files;
 mod standby;
 mod swarm;
+mod tutorial;
 mod updates;
 mod volumes;
 

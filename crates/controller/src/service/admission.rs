@@ -18,7 +18,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         }
         Command::UpdateNode { id, availability: Some(Availability::Drain), .. } => {
             let mut tasks = state.newer_tasks().filter(|task| task.node == *id);
-            Ok(tasks.try_for_each(|task| reconciliation::check_replaceable(state, &task.service))?)
+            tasks.try_for_each(|task| Ok(reconciliation::check_replaceable(state, &task.service)?))
         }
         Command::AddNode { role: NodeRole::Controller, description, .. } => new_controller(state, description.protocol),
         Command::SetRole { id, raft_id } => {

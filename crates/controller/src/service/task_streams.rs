@@ -70,11 +70,13 @@ impl TaskLocation {
     }
 }
 
+type StreamOperation<T> = Operation<(), operation::Frames<T>, operation::Frames<Ended>>;
+
 /// Opens a stream of frames to a host. If the host is lost, the client gets a last frame with the reason.
 pub(super) async fn converse<T>(
     context: &Context,
     node: &Node,
-    route: (Operation<(), operation::Frames<T>, operation::Frames<Ended>>, &[&str]),
+    route: (StreamOperation<T>, &[&str]),
     body: reqwest::Body,
 ) -> Result<Response, Failure> {
     let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static(FRAMES))]);

@@ -497,6 +497,7 @@ impl Store {
     }
 
     /// The checks that precede every proposal: size limits, and whether all controllers can read the command.
+    #[expect(clippy::result_large_err, reason = "the error of a proposal, returned once for a request")]
     pub(crate) fn check(&self, command: &Command) -> Result<(), ProposeError> {
         let state = self.state();
         stack_planner::limits::check(&state, command)?;
@@ -864,10 +865,10 @@ impl Store {
     }
 }
 
+#[expect(clippy::result_large_err, reason = "the error of a proposal, returned once for a request")]
 pub(crate) fn check_protocol(state: &State, required: MinProtocol) -> Result<(), ProposeError> {
-    state.outdated_controller(required).map_or(Ok(()), |node| {
-        Err(ProposeError::OutdatedController { name: node.name.clone(), feature: required.feature })
-    })
+    let Some(node) = state.outdated_controller(required) else { return Ok(()) };
+    Err(ProposeError::OutdatedController { name: node.name.clone(), feature: required.feature })
 }
 
 /// Whether a forwarded proposal is certainly not in the log.

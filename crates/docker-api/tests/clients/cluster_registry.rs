@@ -2,7 +2,7 @@
 
 use stack_registry::Settings;
 
-use crate::cluster::Served as Cluster;
+use crate::cluster::TestRegistry as Cluster;
 use crate::served::{docker_with, fails, loopback_up, run, served};
 
 #[test]

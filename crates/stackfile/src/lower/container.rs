@@ -16,7 +16,7 @@ use super::isolation;
 use super::lifecycle;
 use super::limits;
 use super::mounts;
-use super::read::{Fields, violation};
+use super::read::{Fields, unknown_name, violation};
 use super::service::not_allowed;
 use super::templates;
 use crate::code::Code;
@@ -357,10 +357,9 @@ fn signal(fields: &Fields<'_>, journal: &mut Journal) -> Option<String> {
     }
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    if rules::signal(&text).is_ok() {
-        return Some(format!("SIG{name}"));
-    }
-    not_allowed(node, &fields.path.key("stop_signal"), &["SIGTERM", "SIGINT", "SIGQUIT", "SIGUSR1", "SIGHUP"], journal);
+    let Err(rule) = rules::signal(&text) else { return Some(format!("SIG{name}")) };
+    let common = ["SIGTERM", "SIGINT", "SIGQUIT", "SIGUSR1", "SIGHUP"];
+    journal.push(unknown_name(node, &fields.path.key("stop_signal"), rule, &common));
     None
 }
 
@@ -399,19 +398,12 @@ fn healthcheck(fields: &Fields<'_>, journal: &mut Journal) -> Option<Healthcheck
                 Problem::new(Code::BadValue, node.place, &path, "`NONE` takes no arguments")
                     .hint("write `test: [NONE]`"),
             ),
-            (Some("CMD" | "CMD-SHELL"), _) => journal.push(
-                Problem::new(Code::BadValue, node.place, &path, "the test has no command")
-                    .hint("write `test: [CMD, curl, -f, http://localhost]`"),
-            ),
-            (Some(_), _) => journal.push(
-                Problem::new(
-                    Code::BadValue,
-                    node.place,
-                    &path,
-                    "a test given as a list must start with `CMD`, `CMD-SHELL` or `NONE`",
-                )
-                .hint("add `CMD` as the first item, or write the test as a single string"),
-            ),
+            (Some(_), _) => {
+                if let Err(rule) = rules::healthcheck_test(&test) {
+                    let message = format!("the test {}", rule.problem);
+                    journal.push(Problem::new(Code::BadValue, node.place, &path, message).hint(rule.hint));
+                }
+            }
         }
     }
     Some(Healthcheck {
@@ -478,11 +470,9 @@ pub(super) fn ulimits(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<St
             }
             continue;
         };
-        if rules::ulimit(Ulimit { soft, hard }).is_err() {
-            journal.push(
-                Problem::new(Code::Conflict, entry.node.place, &path, "the soft limit is above the hard limit")
-                    .hint("raise `hard` or lower `soft`"),
-            );
+        if let Err(rule) = rules::ulimit(Ulimit { soft, hard }) {
+            let problem = Problem::new(Code::Conflict, entry.node.place, &path, format!("`{name}` {}", rule.problem));
+            journal.push(problem.hint(rule.hint));
             continue;
         }
         limits.insert(name.clone(), Ulimit { soft, hard });
@@ -515,8 +505,8 @@ fn logging(fields: &Fields<'_>, journal: &mut Journal) -> Logging {
         );
         return Logging::default();
     }
-    if rules::log_driver(name).is_err() {
-        not_allowed(node, &path, &LOG_DRIVERS, journal);
+    if let Err(rule) = rules::log_driver(name) {
+        journal.push(unknown_name(node, &path, rule, &LOG_DRIVERS));
     }
     Logging { driver, options }
 }

@@ -381,7 +381,7 @@ fn unknown_driver(fields: &Fields<'_>, noun: &str, hint: String, journal: &mut J
             Code::NotSupportedYet,
             node.map_or(fields.place, |node| node.place),
             &fields.path.key("driver"),
-            format!("the {noun} driver {} is not supported yet", node.map(Node::quoted).unwrap_or_default()),
+            format!("{} is not a supported {noun} driver", node.map(Node::quoted).unwrap_or_default()),
         )
         .hint(hint),
     );

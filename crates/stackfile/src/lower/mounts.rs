@@ -43,15 +43,8 @@ fn target(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Option<Str
         return None;
     };
     let text = fields.text("target", journal)?;
-    let problem = if !text.starts_with('/') {
-        Some((Code::NotAbsolute, "is not an absolute path", "a path in the container must start with `/`"))
-    } else if text.split('/').any(|part| part == "..") {
-        Some((Code::BadValue, "escapes its directory", "write the path without `..`"))
-    } else if text == "/" {
-        Some((Code::BadValue, "is the container's root directory", "mount it at a directory, such as `/data`"))
-    } else {
-        None
-    };
+    let code = if text.starts_with('/') { Code::BadValue } else { Code::NotAbsolute };
+    let problem = stack_model::validation::rules::mount_target(&text).err().map(|rule| (code, rule.problem, rule.hint));
     match problem {
         None => Some(text),
         Some((code, reason, hint)) => {

@@ -223,6 +223,16 @@ pub(crate) fn violation(code: Code, node: &Node, path: &Path<'_>, rule: Rule) ->
     Problem::new(code, node.place, path, format!("{} {}", node.quoted(), rule.problem)).hint(rule.hint)
 }
 
+/// Like [`violation`], for a name that may be a misspelling of one of the `known` ones.
+pub(crate) fn unknown_name(node: &Node, path: &Path<'_>, rule: Rule, known: &[&str]) -> Problem {
+    let problem = violation(Code::NotAllowed, node, path, rule);
+    let text = node.as_text().filter(|_| !node.interpolated);
+    match text.and_then(|text| crate::diagnostic::did_you_mean(text, known.iter().copied())) {
+        Some(meant) => problem.hint(format!("did you mean `{meant}`?")),
+        None => problem,
+    }
+}
+
 fn wrong(node: &Node, path: &Path<'_>, expected: &str, journal: &mut Journal) {
     journal.push(Problem::new(
         Code::WrongType,

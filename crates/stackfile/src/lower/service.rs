@@ -299,16 +299,16 @@ fn resources(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -
         journal,
     )
     .filter(|bytes| *bytes > 0);
-    if memory.is_some_and(|bytes| rules::memory_limit(bytes).is_err()) {
+    if let Some(Err(rule)) = memory.map(rules::memory_limit) {
         let (holder, key) = if limits.node("memory").is_some() { (&limits, "memory") } else { (service, "mem_limit") };
         journal.push(
             Problem::new(
                 Code::OutOfRange,
                 holder.key_place(key),
                 &holder.path.key(key),
-                "a container cannot start with a memory limit below 6 MiB",
+                format!("the memory limit {}", rule.problem),
             )
-            .hint("a number without a unit is bytes: write `64m` for 64 MiB"),
+            .hint(rule.hint),
         );
     }
     let pids = |fields: &Fields<'_>, key: &str, journal: &mut Journal| {

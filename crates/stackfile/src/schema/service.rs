@@ -256,7 +256,7 @@ pub(crate) static SERVICE: Object = Object {
             Boolean,
             Refused(
                 "access to the socket is equivalent to root on the host",
-                "mount the socket as a volume if you need it",
+                "use `x-stack-docker-socket: read-only` or `read-write`",
             ),
             "Access to the engine's socket",
         ),

@@ -80,7 +80,7 @@ fn changed(state: &State, change: impl FnOnce(&mut Value)) -> Result<stack_model
     let posted: ServiceSpec = lenient::from_value(document).map_err(|error| error.to_string())?;
     let mut stack = (*state.stacks[&web().stack].spec).clone();
     accept::put(state, &mut stack, &web().service, &posted).map_err(|error| error.to_string())?;
-    Ok(stack)
+    stack_model::validation::validate(&stack).first().map_or(Ok(stack), |violation| Err(violation.to_string()))
 }
 
 #[test]
@@ -151,16 +151,16 @@ fn invalid_specs_are_rejected_with_the_field_name() {
     for (place, value, output) in [
         ("/Mode", json!({"Replicated": {"Replicas": -1}}), "invalid value"),
         ("/UpdateConfig/MaxFailureRatio", json!(7), "from 0 to 1"),
-        ("/TaskTemplate/Placement/Constraints", json!(["colour==red"]), "node.KEY==VALUE"),
+        ("/TaskTemplate/Placement/Constraints", json!(["colour==red"]), "is not a placement constraint"),
         ("/TaskTemplate/ContainerSpec/Mounts", json!([{"Type": "npipe", "Target": "/x"}]), "`npipe`"),
         ("/TaskTemplate/ContainerSpec/Secrets", json!([{"SecretName": "none"}]), "secret none not found"),
         ("/TaskTemplate/Networks", json!([{"Target": "none-such"}]), "network none-such not found"),
         ("/TaskTemplate/Resources", json!({"Reservations": {"GenericResources": [{}]}}), "generic resource"),
         ("/Mode", json!({"Replicated": {}, "Global": {}}), "only one service mode"),
         ("/TaskTemplate/ContainerSpec/Image", json!("UPPER case"), "Image: "),
-        ("/TaskTemplate/ContainerSpec/Args", json!(["a\0b"]), "Args: a string contains a NUL"),
-        ("/TaskTemplate/ContainerSpec/Env", json!(["=x"]), "no name"),
-        ("/TaskTemplate/ContainerSpec/StopSignal", json!("SIGNONE"), "not a valid signal"),
+        ("/TaskTemplate/ContainerSpec/Args", json!(["a\0b"]), "command: the value contains a NUL"),
+        ("/TaskTemplate/ContainerSpec/Env", json!(["=x"]), "has an invalid variable name"),
+        ("/TaskTemplate/ContainerSpec/StopSignal", json!("SIGNONE"), "is not a signal"),
         ("/TaskTemplate/ContainerSpec/Hosts", json!(["db nowhere"]), "ADDRESS NAME"),
         ("/TaskTemplate/ContainerSpec/Healthcheck/Test", json!(["true"]), "CMD-SHELL"),
         ("/TaskTemplate/ContainerSpec/Mounts", json!([{"Target": "/x"}, {"Target": "/x/"}]), "duplicate mount point"),

@@ -37,6 +37,9 @@ impl World {
     /// Applies one log entry and checks the invariants.
     pub(super) fn commit(&mut self, command: Command) -> Result<Result<Applied, Rejected>, String> {
         let kind = command.kind();
+        if let Some(node) = self.state.outdated_controller(command.min_protocol()) {
+            return Err(format!("`{kind}` needs a later protocol than that of controller {}", node.id));
+        }
         let before = self.state.clone();
         let entry = Entry::new(self.state.revision + 1, self.leader_clock());
         let outcome = apply(&mut self.state, entry, command);

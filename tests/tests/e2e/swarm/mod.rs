@@ -6,6 +6,7 @@ mod malformed;
 mod membership;
 mod programs;
 mod requests;
+mod validation;
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;

@@ -138,7 +138,7 @@ impl Scope<'_> {
         }
     }
 
-    pub fn item_shape(self, item: &Item) -> String {
+    fn item_shape(self, item: &Item) -> String {
         self.stand_in(item).unwrap_or_else(|| match item {
             Item::Struct(item) => format!("@{}", self.label(&item.ident)),
             Item::Enum(item) => format!("@{}", self.label(&item.ident)),
@@ -146,7 +146,7 @@ impl Scope<'_> {
         })
     }
 
-    fn shape(self, rust_type: &Type) -> String {
+    pub fn shape(self, rust_type: &Type) -> String {
         let path = match rust_type {
             Type::Path(path) => &path.path,
             Type::Reference(reference) => return self.shape(&reference.elem),

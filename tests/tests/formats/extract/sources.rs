@@ -10,9 +10,9 @@ use syn::{Attribute, Item, UseTree};
 
 use super::attributes::{Arguments, derives};
 
-/// Docker defines the formats of the first two. The others are not part of the product.
-const EXCLUDED_CRATES: [&str; 7] =
-    ["buildkit", "docker-api", "base2histogram", "differential", "test-runner", "testenv", "testkit"];
+/// Docker defines the formats of the first three. The others are not part of the product.
+const EXCLUDED_CRATES: [&str; 8] =
+    ["buildkit", "docker-api", "swarm", "base2histogram", "differential", "test-runner", "testenv", "testkit"];
 
 /// The exception: types serialized by this file are stored in container records.
 const STORED_DOCKER_TYPES: &str = "src/decode/create.rs";
