@@ -81,9 +81,13 @@ impl Builder {
 
     fn add_schemas(&mut self, schemas: Vec<(String, RefOr<Schema>)>) {
         for (name, schema) in schemas {
-            let schema = json!(schema);
-            if *self.schemas.entry(name.clone()).or_insert_with(|| schema.clone()) != schema {
-                self.conflicts.insert(name);
+            let mut schema = json!(schema);
+            simplify_tuples(&mut schema);
+            let variants = name_variants(&name, &mut schema);
+            for (name, schema) in variants.into_iter().chain([(name, schema)]) {
+                if *self.schemas.entry(name.clone()).or_insert_with(|| schema.clone()) != schema {
+                    self.conflicts.insert(name);
+                }
             }
         }
     }
@@ -120,28 +124,60 @@ macro_rules! payloads {
     )*};
 }
 
-const JSON: &str = "application/json";
+fn json_content(schema: &Value) -> Value {
+    json!({"application/json": {"schema": schema}})
+}
 
 payloads! {
     [] () => |_| None;
-    [T] Json<T> => |builder| Some(json!({JSON: {"schema": builder.reference::<T>()}}));
-    [T] JsonArray<T> => |builder| Some(json!({JSON: {"schema": {"type": "array", "items": builder.reference::<T>()}}}));
+    [T] Json<T> => |builder| Some(json_content(&builder.reference::<T>()));
+    [T] JsonArray<T> => |builder| Some(json!({"application/json": {"schema": {"type": "array", "items": builder.reference::<T>()}}}));
     [T] JsonLines<T> => |builder| Some(json!({crate::JSON_LINES: {"schema": builder.reference::<T>()}}));
     [T, P] WithProgress<T, P> => |builder| Some(json!({
-        JSON: {"schema": builder.reference::<T>()},
+        "application/json": {"schema": builder.reference::<T>()},
         crate::JSON_LINES: {"schema": builder.reference::<P>()},
     }));
     [T] Frames<T> => |builder| Some(json!({crate::tasks::FRAMES: {"schema": builder.reference::<T>()}}));
     [] Binary => |_| Some(json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}));
     [] Metrics => |_| Some(json!({"application/openmetrics-text": {"schema": {"type": "string"}}}));
-    [] Opaque => |_| Some(json!({JSON: {"schema": {"type": "object"}}}));
-    [] Plain<bool> => |_| Some(json!({JSON: {"schema": {"type": "boolean"}}}));
-    [] Plain<Option<String>> => |_| Some(json!({JSON: {"schema": {"type": ["string", "null"]}}}));
-    [] Plain<Labels> => |_| Some(json!({JSON: {"schema": {"type": "object", "additionalProperties": {"type": "string"}}}}));
+    [] Opaque => |_| Some(json_content(&json!({"type": "object"})));
+    [] Plain<bool> => |_| Some(json_content(&json!({"type": "boolean"})));
+    [] Plain<Option<String>> => |_| Some(json_content(&json!({"type": ["string", "null"]})));
+    [] Plain<Labels> => |_| Some(json_content(&json!({"type": "object", "additionalProperties": {"type": "string"}})));
 }
 
 fn path_parameters(path: &str) -> impl Iterator<Item = &str> {
     path.split('{').skip(1).filter_map(|rest| rest.split_once('}').map(|(name, _)| name))
+}
+
+/// Moves the variants of an enum that have data to components of their own, such as `ServiceModeReplicated`, and returns them. Client
+/// generators number inline variants, or drop them.
+fn name_variants(name: &str, schema: &mut Value) -> Vec<(String, Value)> {
+    let variants = schema.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten();
+    let named = variants.filter_map(|variant| {
+        let (tag, _) = variant.get("properties")?.as_object().filter(|members| members.len() == 1)?.iter().next()?;
+        let words = tag.split(['_', '-']).map(|word| word.split_at(word.len().min(1)));
+        let name = words.fold(name.to_owned(), |name, (initial, rest)| name + &initial.to_ascii_uppercase() + rest);
+        let reference = json!({"$ref": format!("#/components/schemas/{name}")});
+        Some((name, std::mem::replace(variant, reference)))
+    });
+    named.collect()
+}
+
+/// Replaces `"items": false` by the length of the tuple. The meaning is the same, and client generators reject boolean schemas.
+fn simplify_tuples(schema: &mut Value) {
+    match schema {
+        Value::Array(items) => items.iter_mut().for_each(simplify_tuples),
+        Value::Object(members) => {
+            if members.get("items") == Some(&Value::Bool(false)) {
+                members.remove("items");
+                let length = members.get("prefixItems").and_then(Value::as_array).map_or(0, Vec::len);
+                members.extend(["minItems", "maxItems"].map(|bound| (bound.to_owned(), length.into())));
+            }
+            members.values_mut().for_each(simplify_tuples);
+        }
+        _ => {}
+    }
 }
 
 fn operation_id(route: &Route) -> String {

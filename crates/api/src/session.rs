@@ -177,6 +177,7 @@ pub struct GuestsRequest {
     /// Increases with each declaration of that incarnation. Older ones that arrive late are ignored.
     pub sequence: u64,
     /// By network and container.
+    #[schema(value_type = BTreeMap<String, BTreeMap<String, stack_model::Wish>>)]
     pub guests: AttachmentRequests,
 }
 

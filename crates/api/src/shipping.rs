@@ -16,6 +16,7 @@ pub struct MountRequest {
     /// The digest of `listing`.
     pub digest: Option<Digest>,
     /// `None`: the path does not exist on the client.
+    #[schema(value_type = Option<std::collections::BTreeMap<String, stack_model::shipping::Entry>>)]
     pub listing: Option<Listing>,
     /// The mount is writable, and has only files like `.gitkeep`.
     pub is_for_data: bool,
@@ -57,6 +58,7 @@ pub struct TaskPath {
 #[serde(deny_unknown_fields)]
 pub struct HostMountRequest {
     /// The new files.
+    #[schema(value_type = Option<std::collections::BTreeMap<String, stack_model::shipping::Entry>>)]
     pub listing: Option<Listing>,
     /// The mount is writable, and has only files like `.gitkeep`.
     pub is_for_data: bool,

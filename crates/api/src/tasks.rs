@@ -198,6 +198,7 @@ pub struct HostRunRequest {
     /// The assignment that a task of the service would have on this host.
     pub assigned: AssignedTask,
     /// The contents of its secrets and configs.
+    #[schema(value_type = std::collections::BTreeMap<String, stack_model::Content>)]
     pub contents: Contents,
     /// By registry.
     pub credentials: BTreeMap<String, RegistryCredential>,

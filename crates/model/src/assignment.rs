@@ -80,6 +80,7 @@ pub struct Assignment {
     pub networks: BTreeMap<String, AssignedNetwork>,
     /// The contents of the tasks' secrets and configs. Never written to the host's disk.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, crate::Content>)]
     pub contents: Contents,
     /// The host's volumes that deployed services mount, even without a task. `None` if the controllers do not track
     /// volume inventories.
