@@ -98,7 +98,7 @@ pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode,
                         vec![
                             controller.name.clone(),
                             controller.address.to_string(),
-                            if controller.voter { "yes" } else { "catching up" }.to_owned(),
+                            if controller.voter { "yes" } else { "no" }.to_owned(),
                             if controller.leader { "leader" } else { "" }.to_owned(),
                         ]
                     },

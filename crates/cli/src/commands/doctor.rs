@@ -38,6 +38,7 @@ fn text(view: &ExaminationView) -> Vec<String> {
     let bad: Vec<_> = view.paths.iter().filter(|path| path.finding.verdict != Verdict::Fine).collect();
     let ways = view.paths.len();
     match bad.len() {
+        0 if ways == 0 => {}
         0 => lines.push(format!("connections between hosts: all {ways} are fine")),
         count => lines.push(format!("connections between hosts: {count} of {ways} have problems")),
     }

@@ -61,7 +61,7 @@ pub async fn port_forward(session: &Session, arguments: PortForwardArguments) ->
         };
         let listener = TcpListener::bind(at).await.map_err(failed)?;
         let at = listener.local_addr()?;
-        output::data(&format!("forwarding {at} to port {port} of {}", target.written));
+        output::data(&format!("{at} forwards to port {port} of {}", target.written));
         listeners.spawn(listen(listener, port, Arc::clone(&target)));
     }
     session.learn();

@@ -70,7 +70,13 @@ pub(super) async fn send(
     let mut path = routes::fill(route.path, names);
     path.extend(request.query.map(|query| format!("?{query}")));
     let method = Method::from_bytes(route.method.as_bytes()).unwrap_or_default();
-    Ok(context.store.mesh().stream((node.id, node.address), method, &path, headers, request.body).await?)
+    let response = context.store.mesh().stream((node.id, node.address), method, &path, headers, request.body).await;
+    response.map_err(|error| {
+        // The mesh knows only ids, and users know names.
+        let Failure(mut body) = error.into();
+        body.message = body.message.replace(&format!("{} at ", node.id), &format!("{} at ", node.name));
+        Failure(body)
+    })
 }
 
 /// An operation of a host that needs nothing from the controller. `node` is its name or id.
