@@ -329,7 +329,7 @@ mod tests {
         let mut writer = TarWriter::new(Vec::new());
         writer.entry(&entry).unwrap();
         writer.write_all(b"ab").unwrap();
-        assert!(writer.entry(&entry).unwrap_err().to_string().contains("lacks 1 bytes"));
+        assert!(writer.entry(&entry).unwrap_err().to_string().contains("is missing 1 bytes"));
         writer.write_all(b"c").unwrap();
         assert!(writer.write_all(b"d").unwrap_err().to_string().contains("longer"));
         writer.finish().unwrap();

@@ -352,7 +352,7 @@ mod tests {
         assert_eq!(try_beside(&twice, none()), Err(PortError::Twice { port: 80, protocol: Protocol::Tcp }));
         try_beside(&[binding(None, 0, false), binding(None, 0, false)], none()).unwrap();
         let six = resolve(&[binding(Some("fd00::1"), 80, false)], IPV4).unwrap_err();
-        assert!(six.to_string().contains("`[fd00::1]:80:80/tcp`: an IPv6 address"), "{six}");
+        assert!(six.to_string().contains("`[fd00::1]:80:80/tcp`: an IPv6 host address"), "{six}");
         let unrelayed = Families { relayed: false, ..BOTH };
         let loopback = resolve(&[binding(Some("::1"), 80, false)], unrelayed).unwrap_err();
         assert!(loopback.to_string().contains("publish on 127.0.0.1"), "{loopback}");

@@ -294,7 +294,7 @@ secrets: {s: {external: true}, t: {environment: S}}
     ),
     (
         "accepted_without_effect",
-        "services:\n  a: {image: 'a:1', networks: {n: {aliases: [x]}, m: {aliases: [y]}}, deploy: {endpoint_mode: vip}, depends_on: [b]}\n  b: {image: 'b:1', depends_on: [c]}\n  c: {image: 'c:1'}\nnetworks:\n  m: {driver: overlay, labels: [k=v]}\n  n: {driver: overlay, labels: [k=v]}\n  o: {driver: bridge}\nvolumes:\n  v: {labels: [k=v]}\n  w: {labels: [k=v]}\n",
+        "services:\n  a: {image: 'a:1', networks: {n: {aliases: [x]}, m: {aliases: [y]}}, deploy: {endpoint_mode: vip}, depends_on: [b]}\n  b: {image: 'b:1', attach: false, depends_on: [c]}\n  c: {image: 'c:1', attach: false}\nnetworks:\n  m: {driver: overlay, labels: [k=v]}\n  n: {driver: overlay, labels: [k=v]}\n  o: {driver: bridge}\nvolumes:\n  v: {labels: [k=v]}\n  w: {labels: [k=v]}\n",
     ),
     (
         "templates",

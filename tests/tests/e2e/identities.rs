@@ -188,7 +188,7 @@ fn unauthorized_clients_and_nodes_are_denied_and_logged() {
         matches!(&response, Err(ClientError::Refused(body)) if body.code == ErrorCode::Unauthenticated),
         "{response:?}"
     );
-    logged(&cluster, "has ended");
+    logged(&cluster, "has expired");
     drop(lone);
     cluster.down();
 }

@@ -132,7 +132,7 @@ fn deploy_never_silently_keeps_an_old_image() {
     assert_deploy(&cluster, &mirrored, true, &digest);
 
     cluster.stack_ok(&["image", "import", busybox_tar_file(cluster.scratch()).to_str().unwrap(), &image]);
-    assert_deploy(&cluster, &image, true, "is not asked");
+    assert_deploy(&cluster, &image, true, "is not queried");
     cluster.stack_ok(&["image", "pull", &image]);
     assert_deploy(&cluster, &image, true, &digest);
 

@@ -49,11 +49,13 @@ fn wait_for_copy(cluster: &NamespacedCluster) {
 /// Waits until no move or outdated copy remains, and one task runs on a host with all the data.
 fn wait_for_rest(cluster: &NamespacedCluster, large: &[u8]) -> String {
     let host = cluster.wait("one task and one copy", || {
+        // Read first: the tasks and copies from before the end of a move would name its source.
+        let is_at_rest = volume(cluster)["moving"].is_null();
         let ready: Vec<Value> = cluster.tasks("shop/db").into_iter().filter(|task| task["ready"] == true).collect();
         let copies: Vec<&str> =
             ["node1", "node2", "node3"].into_iter().filter(|host| data(cluster, host).exists()).collect();
         match (ready.as_slice(), copies.as_slice()) {
-            ([task], [host]) if task["node"] == *host && volume(cluster)["moving"].is_null() => Ok((*host).to_owned()),
+            ([task], [host]) if task["node"] == *host && is_at_rest => Ok((*host).to_owned()),
             _ => Err(format!("{ready:#?} {copies:?} {:#}", volume(cluster))),
         }
     });

@@ -8,7 +8,7 @@ use stack_testkit::namespaced::{programs, text};
 /// Gives the cluster a name and a directory of its own, and removes it also after a failure.
 const PRELUDE: &str = r#"
 stack() {
-    if [ "$1" = dev ]; then command stack "$@" --name "tut$$" --directory "$PWD/cluster"; else command stack "$@"; fi
+    if [ "$1" = dev ]; then command stack "$@" --name "tut$$" --state-dir "$PWD/cluster"; else command stack "$@"; fi
 }
 trap '[ ! -e cluster ] || stack dev down' EXIT
 "#;

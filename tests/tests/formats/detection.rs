@@ -30,7 +30,7 @@ const SOURCE: &str = r#"
 
     #[derive(Serialize, ToSchema)]
     struct View { id: u64 }
-    routes! { ALL: VIEW = "GET" "/v1/views/{name}" Operator None => Some("View[]"), "Views"; }
+    routes! { ALL { VIEW = "GET" "/v1/views/{name}" Operator none => [View], "Views"; } }
 
     fn print(directory: &Path) {
         #[derive(Serialize)]
@@ -86,7 +86,7 @@ fn incompatible_edits_are_breaking() {
         ("dry_run", "preview", "stack/deploy: `--dry-run` was removed or renamed"),
         ("Deploy", "Apply", "stack: `deploy` was removed or renamed"),
         ("/v1/views", "/v1/summaries", "rest-api: `GET /v1/views/{} response` was removed or renamed"),
-        ("View[]", "View", "rest-api: `GET /v1/views/{} response` was list<@>, is @"),
+        ("[View]", "View", "rest-api: `GET /v1/views/{} response` was list<@>, is @"),
         ("\"spec\"", "\"specification\"", "app::json1: `spec` was removed or renamed"),
         ("memory.json", "history.json", "literals: `memory.json` was removed or renamed"),
     ] {

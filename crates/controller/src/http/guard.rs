@@ -117,9 +117,9 @@ pub async fn follow(request: Request, next: Next) -> Response {
     let status = response.status().as_u16();
     span.in_scope(|| {
         if method != Method::GET && path.starts_with("/v1/") && !path.starts_with("/v1/node/") {
-            tracing::info!(status, "answered");
+            tracing::info!(status, "responded");
         } else {
-            tracing::debug!(status, "answered");
+            tracing::debug!(status, "responded");
         }
     });
     if is_library_error(&response) {

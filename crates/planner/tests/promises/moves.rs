@@ -86,7 +86,7 @@ fn a_task_follows_its_volume_and_the_old_copy_is_removed_last() {
     assert_eq!(next(&cluster), [], "the task still runs");
     cluster.settle_over_time();
     assert_eq!(cluster.active("shop/db"), []);
-    let reason = format!("volume `{VOLUME}` moves from node-{from} to node-{to}");
+    let reason = format!("volume `{VOLUME}` is moving from node-{from} to node-{to}");
     assert!(cluster.unplaced("shop/db").contains(&reason), "{}", cluster.unplaced("shop/db"));
     let generation = copied(&cluster);
     cluster.must(change(VolumeChange::Arrive { generation }));
