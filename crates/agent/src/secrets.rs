@@ -52,7 +52,7 @@ impl Files {
     }
 
     /// Applies an assignment and its file contents. Removes the files of tasks that should no longer run; a container
-    /// that is still running keeps seeing its own.
+    /// that is still running can still read its files.
     pub fn hear(&self, assignment: &Assignment, contents: Contents) {
         let desired = assignment
             .tasks

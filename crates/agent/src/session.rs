@@ -38,7 +38,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const FAILURES_BEFORE_WARNING: u32 = 3;
 /// The maximum backoff while the cluster rejects this host.
 const MAX_ERROR_BODY: Duration = Duration::from_secs(60);
-/// How long to omit the daemon's incarnation after meeting an older leader.
+/// How long to omit the daemon's incarnation from requests after contacting a leader on an older release.
 const OLDER_LEADER: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// If the leader takes longer than this, another controller is tried.
@@ -73,7 +73,7 @@ impl Twin {
     pub fn set(&self, address: Option<SocketAddr>) {
         let before = std::mem::replace(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), address);
         if let (None, Some(address)) = (before, address) {
-            tracing::warn!(%address, "another host has a copy of this host's disk and is being rejected");
+            tracing::warn!(%address, "another host is a clone of this host's disk, and the cluster rejects it");
         }
     }
 }
@@ -81,9 +81,9 @@ impl Twin {
 /// The configuration of a session.
 pub struct SessionConfig {
     pub node: NodeId,
-    /// The address that its `stackd` listens on.
+    /// The address that this node's `stackd` listens on.
     pub address: SocketAddr,
-    /// The description that it registers with.
+    /// The description that this node registers with.
     pub description: NodeDescription,
     /// The last known controller addresses.
     pub controllers: Vec<SocketAddr>,
@@ -194,7 +194,7 @@ impl Session {
         nothing.generation = u64::MAX;
         nothing.tasks.clear();
         nothing.networks.clear();
-        // Cannot fail: it has the highest generation.
+        // Cannot fail: the empty assignment has the highest generation.
         let _ = self.ledger.change(move |ledger| ledger.accept(nothing)).await;
         self.networks.assign(&BTreeMap::new());
         self.wake.notify_one();
@@ -294,8 +294,8 @@ impl Session {
     }
 
     /// Sends heartbeats until one fails permanently; the node then registers again with the current leader.
-    /// `with_older` means that it registered with an older leader, which did not store the full description, so a newer
-    /// leader gets it again.
+    /// `with_older` means that the node registered with a leader on an older release, which did not store the full
+    /// description, so the description is resent to a newer leader.
     async fn beat(&self, every: Duration, with_older: bool) {
         let mut interval = tokio::time::interval(every);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -428,7 +428,7 @@ impl Session {
         let host = HostState { assignment, services, report };
         let _: serde::de::IgnoredAny =
             self.call(routes::NODE_RECONCILE, None::<&()>, Some(&host), CALL_TIMEOUT).await?;
-        tracing::info!("the cluster was restored or recovered, and has taken over the tasks and volumes of this host");
+        tracing::info!("the cluster was restored or recovered, and has adopted the tasks and volumes of this host");
         Ok(())
     }
 
@@ -489,7 +489,7 @@ impl Session {
                         self.guests.hear(now.sequence, response.guests);
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "could not declare the standalone containers");
+                        tracing::debug!(%error, "could not report the standalone containers to the leader");
                         self.guests.fail(stack_api::error::full_text(&error));
                         pause.wait().await;
                         desired.mark_changed();
@@ -645,7 +645,7 @@ impl Session {
         }
     }
 
-    /// Switches from a controller that failed to the one that it named, or to the next.
+    /// Switches from a controller that failed to the one that it redirected to, or else to the next one.
     fn turn_from(&self, address: SocketAddr, hint: Option<SocketAddr>) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if known.current.as_ref().is_some_and(|(current, _)| *current != address) {

@@ -14,7 +14,7 @@ pub struct StoredBackupView {
     pub size_bytes: u64,
 }
 
-/// A request to a host that concerns the directory or bucket of a volume's backups.
+/// A request to a host about the directory or bucket that holds a volume's backups.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BackupTargetRequest {

@@ -69,7 +69,7 @@ pub struct BuildImageRequest {
     /// Secrets by their id, as base64.
     #[serde(default)]
     pub secrets: BTreeMap<String, Content>,
-    /// The names of the client's SSH agents. The client receives their messages as lines and responds to them.
+    /// The names of the client's SSH agents. Requests for them are sent to the client as lines of the build response.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ssh: BTreeSet<String>,
     /// External caches to read: image names, or `type=registry,ref=NAME`.
@@ -105,8 +105,8 @@ impl BuildImageRequest {
 }
 
 /// The build identity that the cluster stores for a tag. The first half of the digest covers the request, and the
-/// second the base images that the host resolved by tag. A client can therefore compare only the request if the next
-/// host has none of these images.
+/// second half covers the base images that the host resolved by tag. If the next build host has none of those images, a
+/// client can compare just the first half.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownBuild(pub Digest);
 
@@ -120,8 +120,8 @@ impl KnownBuild {
         Digest::from_hex(&digits).map_or_else(|_| Self::unrepeatable(), Self)
     }
 
-    /// A build that uses files from a URL or a branch. Only another build can detect changes to them, so no request
-    /// matches it.
+    /// The identity of a build that uses files from a URL or a branch. Changes to them can only be detected by building
+    /// again, so no request matches this identity.
     #[must_use]
     pub fn unrepeatable() -> Self {
         Self(Digest::of(b"unrepeatable"))
@@ -180,7 +180,7 @@ pub struct KeptImageView {
     pub digest: Digest,
     /// The build that produced it, as encoded by `KnownBuild`.
     pub build: Option<Digest>,
-    /// Whether a host that is up has it.
+    /// Whether a reachable host has the image.
     pub available: bool,
 }
 

@@ -26,7 +26,7 @@ pub struct EditStackRequest {
     /// The only service that is created, changed or removed.
     #[serde(default)]
     pub service: Option<ServiceName>,
-    /// Replace its tasks even if they are unchanged.
+    /// Replace the service's tasks even if they are unchanged.
     #[serde(default)]
     pub force: bool,
 }
@@ -56,7 +56,7 @@ pub struct RollbackRequest {
     /// The revision to roll back to; defaults to the previous version. Cannot be combined with `service`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<u64>,
-    /// Roll back only this service, to before its last change.
+    /// Roll back only this service, to its definition before its last change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<ServiceName>,
 }

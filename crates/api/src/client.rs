@@ -105,7 +105,7 @@ impl ClientError {
 type OnStale = Arc<dyn Fn(&StaleRead) + Send + Sync>;
 
 struct Target {
-    /// For messages.
+    /// The target's name, for error messages.
     name: String,
     /// `None` for a local socket.
     address: Option<SocketAddr>,
@@ -262,8 +262,8 @@ impl Client {
         self.current_controllers()
     }
 
-    /// The current controller addresses, if reported by a controller that was reached at its own listen address.
-    /// Otherwise NAT may make them unusable.
+    /// The current controller addresses, as reported by a controller that was reached directly at its listen address.
+    /// Addresses reported through NAT are ignored because they may be unusable.
     #[must_use]
     pub fn current_controllers(&self) -> Option<Vec<SocketAddr>> {
         let index = self.preferred.load(Ordering::Relaxed);
@@ -544,7 +544,7 @@ impl Client {
     }
 
     /// The order in which to try the targets: the one that responded last, then those that accept a connection now,
-    /// then those that may just be slow. A powered-off host never responds, and must not cost every call a timeout.
+    /// then those that may just be slow. This keeps a powered-off host from adding a timeout to every call.
     async fn order(&self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.targets.len()).collect();
         if order.len() < 2 {
@@ -584,7 +584,7 @@ impl Client {
         self.send_to_any(route, timeout, &|target| finish(self.request(target, route, values, query))).await
     }
 
-    /// Not generic, so that it is compiled only once.
+    /// Sends a request to the first target that responds. Not generic, so that it is compiled only once.
     async fn send_to_any(
         &self,
         route: Route,

@@ -35,9 +35,9 @@ pub struct ExaminedHost {
 pub enum Verdict {
     /// No problem.
     Fine,
-    /// It works only partly, or may stop working soon.
+    /// The checked feature works only partly, or may stop working soon.
     Warning,
-    /// It does not work.
+    /// The checked feature does not work.
     Failure,
 }
 

@@ -34,7 +34,8 @@ pub use task_log::{LOG_RECORDS, LogBlock, TaskLog};
 /// The header that carries a request's id from the CLI to every hop: 8 to 64 characters of `0-9a-zA-Z-`.
 pub const REQUEST_ID_HEADER: &str = "x-request-id";
 
-/// The caller's timeout in milliseconds. The server fails a slower request before then, with a reason.
+/// The header with the caller's timeout in milliseconds. If a request would take longer, the server fails it early with
+/// a reason.
 pub const TIMEOUT_HEADER: &str = "x-stack-timeout";
 
 /// In responses to operators: the current controller addresses, comma-separated.

@@ -36,7 +36,7 @@ pub fn document() -> Value {
 pub(crate) struct Builder {
     paths: Map<String, Value>,
     schemas: BTreeMap<String, Value>,
-    /// Names with several different schemas.
+    /// Component names that were registered with more than one schema.
     conflicts: BTreeSet<String>,
 }
 
@@ -70,7 +70,7 @@ impl Builder {
         self.paths.entry(route.path).or_insert_with(|| json!({}))[route.method.to_ascii_lowercase()] = operation;
     }
 
-    /// Adds a type and all that it refers to as components.
+    /// Adds a type, and all types that it references, as components.
     fn reference<T: ToSchema>(&mut self) -> Value {
         let name = T::name();
         let mut schemas = vec![(name.to_string(), T::schema())];

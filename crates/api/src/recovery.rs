@@ -43,7 +43,7 @@ pub struct RecoveryView {
     pub last_change: Timestamp,
     /// The number of stacks.
     pub stacks: usize,
-    /// The other controllers, which would lose their membership in Raft.
+    /// The other controllers, which would be removed from the Raft group.
     pub lost: Vec<LostController>,
 }
 
@@ -73,7 +73,7 @@ pub struct LeaveRequest {
 pub struct ConfirmedView {
     /// Name of the node.
     pub node: String,
-    /// Whether it had records from an earlier release. `None` if it did not respond.
+    /// Whether the host had pre-upgrade backups of its state files. `None` if it did not respond.
     pub removed: Option<bool>,
     /// Why it did not respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -30,7 +30,7 @@ pub struct Life {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RegisterRequest {
-    /// Checked against the certificate.
+    /// The sender's node id, checked against its certificate.
     pub node: NodeId,
     /// The address that its `stackd` listens on.
     #[schema(value_type = String)]
@@ -57,7 +57,7 @@ pub struct RegisterResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LeavingRequest {
-    /// Checked against the certificate.
+    /// The sender's node id, checked against its certificate.
     pub node: NodeId,
     /// Leave even if the node has tasks.
     pub force: bool,
@@ -67,7 +67,7 @@ pub struct LeavingRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HeartbeatRequest {
-    /// Checked against the certificate.
+    /// The sender's node id, checked against its certificate.
     pub node: NodeId,
     /// The daemon's incarnation. Older versions neither send nor accept this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -106,7 +106,7 @@ pub struct Seat {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RoleRequest {
-    /// Checked against the certificate.
+    /// The sender's node id, checked against its certificate.
     pub node: NodeId,
     /// A certificate signing request, PEM.
     pub certificate_request: String,
@@ -134,7 +134,7 @@ const fn is_zero(number: &u64) -> bool {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct AssignmentQuery {
-    /// Checked against the certificate.
+    /// The sender's node id, checked against its certificate.
     #[param(value_type = String)]
     pub node: NodeId,
     /// The generation that the node has; 0 for none.
@@ -157,7 +157,7 @@ pub struct AssignmentResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworksRequest {
-    /// Checked against the certificate.
+    /// The sender's node id, checked against its certificate.
     pub node: NodeId,
     /// The generations of the documents that the node has, by network.
     pub known: BTreeMap<String, u64>,
@@ -170,13 +170,13 @@ pub struct NetworksRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GuestsRequest {
-    /// Checked against the certificate.
+    /// The sender's node id, checked against its certificate.
     pub node: NodeId,
     /// The daemon's incarnation, generated at each start.
     pub life: u64,
     /// Increases with each declaration of that incarnation. Older ones that arrive late are ignored.
     pub sequence: u64,
-    /// By network and container.
+    /// The attachment requests, by network and container.
     #[schema(value_type = BTreeMap<String, BTreeMap<String, stack_model::Wish>>)]
     pub guests: AttachmentRequests,
 }
@@ -193,7 +193,7 @@ pub struct GuestsResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImagesRequest {
-    /// Checked against the certificate.
+    /// The sender's node id, checked against its certificate.
     pub node: NodeId,
     /// The query.
     pub question: ImagesQuestion,
@@ -209,7 +209,7 @@ pub enum ImagesQuestion {
         image: Digest,
         /// The blob digest.
         blob: Digest,
-        /// Hosts that already failed to send it.
+        /// Hosts that already failed to send the blob.
         passed: Vec<NodeId>,
     },
     /// Reports that the sender's download has finished. Returns `Noted`.
@@ -238,16 +238,16 @@ pub enum ImagesQuestion {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ImagesAnswer {
-    /// Fetch it from this host, which has it or is receiving it.
+    /// Fetch the blob from this host, which has it or is receiving it.
     Host {
         node: NodeId,
         /// The address that its `stackd` listens on.
         #[schema(value_type = String)]
         address: SocketAddr,
     },
-    /// The sender should fetch it from the registry, for itself and for other hosts.
+    /// The sender should fetch the blob from the registry, for itself and for other hosts.
     Registry,
-    /// It was never in a registry, and no host that is up has it.
+    /// The blob was never in a registry, and no reachable host has it.
     Nowhere {
         /// A human-readable reason.
         reason: String,
@@ -271,11 +271,11 @@ pub enum ImagesAnswer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CopiesRequest {
-    /// Checked against the certificate.
+    /// The sender's node id, checked against its certificate.
     pub node: NodeId,
     /// The generation that the node has; 0 for none.
     pub known: u64,
-    /// The manifests whose content it has in full.
+    /// The manifests whose content is complete on the node.
     pub present: BTreeSet<Digest>,
 }
 
@@ -295,7 +295,7 @@ pub struct CopiesNews {
     pub generation: u64,
     /// All copies or, if `dropped` is set, only those that the node has not reported.
     pub copies: BTreeMap<Digest, ManifestSummary>,
-    /// The reported copies that it should drop. Not sent to nodes on older releases.
+    /// The reported copies that the node should drop. Not sent to nodes on older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dropped: Option<BTreeSet<Digest>>,
 }
@@ -304,7 +304,7 @@ pub struct CopiesNews {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RegistryRequest {
-    /// Checked against the certificate.
+    /// The sender's node id, checked against its certificate.
     pub node: NodeId,
     /// The query.
     pub question: RegistryQuestion,
@@ -435,7 +435,7 @@ pub enum RegistryAnswer {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct AllNetworksQuery {
-    /// Checked against the certificate.
+    /// The sender's node id, checked against its certificate.
     #[param(value_type = String)]
     pub node: NodeId,
 }
@@ -454,7 +454,7 @@ pub struct NetworksResponse {
 pub struct NetworksNews {
     /// The state revision that this was read from, which the node acknowledges.
     pub revision: u64,
-    /// The generations of all networks that the node is on. It has left any that is not listed.
+    /// The generations of all networks that the node is on. The node has left any network that is not listed.
     pub networks: BTreeMap<String, u64>,
     /// The documents that differ from what the node has.
     pub documents: Vec<NetworkDocument>,

@@ -18,7 +18,7 @@ pub struct MountRequest {
     /// `None`: the path does not exist on the client.
     #[schema(value_type = Option<std::collections::BTreeMap<String, stack_model::shipping::Entry>>)]
     pub listing: Option<Listing>,
-    /// The mount is writable, and has only files like `.gitkeep`.
+    /// The mount is writable, and contains only placeholder files such as `.gitkeep`.
     pub is_for_data: bool,
 }
 
@@ -36,7 +36,7 @@ pub struct MountPreview {
 pub struct MountHost {
     /// The name of the node.
     pub node: String,
-    /// The host's response. An unreachable host is assumed to have no conflicts, and data in every tmpfs.
+    /// The host's response. An unreachable host is assumed to have no conflicts and to have data in every tmpfs.
     pub preview: HostMountPreview,
     /// The host has written files in a copy of the volume that no task uses or would return to.
     pub has_stranded_data: bool,
@@ -60,7 +60,7 @@ pub struct HostMountRequest {
     /// The new files.
     #[schema(value_type = Option<std::collections::BTreeMap<String, stack_model::shipping::Entry>>)]
     pub listing: Option<Listing>,
-    /// The mount is writable, and has only files like `.gitkeep`.
+    /// The mount is writable, and contains only placeholder files such as `.gitkeep`.
     pub is_for_data: bool,
     /// The tmpfs mounts that the volume replaces.
     pub tmpfs: Vec<TaskPath>,
@@ -88,6 +88,6 @@ pub struct Upload {
     pub bytes: Option<u64>,
     /// The entries of a mounted directory. Directory names end with `/`.
     pub files: Vec<String>,
-    /// The cluster already has it, so it is not sent again.
+    /// The cluster already has this content, so it is not sent again.
     pub stored: bool,
 }

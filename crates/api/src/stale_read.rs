@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::routes::{self, Route};
 
-/// Contains `allowed` in a request, and an [`StaleRead`] in a response.
+/// The stale-read header. It contains `allowed` in a request, and a [`StaleRead`] in a response.
 pub const OLD_STATE_HEADER: &str = "x-stack-old-state";
 /// The request header value that allows a stale read.
 pub const ALLOWED: &str = "allowed";

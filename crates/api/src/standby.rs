@@ -14,10 +14,10 @@ pub struct StandbyView {
     /// The name of the host with the newest complete copy, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// That copy contains every write before this time.
+    /// The newest complete copy contains every write before this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taken_at: Option<Timestamp>,
-    /// A human-readable reason why it is not being updated or promoted.
+    /// A human-readable reason why the copy is not being updated or promoted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// A copy was promoted, but its host has not turned it into the volume yet.
@@ -55,14 +55,14 @@ pub struct PromotedView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RoundMode {
-    /// They keep running, so the copy is inconsistent.
+    /// The containers keep running, so the copy is inconsistent.
     Live,
-    /// They are paused only while the final changes are copied.
+    /// The containers are paused only while the final changes are copied.
     Paused {
         /// The round fails if the pause exceeds this.
         max_pause: Milliseconds,
     },
-    /// They are stopped and cannot start.
+    /// The containers are stopped and cannot start.
     Stopped,
 }
 
@@ -93,9 +93,9 @@ pub struct OfferedVolume {
 /// The response to an [`OfferRoundRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RoundOffer {
-    /// By name.
+    /// The offered volumes, by name.
     pub volumes: BTreeMap<String, OfferedVolume>,
-    /// The last round that this host sent to the receiver, if it still has its hashes.
+    /// The last round that this host sent to the receiver, if the host still has that round's block hashes.
     pub base: Option<u64>,
 }
 
@@ -110,11 +110,11 @@ pub struct ReceiveRoundRequest {
     pub address: SocketAddr,
     /// The round id from the offer.
     pub round: u64,
-    /// The response of that host.
+    /// The source host's response to the offer request.
     pub offer: RoundOffer,
-    /// A time before the offer. `None` for a [`RoundMode::Live`] round.
+    /// A timestamp taken before the offer. `None` for a [`RoundMode::Live`] round.
     pub taken_at: Option<Timestamp>,
-    /// For the last round of a move: the copy becomes the volumes, with this generation.
+    /// Set for the last round of a move, after which the copy is converted into regular volumes with this generation.
     pub generation: Option<u64>,
 }
 
@@ -125,7 +125,7 @@ pub struct ReceiveRoundRequest {
 pub struct ChangesQuery {
     /// The round id from the offer.
     pub round: u64,
-    /// The round that the copy is at. If it is absent, the body is the copy's index.
+    /// The last round applied to the copy. If absent, the request body is the copy's index.
     pub base: Option<u64>,
 }
 
@@ -143,9 +143,9 @@ pub struct HostPromoteRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReleaseStandbyRequest {
-    /// The copy as the host reported it. It is kept if it has changed since.
+    /// The copy as the host last reported it. A copy that has changed since is not released.
     pub copy: StandbyCopy,
-    /// Keep its data as renamed volumes.
+    /// Keep the copy's data as renamed volumes.
     pub keep_data: bool,
 }
 

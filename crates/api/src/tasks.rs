@@ -191,7 +191,7 @@ pub struct RunRequest {
 pub struct HostRunRequest {
     /// The operator's request.
     pub run: RunRequest,
-    /// For the container's name, and for placeholders.
+    /// The id used in the container's name and in placeholders.
     pub id: TaskId,
     /// The host's node name.
     pub node_name: String,
@@ -200,8 +200,8 @@ pub struct HostRunRequest {
     /// The contents of its secrets and configs.
     #[schema(value_type = std::collections::BTreeMap<String, stack_model::Content>)]
     pub contents: Contents,
-    /// By registry.
+    /// The registry credentials, by registry.
     pub credentials: BTreeMap<String, RegistryCredential>,
-    /// The task whose network namespace it shares. Otherwise it gets its own addresses.
+    /// The task whose network namespace the container shares. If `None`, the container gets its own addresses.
     pub joins: Option<TaskId>,
 }

@@ -16,7 +16,7 @@ use crate::changes::JobView;
 /// `GET /v1/cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterView {
-    /// 25 characters.
+    /// The cluster id, 25 characters long.
     pub cluster_id: String,
     /// The state revision on the responding controller.
     pub revision: u64,
@@ -121,7 +121,7 @@ pub struct ServiceView {
     pub key: ServiceKey,
     /// `replicated` or `global`.
     pub mode: String,
-    /// As in the stack file.
+    /// The image reference as written in the stack file.
     pub image: String,
     /// The image digest that the tasks run.
     pub digest: Option<Digest>,
@@ -148,7 +148,7 @@ pub struct ServiceView {
     /// For a job, whose mode is `replicated-job` or `global-job`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobView>,
-    /// It has no tasks until it is started or deployed.
+    /// The service is stopped, and has no tasks until it is started or deployed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
 }
@@ -176,7 +176,7 @@ pub struct TaskView {
     pub node_name: String,
     /// Whether its node is up.
     pub node_ready: bool,
-    /// As in the stack file.
+    /// The image reference as written in the stack file.
     pub image: String,
     /// The image digest that it runs.
     pub digest: Option<Digest>,
@@ -236,7 +236,7 @@ pub struct StackView {
 /// `GET /v1/stacks/{stack}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StackDetail {
-    /// As in the listing.
+    /// The stack's summary, as in the listing.
     pub stack: StackView,
     /// The desired state.
     pub spec: StackSpec,
@@ -258,7 +258,7 @@ pub struct StackStatus {
 /// The result of resolving an image name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ResolvedImage {
-    /// As in the stack file.
+    /// The image reference as written in the stack file.
     pub reference: String,
     /// The image digest that the tasks run.
     pub digest: Digest,
@@ -273,7 +273,7 @@ pub struct ResolvedImage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageSource {
-    /// The reference included it.
+    /// The image reference included the digest.
     Reference,
     /// The image's registry.
     Registry,
@@ -295,7 +295,7 @@ pub struct DeployResponse {
     pub revision: u64,
     /// False if the stack was already up to date.
     pub changed: bool,
-    /// One for each distinct reference.
+    /// The resolved images, one for each distinct reference.
     pub images: Vec<ResolvedImage>,
     /// Human-readable notes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -312,9 +312,9 @@ pub struct PlanView {
     pub revision: u64,
     /// False if the stack is already up to date.
     pub changed: bool,
-    /// One for each service in the old or new spec.
+    /// The plan for each service in the old or new spec.
     pub services: Vec<ServicePlan>,
-    /// One for each distinct reference.
+    /// The resolved images, one for each distinct reference.
     pub images: Vec<ResolvedImage>,
     /// The services whose images would be built. `stack plan` fills it in.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -560,13 +560,13 @@ pub struct RemovedNodeView {
 pub struct VolumeView {
     /// Its full name, as on the hosts.
     pub name: String,
-    /// The names of the hosts that ran tasks with it, and still have it.
+    /// The names of the hosts that ran tasks with the volume and still have it.
     pub nodes: Vec<String>,
     /// The services that currently mount it.
     pub services: Vec<ServiceKey>,
     /// The services whose only task is pinned to a host by this volume, by host name.
     pub bound: BTreeMap<String, Vec<ServiceKey>>,
-    /// The names of the hosts with the only copy of data that a service needs, even a service without tasks.
+    /// The names of the hosts that hold the only copy of data that a service needs, even if that service has no tasks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only_on: Vec<String>,
     /// The total size on all hosts that responded, if sizes were requested.
@@ -598,7 +598,7 @@ pub struct NetworkView {
     pub vni: u32,
     /// The owning stack; `None` if it was created manually.
     pub stack: Option<StackName>,
-    /// IPv4 first.
+    /// The network's subnets, IPv4 first.
     pub subnets: Vec<String>,
     /// The network has no external connectivity.
     pub internal: bool,
@@ -606,7 +606,7 @@ pub struct NetworkView {
     pub encrypted: bool,
     /// Standalone containers may attach to it.
     pub attachable: bool,
-    /// In bytes; `None` derives it from the underlay.
+    /// The MTU in bytes; `None` derives it from the underlay.
     pub mtu: Option<u32>,
     /// The user's labels.
     pub labels: BTreeMap<String, String>,
@@ -660,7 +660,7 @@ pub enum Convergence {
     InForce,
     /// It is not fully applied yet.
     Behind {
-        /// The cause, if the host knows one other than propagation delay.
+        /// The cause, if the host knows of one other than propagation delay.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         problem: Option<String>,
     },

@@ -202,7 +202,7 @@ pub struct VolumeMoveView {
     pub to: String,
     /// When the move started.
     pub since: Timestamp,
-    /// `pre-copies its data`, `stops its tasks`, `copies its data`.
+    /// The current step: `pre-copies its data`, `stops its tasks` or `copies its data`.
     pub step: String,
 }
 

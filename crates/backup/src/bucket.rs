@@ -16,18 +16,18 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 /// Lifetime of a presigned URL. Each attempt is signed again.
 const URL_LIFETIME: Duration = Duration::from_secs(3600);
-/// S3 requires at least 5 MiB.
+/// Minimum part size of a multipart upload. S3 requires at least 5 MiB.
 const MIN_PART_BYTES: u64 = 8 << 20;
 const MAX_PARTS: u64 = 10_000;
-/// The backoffs between attempts total 31.5 s.
+/// Maximum number of attempts per request. The backoff delays add up to 31.5 s.
 const ATTEMPTS: u32 = 7;
 const FIRST_BACKOFF: Duration = Duration::from_millis(500);
 /// Timeout for a request without a body. A body adds the time needed to send it at [`MIN_BYTES_PER_SECOND`].
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_BYTES_PER_SECOND: u64 = 32 << 10;
-/// Amazon may take minutes to assemble the parts.
+/// Timeout for completing a multipart upload. Amazon S3 may take minutes to assemble the parts.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(900);
-/// Kept short, because a deploy waits for the check.
+/// Timeout for the bucket check. Kept short, because a deploy waits for it.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const CONTENT_MD5: &str = "content-md5";
 
@@ -63,7 +63,7 @@ struct Request<'a> {
     body: Bytes,
     /// The Content-MD5 header, if the signature covers one.
     checksum: Option<&'a str>,
-    /// A completion request returns status 200 before its result is known.
+    /// Whether this request completes a multipart upload. Such a request returns status 200 before its result is known.
     is_completion: bool,
 }
 
@@ -234,8 +234,8 @@ impl Bucket {
         Ok(Response { etag, text })
     }
 
-    /// Checks that the bucket exists and the key is valid. Writes nothing, because a bucket with Object Lock would
-    /// retain it.
+    /// Checks that the bucket exists and the key is valid. Does not write a test object, because a bucket with Object
+    /// Lock would retain it.
     pub(crate) async fn check(&self) -> Result<(), BucketError> {
         let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
         action.with_prefix(self.prefix.clone());
@@ -284,7 +284,7 @@ impl Bucket {
         self.send(Request::new("remove a backup", Method::DELETE, &|| action.sign(URL_LIFETIME))).await.map(drop)
     }
 
-    /// `size` is only used to choose the part size.
+    /// Uploads an object. `size` is only used to choose the part size.
     pub(crate) async fn write(
         &self,
         name: &str,
@@ -309,7 +309,8 @@ impl Bucket {
         written
     }
 
-    /// Sends a checksum, which Object Lock requires. Content-MD5 is the one that all providers support.
+    /// Sends a PUT request with a checksum, which Object Lock requires. Content-MD5 is used because all providers
+    /// support it.
     async fn put<'a>(&self, mut action: impl S3Action<'a> + Sync, body: Bytes) -> Result<Response, BucketError> {
         let checksum = BASE64_STANDARD.encode(Md5::digest(&body));
         action.headers_mut().insert(CONTENT_MD5, checksum.clone());
@@ -343,7 +344,7 @@ impl Bucket {
     }
 }
 
-/// Cloudflare R2 requires all parts except the last to have the same size.
+/// Chooses the part size for an upload. Cloudflare R2 requires all parts except the last to have the same size.
 fn part_bytes(size: u64, min_part_bytes: u64) -> u64 {
     size.div_ceil(MAX_PARTS).max(min_part_bytes)
 }

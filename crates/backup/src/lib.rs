@@ -21,14 +21,14 @@ pub use stream::{ByteStream, open_stream, seal_stream};
 /// Maximum scrypt work factor. 2^20 rounds take seconds, while a corrupt file could demand hours.
 const MAX_WORK: u8 = 20;
 
-/// What a file is encrypted with.
+/// The passphrase or public keys used to encrypt a file.
 pub enum Lock {
     Passphrase(SecretString),
     /// Any one of these recipients can decrypt the file.
     Recipients(Vec<x25519::Recipient>),
 }
 
-/// What a file is decrypted with.
+/// The passphrase or secret keys used to decrypt a file.
 pub enum Key {
     Passphrase(SecretString),
     /// age secret keys.

@@ -13,9 +13,9 @@ pub struct BackupName<'a> {
     /// The volume, with `.NODE` appended if several hosts have a volume of that name. `None` for a cluster state
     /// backup.
     pub volume: Option<&'a str>,
-    /// Such as `20261223T030000Z`.
+    /// The timestamp, such as `20261223T030000Z`.
     pub time: &'a str,
-    /// Empty for backups from earlier releases.
+    /// The backup series. Empty for backups from earlier releases.
     pub series: &'a str,
     pub is_encrypted: bool,
 }

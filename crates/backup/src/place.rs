@@ -86,7 +86,7 @@ impl Place {
         };
         let mut found = Vec::new();
         for name in names.into_iter().filter(|name| name.starts_with(prefix)) {
-            // Retention may have removed it concurrently.
+            // Retention pruning may have removed the file concurrently.
             found.extend(tokio::fs::metadata(path.join(&name)).await.map(|metadata| (name, metadata.len())));
         }
         Ok(found)
@@ -133,7 +133,7 @@ impl Place {
 /// Pure. The backups with this prefix and suffix that exceed the retention count, oldest first. The rest of each name
 /// is its timestamp.
 fn surplus(mut all: Vec<String>, (prefix, suffix): (&str, &str), keep: usize) -> Vec<String> {
-    // A series continues when encryption is turned on or off.
+    // Encrypted and unencrypted backups count toward the same series, because encryption may be turned on or off.
     all.retain(|name| {
         let ends = [Some(name.as_str()), name.strip_suffix(ENCRYPTED)];
         ends.into_iter()

@@ -1,6 +1,7 @@
-//! The changes of a pass, and their encoding on the wire and in journals.
+//! The changes produced by a sync pass, and their encoding on the wire and in journals.
 //!
-//! A frame is a length, a protobuf message and its CRC-32; both numbers are 32 bits, little-endian. Tags never change their meaning.
+//! A frame consists of a length, a protobuf message and the message's CRC-32. Both numbers are 32-bit little-endian.
+//! Protobuf field tags never change their meaning.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -11,7 +12,7 @@ use crate::SyncError;
 
 /// Maximum data size per frame.
 pub(crate) const MAX_DATA_BYTES: usize = 256 << 10;
-/// File systems allow many extended attributes of 64 KiB each.
+/// Maximum frame size. It is large because a file can have many extended attributes of 64 KiB each.
 const MAX_FRAME_BYTES: usize = 16 << 20;
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -24,7 +25,7 @@ pub struct Attribute {
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Metadata {
-    /// Includes the file type bits.
+    /// The file mode, including the file type bits.
     #[prost(uint32, tag = "1")]
     pub mode: u32,
     #[prost(uint32, tag = "2")]
@@ -70,7 +71,7 @@ pub struct Hole {
 pub struct Link {
     #[prost(bytes = "vec", tag = "1")]
     pub name: Vec<u8>,
-    /// The inode's first path, relative to the root.
+    /// The first path at which the inode was seen, relative to the root.
     #[prost(bytes = "vec", repeated, tag = "2")]
     pub target: Vec<Vec<u8>>,
 }
@@ -88,8 +89,8 @@ pub struct Special {
     pub device: u64,
 }
 
-/// Names are relative to the most recently entered directory. A pass changes each name at most once, so replaying it
-/// after a crash is idempotent.
+/// One change to the copy. Names are relative to the most recently entered directory. A pass changes each name at most
+/// once, so replaying a pass after a crash is idempotent.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Change {
     /// Enters a directory, replacing any non-directory with that name.
@@ -111,13 +112,13 @@ pub enum Change {
     Link(Link),
     #[prost(message, tag = "9")]
     Special(Special),
-    /// Ends a pass. True for the last pass.
+    /// Ends a pass. The flag is true for the final pass.
     #[prost(bool, tag = "10")]
     End(bool),
     /// The sender aborted, with this reason.
     #[prost(string, tag = "11")]
     Failure(String),
-    /// Replaces `Data` in an index. The offset is in blocks.
+    /// Block hashes, sent instead of `Data` when transferring an index. The offset is in blocks.
     #[prost(message, tag = "12")]
     Hashes(Bytes),
 }
@@ -131,7 +132,7 @@ struct Frame {
 /// The result of [`Sink::clone_file`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cloned {
-    /// The sink needs the changed blocks.
+    /// The file was not cloned, so the sink needs the changed blocks.
     No,
     /// The copy shares the file's extents.
     Done,
@@ -179,7 +180,7 @@ impl<W: Write> Encoder<W> {
         self.put(Change::Failure(reason))
     }
 
-    /// Ends a stream that has no last pass.
+    /// Ends the stream with an empty final pass, for a stream whose passes were all non-final.
     pub fn finish(&mut self) -> Result<(), SyncError> {
         self.put(Change::End(true))
     }

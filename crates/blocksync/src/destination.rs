@@ -55,13 +55,13 @@ impl Sink for Discard {
 }
 
 impl Destination {
-    /// Does no I/O.
+    /// Creates a handle without doing any I/O.
     #[must_use]
     pub fn new(directory: PathBuf, attributes: AttributeFilter) -> Self {
         Self { directory, attributes }
     }
 
-    /// The copy. It matches [`Destination::record`] after [`Destination::recover`].
+    /// The directory that holds the copy. After [`Destination::recover`], its contents match [`Destination::record`].
     #[must_use]
     pub fn data(&self) -> PathBuf {
         self.directory.join(DATA)
@@ -103,7 +103,7 @@ impl Destination {
         for path in (0..MAX_PASSES).map(|number| journal.join(number.to_string())) {
             let Some(pass) = self.disk(|| if_present(File::open(&path)))? else { continue };
             read_pass(&mut BufReader::new(pass), &mut Applier::open(&self.data(), self.attributes)?)?;
-            // A pass must not be replayed once a later one has started.
+            // Sync after each pass, because a pass must not be replayed once a later one has started.
             self.disk(|| {
                 self.sync_data()?;
                 fs::remove_file(&path)?;
@@ -135,7 +135,7 @@ impl Destination {
         Ok(rustix::fs::syncfs(File::open(self.data())?)?)
     }
 
-    /// Indexes the whole copy, for a sender that does not know its contents. See [`Index::read`].
+    /// Writes an index of the whole copy, for a sender that does not know what the copy contains. See [`Index::read`].
     ///
     /// # Errors
     /// Fails on an I/O error or on cancellation.
@@ -161,7 +161,7 @@ impl Destination {
         self.disk(|| fs::create_dir(&incoming))?;
         for number in 0.. {
             if number == MAX_PASSES {
-                return Err(SyncError::Damaged("a round has too many passes"));
+                return Err(SyncError::Damaged("a sync round has too many passes"));
             }
             let mut pass = Encoder::new(BufWriter::new(self.disk(|| File::create(incoming.join(number.to_string())))?));
             let is_last = read_pass(stream, &mut pass)?;
@@ -172,7 +172,8 @@ impl Destination {
             }
         }
         self.disk(|| {
-            // A round that cannot be applied would leave no usable copy.
+            // Check for free space before committing, because a committed round that cannot be applied would leave no
+            // usable copy.
             if available_bytes(&self.directory)? < bytes {
                 return Err(rustix::io::Errno::NOSPC.into());
             }

@@ -11,7 +11,8 @@ use crate::{MAX_DEPTH, SyncError};
 
 const HASH_BYTES: usize = 16;
 
-/// The first half of a SHA-256. A plain checksum is not enough, because a service's users control its data.
+/// A SHA-256 hash truncated to half its length. A plain checksum is not enough, because a service's users control its
+/// data.
 pub(crate) type Hash = [u8; HASH_BYTES];
 
 pub(crate) fn hash(block: &[u8]) -> Hash {
@@ -20,7 +21,7 @@ pub(crate) fn hash(block: &[u8]) -> Hash {
     hash
 }
 
-/// The hashes of a file's non-hole blocks, as runs with their first block number.
+/// The hashes of a file's blocks, excluding holes. Stored as contiguous runs, each with its starting block number.
 #[derive(Debug, Default)]
 pub(crate) struct Blocks(Vec<(u64, Vec<Hash>)>);
 
@@ -45,11 +46,11 @@ impl Blocks {
 
 pub(crate) type Entries = BTreeMap<Vec<u8>, Node>;
 
-/// A node without a stamp is read again by the next pass.
+/// An entry in the index. An entry without a change stamp is read again by the next pass.
 #[derive(Debug)]
 pub(crate) enum Node {
     Directory(Option<Stamp>, Entries),
-    /// The blocks are unknown for a reflinked file.
+    /// A regular file. The block hashes are `None` if the file was reflinked.
     File(Option<Stamp>, Option<Blocks>),
     Special(Option<Stamp>),
     /// A hard link to the inode at this path.
@@ -75,7 +76,7 @@ impl Index {
         }
     }
 
-    /// Sends the index without its stamps, which are meaningless on another host.
+    /// Sends the index without its change stamps, which are meaningless on another host.
     pub(crate) fn write(&self, sink: &mut impl Sink) -> Result<(), SyncError> {
         write_entries(&self.root, sink)?;
         sink.put(Change::End(true))
@@ -123,7 +124,7 @@ fn write_entries(entries: &Entries, sink: &mut impl Sink) -> Result<(), SyncErro
 #[derive(Default)]
 struct Builder {
     entries: Entries,
-    /// The entries of each parent, and the name of the child that is being read.
+    /// For each ancestor directory, its entries so far and the name of the child being read.
     parents: Vec<(Entries, Vec<u8>)>,
     file: Option<(Vec<u8>, Blocks)>,
 }

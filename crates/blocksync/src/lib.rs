@@ -4,8 +4,8 @@
 //! feeds the differences to a [`Sink`]. Passes may run while the directory is being written to. A final pass with the
 //! writers paused then reads only the files that have changed since, which makes the copy crash-consistent.
 //!
-//! Containers modify the directory and other hosts send the changes, so every name is opened relative to its directory
-//! and their symlinks are never followed.
+//! Containers can modify the source directory, and the changes come from other hosts. Every name is therefore opened
+//! relative to its parent directory, and symlinks from either are never followed.
 
 mod apply;
 mod change;
@@ -31,20 +31,20 @@ pub use stamp::has_reliable_stamps;
 
 /// The unit of comparison, equal to a PostgreSQL page.
 pub const BLOCK_BYTES: u64 = 8 << 10;
-/// Each level costs a file descriptor.
+/// Maximum directory depth. Each level holds a file descriptor open.
 const MAX_DEPTH: usize = 258;
 
 /// Selects the extended attributes that are copied, by name.
 pub type AttributeFilter = fn(&[u8]) -> bool;
 
-/// Why a pass failed. Its index must then be discarded.
+/// Why a pass failed. After a failure, the index must be discarded.
 #[derive(Debug, thiserror::Error)]
 pub enum SyncError {
     #[error("cannot {action} `{}`", path.display())]
     File {
         /// The operation, as a verb for error messages.
         action: &'static str,
-        /// Relative to the directory.
+        /// The affected path, relative to the directory being copied.
         path: PathBuf,
         source: io::Error,
     },

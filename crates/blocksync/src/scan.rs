@@ -16,7 +16,8 @@ use crate::metadata::{self, proc_path};
 use crate::stamp::{Stamp, has_reliable_stamps, write_back};
 use crate::{AttributeFilter, BLOCK_BYTES, MAX_DEPTH, SyncError};
 
-/// A pass this short leaves little work for the pause.
+/// Pre-copying stops once a pass is this short, because little work then remains for the final pass, during which
+/// writers are paused.
 const SHORT_PASS: Duration = Duration::from_secs(1);
 const MAX_PRE_COPY_PASSES: u32 = 4;
 
@@ -33,13 +34,13 @@ pub enum Writers {
 pub struct Scanner<'a> {
     /// The directory. Its own metadata is not copied.
     pub root: BorrowedFd<'a>,
-    /// Symlinks are followed in paths up to this depth, which no container can modify.
+    /// Symlinks are followed in the first this many path components, which containers cannot modify.
     pub trusted_depth: usize,
     /// Selects entries by their path relative to the root.
     pub includes: &'a (dyn Fn(&[Vec<u8>]) -> bool + Sync),
     /// Selects extended attributes.
     pub attributes: AttributeFilter,
-    /// Polled frequently.
+    /// Returns whether the pass was cancelled. Polled frequently.
     pub is_cancelled: &'a (dyn Fn() -> bool + Sync),
 }
 
@@ -88,7 +89,7 @@ struct Pass<'a> {
     path: Vec<Vec<u8>>,
     /// How many directories of `path` the sink has entered. Directories without changes are never sent.
     entered: usize,
-    /// The first path of each hard-linked inode, and whether the copy got a new inode for it.
+    /// For each hard-linked inode, the first path at which it was seen and whether it was recreated in the copy.
     inodes: HashMap<(u64, u64), (Names, bool)>,
 }
 
@@ -112,7 +113,8 @@ pub(crate) fn names(directory: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
             names.push(name);
         }
     }
-    // Sort so that an inode's first name is the same in every pass. A directory that is changing may list a name twice.
+    // Sort so that a hard-linked inode is first seen under the same name in every pass. A directory that is being
+    // modified may list a name twice.
     names.sort_unstable();
     names.dedup();
     Ok(names)
@@ -168,7 +170,7 @@ impl Pass<'_> {
         Ok(entries.into_iter().collect())
     }
 
-    /// `None` if the entry has disappeared or is a socket.
+    /// Scans one entry. Returns `None` if the entry has disappeared or is a socket.
     fn node(&mut self, directory: &OwnedFd, known: Option<Node>) -> Result<Option<Node>, SyncError> {
         let name = self.name();
         if let Some(Node::File(Some(stamp), _) | Node::Special(Some(stamp))) = &known
@@ -319,7 +321,7 @@ impl Content<'_> {
         Ok(())
     }
 
-    /// Sends the blocks that differ from `old`, and returns the new ones.
+    /// Sends the blocks that differ from `old`, and returns the new block hashes.
     pub fn compare(&self, old: &Blocks, sink: &mut dyn Sink) -> Result<Blocks, SyncError> {
         let block_count = self.size.div_ceil(BLOCK_BYTES);
         let mut old = old.iter().take_while(|(number, _)| *number < block_count).peekable();

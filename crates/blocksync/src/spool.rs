@@ -1,4 +1,4 @@
-//! Spools the changes made during a pause to local disk, so that the writers do not wait for the network.
+//! Spools the changes of the final pass to local disk, so that paused writers do not have to wait for the network.
 
 use std::fs::File;
 use std::io::{BufWriter, Read as _, Seek as _, Write};
@@ -11,13 +11,13 @@ use crate::change::{Change, Cloned, Encoder, Sink};
 use crate::index::Index;
 use crate::scan::Content;
 
-/// Smaller files are as fast to read as to clone.
+/// Minimum file size for a reflink. Smaller files are as fast to read as to clone.
 const MIN_CLONE_BYTES: u64 = 1 << 20;
-/// Each clone holds a file descriptor.
+/// Maximum number of reflinked files. Each one holds a file descriptor open.
 const MAX_CLONES: usize = 512;
 
 struct Reflink {
-    /// The position in the frame stream where its blocks belong.
+    /// The position in the frame stream at which this file's blocks are inserted.
     position: u64,
     file: File,
     size: u64,

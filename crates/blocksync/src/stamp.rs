@@ -33,7 +33,8 @@ impl Stamp {
         }
     }
 
-    /// `None` if the stamp might miss the next change. `now` must be taken before `status`.
+    /// Returns a file's change stamp, or `None` if the stamp might not reflect the next change. `now` must be taken
+    /// before `status`.
     pub fn reliable(file: impl AsFd, status: &Stat, now: SystemTime) -> Option<Self> {
         let changed = Duration::new(u64::try_from(status.st_ctime).ok()?, u32::try_from(status.st_ctime_nsec).ok()?);
         let is_old = now.duration_since(UNIX_EPOCH + changed).is_ok_and(|age| age >= MIN_AGE);
@@ -49,7 +50,8 @@ pub fn has_reliable_stamps(file: impl AsFd) -> bool {
     fstatfs(file).is_ok_and(|found| MAGIC.contains(&i128::from(found.f_type)))
 }
 
-/// Write-protects the mapped pages of a file. Unlike `fdatasync` it flushes neither the journal nor the disk's cache.
+/// Writes back a file's dirty pages, which write-protects its mapped pages. Unlike `fdatasync`, this flushes neither
+/// the journal nor the disk cache.
 pub(crate) fn write_back(file: impl AsFd) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     // SAFETY: the file descriptor is open, and the call takes no pointers.

@@ -1,5 +1,5 @@
-//! The build cache, stored as `build/KEY/TIME/ID` pins in the image store. The key is a digest of a step's operation
-//! and inputs. The id represents the result in the keys of later steps.
+//! The build cache, stored as `build/KEY/TIME/ID` pins in the image store. `KEY` is a digest of a step's operation and
+//! inputs. `ID` identifies the result in the cache keys of dependent steps.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -35,9 +35,9 @@ struct Shared {
     used: Mutex<HashMap<String, usize>>,
     /// Whether a write of new results is scheduled.
     settles: AtomicBool,
-    /// The generations of cache mounts that `--no-cache` has reset, by id.
+    /// The current generation of each cache mount that `--no-cache` has reset, keyed by mount id.
     generations: Mutex<HashMap<String, u64>>,
-    /// Keys that are being built.
+    /// Per-key locks for the steps currently being built.
     keys: Mutex<HashMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
 }
 
@@ -47,11 +47,11 @@ pub struct Cached {
     /// The pin name.
     pub name: String,
     pub description: String,
-    /// Size of its layer, compressed plus unpacked.
+    /// Size of the step's layer, compressed plus unpacked.
     pub bytes: u64,
     /// Last use, in Unix seconds.
     pub used_at: u64,
-    /// Whether a running build uses it.
+    /// Whether a running build uses this entry.
     pub in_use: bool,
 }
 
@@ -66,9 +66,9 @@ impl Cached {
 /// A locally stored result.
 pub struct Stored {
     pub hold: Hold,
-    /// The manifest digest of its image.
+    /// The manifest digest of the result's image.
     pub image: Digest,
-    /// Represents this result in the keys of later steps.
+    /// Identifies this result in the cache keys of dependent steps.
     pub id: Digest,
 }
 
@@ -183,7 +183,8 @@ impl Cache {
         Ok(Some(Stored { hold: self.hold(&mut used, name), image: step.image.manifest, id }))
     }
 
-    /// Finds or creates the result for a key that fully determines it. `make` receives the new pin name and may block.
+    /// Returns the cached result for a key, or creates it. The key must fully determine the result. `make` receives the
+    /// new pin name and may block.
     pub async fn find_or_make(
         &self,
         key: &Digest,

@@ -12,7 +12,7 @@ use stack_oci::Digest;
 use crate::cache::Hold;
 use crate::context_cache;
 
-/// Prefix of their cache entry names.
+/// Name prefix of the cache entries for cache mounts.
 pub const PREFIX: &str = "mount/";
 /// Extension of the metadata files.
 const NOTE: &str = "json";
@@ -47,7 +47,7 @@ impl Drop for Used {
     }
 }
 
-/// The key of a directory: `ID-GENERATION-INITIAL`.
+/// Returns the directory name of a cache mount: `ID-GENERATION-INITIAL`.
 pub fn key(id: &str, generation: u64, initial: &Digest) -> String {
     format!("{}-{generation}-{}", Digest::of(id.as_bytes()).hex(), initial.hex())
 }
@@ -57,7 +57,7 @@ pub fn legacy_key(id: &str) -> String {
     Digest::of(id.as_bytes()).hex().to_owned()
 }
 
-/// The generations and keys of all directories of an id.
+/// Lists the generation and key of every directory that belongs to a cache mount id.
 pub fn generations(parent: &Path, id: &str) -> Vec<(u64, String)> {
     let start = format!("{}-", Digest::of(id.as_bytes()).hex());
     let row = |entry: fs::DirEntry| {

@@ -47,7 +47,8 @@ pub trait Client: Send + Sync {
     /// The Dockerfile.
     fn texts(&self) -> BoxFuture<'_, Result<Texts, BuildError>>;
 
-    /// The files of a context: `context` for the main one, or the name of a named context.
+    /// Fetches the files of a build context. `name` is `context` for the main context, or the name of an additional
+    /// one.
     fn files<'a>(&'a self, name: &'a str, requested: Wanted) -> BoxFuture<'a, Result<Arc<Context>, BuildError>>;
 
     /// Fetches a secret. `None` if the client has no secret with this id.

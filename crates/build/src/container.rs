@@ -25,8 +25,8 @@ impl Container {
         config.labels.insert(LABEL.to_owned(), "step".to_owned());
         let (sender, receiver) = oneshot::channel();
         let engine = engine.clone();
-        // Create it in a separate task, so that cancelling the build cannot leave a partial container. If the receiver
-        // is gone, the container is removed.
+        // Create the container in a separate task, so that cancelling the build cannot leave it half-created. If the
+        // receiver was dropped, the container is removed.
         tokio::spawn(async move {
             let made = engine.create(None, config).await;
             let _ = sender.send(made.map(|id| Self { engine, id, removed: false }));

@@ -26,7 +26,7 @@ const TEXT_LIMIT: u64 = 16 << 20;
 pub struct Context {
     directory: TempDir,
     kept: Option<PathBuf>,
-    /// Loaded on first use.
+    /// The file digest cache, loaded on first use.
     digests: OnceLock<Digests>,
 }
 
@@ -44,7 +44,7 @@ impl Context {
         let make = || {
             fs::create_dir_all(parent)?;
             let directory = TempDir::with_prefix_in("context-", parent)?;
-            // Steps may mount it as any user, so override the daemon's umask.
+            // Steps may mount the context and run as any user, so override the daemon's umask.
             fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
             Ok(directory)
         };
@@ -106,7 +106,7 @@ impl Context {
         File::open(self.path()).map_err(BuildError::io("open the build context"))
     }
 
-    /// The digests of its files. Blocking.
+    /// Returns the digest cache for the context's files. Blocking.
     pub(crate) fn digests(&self) -> Digests {
         let read = || self.kept.as_deref().map(context_cache::digests).unwrap_or_default();
         self.digests.get_or_init(read).clone()

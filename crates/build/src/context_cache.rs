@@ -1,6 +1,6 @@
-//! Cached build contexts, each stored as the directory `kept/NAME`. A build takes the directory and puts it back when
-//! it ends. `kept/NAME.digests` holds the file digests. BuildKit sessions and builds of stack files share this cache; the
-//! latter add an extension to the name, which identifies the files.
+//! Cached build contexts, each stored as the directory `kept/NAME`. A build moves the directory out of the cache and
+//! moves it back when it ends. `kept/NAME.digests` holds the file digests. BuildKit sessions and stack file builds
+//! share this cache. Stack file builds append an extension to the name that identifies the set of files.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -66,7 +66,7 @@ pub fn trim(parent: &Path) {
 pub fn remove(kept: &Path) -> io::Result<()> {
     let old = kept.with_extension(REMOVED);
     match fs::rename(kept, &old) {
-        // A build or another removal already took it.
+        // A build or a concurrent removal already moved the directory.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         renamed => renamed.and_then(|()| fs::remove_dir_all(old)),
     }

@@ -124,7 +124,7 @@ async fn keep(job: &Job, changed: Arc<ImageFiles>, pin: String, description: Str
     blocking(move || Ok(changed.make_step(&images, (&pin, &description))?.digest)).await
 }
 
-/// Adds a source's matches to an image's files.
+/// Copies the files matched by a source into an image's file system.
 async fn add(
     job: &Job,
     (step, source, place, matches): (&CopyStep, &CopySource, &StepFiles, &[Match]),
@@ -178,7 +178,8 @@ struct New {
     description: String,
 }
 
-/// Writes a copy to a new path directly into a layer. `None` if it contains names that are special in layers.
+/// Fast path for a destination that does not exist yet: writes the copied files directly into a layer. Returns `None`
+/// if a file name has a special meaning in layers.
 async fn straight(
     job: &Job,
     (step, one, place): (&CopyStep, &Match, &StepFiles),

@@ -25,7 +25,7 @@ pub struct Target {
     pub fresh: Option<Fresh>,
 }
 
-/// Resolves the destination for the matches of all of a step's sources.
+/// Resolves the destination of a copy step, given the files matched by all of its sources.
 pub fn find(files: Files<'_>, step: &CopyStep, matches: &[Match]) -> Result<Target, String> {
     let destination = resolve(files, &step.destination);
     let (owner, unknown) = step.owner.as_ref().map(|text| owner(files, text)).unzip();

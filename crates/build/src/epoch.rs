@@ -18,8 +18,8 @@ use crate::error::BuildError;
 use crate::execute::Job;
 use crate::step::key;
 
-/// Returns the images whose layers replace those of `root`: the base image, plus one per new layer. `clamped` maps each
-/// original blob to its replacement.
+/// Clamps the layer timestamps and returns the images whose layers replace those of `root`: the base image, plus one
+/// image per new layer. `clamped` maps each original blob to its replacement.
 pub async fn clamp(
     job: &Job,
     (result, root): (&BuildResult, &Digest),

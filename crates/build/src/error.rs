@@ -16,7 +16,7 @@ pub enum BuildError {
     #[error("cannot pull the base image {reference}{hint}")]
     Pull {
         reference: String,
-        /// Suggests a stage with a similar name.
+        /// A hint that suggests a similarly named stage.
         hint: String,
         source: Box<PullError>,
     },
@@ -40,8 +40,8 @@ pub enum BuildError {
     },
     /// A step ran out of disk space.
     #[error(
-        "line {line}: less than the {} MiB of disk space that builds must leave free is available; remove files or \
-         images, or run `docker builder prune`",
+        "line {line}: free disk space is below the {} MiB that builds must leave; remove files or images, or run \
+         `docker builder prune`",
         free_bytes >> 20
     )]
     DiskFull {

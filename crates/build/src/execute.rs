@@ -39,12 +39,13 @@ pub struct Job {
     pub privileged: bool,
     /// Remote caches.
     pub imported: Arc<Imported>,
-    /// With [`crate::Caches::is_exclusive`]: the layers of the named images.
+    /// The layers of the `--cache-from` images. Set only with [`crate::Caches::is_exclusive`], which restricts cache
+    /// hits to these layers.
     reusable: Option<Vec<Vec<Digest>>>,
     listener: Listener,
     /// Limits the number of concurrent steps.
     places: Semaphore,
-    /// Retains images that are not step results.
+    /// Guards that protect images other than step results from pruning.
     pub held: Mutex<Vec<Hold>>,
     /// The step results, for cache export.
     steps: Mutex<Steps>,
@@ -60,7 +61,7 @@ pub enum StepFiles {
 }
 
 impl StepFiles {
-    /// The cached digests of its files. Blocking.
+    /// Returns the digest cache for these files. Blocking.
     pub fn digests(&self) -> Digests {
         match self {
             Self::Context(context) => context.digests(),
@@ -79,9 +80,10 @@ impl StepFiles {
 
 /// The result of a step.
 pub struct Made {
-    /// Its files, which are available locally after [`Self::ready`].
+    /// The result's files, which are available locally after [`Self::ready`].
     pub place: StepFiles,
-    /// Represents this result in the keys of later steps. A context has no id, because it is keyed by content.
+    /// Identifies this result in the cache keys of dependent steps. `None` for a build context, which is keyed by
+    /// content.
     pub id: Option<Digest>,
     /// Protects the result from pruning.
     _hold: Option<Hold>,

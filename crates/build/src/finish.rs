@@ -21,7 +21,8 @@ pub struct Kept {
     _made: Vec<Option<Arc<Made>>>,
 }
 
-/// Creates the images for all platforms. The names go to this host's platform, or else the first one.
+/// Creates the images for all platforms. The tags are applied to the image for this host's platform, or to the first
+/// image if there is none.
 pub async fn finish(
     job: &Arc<Job>,
     results: Vec<Option<Arc<Made>>>,
@@ -174,7 +175,7 @@ impl Builder {
     /// Exports the cache of a build that retained its steps. Returns the digest and size of the cache manifest.
     ///
     /// # Errors
-    /// Fails if the destination rejects it.
+    /// Fails if the destination rejects the cache.
     pub async fn write_cache(
         &self,
         built: &Built,
@@ -182,7 +183,8 @@ impl Builder {
         target: &CacheTarget,
     ) -> Result<(Digest, u64), CacheError> {
         let wrong = |reason: String| CacheError { place: target.place.to_string(), reason };
-        let kept = built.kept.as_ref().ok_or_else(|| wrong("the build did not keep its steps".to_owned()))?;
+        let kept =
+            built.kept.as_ref().ok_or_else(|| wrong("the intermediate build results were not kept".to_owned()))?;
         let images = self.engine.images();
         let mut result = BTreeSet::new();
         for one in &built.platforms {

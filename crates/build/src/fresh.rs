@@ -10,13 +10,13 @@ use stack_images::tar_reader::{Entry, Kind, TarReader};
 
 use crate::sources::described;
 
-/// Maximum number of symlinks and directories above a destination.
+/// Maximum number of symlinks and parent directories in a destination path.
 const MAX_DEPTH: usize = 64;
 
 /// A destination that does not exist yet.
 #[derive(Default)]
 pub struct Fresh {
-    /// Layer entries for its parent directories, outermost first.
+    /// Layer entries for the destination's parent directories, outermost first.
     pub above: Vec<Entry>,
     /// The path in the layer, without a leading slash.
     pub path: String,
@@ -29,8 +29,9 @@ pub struct Made {
     pub mode: u32,
 }
 
-/// Checks whether a destination qualifies. `directory` is the target directory and `name` the name of a single file.
-/// Returns `None` if the destination exists and is not an empty directory, or if its path contains a symlink.
+/// Checks whether a destination qualifies for the fast path. `directory` is the target directory, and `name` is the
+/// file name when a single file is copied. Returns `None` if the destination exists and is not an empty directory, or
+/// if its path contains a symlink.
 pub fn check_destination(files: Files<'_>, directory: &str, name: Option<&str>, made: Made) -> Option<Fresh> {
     let parts: Vec<&str> = directory.split('/').filter(|part| !part.is_empty()).collect();
     if parts.len() > MAX_DEPTH

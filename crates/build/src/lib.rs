@@ -74,7 +74,7 @@ pub struct Request {
     pub client: Arc<dyn Client>,
     /// Dockerfile options.
     pub options: Options,
-    /// Names for the image. With `None`, the result stays only in the cache, so that its files can be used.
+    /// Tags for the image. With `None`, the result is only kept in the cache, where its files remain accessible.
     pub names: Option<Vec<Reference>>,
     /// Whether to pull base images even if they exist locally.
     pub pull: bool,
@@ -112,7 +112,8 @@ pub struct Caches {
 
 /// The result of a build.
 pub struct Built {
-    /// For a multi-platform build, the image for this host's platform, or else the first.
+    /// The built image. For a multi-platform build, this is the image for this host's platform, or the first image if
+    /// there is none.
     pub image: Image,
     /// Protects the result from pruning.
     hold: Arc<Hold>,
@@ -135,7 +136,7 @@ pub struct PlatformImage {
 const RESULT: &str = "stack.invalid/result@";
 
 impl Built {
-    /// A name that other builds can use in their Dockerfiles while this value exists.
+    /// Returns an image reference that other builds can use in their Dockerfiles. It is valid until `self` is dropped.
     #[must_use]
     pub fn name(&self) -> String {
         format!("{RESULT}{}", self.image.digest)
@@ -143,7 +144,7 @@ impl Built {
 }
 
 impl PlatformImage {
-    /// A name that other builds can use in their Dockerfiles while this value exists.
+    /// Returns an image reference that other builds can use in their Dockerfiles. It is valid until `self` is dropped.
     #[must_use]
     pub fn name(&self) -> String {
         format!("{RESULT}{}", self.image.digest)
@@ -198,7 +199,7 @@ pub enum StepEvent {
     Started {
         /// `[build 2/5] RUN make`
         description: String,
-        /// The steps that it depends on.
+        /// The steps that this step depends on.
         inputs: Vec<Digest>,
     },
     /// The result was found in the cache.
@@ -221,7 +222,7 @@ pub enum StepEvent {
     },
     /// The step failed.
     Failed {
-        /// The first and the last line of its instruction.
+        /// The first and last Dockerfile line of the step's instruction.
         lines: (u32, u32),
         problem: String,
     },
@@ -307,7 +308,7 @@ impl Builder {
                 }
                 _ => {}
             }
-            // Recreate it now, so that an idle host always has the same directory layout.
+            // Recreate the contexts directory now, so that an idle host always has the same directory layout.
             if let Err(error) = std::fs::create_dir_all(self.contexts()) {
                 tracing::warn!(%error, "could not create the build context directory");
             }
@@ -383,7 +384,7 @@ impl Builder {
         &self.engine
     }
 
-    /// Builds an image. Dropping the future cancels the build and leaves only reusable steps.
+    /// Builds an image. Dropping the future cancels the build and leaves nothing behind except reusable cache entries.
     pub async fn build(&self, request: Request, listener: Listener) -> Result<Built, BuildError> {
         let outcome = execute::build(self, request, listener).await;
         if let Err(error) = self.cache.prune(CACHE_LIMIT, None, CacheFilter::default()).await {

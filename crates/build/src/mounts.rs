@@ -84,7 +84,7 @@ pub async fn mounts(
             }
             Mount::Bind { source, target, read_only, .. } => {
                 let source = match &files.ok_or(BuildError::Interrupted)?.place {
-                    // A writable mount gets a copy.
+                    // A writable mount uses a copy of the source files.
                     place if !read_only => {
                         let (copy, path) = copy::duplicate(job, place, source, line).await?;
                         held.directories.push(copy);
@@ -156,7 +156,7 @@ pub async fn mounts(
     Ok(all)
 }
 
-/// Build directories are shared by all containers of a build.
+/// Returns the SELinux relabeling mode for a mount source. Build directories are shared by all containers of a build.
 fn relabel(source: &ContainerMountSource) -> Option<Relabel> {
     matches!(source, ContainerMountSource::Bind { .. }).then_some(Relabel::Shared)
 }
@@ -192,7 +192,7 @@ async fn cache(
             problem: format!("the source of the cache mount `{id}` is not a directory"),
         });
     }
-    // Rename it into place last, so that a crash cannot leave a directory with the wrong owner.
+    // Rename the directory into place last, so that a crash cannot leave it with the wrong owner.
     let publish = || {
         if seed.is_none_or(|(_, path)| path == "/") {
             chown(&first, Some(uid), Some(gid))?;

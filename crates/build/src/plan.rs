@@ -116,7 +116,7 @@ async fn base(
         .reference
         .parse()
         .map_err(|error| BuildError::Dockerfile(format!("{}: {error}", requested.reference)))?;
-    // The index of a multi-platform cluster image is stored locally.
+    // For a multi-platform image stored in the cluster, the index is available locally.
     let listed = reference.digest().and_then(|index| images.listed_platform(index, &requested.platform));
     if let Some(image) = listed.and_then(|listed| images.get(listed.as_str()).ok()) {
         return Ok(image);

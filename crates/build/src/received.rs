@@ -231,8 +231,8 @@ impl Store {
         Ok(changed)
     }
 
-    /// Takes a previous build's context, preferring one with the same files, then one with the same name. Also returns
-    /// its old path and its file list.
+    /// Claims a cached context from a previous build, preferring one with the same files, then one with the same name.
+    /// Also returns the context's old path and file list.
     fn earlier(
         &self,
         contexts: &Path,
@@ -250,7 +250,7 @@ impl Store {
         }
         found.sort();
         for (_, place, files) in found {
-            // Another build may take it first.
+            // Another build may claim the context first.
             if let Some(earlier) = Context::reuse(contexts, &place)? {
                 return Ok(Some((earlier, place, files)));
             }
@@ -283,7 +283,7 @@ impl Store {
         Ok(made)
     }
 
-    /// Updates a context from one file list to another.
+    /// Updates a context directory by applying the difference between the old and new file lists.
     fn change(&self, made: &Context, (old, new): (Lines, Lines), limits: UnpackLimits) -> Result<(), ReceiveError> {
         let root = made.root()?;
         let (mut reader, writer) = io::pipe().map_err(ReceiveError::io("create a pipe"))?;
@@ -293,7 +293,7 @@ impl Store {
             let into = Extraction { owner: Some((0, 0)), ..Extraction::default() };
             let archive_reader = BufReader::with_capacity(CHUNK_SIZE, &mut reader);
             let extracted = Files::new(root.as_fd()).extract(archive_reader, "/", limits, into);
-            // Drain the pipe so that the writer does not block on its last blocks.
+            // Drain the pipe so that the writer does not block while writing the end of the archive.
             let _ = io::copy(&mut reader, &mut io::sink());
             drop(reader);
             archive.join().map_err(|_| ReceiveError::Interrupted)??;
@@ -348,7 +348,7 @@ impl Store {
     }
 }
 
-/// Cached contexts, named `NAME.BOOT.FILES`. They are never synced, so they are valid only until the host reboots.
+/// Cached contexts, named `NAME.BOOT.FILES`. They are never fsynced, so they are valid only until the host reboots.
 struct CachedContexts {
     directory: PathBuf,
     /// The digest of the build's name.
@@ -361,7 +361,8 @@ impl CachedContexts {
         self.directory.join(format!("{}.{}.{}", self.name.hex(), self.boot, files.hex()))
     }
 
-    /// Parses a directory name. Returns whether it has the same build name, and the digest of its files.
+    /// Parses a cached context's directory name. Returns whether the build name matches, and the digest of the
+    /// context's files.
     fn read(&self, name: &str) -> Option<(bool, Digest)> {
         let (name, rest) = name.split_once('.')?;
         let (boot, files) = rest.split_once('.')?;

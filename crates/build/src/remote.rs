@@ -23,7 +23,7 @@ impl Builder {
     /// agent and token for Git repositories. `note` receives messages for the user.
     ///
     /// # Errors
-    /// Fails if the server does not have it or the archive is corrupt.
+    /// Fails if the server does not have the context or the archive is corrupt.
     pub async fn fetch(
         &self,
         url: &str,

@@ -86,7 +86,7 @@ pub async fn run(
         environment_files: held.secret_variables.clone(),
         user: Some(step.user.clone()).filter(|user| !user.is_empty()),
         working_dir: Some(step.directory.clone()),
-        // Joining another container's network also uses its host name and `/etc/hosts`.
+        // A container that joins another container's network also inherits that container's host name and `/etc/hosts`.
         hostname: Some(hostname).filter(|_| !matches!(network_mode, NetworkMode::Container(_))),
         extra_hosts,
         environment_removed,

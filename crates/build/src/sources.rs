@@ -31,7 +31,7 @@ pub struct Shape {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Match {
     path: Vec<u8>,
-    /// Its name in the destination directory.
+    /// The file's name in the destination directory.
     pub name: Vec<u8>,
     pub form: Form,
 }
@@ -43,7 +43,7 @@ pub enum Form {
     File,
     /// Only the directory's contents are copied.
     Directory,
-    /// Unpacked.
+    /// An archive that is extracted into the destination.
     Archive,
     /// Copied with its parent directories (`--parents`).
     Tree,
@@ -54,7 +54,7 @@ impl Match {
         files.open_bytes(&self.path).map_err(|error| unreadable(&self.path, &error))
     }
 
-    /// `place` is the directory in the archive. `name` renames a file.
+    /// Adds this match to an archive under the directory `place`. `name` optionally renames a file.
     fn pack<W: Write>(
         &self,
         packer: &mut Packer<W>,
@@ -65,7 +65,7 @@ impl Match {
         let held = self.open(files)?;
         let name = name.map_or(self.name.as_slice(), str::as_bytes);
         let path = if place.is_empty() { name.to_vec() } else { joined(place.as_bytes(), name) };
-        // This match may overwrite a file from an earlier one, which would then be the wrong hard link target.
+        // This match may overwrite a file from an earlier match, so earlier files are no longer safe hard link targets.
         packer.forget_hard_links();
         let packed = match self.form {
             Form::Directory => packer.contents(held.as_fd(), place.as_bytes()),
@@ -79,7 +79,7 @@ impl Match {
 pub fn examine(files: Files<'_>, step: &CopyStep, source: &CopySource, digests: Digests) -> Result<Shape, String> {
     let mut matches = match source {
         CopySource::Files { path, unpack, keep_parents, .. } => find(files, path, keep_parents.as_deref(), *unpack)?,
-        // Its content is already part of the step definition.
+        // An inline file's content is already part of the step definition.
         CopySource::File(file) => {
             let one = Match { path: Vec::new(), name: file.name.clone().into_bytes(), form: Form::File };
             return Ok(Shape { digest: Digest::of(b""), matches: vec![one] });
@@ -115,7 +115,8 @@ fn shape(files: Files<'_>, matches: Vec<Match>, mut edit: Edit, digests: Digests
     Ok(Shape { digest: packer.finish().map_err(|error| full_text(&error))?.finish(), matches })
 }
 
-/// Archives the matches of a source. A match that is unpacked must be the only one. `name` renames a single file.
+/// Writes the files matched by a source to an archive. If a match is an archive to extract, it must be the only match.
+/// `name` renames a single file.
 pub fn write(
     mut to: impl Write,
     files: Files<'_>,
@@ -144,8 +145,8 @@ pub fn write(
     packer.finish().map(drop).map_err(|error| full_text(&error))
 }
 
-/// Writes a match directly into a layer at a new path. Returns false if a name is special in layers, which makes the
-/// layer unusable.
+/// Writes a match directly into a layer at a path that does not exist yet. Returns false if a file name has a special
+/// meaning in layers, in which case the layer is unusable.
 pub fn write_fresh(
     packer: &mut Packer<&mut dyn Write>,
     files: Files<'_>,
@@ -259,8 +260,8 @@ fn directories(files: Files<'_>, path: &[u8], all: &mut Vec<Vec<u8>>) -> Result<
     below.try_for_each(|(name, _)| directories(files, &joined(path, &name), all))
 }
 
-/// Expands a path with `*`, `?` and `[]`. With `parents`, a pattern relative to the path, matches keep their parent
-/// directories.
+/// Expands a glob with `*`, `?` and `[]`. `parents` is an optional pattern relative to `path`; if it is set, matches
+/// keep their parent directories.
 fn find(files: Files<'_>, path: &str, parents: Option<&str>, unpack: bool) -> Result<Vec<Match>, String> {
     let base = path.trim_end_matches('/');
     let whole = parents.map_or_else(|| path.to_owned(), |pattern| format!("{base}/{pattern}"));
@@ -271,7 +272,7 @@ fn find(files: Files<'_>, path: &str, parents: Option<&str>, unpack: bool) -> Re
             if part == "**" && parents.is_some() {
                 directories(files, above, &mut next)?;
             } else if is_wildcard {
-                // A wildcard may match nothing, but the directory before the first one must exist.
+                // A wildcard may match nothing, but the directory that precedes the first wildcard must exist.
                 if !has_wildcard && parents.is_none() {
                     files.open_bytes(above).map_err(|error| unreadable(above, &error))?;
                 }
@@ -287,8 +288,8 @@ fn find(files: Files<'_>, path: &str, parents: Option<&str>, unpack: bool) -> Re
     let mut found = Vec::new();
     for path in paths {
         let held = match files.open_bytes(&path) {
-            // Skip paths that a wildcard expands through files or symlinks. A matched symlink must not be dangling,
-            // though.
+            // Skip wildcard expansions that lead through a file or symlink to a missing path. A match that is itself a
+            // dangling symlink is still an error.
             Err(error) if is_missing(&error) && has_wildcard && !is_link(&path) => continue,
             held => held.map_err(|error| unreadable(&path, &error))?,
         };

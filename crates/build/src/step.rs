@@ -1,7 +1,8 @@
-//! Computes the result of a step, from a cache or by running it.
+//! Computes the result of a step, from a cache or by running the step.
 //!
-//! A key contains the ids of the step's inputs instead of their files, because a command may change only a cache mount,
-//! or nothing, and later steps must still run. Each run of a command therefore gets a new id.
+//! A cache key contains the ids of the step's inputs instead of their file contents, because a command may change only
+//! a cache mount, or nothing at all, and dependent steps must still be rerun. Each run of a command therefore gets a
+//! new id.
 
 use std::sync::{Arc, PoisonError};
 
@@ -70,7 +71,7 @@ struct Work<'a> {
     index: usize,
     node: &'a Node,
     inputs: &'a [Arc<Made>],
-    /// The input of each source or mount, and its files once they are read.
+    /// For each source or mount, the input that it comes from, and its files once they have been read.
     sources: Vec<(Option<Input>, Option<Source>)>,
 }
 
@@ -96,7 +97,7 @@ impl<'a> Work<'a> {
         Ok(())
     }
 
-    /// `None` for a mount without files, and for a `--link` layer.
+    /// Reads one source. Returns `None` for a mount without files, and for a `--link` layer.
     async fn read(&self, number: usize, from: Option<Input>) -> Result<Option<Source>, BuildError> {
         let place = match self.input(from) {
             Some(made) => made.ready(self.job).await?,
@@ -145,8 +146,8 @@ impl<'a> Work<'a> {
         Ok(self.job.builder.cache.find(key).await?.filter(|found| self.job.may_reuse(&found.image)))
     }
 
-    /// The result for the key `own`. Reuses an earlier result if the changed stages or images still give this step the
-    /// same files.
+    /// Gets the result for the key `own`. An earlier result is reused if this step's input files are unchanged, even
+    /// though the stages or images that provide them changed.
     async fn by_content(&self, own: &Digest) -> Result<Stored, BuildError> {
         let (job, content) = (self.job, self.key());
         if content == *own {
@@ -214,7 +215,7 @@ impl<'a> Work<'a> {
     }
 }
 
-/// The input of each source or mount.
+/// Returns the input that each source or mount of a step reads from.
 fn source_inputs(step: &Step) -> Vec<Option<Input>> {
     let of_source = |source: &CopySource| match source {
         CopySource::Files { from, .. } => *from,

@@ -25,7 +25,7 @@ pub struct SourceLocations {
     pub context: String,
     /// The client's name for the directory that contains the Dockerfile.
     pub dockerfile: String,
-    /// Whether the Dockerfile comes from that directory even though the context is an archive.
+    /// Whether the Dockerfile is read from the client's Dockerfile directory even though the context is an archive.
     pub has_own_dockerfile: bool,
     /// The URL of the context, if it is an archive.
     pub archive: Option<String>,
@@ -39,7 +39,7 @@ pub struct Attributes {
     pub options: Options,
     /// Always pull base images.
     pub pull: bool,
-    /// Resource limits for commands.
+    /// Resource limits for `RUN` commands.
     pub resources: Resources,
     pub places: SourceLocations,
     /// Whether to embed an inline cache in the image.
@@ -60,7 +60,7 @@ fn list(text: &str) -> impl Iterator<Item = &str> {
 }
 
 impl SourceLocations {
-    /// The default names that clients use.
+    /// Returns the default source locations that clients use.
     #[must_use]
     pub fn usual(file: String) -> Self {
         Self {

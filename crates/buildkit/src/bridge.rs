@@ -51,8 +51,8 @@ const CAPABILITIES: &[&str] = &[
     "gateway.solve.evaluate",
     "gateway.warnings",
 ];
-/// Advertised output capabilities. Without `cache.gha` and `cache.s3`, buildx would drop those caches before the host
-/// could warn about them.
+/// Advertised output capabilities. `cache.gha` and `cache.s3` are included because buildx would otherwise drop those
+/// caches before the host could warn about them.
 const OUTPUTS: &[&str] = &[
     "exporter.image.attestations",
     "exporter.multiple",
@@ -70,7 +70,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 pub struct FrontendRequest {
     /// The name of the frontend.
     pub frontend: String,
-    /// Its attributes.
+    /// The frontend attributes.
     pub attributes: HashMap<String, String>,
     /// Results of other builds, by context name.
     pub inputs: HashMap<String, Definition>,

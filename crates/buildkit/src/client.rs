@@ -61,7 +61,7 @@ impl Remote {
         self.texts.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Reports an internal (non-step) part of the build to the client, with its transfer progress.
+    /// Reports an internal build phase (one that is not a Dockerfile step) to the client, with its transfer progress.
     async fn internal<T>(
         &self,
         (id, name): (&str, &str),
@@ -100,7 +100,7 @@ impl Remote {
         outcome
     }
 
-    /// Logs lines under an internal part of the build.
+    /// Sends log lines for an internal build phase.
     async fn log(&self, id: &str, text: String) {
         if !text.is_empty() {
             let timestamp = Some(stamp(jiff::Timestamp::now()));
@@ -295,7 +295,7 @@ impl Client for Remote {
             request.metadata_mut().insert("buildkit.ssh.id", name);
             let mut client = SshClient::new(self.session.channel.clone());
             tokio::spawn(async move {
-                // The client responds only after the step's first request.
+                // The client sends its response only after the build step has sent its first agent request.
                 let mut responses = match client.forward_agent(request).await {
                     Ok(responses) => responses.into_inner(),
                     Err(status) => {

@@ -85,8 +85,8 @@ impl Shared {
         let caches = caches::read(request.cache.clone().unwrap_or_default())?;
         let running = self.jobs.open(&request.r#ref, &request.session, JobOptions { caches, privileged })?;
         let references = if request.frontend.is_empty() && request.definition.is_some() {
-            // An empty definition has no steps. Only a client that sends no definition drives the build itself and
-            // calls `Return`.
+            // An empty definition has no steps. The client drives the build itself and calls `Return` only if it sent
+            // no definition at all.
             if !exporters.is_empty() {
                 return Err(failure::no_definitions());
             }

@@ -1,4 +1,4 @@
-//! Internal builds: generated Dockerfiles that combine results or run a program on them.
+//! Internal builds, which use generated Dockerfiles to combine build results or run a program on them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ impl Client for Source {
     }
 }
 
-/// Runs the build. If a job is given, its client sees the steps.
+/// Runs the build. If a job is given, progress is reported to that job's client.
 pub async fn build(
     shared: &Shared,
     job: Option<&Arc<Job>>,

@@ -41,7 +41,7 @@ pub struct Job {
     messages: Mutex<Messages>,
     /// Notified when a message is queued or read, or the job ends.
     changed: Notify,
-    /// The client's result, if it drives the build itself.
+    /// The result that the client passed to `Return`, if the client drives the build itself.
     returned: Mutex<Option<Result<Vec<String>, Status>>>,
     results: Mutex<HashMap<String, Arc<Outcome>>>,
 }

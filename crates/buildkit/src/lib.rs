@@ -82,7 +82,7 @@ pub struct SessionBuild {
     pub names: Vec<Reference>,
     /// Always pull base images.
     pub pull: bool,
-    /// Resource limits for commands.
+    /// Resource limits for `RUN` commands.
     pub resources: Resources,
     /// Remote caches.
     pub cache_from: Vec<CacheLocation>,

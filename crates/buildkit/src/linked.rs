@@ -1,5 +1,5 @@
-//! Pure. Results used as named contexts of other builds, like `target:` in bake files. The client receives a definition
-//! for a result and sends it back with the other build.
+//! Pure. Lets a build result be used as a named context of another build, as with `target:` in bake files. The client
+//! receives an LLB definition for the result and sends it back with the other build's request.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use stack_oci::Digest;
 /// The scheme of these sources.
 const SCHEME: &str = "docker-image://";
 
-/// A definition for the named image: its source, and an operation that refers to it.
+/// Builds an LLB definition for the named image, consisting of a source operation and an operation that references it.
 pub fn definition(name: &str) -> Definition {
     let source = SourceOp { identifier: format!("{SCHEME}{name}"), ..SourceOp::default() };
     let source = Op { op: Some(op::Op::Source(source)), ..Op::default() }.encode_to_vec();

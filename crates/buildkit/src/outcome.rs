@@ -61,7 +61,8 @@ impl Outcome {
         Ok(bundle.map_err(|_| BuildError::Interrupted)??)
     }
 
-    /// A single tree with the files of all platforms and attestations. `None` if the result already has this form.
+    /// Builds a single file tree with the files of all platforms and the attestations. Returns `None` if the result
+    /// already has this form.
     pub async fn tree(&self, shared: &Shared, job: &Arc<Job>) -> Result<Option<Built>, BuildError> {
         if !self.needs_index() {
             return Ok(None);

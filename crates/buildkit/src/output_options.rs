@@ -13,7 +13,7 @@ pub struct OutputOptions {
     /// `tar=false`: an OCI image layout in a directory.
     pub is_directory: bool,
     pub index_annotations: BTreeMap<String, String>,
-    /// Names and values, for one platform or all.
+    /// Annotation names and values, each for one platform or for all platforms.
     annotations: Vec<(Option<Platform>, String, String)>,
     compression: Option<LayerCompression>,
     /// Also recompress the layers of the base image.
@@ -112,7 +112,7 @@ impl OutputOptions {
         Ok(options)
     }
 
-    /// Parses `annotation[-LEVEL][[PLATFORM]].NAME`. Returns the reason if it has no effect.
+    /// Parses `annotation[-LEVEL][[PLATFORM]].NAME`. If the annotation would have no effect, returns the reason.
     fn annotate(&mut self, key: &str, value: &str, has_index: bool) -> Result<Option<&'static str>, String> {
         let (level, name) = key.split_once('.').ok_or_else(|| format!("the annotation `{key}` has no name"))?;
         let (level, platform) = match level.strip_suffix(']').and_then(|level| level.split_once('[')) {

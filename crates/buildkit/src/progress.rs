@@ -18,10 +18,10 @@ pub struct Progress {
     failed_at: Option<(u32, u32)>,
 }
 
-/// The part of a build that reads the Dockerfile.
+/// The name of the build phase that reads the Dockerfile.
 pub const DEFINITION: &str = "load build definition";
 
-/// The vertex digest for an internal (non-step) part of a build.
+/// The vertex digest for an internal build phase, one that is not a Dockerfile step.
 pub fn internal_vertex(name: &str) -> String {
     Digest::of(name.as_bytes()).to_string()
 }

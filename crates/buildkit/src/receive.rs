@@ -422,7 +422,7 @@ impl Receiver {
         for (path, mode, modified) in std::mem::take(&mut self.directories).into_iter().rev() {
             let Ok((directory, name)) = self.place(&path) else { continue };
             let time = TimeSpec::new(modified.div_euclid(1_000_000_000), modified.rem_euclid(1_000_000_000));
-            // Ignore errors, because builds depend on neither.
+            // Ignore errors, because builds do not depend on directory modes or mtimes.
             let _ = fchmodat(
                 &directory,
                 name,

@@ -70,7 +70,7 @@ pub async fn file(
         Ok::<_, Status>(())
     };
     let (sent, written) = tokio::join!(sending, writing);
-    // A rejection by the client also fails the writer, so report it first.
+    // If the client rejects the file, the writer fails too, so report the client's error first.
     sent.map_err(|status| refused(&status))?;
     written.map_err(|_| BuildError::Interrupted)?
 }

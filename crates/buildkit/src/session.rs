@@ -42,7 +42,7 @@ impl Announcement {
 
 pub struct Session {
     pub channel: Channel,
-    /// Identifies the client's files. It is the same for every build of a directory.
+    /// Identifies the client's build context. It is the same for every build of the same directory.
     pub key: String,
     /// Method paths in lowercase.
     methods: BTreeSet<String>,

@@ -25,7 +25,7 @@ const ALIASES: &[(&str, &[&str], &str)] = &[
         &["service"],
         "`stack services` lists services; `stack scale`, `stack restart` and `stack deploy` change them",
     ),
-    ("", &["stack", "compose"], "omit this word: `stack deploy`, `stack ls`, `stack ps`"),
+    ("", &["stack", "compose"], "drop this subcommand and run `stack deploy`, `stack ls` or `stack ps` directly"),
     ("node", &["update"], "use `stack node drain`, `stack node pause`, `stack node activate` or `stack node label`"),
     ("node", &["ps"], "`stack ps --node NODE` lists the tasks of a node"),
     ("cluster", &["join-token"], "`stack cluster token` prints the tokens"),

@@ -243,7 +243,7 @@ pub struct FileArguments {
 }
 
 impl FileArguments {
-    /// All files in order, and the stack name if the command line specifies one.
+    /// Returns the stack files in order, and the stack name if the command line specifies one.
     pub fn meant(&self) -> (Vec<PathBuf>, Option<&str>) {
         let all =
             |first: &[PathBuf]| first.iter().chain(&self.more_files).chain(&self.compose_files).cloned().collect();

@@ -24,7 +24,7 @@ const QUEUED_CHUNKS: usize = 8;
 pub struct FileList {
     root: PathBuf,
     lines: File,
-    /// Identifies the context.
+    /// The digest that identifies the build context.
     pub context: Digest,
     pub count: u64,
     /// Skipped entries that cannot be sent: sockets, pipes and devices.
@@ -89,7 +89,7 @@ impl FileList {
         let (pieces, mut receiver) = mpsc::channel(QUEUED_CHUNKS);
         tokio::task::spawn_blocking(move || {
             if let Err(error) = send(&root, lines, missing, &pieces) {
-                // The request may have ended.
+                // Ignore the send error: the request may already have ended.
                 let _ = pieces.blocking_send(Err(error));
             }
         });
@@ -140,11 +140,11 @@ struct Walk<'a> {
     ignore: Option<&'a Ignore>,
     lines: BufWriter<File>,
     context: ListingDigest,
-    /// Excluded directories that are listed only if they contain an included entry.
+    /// Excluded ancestor directories. They are listed only if they turn out to contain an included entry.
     open: Vec<Listed>,
     count: u64,
     left_out: Vec<String>,
-    /// The entry to list for further hard links to a file, by device and inode.
+    /// Maps device and inode to the entry that is listed for subsequent hard links to the same file.
     linked: Option<HashMap<(u64, u64), ListedKind>>,
     buffer: Vec<u8>,
 }

@@ -1,4 +1,5 @@
-//! Contexts: the address of a cluster and a certificate. One file each, with mode 0600 because of the private key.
+//! CLI contexts, each holding a cluster's address and a client certificate. Each context is one file, with mode 0600
+//! because it contains the private key.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -196,7 +197,7 @@ impl Contexts {
     }
 }
 
-/// Pure. The current controllers, previously known ones first. Returns `None` if nothing changed.
+/// Pure. Returns the current controller addresses, with previously known ones first, or `None` if nothing changed.
 fn learned(known: &[SocketAddr], present: &[SocketAddr]) -> Option<Vec<SocketAddr>> {
     let mut changed: Vec<SocketAddr> = known.iter().copied().filter(|address| present.contains(address)).collect();
     changed.extend(present.iter().filter(|address| !known.contains(address)));

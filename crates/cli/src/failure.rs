@@ -6,7 +6,7 @@ use nix::unistd::{Gid, Group, Uid, User};
 pub use stack_api::error::full_text as chain;
 use stack_api::{ClientError, ErrorCode};
 
-/// The exit codes. They are a contract; the README lists them.
+/// Process exit codes. They are a stable interface and are documented in the README.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ExitCode {

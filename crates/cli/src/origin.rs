@@ -1,4 +1,4 @@
-//! The location of a stack's files. It distinguishes projects with the same folder name.
+//! Identifies where a stack's files come from, to distinguish projects that have the same directory name.
 
 use std::fs;
 use std::path::{Path, PathBuf};

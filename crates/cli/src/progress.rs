@@ -7,7 +7,7 @@ use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, Timestamp};
 
 /// Number of restarts without becoming ready after which a container counts as crash-looping.
 const CRASH_LOOP_RESTARTS: u32 = 3;
-/// How long a task that no node can run is given to find one.
+/// How long to wait for an unschedulable task to be placed on a node.
 const REJECTION_TIMEOUT: Milliseconds = Milliseconds::from_seconds(3);
 
 /// What to do next.
@@ -84,7 +84,7 @@ impl Progress {
         if let Some(task) = current().find(is_hopeless) {
             return Outcome::Failed {
                 reason: format!(
-                    "{} on {} was started {} times and does not stay up{}",
+                    "{} on {} has been started {} times and keeps exiting{}",
                     crate::commands::list::task_name(task),
                     task.node_name,
                     task.restarts + 1,

@@ -58,7 +58,7 @@ impl std::str::FromStr for Target {
 pub enum Task {
     /// Join a cluster with `stack cluster join`.
     Join {
-        /// The join token. Sent over the connection, so it never appears on a command line.
+        /// The join token. It is sent over the SSH connection, so that it never appears on a command line.
         token: String,
         /// The flags and addresses for `stack cluster join`.
         arguments: Vec<String>,
@@ -113,7 +113,8 @@ fn find_programs(from: Option<PathBuf>) -> Result<(PathBuf, &'static str), Failu
     if !missing.is_empty() {
         let message = format!("{} has no {}, which every host needs", directory.display(), missing.join(", "));
         return Err(Failure::new(ExitCode::Failed, message).with_hint(
-            "pass their directory with --from: `bin` of a release, or `target/release` after `make build`",
+            "pass their directory with --from: the `bin` directory of a release, or `target/release` after `make \
+             build`",
         ));
     }
     let daemon = directory.join("stackd");

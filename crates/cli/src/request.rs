@@ -36,7 +36,8 @@ impl Timeouts {
         self.until.saturating_duration_since(Instant::now())
     }
 
-    /// The timeout for one quick request. Has a minimum, so the request is sent even when time has run out.
+    /// The timeout for one quick request. It has a lower bound, so that the request is still sent after the overall
+    /// budget has run out.
     pub fn quick(self) -> Duration {
         self.left().clamp(Duration::from_secs(1), QUICK)
     }
@@ -79,8 +80,8 @@ impl Session {
         }))
     }
 
-    /// Saves the controller addresses that the cluster reported in the context, so later commands still connect after
-    /// the current controllers are gone.
+    /// Updates the context with the controller addresses that the cluster reported, so that later commands can still
+    /// connect after the current controllers are replaced.
     pub fn learn(&self) {
         let Some(present) = self.client.get().and_then(Client::current_controllers) else { return };
         if let Err(failure) = self.contexts.learn(self.context.as_deref(), self.socket.as_deref(), &present) {
@@ -112,7 +113,7 @@ fn new_request_id() -> String {
     let mut bytes = [0_u8; 8];
     let read = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
     if read.is_err() {
-        // The id only has to find a request in logs, so the pid and the time are unique enough.
+        // The id is only used to find a request in logs, so the pid and the time are unique enough.
         bytes = (u64::from(std::process::id()) ^ crate::output::now().0.rotate_left(32)).to_le_bytes();
     }
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()

@@ -59,7 +59,7 @@ impl Agents {
         };
         let directory = tempfile::tempdir().map_err(missing)?;
         let socket = directory.path().join("agent");
-        // Its output is only meant for shells.
+        // The output of `ssh-agent` is only useful to shells.
         let mut command = Command::new("ssh-agent");
         command.arg("-D").arg("-a").arg(&socket).stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
         let mut agent = command.spawn().map_err(missing)?;

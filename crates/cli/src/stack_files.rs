@@ -85,9 +85,9 @@ impl Inputs {
         let given = arguments.project_directory.as_deref().map(std::path::absolute).transpose()?;
         let (mut paths, _name) = arguments.meant();
         let mut variables = Variables::of_process(arguments);
-        // Shells set it. Compose has it also under sudo, cron and CI runners that do not.
+        // Shells set `PWD`, but sudo, cron and CI runners may not. Compose provides it regardless, so do the same.
         variables.process.entry("PWD".to_owned()).or_insert_with(|| current.display().to_string());
-        // The first `.env` may select the files, and their directory may have a different `.env`.
+        // The first `.env` may select the stack files, whose directory may contain a different `.env`.
         let first = match (&given, paths.first()) {
             (Some(directory), _) => directory.clone(),
             (None, Some(path)) => directory_of(path, &current)?,
@@ -279,7 +279,8 @@ impl Variables {
     }
 }
 
-/// A `.env` directory belongs to another tool, so it counts as absent.
+/// Whether an error means that there is no `.env` file. A directory named `.env` belongs to another tool and is treated
+/// as absent.
 fn is_absent(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::IsADirectory)
 }

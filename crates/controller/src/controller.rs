@@ -26,8 +26,8 @@ use crate::service::{ImageResolver, ServiceLayer};
 use crate::store::{self, Clock, OpenStoreError, ProposeError, Store, StoreConfig};
 use crate::tuning::Tuning;
 
-/// How often a controller checks whether its own certificate has expired. Its state may arrive late, and its host may
-/// have been suspended.
+/// How often a controller checks whether its own certificate has expired. The check is repeated because the replicated
+/// state may arrive late, and the host may have been suspended.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What a controller needs to start.
@@ -36,7 +36,7 @@ pub struct ControllerConfig {
     pub state_directory: PathBuf,
     /// The credentials of a controller node.
     pub credentials: Arc<Credentials>,
-    /// Its current advertised address. `None` uses the address that it joined with.
+    /// This controller's current advertised address. `None` uses the address that it joined with.
     pub address: Option<SocketAddr>,
     /// This host's clock.
     pub clock: Clock,
@@ -176,7 +176,7 @@ impl Controller {
 /// The settings for a new cluster and its first host.
 #[derive(Debug, Clone)]
 pub struct FirstHost {
-    /// Its advertised address.
+    /// The host's advertised address.
     pub address: SocketAddr,
     pub description: NodeDescription,
     /// Encrypt networks by default.
@@ -209,7 +209,7 @@ pub enum BootstrapError {
     /// The backup was taken before the cluster was initialized.
     #[error("the backup contains no cluster")]
     NoCluster,
-    #[error("cannot write the cluster's first entries")]
+    #[error("cannot write the cluster's initial log entries")]
     Propose(#[from] ProposeError),
 }
 
@@ -342,8 +342,8 @@ pub async fn join_cluster(state_directory: &Path, target: &JoinTarget) -> Result
     Ok(identity)
 }
 
-/// Removes the leftovers of an unfinished attempt. This is safe because a host without an identity was never a member
-/// with them.
+/// Removes files left by an unfinished bootstrap or join. This is safe because the host has no identity yet, so it
+/// never used them as a cluster member.
 pub fn remove_leftovers(state_directory: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt as _;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(state_directory)?;

@@ -48,7 +48,7 @@ pub struct Metrics {
     standby_problem: Family<VolumeLabel, Gauge<u64, AtomicU64>>,
     /// How long the planner took, in seconds.
     pub(crate) plan_seconds: Histogram,
-    /// Changes that plans committed.
+    /// The number of changes committed by plans.
     pub(crate) changes: Counter,
     /// Reports received from nodes.
     pub(crate) reports: Counter,
@@ -93,11 +93,11 @@ impl Default for Metrics {
         registry.register("backup_last_success_timestamp_seconds", help, metrics.backup_success.clone());
         let help = "1 if the last backup of a volume failed, or the next one is overdue or impossible";
         registry.register("backup_problem", help, metrics.backup_problem.clone());
-        let help = "The time before which a volume's standby copy has every write; 0 if there is no copy";
+        let help = "The recovery point of a volume's standby copy; 0 if there is no copy";
         registry.register("standby_last_success_timestamp_seconds", help, metrics.standby_taken.clone());
         let help = "1 if the standby copy of a volume cannot be updated, or is overdue";
         registry.register("standby_problem", help, metrics.standby_problem.clone());
-        registry.register("plan_changes", "Changes that plans committed", metrics.changes.clone());
+        registry.register("plan_changes", "Changes committed by the planner", metrics.changes.clone());
         registry.register("reports", "Reports received from nodes", metrics.reports.clone());
         registry.register("heartbeats", "Heartbeats received from nodes", metrics.heartbeats.clone());
         metrics

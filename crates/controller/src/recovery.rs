@@ -20,7 +20,7 @@ use crate::raft::types::{Member, RaftId};
 use crate::store::{self, Store, stopped};
 use crate::tuning::Tuning;
 
-/// Why a controller cannot continue alone.
+/// Why recovery as the only controller failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// The host is a worker.
@@ -85,11 +85,11 @@ pub async fn document(store: &Store) -> Result<ClusterBackup, DocumentError> {
 /// Why a backup cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// A later release wrote it.
+    /// The backup was written by a newer release.
     #[error("the backup has format {format} from stackd {release}; this release reads up to format {FORMAT}")]
     Newer {
         format: u32,
-        /// The release that wrote it.
+        /// The release that wrote the backup.
         release: String,
     },
     #[error("the state in the backup is corrupt")]

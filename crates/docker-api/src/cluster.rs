@@ -33,7 +33,7 @@ pub struct ClusterNetwork {
     pub name: String,
     /// The VXLAN network identifier.
     pub vni: u32,
-    /// IPv4 first.
+    /// The network's subnets, IPv4 first.
     pub subnets: Vec<IpNet>,
     /// Whether the network has no external connectivity.
     pub internal: bool,
@@ -41,7 +41,7 @@ pub struct ClusterNetwork {
     pub encrypted: bool,
     /// Whether standalone containers may attach.
     pub attachable: bool,
-    /// In bytes. `None` derives it from the MTU between the hosts.
+    /// The MTU in bytes. With `None`, it is derived from the MTU of the underlay network.
     pub mtu: Option<u32>,
     pub labels: BTreeMap<String, String>,
     /// The attached hosts, each with its name and underlay address.
@@ -62,7 +62,7 @@ pub struct NewClusterNetwork {
     pub encrypted: Option<bool>,
     /// Whether standalone containers may attach.
     pub attachable: bool,
-    /// In bytes. `None` derives it from the MTU between the hosts.
+    /// The MTU in bytes. With `None`, it is derived from the MTU of the underlay network.
     pub mtu: Option<u32>,
     pub labels: BTreeMap<String, String>,
 }
@@ -93,29 +93,31 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     /// The Swarm routes, without a version prefix.
     fn routes(&self) -> Router;
 
-    /// The field `Swarm` of `/info`. `None`: the host is not in a cluster.
+    /// The `Swarm` field of `/info`, or `None` if the host is not in a cluster.
     fn info(&self) -> BoxFuture<'_, Option<Value>>;
 
-    /// The events of the scope `swarm` since a time in nanoseconds.
+    /// Returns the `swarm`-scoped events since a timestamp in nanoseconds.
     fn events(&self, since: u64) -> ClusterEvents;
 
     /// All overlay networks.
     fn networks(&self) -> BoxFuture<'_, Result<Vec<ClusterNetwork>, ClusterError>>;
 
-    /// Only called on a controller.
+    /// Creates an overlay network. Only called on a controller.
     fn make_network(&self, network: NewClusterNetwork) -> BoxFuture<'_, Result<(), ClusterError>>;
 
-    /// Only called on a controller.
+    /// Removes an overlay network. Only called on a controller.
     fn remove_network(&self, name: String) -> BoxFuture<'_, Result<(), ClusterError>>;
 
-    /// Waits while only stopping tasks use a network. Returns whether the network still exists.
+    /// If the only users of a network are tasks that are stopping, waits for them to exit. Returns whether the network
+    /// still exists.
     fn wait_for_network_users<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool>;
 
-    /// Whether a missing network was removed together with its stack, which `docker stack rm` does not expect. True only once.
+    /// Whether a missing network was removed together with its stack. `docker stack rm` does not expect that and still
+    /// tries to remove the network. Returns true only once per network.
     fn was_removed_with_stack(&self, network_id: &str) -> bool;
 }
 
-/// For an engine that never joins a cluster.
+/// A stub implementation for an engine that never joins a cluster.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoCluster;
 

@@ -74,7 +74,7 @@ impl Parameters {
         self.0.iter().filter(|(key, value)| key == name && !value.is_empty()).map(|(_, value)| value.clone()).collect()
     }
 
-    /// Parses a boolean. Docker treats all but a few words as true.
+    /// Parses a boolean. As in Docker, any value is true except for a few specific false values.
     pub fn flag(&self, name: &str) -> bool {
         let no = |value: &str| matches!(value.trim().to_ascii_lowercase().as_str(), "" | "0" | "no" | "false" | "none");
         self.text(name).is_some_and(|value| !no(value))

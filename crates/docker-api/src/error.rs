@@ -162,7 +162,7 @@ pub enum ApiError {
     )]
     NameTaken {
         name: String,
-        /// The container that has the name.
+        /// The container that already uses the name.
         other: String,
     },
     /// The request body is invalid.

@@ -1,8 +1,9 @@
 //! The Docker Engine HTTP API of one host.
 //!
-//! `version` negotiates, `decode` and `select` read requests, `encode` and `frame` write answers (all pure). `routes` calls the
-//! engine, `error` has the refusals. `surface` answers for routes that Docker has and this daemon does not serve, so no client
-//! mistakes them for an empty result. The Swarm routes are in `stack-swarm`, which uses the public codecs of this crate.
+//! `version` negotiates the API version, `decode` and `select` parse requests, and `encode` and `frame` build responses
+//! (all pure). `routes` calls the engine, and `error` defines the error responses. `surface` returns explicit errors
+//! for Docker routes that this daemon does not implement, so that clients do not mistake them for an empty result. The
+//! Swarm routes are in `stack-swarm`, which uses this crate's public codecs.
 
 mod cluster;
 pub mod decode;
@@ -53,7 +54,7 @@ pub struct DaemonInfo {
     pub root: PathBuf,
 }
 
-/// The label of stack tasks, whose containers the agent creates, starts and removes.
+/// The label that marks containers of stack tasks. The agent creates, starts and removes these containers.
 const MANAGED: &str = "stack.task";
 
 /// State shared by all handlers.
@@ -103,7 +104,8 @@ pub fn router(engine: Engine, builder: Builder, daemon: DaemonInfo, cluster: Arc
     })
 }
 
-/// Newer clients call BuildKit on the socket itself instead of upgrading `POST /grpc`.
+/// Whether this is a gRPC request. Newer clients call BuildKit directly on the socket instead of upgrading `POST
+/// /grpc`.
 fn is_grpc(request: &Request) -> bool {
     request.version() == Version::HTTP_2
         && request

@@ -1,4 +1,5 @@
-//! Pure. Infers image ancestry, which is not recorded: an image starts with the layers and history of its ancestors.
+//! Pure. Infers image ancestry, which is not recorded, from the fact that an image's layers and history start with
+//! those of its ancestors.
 
 use stack_images::{Image, Origin};
 
@@ -16,7 +17,7 @@ pub fn descends_from(image: &Image, ancestor: &Image) -> bool {
             && steps.starts_with(earlier))
 }
 
-/// The nearest ancestor of an image that was committed or built on this host.
+/// For an image that was committed or built on this host, returns its nearest ancestor.
 pub fn parent<'a>(image: &Image, all: &'a [Image]) -> Option<&'a Image> {
     if image.origin != Origin::Committed {
         return None;

@@ -39,7 +39,8 @@ impl Listener for DockerListener {
 #[derive(Debug)]
 pub struct Connection {
     stream: UnixStream,
-    /// `None` once the input is no longer request heads, after which it passes through unchanged.
+    /// Parser state for HTTP request headers. `None` once a body or another protocol starts, after which input passes
+    /// through unchanged.
     heads: Option<Heads>,
     /// Data that was read but not yet returned.
     ready: Vec<u8>,
@@ -114,7 +115,7 @@ struct Heads {
     lines: usize,
     /// The start of the current line, lowercased.
     line: Vec<u8>,
-    /// Whether something other than another head follows this one.
+    /// Whether this request head is followed by a body or another protocol instead of another request.
     is_last: bool,
 }
 
@@ -122,8 +123,8 @@ struct Heads {
 const INSPECTED_BYTES: usize = 40;
 
 impl Heads {
-    /// Copies bytes, percent-encoding the special characters in request lines. Returns true once no further head
-    /// follows, since a body may contain anything.
+    /// Copies bytes, percent-encoding the special characters in request lines. Returns true once a body or another
+    /// protocol starts, because that data must not be rewritten.
     fn pass(&mut self, bytes: &[u8], to: &mut Vec<u8>) -> bool {
         for (index, &byte) in bytes.iter().enumerate() {
             match byte {

@@ -142,7 +142,7 @@ impl ListRequest {
         }
     }
 
-    /// `wanted` is a network name or id prefix.
+    /// Whether a container is attached to a network. `requested` is a network name or id prefix.
     fn is_on_network(&self, container: &Container, requested: &str) -> bool {
         let is = |name: &str, is_overlay: bool| {
             let id = || match self.network_ids.get(name) {

@@ -4,7 +4,8 @@ use axum::http::Method;
 
 use crate::error::ApiError;
 
-/// `{}` matches one path component, and `{..}` one or more.
+/// Docker routes that are not implemented yet. In the patterns, `{}` matches one path component, and `{..}` matches one
+/// or more.
 const NOT_YET: &[(&str, &[&str])] = &[
     ("GET", &["plugins", "plugins/privileges", "plugins/{..}/json"]),
     ("PUT", &["volumes/{}"]),

@@ -54,7 +54,8 @@ pub(crate) fn directives(text: &str) -> Result<Directives, Located<ParseError>> 
     Ok(found)
 }
 
-/// The frontend requested by `BUILDKIT_SYNTAX` or `# syntax=`, unless it is Docker's (from any registry).
+/// Returns the frontend requested by `BUILDKIT_SYNTAX` or `# syntax=`, or `None` if it is Docker's own frontend (from
+/// any registry).
 #[must_use]
 pub fn other_frontend(text: &str, options: &Options) -> Option<String> {
     let given = options.arguments.get("BUILDKIT_SYNTAX").filter(|name| !name.is_empty()).cloned();

@@ -50,7 +50,7 @@ pub enum ParseError {
     NoStages,
     #[error("this line is not UTF-8; save the file as UTF-8")]
     NotText,
-    /// Commands, paths and variables cannot contain this character.
+    /// The file contains a NUL character, which is invalid in commands, paths and variables.
     #[error("this line contains a NUL character; remove it")]
     Nul,
     #[error("duplicate directive `{name}`")]
@@ -120,7 +120,7 @@ pub enum ParseError {
     #[error("unterminated here-document: expected a line with only `{name}`{}", beside(*.almost))]
     UnterminatedHeredoc {
         name: String,
-        /// A line that matches the name except for whitespace.
+        /// The number of a line that matches the here-document delimiter except for whitespace.
         almost: Option<u32>,
     },
     #[error("a here-document cannot be a destination")]

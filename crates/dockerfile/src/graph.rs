@@ -26,8 +26,8 @@ pub struct Graph {
     pub nodes: Vec<Node>,
     /// The results, one for each platform.
     pub results: Vec<BuildResult>,
-    /// The contexts that the steps need, each with its required paths, which may contain `*`, `?` and `[]`. `/` is the
-    /// whole context.
+    /// The contexts that the steps need, each with the paths required from it. Paths may contain `*`, `?` and `[]`. `/`
+    /// means the whole context.
     pub contexts: BTreeMap<String, BTreeSet<String>>,
     /// Proxy variables such as `HTTP_PROXY=…`, in upper and lower case, for every `RUN`. They affect neither cache keys
     /// nor the image.
@@ -54,17 +54,17 @@ pub struct BuildResult {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Node {
     pub step: Step,
-    /// The steps that it depends on.
+    /// The steps that this step depends on.
     pub inputs: Vec<NodeId>,
     /// The progress label: `[build 2/5] RUN make`.
     pub description: String,
-    /// The position of its instruction.
+    /// The position of the step's instruction.
     pub span: Span,
-    /// Whether it runs without the cache.
+    /// Whether the step bypasses the cache.
     pub ignore_cache: bool,
     /// `step` serialized without positions and timestamps, and with secrets replaced by digests. Together with the keys
-    /// of its inputs, it forms the cache key. Context files are not included, so steps that use them also need a digest
-    /// of those files.
+    /// of the step's inputs, this forms the cache key. Context files are not included, so steps that use them also need
+    /// a digest of those files.
     #[serde(skip)]
     pub definition: String,
     /// Identifies the node in messages: the digest of its definition and of its inputs' digests.
@@ -232,24 +232,24 @@ pub enum Mount {
         source: String,
         target: String,
         read_only: bool,
-        /// How concurrent steps share it.
+        /// How concurrent steps share the cache.
         sharing: Sharing,
         /// The initial owner and mode.
         access: Access,
     },
     Tmpfs {
         target: String,
-        /// Its size in bytes.
+        /// The size of the tmpfs in bytes.
         size: Option<u64>,
     },
     Secret {
         /// The secret id.
         id: String,
-        /// The path to mount it at.
+        /// The path at which the secret is mounted.
         target: Option<String>,
         /// The environment variable to set.
         environment: Option<String>,
-        /// Whether the step fails if it is missing.
+        /// Whether the step fails if the secret is missing.
         required: bool,
         /// The owner and mode of the file.
         access: Access,
@@ -258,9 +258,9 @@ pub enum Mount {
     Ssh {
         /// The agent id.
         id: String,
-        /// The socket path. `SSH_AUTH_SOCK` points to the first one.
+        /// The socket path. `SSH_AUTH_SOCK` points to the socket of the first SSH mount.
         target: String,
-        /// Whether the step fails if it is missing.
+        /// Whether the step fails if the agent is missing.
         required: bool,
         /// The owner and mode of the socket.
         access: Access,

@@ -40,13 +40,14 @@ pub enum Decision {
 pub struct Ignore {
     /// For each pattern, whether it begins with `!`.
     exceptions: Vec<bool>,
-    /// For literal patterns, the index of the last pattern with each path.
+    /// Maps the path of each literal pattern to the index of the last pattern with that path.
     paths: BTreeMap<String, usize>,
     /// The wildcard patterns. Each matches a path and everything under it.
     set: RegexSet,
     /// The pattern index of each entry in `set`.
     numbers: Vec<usize>,
-    /// `!` patterns with wildcards, split into components to test whether anything under a directory can match.
+    /// The `!` patterns that contain wildcards, split into path components. Used to test whether anything under a
+    /// directory can match.
     open: Vec<(usize, Vec<Component>)>,
     excludes_everything: bool,
 }

@@ -14,7 +14,7 @@ pub struct Stage {
     pub keyword: String,
     /// The line with continuations joined.
     pub source: String,
-    /// The comments directly before it.
+    /// The comments directly before the `FROM`.
     pub comments: Vec<String>,
     /// An image, an earlier stage or `scratch`. May contain variables.
     pub base: String,
@@ -28,7 +28,7 @@ pub struct Stage {
 }
 
 impl Stage {
-    /// The comment that describes it: `# NAME DESCRIPTION`.
+    /// The stage's description, from a preceding `# NAME DESCRIPTION` comment.
     #[must_use]
     pub fn description(&self) -> Option<&str> {
         description(&self.comments, self.name.as_deref()?)
@@ -48,13 +48,13 @@ pub struct Instruction {
     pub keyword: String,
     /// The line with continuations joined.
     pub source: String,
-    /// The comments directly before it.
+    /// The comments directly before the instruction.
     pub comments: Vec<String>,
     pub command: Command,
 }
 
 impl Instruction {
-    /// The comment that describes one of its build arguments: `# NAME DESCRIPTION`.
+    /// The description of a build argument declared by this instruction, from a preceding `# NAME DESCRIPTION` comment.
     #[must_use]
     pub fn description(&self, argument: &str) -> Option<&str> {
         description(&self.comments, argument)
@@ -185,7 +185,7 @@ pub struct Run {
 pub struct Device {
     /// A Container Device Interface name (`vendor.com/class=name`) or class.
     pub name: String,
-    /// Whether the step fails if it is missing.
+    /// Whether the step fails if the device is missing.
     pub required: bool,
 }
 
@@ -220,7 +220,7 @@ pub struct Heredoc {
     pub name: String,
     /// The content, before tabs are stripped.
     pub content: String,
-    /// Whether `COPY` and `ADD` expand variables in it. Quoting the delimiter disables this.
+    /// Whether `COPY` and `ADD` expand variables in the content. Quoting the delimiter disables expansion.
     pub expand: bool,
     /// `<<-`: whether leading tabs are stripped.
     pub strip_tabs: bool,

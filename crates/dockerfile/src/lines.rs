@@ -7,12 +7,12 @@ use crate::position::{Located, Span, number};
 /// The text of one instruction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Line {
-    /// Without line breaks.
+    /// The instruction text, with continuation lines joined.
     pub text: String,
     pub span: Span,
-    /// The comments directly before it, without `#`.
+    /// The comments directly before the instruction, without `#`.
     pub comments: Vec<String>,
-    /// The first empty line within it.
+    /// The number of the first empty line within the instruction.
     pub empty_line: Option<u32>,
 }
 
@@ -93,8 +93,8 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// Strips a trailing continuation character and reports whether there was one. A doubled one does not continue the
-    /// line.
+    /// Strips a trailing continuation character and reports whether there was one. A doubled continuation character
+    /// does not continue the line.
     fn without_continuation(&self, line: &'a str) -> (&'a str, bool) {
         let trimmed = line.trim_end_matches([' ', '\t']);
         match trimmed.strip_suffix(self.escape) {
@@ -103,7 +103,7 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// Reads the here-documents that `line` opens and extends its span over them.
+    /// Reads the here-documents that `line` opens, and extends the line's span to cover them.
     pub(crate) fn heredocs(&mut self, line: &mut Line) -> Result<Vec<Heredoc>, Located<ParseError>> {
         let mut found = heredocs_of(&line.text);
         if found.len() > Limit::HEREDOCS {

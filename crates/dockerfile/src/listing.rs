@@ -33,9 +33,9 @@ pub enum ListedKind {
     },
     /// A hard link to an earlier file in the list. Supported by hosts since protocol 8.
     HardLink {
-        /// The path of that file.
+        /// The path of the link's target file.
         target: String,
-        /// The digest of the content, so that the link is recreated whenever the file is.
+        /// The digest of the target's content, so that the link is recreated whenever the target is.
         digest: Digest,
     },
     /// A symbolic link, which is never followed.

@@ -65,12 +65,12 @@ impl Kind {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Sharing {
-    /// All steps use it concurrently.
+    /// Concurrent steps share the cache.
     #[default]
     Shared,
     /// Each step gets its own cache.
     Private,
-    /// Steps use it one at a time.
+    /// Steps take turns, with exclusive access to the cache.
     Locked,
 }
 

@@ -36,7 +36,7 @@ pub struct Options {
     pub ulimits: BTreeMap<String, Ulimit>,
     /// The size of `/dev/shm` in bytes.
     pub shm_size: Option<u64>,
-    /// The `.dockerignore` file of the main context. Used only by a check.
+    /// The `.dockerignore` file of the main context. Used only for a lint check.
     pub ignore: Option<Ignore>,
     /// Replaces the options in `# check=` and in the build argument `BUILDKIT_DOCKERFILE_CHECK`.
     pub checks: Option<Checks>,
@@ -117,7 +117,7 @@ impl PartialOrd for ImageRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingImage {
     pub request: ImageRequest,
-    /// The first instruction that needs it.
+    /// The position of the first instruction that needs the image.
     pub span: Span,
     /// A stage with a similar name, to suggest if the image does not exist.
     pub similar_stage: Option<String>,

@@ -42,7 +42,7 @@ pub struct Dockerfile {
     pub arguments: Vec<Instruction>,
     /// The stages, at least one.
     pub stages: Vec<Stage>,
-    /// Warnings from syntax checks. The others are in the graph.
+    /// Warnings from the syntax checks. Warnings from the other checks are stored in the graph.
     pub(crate) warnings: Vec<Warning>,
 }
 
@@ -104,7 +104,8 @@ impl Dockerfile {
         Ok(Self { source, directives, arguments, stages, warnings })
     }
 
-    /// The text without a byte order mark, and with `\n` after each line. [`Located::render`] shows parts of it.
+    /// The normalized source text, without a byte order mark and with `\n` line endings. [`Located::render`] shows
+    /// excerpts of it.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.source.text

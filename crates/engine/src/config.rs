@@ -86,7 +86,7 @@ pub struct ContainerConfig {
     pub user: Option<String>,
     /// Additional groups, by name or number.
     pub group_add: Vec<String>,
-    /// Absolute, in the container.
+    /// The working directory, as an absolute path in the container.
     pub working_dir: Option<String>,
     /// Defaults to the first twelve characters of the id.
     pub hostname: Option<String>,
@@ -101,7 +101,7 @@ pub struct ContainerConfig {
     /// Resolver options that replace the host's.
     pub dns_options: Vec<String>,
     pub mounts: Vec<ContainerMount>,
-    /// Settings of its anonymous volumes, by target.
+    /// Settings of the container's anonymous volumes, by mount target.
     pub own_volumes: BTreeMap<String, VolumeDescription>,
     /// The root file system is read-only.
     pub read_only: bool,
@@ -123,12 +123,12 @@ pub struct ContainerConfig {
     /// starts only once.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub volatile: bool,
-    /// Incompatible with `auto_remove`.
+    /// The restart policy. Incompatible with `auto_remove`.
     #[serde(default)]
     pub restart: RestartPolicy,
-    /// A name or number. Defaults to the image's, or `SIGTERM`.
+    /// The stop signal, by name or number. Defaults to the image's, or `SIGTERM`.
     pub stop_signal: Option<String>,
-    /// How long to wait for it to exit before killing it. Default: 10 s.
+    /// How long to wait for the container to exit before killing it. Default: 10 s.
     pub stop_grace: Option<Duration>,
     /// Replaces or adjusts the image's health check.
     pub healthcheck: Option<Healthcheck>,
@@ -142,7 +142,7 @@ pub struct ContainerConfig {
     pub no_new_privileges: bool,
     pub seccomp: SeccompChoice,
     pub apparmor: AppArmorChoice,
-    /// Overrides for its SELinux label.
+    /// Overrides for the container's SELinux label.
     #[serde(skip_serializing_if = "SelinuxOptions::is_default")]
     pub selinux: SelinuxOptions,
     /// Paths to hide, replacing the defaults.
@@ -166,7 +166,8 @@ pub struct ContainerConfig {
     pub network_mode: NetworkMode,
     /// The networks to join if the mode is [`NetworkMode::Networks`].
     pub networks: Vec<NetworkEndpoint>,
-    /// Overlay endpoints, if the mode is [`NetworkMode::Networks`]. If there are any, they also publish its ports.
+    /// Overlay endpoints, if the mode is [`NetworkMode::Networks`]. If there are any, the container's ports are
+    /// published through them.
     pub overlays: Vec<OverlayEndpoint>,
     /// The stack whose DNS names take precedence when a name is ambiguous on its networks.
     pub name_scope: Option<String>,
@@ -176,27 +177,28 @@ pub struct ContainerConfig {
     pub exposed_ports: Vec<String>,
     /// Linked containers and their aliases. Their addresses are written to its `/etc/hosts` at start.
     pub links: Vec<(ContainerId, String)>,
-    /// Whether it sees the host's processes.
+    /// Whether the container shares the host's PID namespace.
     pub pid_mode: NamespaceMode,
-    /// Whether it shares the host's IPC objects.
+    /// Whether the container shares the host's IPC namespace.
     pub ipc_mode: NamespaceMode,
     /// Do not mount `/dev/shm`.
     pub without_shm: bool,
-    /// A tmpfs without a mode gets that of the image's directory, as in Docker, instead of 1777.
+    /// A tmpfs without an explicit mode inherits the mode of the image's directory, as in Docker, instead of 1777.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tmpfs_inherits_mode: bool,
-    /// Whether it shares the host's hostname.
+    /// Whether the container shares the host's UTS namespace (hostname).
     pub uts_mode: NamespaceMode,
-    /// Whether it sees the host's cgroups.
+    /// Whether the container shares the host's cgroup namespace.
     pub cgroup_mode: NamespaceMode,
-    /// Allow it to create child cgroups, as an init system does.
+    /// Allow the container to create child cgroups, as an init system does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub writable_cgroups: bool,
     /// An external runtime from the engine's configuration. `None`: the built-in one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub runtime: Option<String>,
-    /// The parent of its cgroup, whose limits apply in addition to the engine's. An absolute path is relative to the
-    /// hierarchy root unless systemd manages it. Otherwise the path is under the engine's cgroup for containers.
+    /// The container's parent cgroup, whose limits apply in addition to the engine's. An absolute path is relative to
+    /// the hierarchy root, unless systemd manages the hierarchy. In all other cases the path is under the engine's
+    /// cgroup for containers.
     pub cgroup_parent: Option<String>,
     pub user_namespace: UserNamespaceMode,
     /// Passed through for tools; no effect here.
@@ -222,7 +224,7 @@ pub struct Resources {
     pub cpuset_mems: Option<String>,
     /// Memory limit in bytes.
     pub memory_bytes: Option<u64>,
-    /// The memory that it keeps under host memory pressure, in bytes.
+    /// The soft memory limit: the amount that the container keeps under host memory pressure, in bytes.
     pub memory_reservation_bytes: Option<u64>,
     /// Memory plus swap, in bytes. Defaults to twice the memory limit. `u64::MAX` means unlimited.
     pub memory_and_swap_bytes: Option<u64>,
@@ -251,7 +253,7 @@ pub struct Resources {
 /// The I/O weight for one block device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlkioWeight {
-    /// On the host: `/dev/sda`.
+    /// The device path on the host, such as `/dev/sda`.
     pub device: String,
     /// From 10 to 1000.
     pub weight: u16,
@@ -260,10 +262,10 @@ pub struct BlkioWeight {
 /// An I/O rate limit for one block device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlkioThrottle {
-    /// On the host: `/dev/sda`.
+    /// The device path on the host, such as `/dev/sda`.
     pub device: String,
     pub what: BlkioLimit,
-    /// Per second.
+    /// The limit per second.
     pub rate: u64,
 }
 
@@ -391,7 +393,7 @@ pub enum RestartPolicy {
 /// One file system in a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerMount {
-    /// Absolute, in the container.
+    /// The absolute path in the container.
     pub target: String,
     #[serde(default)]
     pub read_only: bool,
@@ -406,7 +408,7 @@ pub struct ContainerMount {
 pub enum ContainerMountSource {
     /// A bind mount of a host path.
     Bind {
-        /// Absolute.
+        /// The absolute path on the host.
         path: PathBuf,
         /// Create a directory if the path is missing.
         #[serde(default)]

@@ -149,13 +149,13 @@ struct Slot {
     turn: tokio::sync::Mutex<()>,
     data: Mutex<Data>,
     state: watch::Sender<ContainerState>,
-    /// Whether its output may still grow.
+    /// Whether the container's log may still grow.
     writing: watch::Sender<bool>,
-    /// Clients that attached before it started.
+    /// Clients that attached before the container started.
     waiting: Waiting,
     /// Copies in progress.
     copies: Copies,
-    /// Read-locked during a restart, whose stop must not trigger auto-removal.
+    /// Read-locked during a restart, so that its stop phase does not trigger auto-removal.
     restarts: Arc<tokio::sync::RwLock<()>>,
     /// Read-locked by log readers until they have opened the files.
     log_names: Arc<tokio::sync::RwLock<()>>,
@@ -482,7 +482,7 @@ impl Engine {
         })
     }
 
-    /// `again` means that the restart policy triggered the start, not a client.
+    /// Starts a container. `again` means that the restart policy triggered the start, not a client.
     async fn start_now(&self, id: &ContainerId, again: bool) -> Result<(), StartError> {
         let began = std::time::Instant::now();
         let slot = self.slot(id).ok_or_else(|| StartError::Missing { id: id.clone() })?;
@@ -511,7 +511,7 @@ impl Engine {
             pending.abort();
         }
         let mut notes = Vec::new();
-        // Its overlay can only be mounted once at a time.
+        // The container's overlay can only be mounted once at a time.
         crash_point!("start.decided");
         let alone = slot.copies.end(copies::TIMEOUT).await;
         let launched = self.launch(&slot, &mut record, &mut notes).await;
@@ -589,7 +589,7 @@ impl Engine {
         let shim = Shim::connect(&self.inner.launcher.run_directory(&id)).await;
         match shim {
             Ok(shim) => Ok((launched, shim)),
-            // It has already exited, which its supervisor detects immediately.
+            // The container has already exited, which its supervisor detects immediately.
             Err(_) => {
                 Ok((launched, Shim::gone().map_err(|source| StartError::Shim { id, what: "reach its shim", source })?))
             }
@@ -671,7 +671,8 @@ impl Engine {
 
     fn view(&self, slot: &Slot) -> Container {
         let data = locked(&slot.data);
-        // Report it as restarting from its exit until it runs again, so that a poller never sees it as stopped.
+        // Report the container as restarting from its exit until it runs again, so that a polling client never sees it
+        // as stopped.
         let (state, restarting) = match (slot.current(), &data.restarted_after) {
             (ContainerState::Starting, Some(exit)) => (ContainerState::Exited(exit.clone()), true),
             (state @ ContainerState::Exited(_), _) => (state, data.pending.is_some()),

@@ -12,7 +12,7 @@ pub use stack_images::ImageEvent;
 use stack_images::{ChangedImage, ImageListener};
 use stack_network::{ChangedNetwork, NetworkChange, NetworkListener};
 
-/// The history size, and the most that a listener may lag behind.
+/// The number of events kept in the history, which is also the maximum lag of a listener.
 const HISTORY_LENGTH: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -61,14 +61,14 @@ pub enum EventData {
 #[serde(rename_all = "snake_case")]
 pub enum VolumeEvent {
     Created,
-    /// A starting container mounted it.
+    /// A starting container mounted the volume.
     Mounted {
         container: ContainerId,
         /// The path in the container.
         target: String,
         read_only: bool,
     },
-    /// A container that used it has exited.
+    /// A container that used the volume has exited.
     Unmounted {
         container: ContainerId,
     },

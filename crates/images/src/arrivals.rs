@@ -96,7 +96,7 @@ impl InFlightBlob {
         self.change(|received| received.bytes = bytes);
     }
 
-    /// Marks the blob as stored. It stays registered until the image has a record.
+    /// Marks the blob as stored. The blob stays registered as in flight until the image record is written.
     pub fn complete(&self) {
         self.change(|received| received.whole = true);
     }

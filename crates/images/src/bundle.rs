@@ -162,8 +162,8 @@ fn descriptor(part: &Part, platform: Option<Platform>, annotations: Option<BTree
 }
 
 impl Bundle {
-    /// The documents with their digests, index last. The manifests and their content are leased while the bundle
-    /// exists. The index is not stored.
+    /// Iterates over the bundle's manifests and index with their digests, index last. The manifests and their content
+    /// are leased while the bundle exists. The index is not stored.
     pub fn documents(&self) -> impl Iterator<Item = (&Digest, &[u8])> {
         let manifests = self.manifests.iter().map(|part| (&part.digest, part.text.as_slice()));
         manifests.chain([(&self.digest, self.index.as_slice())])

@@ -29,9 +29,9 @@ pub struct Finding {
     pub part: Part,
     pub digest: Digest,
     pub problem: String,
-    /// The images that depend on it, by name if they have one.
+    /// The images that depend on the object, identified by name where possible.
     pub images: BTreeSet<String>,
-    /// Whether it was replaced with an intact copy.
+    /// Whether the object was replaced with an intact copy.
     pub repaired: bool,
 }
 
@@ -100,7 +100,7 @@ impl ImageStore {
         })?;
         let after = self.check().await?;
         let is_left = |finding: &Finding| {
-            // Do not report a missing blob that only a pin references.
+            // Do not report a missing blob if it is referenced only by a pin.
             let is_gone =
                 finding.part == Part::Blob && !finding.images.is_empty() && self.blob_bytes(&finding.digest).is_none();
             is_gone || after.findings.iter().any(|left| (left.part, &left.digest) == (finding.part, &finding.digest))
@@ -132,14 +132,15 @@ impl ImageStore {
         credentials: CredentialsLookup<'_>,
     ) -> Result<(), PullError> {
         let names: Vec<Reference> = records.names_of(manifest).filter_map(|name| name.parse().ok()).collect();
-        // An index resolves to the same manifest, and the source host may know the image only by the index digest.
+        // Prefer the index digest: it resolves to the same manifest, and the source host may know the image only by
+        // that digest.
         let pinned = |name: &Reference| match name.digest() {
             Some(_) => name.clone(),
             None => name.pinned(manifest),
         };
         let mut outcome = Err(PullError::NoHost {
             what: manifest.to_string(),
-            reason: "the image has no name to pull it by".to_owned(),
+            reason: "the image has no name, so it cannot be pulled".to_owned(),
         });
         for name in names.iter().map(pinned) {
             outcome = self.pull_anew(&name, credentials(&name).as_ref()).await.map(drop);

@@ -261,7 +261,7 @@ fn configuration(
         if let Some(list) = list {
             match list.as_array_mut() {
                 Some(list) => list.push(value),
-                // `null` in place of a list.
+                // The field is `null` instead of a list.
                 None => *list = json!([value]),
             }
         }

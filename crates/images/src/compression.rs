@@ -68,7 +68,7 @@ pub enum DecompressError {
 /// A compressing writer. `finish` returns the inner writer.
 pub type Compressor<W> = zstd::Encoder<'static, W>;
 
-/// Uses a fast compression level, because the container stays paused while its files are read.
+/// Creates a compressor. It uses a fast compression level, because the container stays paused while its files are read.
 ///
 /// # Errors
 /// Fails if memory allocation fails.

@@ -16,7 +16,7 @@ pub(super) fn segments(file: &impl AsFd, size: u64) -> Option<Vec<Segment>> {
     while at < end {
         let data = match lseek(file, at, Whence::SeekData) {
             Ok(data) => data,
-            // Only a hole is left.
+            // The rest of the file is a hole.
             Err(Errno::ENXIO) => break,
             Err(_) => return None,
         };

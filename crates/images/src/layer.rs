@@ -75,7 +75,7 @@ pub struct LayerStore {
     layers: PathBuf,
     unpacking: PathBuf,
     trash: PathBuf,
-    /// Directories in the trash that no caller has claimed for deletion yet.
+    /// Layer directories that were moved to the trash and that no caller has started deleting yet.
     discarded: Arc<Mutex<Vec<PathBuf>>>,
     limits: UnpackLimits,
     mounts: Arc<Mounts>,
@@ -199,8 +199,8 @@ impl LayerStore {
         Ok(list_digests(&self.layers)?)
     }
 
-    /// Mounts any of the directories that are unmounted layers. A layer must be mounted before its directory is read,
-    /// and stays mounted while the store is open.
+    /// Mounts the EROFS layers among `directories` that are not mounted yet. A layer must be mounted before its
+    /// directory is read, and stays mounted while the store is open.
     ///
     /// # Errors
     /// Fails if a mount fails or a layer is corrupt.
@@ -286,7 +286,8 @@ impl LayerStore {
                 let _ = layer.directory.keep();
             }
             Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::ENOTEMPTY)) => {
-                // An intact existing layer is identical. Replace a corrupt one.
+                // If the layer already exists and is intact, it is identical to the new one. If it is corrupt, replace
+                // it.
                 if !self.contains(&layer.diff_id) {
                     self.discard(&layer.diff_id)?;
                     fs::rename(&source, &target).map_err(LayerError::io("name", &target))?;
@@ -326,7 +327,7 @@ impl LayerStore {
 
     /// Claims the discarded layers, which the caller must pass to [`LayerStore::free`]. Each layer is claimed once, so
     /// concurrent callers neither block nor race each other.
-    #[must_use = "layers that are not freed use disk space until the store is reopened"]
+    #[must_use = "unreferenced layers keep using disk space until the store is reopened"]
     pub fn take_discarded(&self) -> Vec<PathBuf> {
         std::mem::take(&mut self.discarded())
     }

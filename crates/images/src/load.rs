@@ -1,5 +1,5 @@
-//! Loads images from an OCI image layout or the output of `docker save`. The manifest may be at the end of the stream, so all
-//! files are first stored by digest, and then selected.
+//! Loads images from an OCI image layout or the output of `docker save`. The manifest may be at the end of the stream,
+//! so all files are first stored by digest, and the images are identified afterwards.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::{self, Read, Write as _};
@@ -51,7 +51,7 @@ pub enum LoadError {
     #[error("the archive is missing `{name}`, which `{by}` references")]
     MissingFile {
         name: String,
-        /// The document that references it.
+        /// The document that references the missing file.
         by: String,
     },
     #[error("`{name}` in the archive is invalid")]
@@ -120,8 +120,8 @@ impl ImageStore {
     }
 }
 
-/// Combines the results of a blocking reader and its feeder. The feeder's error takes precedence because it is the root
-/// cause.
+/// Combines the results of a blocking reader and the task that feeds it data. An error from the feeding task takes
+/// precedence because it is the root cause.
 pub(super) fn finish<T>(
     pumped: io::Result<()>,
     outcome: Result<Result<T, LoadError>, tokio::task::JoinError>,

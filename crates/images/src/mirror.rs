@@ -9,7 +9,8 @@ use stack_oci::Digest;
 use stack_oci::reference::{DEFAULT_TAG, Reference};
 
 impl ImageStore {
-    /// The current digest of a tag. `None` if the registry reports it only along with the manifest.
+    /// Returns the current digest of a tag, or `None` if the registry only reports the digest when the manifest is
+    /// fetched.
     ///
     /// # Errors
     /// Fails if the registry is unreachable, does not have the tag or denies access.

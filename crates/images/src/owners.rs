@@ -86,7 +86,7 @@ fn revision(value: &[u8]) -> Option<u32> {
     Some(u32::from_le_bytes(bytes) & REVISION_MASK)
 }
 
-/// The first 20 bytes with the revision replaced and the flags preserved.
+/// Returns the first 20 bytes of a capability xattr, with the revision replaced and the flags preserved.
 fn with_revision(value: &[u8], revision: u32) -> Vec<u8> {
     let flags = value.get(..4).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_le_bytes) & !REVISION_MASK;
     let rest = value.get(4..PLAIN_LENGTH).unwrap_or_default();

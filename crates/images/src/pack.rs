@@ -98,7 +98,7 @@ pub enum Reading {
 
 /// Writes files to a tar archive.
 pub struct Packer<W> {
-    /// Set for a volume: holes are preserved and all file system xattrs are written.
+    /// Set when archiving a volume, in which case holes are preserved and all file system xattrs are written.
     volume: Option<Reading>,
     edit: Option<Edit>,
     digests: Option<Box<dyn FileDigests>>,

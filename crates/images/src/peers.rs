@@ -39,7 +39,7 @@ pub struct Peer {
 pub enum Source {
     /// A peer that has the blob or is downloading it.
     Peer(Peer),
-    /// This host fetches it from the registry on behalf of the others.
+    /// This host downloads the blob from the registry on behalf of its peers.
     Registry,
     /// No live host has the blob, and it never came from a registry.
     Nowhere(String),
@@ -50,7 +50,7 @@ pub enum Source {
 pub enum Outcome {
     /// The blob is stored locally.
     Received,
-    /// The registry did not send it.
+    /// The download from the registry failed.
     Failed,
     /// These peers sent corrupt content.
     WrongContent(Vec<Peer>),
@@ -74,7 +74,7 @@ pub trait Peers: Send + Sync + 'static {
 /// The sources that sent a blob.
 #[derive(Debug, Default)]
 pub(super) struct Senders {
-    /// Peers that sent part of it.
+    /// Peers that sent part of the blob.
     pub peers: Vec<Peer>,
     /// The registry or mirror that sent the last part.
     pub endpoint: Option<usize>,
@@ -94,7 +94,7 @@ pub(super) struct Sources<'a> {
     cluster: Option<(Arc<dyn Peers>, Digest)>,
     /// Never contact the registry.
     is_offline: bool,
-    /// Keeps finished blobs visible to peers until the image has a record.
+    /// Keeps finished blobs available to peers until the image record is written.
     received: Mutex<Vec<Arc<InFlightBlob>>>,
 }
 
@@ -368,8 +368,9 @@ impl ImageStore {
         Err(nowhere(blob, "no host sent it".to_owned()))
     }
 
-    /// Serves a blob to a peer from an offset, even while it is still downloading. Returns `None` if this host does not
-    /// have the blob as part of that image. `belongs` means that the caller already knows it is part of the image.
+    /// Serves a blob to a peer from an offset, even while the blob is still downloading. Returns `None` if this host
+    /// does not have the blob as part of that image. `belongs` is set if the caller has already verified that the blob
+    /// is part of the image.
     ///
     /// # Errors
     /// Fails if the records or the blob cannot be read.

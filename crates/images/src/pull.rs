@@ -1,5 +1,5 @@
-//! Pulls images. Each layer is downloaded, verified, stored, decompressed, verified again and unpacked in one pass. Several
-//! layers are processed at a time, because a layer directory does not need its parents.
+//! Pulls images. Each layer is downloaded, verified, stored, decompressed, verified again and unpacked in one pass.
+//! Layers are processed concurrently, because unpacking a layer does not depend on its parent layers.
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -290,7 +290,8 @@ impl ImageStore {
         let parsed = parse_configuration(&manifest.config.digest, &config, manifest.layers.len())?;
         let architecture = parsed.document.architecture().to_string();
         if architecture != self.inner.platform.architecture && architecture != "unknown" {
-            // Without an index this is the image that was requested, and it may run under emulation.
+            // The reference did not point to an index, so this exact image was requested. It may still run under
+            // emulation.
             tracing::warn!(%reference, architecture, "the image architecture does not match this host");
         }
         let diff_ids = parsed.diff_ids;
@@ -378,7 +379,7 @@ impl ImageStore {
         diff_id: &Digest,
         progress: Progress<'_>,
     ) -> Result<(), PullError> {
-        // Register before asking for a source, because peers may be directed here immediately.
+        // Register the download before asking for a source, because peers may be directed to this host immediately.
         let arrival = sources.shared_image().map(|image| self.inner.arrivals.begin(image, &layer.digest)).map(Arc::new);
         let lock = self.inner.locks.of(diff_id);
         let held = lock.lock_owned().await;
@@ -464,7 +465,7 @@ impl ImageStore {
     }
 }
 
-/// Resolves a tag with a HEAD request. `None` if the registry only supports fetching the manifest.
+/// Resolves a tag with a HEAD request. Returns `None` if the manifest must be fetched to get the digest.
 pub(super) async fn current(session: &Session<'_>, tag: &str) -> Result<Option<Digest>, PullError> {
     match session.head_manifest(tag).await {
         Err(error @ PullError::Registry { .. }) if !error.is_retryable() => Ok(None),

@@ -252,7 +252,8 @@ fn repository(reference: &Reference) -> String {
     tag.and_then(|tag| familiar.strip_suffix(&tag).map(str::to_owned)).unwrap_or(familiar)
 }
 
-/// Other repositories on the same registry that local images are tagged with, and which of `layers` each one has.
+/// Finds other repositories on the same registry that local images are tagged with, and which of `layers` each
+/// repository has.
 fn others(records: &Records, reference: &Reference, layers: &[Digest]) -> Vec<(String, Vec<Digest>)> {
     let mut found: Vec<(String, Vec<Digest>)> = Vec::new();
     for (name, manifest) in &records.names {

@@ -101,13 +101,13 @@ pub struct Step {
 /// All records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Records {
-    /// By manifest digest.
+    /// Image records, keyed by manifest digest.
     pub images: BTreeMap<Digest, Record>,
     /// Name -> manifest digest.
     pub names: BTreeMap<String, Digest>,
     /// Index digest -> manifest digest.
     pub indexes: BTreeMap<Digest, Digest>,
-    /// By name.
+    /// Pins, keyed by name.
     pub pins: BTreeMap<String, Pin>,
 }
 
@@ -211,7 +211,7 @@ impl RecordStore {
     /// Runs `work` on the database, reopening it first if necessary.
     fn with<T>(&self, work: impl Fn(&Database) -> Result<T, RecordError>) -> Result<T, RecordError> {
         let mut outcome = self.try_with(&work);
-        // Retry if the failure was caused by an earlier operation that ran concurrently with readers.
+        // Retry if the failure was caused by an earlier I/O error in a concurrent operation.
         if outcome.as_ref().is_err_and(RecordError::is_previous_io_error) {
             outcome = self.try_with(&work);
         }
@@ -387,7 +387,7 @@ fn put(
 ) -> Result<(), RecordError> {
     let mut images = transaction.open_table(IMAGES).map_err(failed("write"))?;
     let known = images.get(record.manifest.as_str()).map_err(failed("write"))?.is_some();
-    // Keep the original origin.
+    // Do not overwrite an existing record, so that its origin is preserved.
     if !known {
         let text = serde_json::to_vec(record).map_err(|_| RecordError::Damaged { key: record.manifest.to_string() })?;
         images.insert(record.manifest.as_str(), text.as_slice()).map_err(failed("write"))?;

@@ -28,7 +28,7 @@ pub enum SaveError {
     Write(#[from] io::Error),
 }
 
-/// An image in an archive, with its names there.
+/// An image in an archive, with the names it is saved under.
 struct Entry {
     record: Record,
     names: BTreeSet<String>,
@@ -42,8 +42,8 @@ pub struct Saving {
 }
 
 impl ImageStore {
-    /// Looks up the images to save. A tagged name saves the image with that name, an id saves it without a name, and a
-    /// repository without a tag saves all its tags.
+    /// Looks up the images to save. `NAME:TAG` saves the image under that name, an id saves the image untagged, and a
+    /// repository without a tag saves all of its tags.
     ///
     /// # Errors
     /// Fails if a name matches no image.

@@ -59,7 +59,7 @@ pub fn select(records: &Records, text: &str) -> Result<Selected, SelectError> {
         Err(source) => return Err(SelectError::BadName { text: text.chars().take(300).collect(), source }),
     };
     if let Some(digest) = reference.digest() {
-        // The digest selects the image, but the repository must be one of its names.
+        // The digest selects the image, but the repository must match one of the image's names.
         let manifest = by_digest(digest).ok_or_else(missing)?;
         let name = format!("{}@{digest}", reference.name());
         return match records.names.get(&name) {

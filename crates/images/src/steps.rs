@@ -1,4 +1,4 @@
-//! Images of build steps. Each is held by a pin, and a build tags its last one.
+//! Images of build steps. Each image is retained by a pin, and a build tags the image of its last step.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -21,7 +21,7 @@ pub struct NewStep<'a> {
     pub pin: &'a str,
     /// Human-readable description of the step.
     pub description: &'a str,
-    /// Manifest digests of the images that supply its layers, bottom first.
+    /// Manifest digests of the images whose layers make up the new image, bottom first.
     pub parts: &'a [Digest],
     /// Produces the image configuration for the given layers.
     pub configuration: &'a (dyn Fn(&[Digest]) -> Vec<u8> + Send + Sync),
@@ -47,7 +47,7 @@ impl ImageStore {
         self.inner.make_step(new, layer)
     }
 
-    /// The last pin whose name starts with `start`, if it belongs to a step.
+    /// Returns the last pin whose name starts with `start`, if that pin belongs to a build step.
     pub fn last_step(&self, start: &str) -> Result<Option<(String, Pin)>, RecordError> {
         let records = self.inner.records.all()?;
         let of_start = records.pins.range(start.to_owned()..).take_while(|(name, _)| name.starts_with(start));

@@ -66,7 +66,7 @@ pub enum RemoveError {
     #[error("image {manifest} is in use by {user}")]
     InUse {
         manifest: Digest,
-        /// What is using the image.
+        /// A description of what is using the image.
         user: String,
     },
     #[error(transparent)]
@@ -82,7 +82,7 @@ pub enum RemoveError {
 /// An image on this host.
 #[derive(Debug, Clone)]
 pub struct Image {
-    /// The manifest digest. A name pinned by digest refers to this, unless it refers to an index.
+    /// The manifest digest. A `name@digest` reference uses either this digest or the digest of an index.
     pub digest: Digest,
     /// The configuration digest, which Docker calls the image id.
     pub id: Digest,
@@ -228,7 +228,7 @@ impl ImageStore {
         self.inner.layers.places().map(Path::to_owned)
     }
 
-    /// Mounts any of the directories that are unmounted layers. Call this before reading them.
+    /// Mounts the EROFS layers among `directories` that are not mounted yet. Call this before reading the directories.
     ///
     /// # Errors
     /// Fails if a mount fails or a layer is corrupt.
@@ -363,8 +363,8 @@ impl ImageStore {
         tokio::task::spawn_blocking(work).await.map_err(|_| RemoveError::Interrupted)?
     }
 
-    /// Removes all names of the image selected by name, digest or id prefix, or only the given tag if it has several.
-    /// The image itself is kept.
+    /// Removes all names of the image selected by name, digest or id prefix. If a tag is given and the image has
+    /// several, only that tag is removed. The image itself is kept.
     ///
     /// # Errors
     /// Fails if there is no such image or the records cannot be written.
@@ -376,7 +376,7 @@ impl ImageStore {
         Ok(removal.names)
     }
 
-    /// Removes all images in the scope that `in_use` does not claim, and frees unreferenced content.
+    /// Removes all images in the scope that `in_use` does not report as used, and frees unreferenced content.
     ///
     /// # Errors
     /// Fails if the records cannot be written or space cannot be freed.

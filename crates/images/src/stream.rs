@@ -58,7 +58,7 @@ impl Read for ChannelReader {
     }
 }
 
-/// Copies `reader` into the channel. On a read error, returns it and fails the other half.
+/// Copies `reader` into the channel. A read error is returned, and also makes the channel's reader fail.
 pub async fn pump(mut reader: impl AsyncRead + Unpin, writer: ChannelWriter) -> io::Result<()> {
     let mut buffer = bytes::BytesMut::new();
     loop {

@@ -30,7 +30,8 @@ impl<W: Write> TarWriter<W> {
         Self { has_acls: true, ..Self::new(writer) }
     }
 
-    /// Writes a global comment, which other programs ignore. `make` computes it from the underlying writer.
+    /// Writes a global comment, which other programs ignore. `make` computes the comment text from the underlying
+    /// writer.
     ///
     /// # Errors
     /// Fails if the stream fails or the previous entry is incomplete.
@@ -62,7 +63,8 @@ impl<W: Write> TarWriter<W> {
         };
         let size = data + map.len() as u64;
         let mut records = Vec::new();
-        // A reader without sparse support extracts the file under this name, which signals that it starts with the map.
+        // A reader without sparse support extracts the file under this name, which indicates that the content starts
+        // with the sparse map.
         let path = match segments {
             Some(_) => [b"GNUSparseFile.0/", last_part(&entry.path)].concat(),
             None => entry.path.clone(),
@@ -186,7 +188,7 @@ fn last_part(path: &[u8]) -> &[u8] {
     name.get(..80).unwrap_or(name)
 }
 
-/// `length key=value\n`, where the length counts itself.
+/// Appends a PAX record, `length key=value\n`. The length includes its own digits.
 fn record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     let rest = key.len() + value.len() + 3;
     let mut length = rest + 1;

@@ -1,8 +1,9 @@
-//! Unpacks the archive of a layer to a lower directory of overlayfs, or an archive into a container.
+//! Unpacks a layer archive into an overlayfs lower directory, or extracts an archive into a container.
 //!
-//! The kernel resolves every name below the directory (`openat2`, RESOLVE_IN_ROOT), one parent at a time, and never follows the
-//! last component. So no symbolic link, `..`, absolute name or hard link leads outside. Whiteouts are converted to those of
-//! overlayfs: a 0/0 character device hides a file, the attribute `trusted.overlay.opaque` hides the content of a directory.
+//! The kernel resolves every path within the target directory (`openat2`, RESOLVE_IN_ROOT), one parent at a time, and
+//! never follows the last component. As a result, no symlink, `..`, absolute path or hard link can escape the
+//! directory. Whiteouts are converted to the overlayfs format: a 0/0 character device hides a file, and the
+//! `trusted.overlay.opaque` xattr hides the contents of a directory.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, OsStr};
@@ -454,7 +455,7 @@ impl Unpacker {
             Err(Errno::EEXIST) => {
                 let present = fstatat(parent, OsStr::from_bytes(name), AtFlags::AT_SYMLINK_NOFOLLOW)
                     .map_err(|errno| failure("examine", &entry.path, errno))?;
-                // A link to itself must not remove its own target.
+                // The entry is a hard link to itself. Replacing it would delete the target.
                 if (present.st_dev, present.st_ino) == (of_target.st_dev, of_target.st_ino) {
                     return Ok(());
                 }
@@ -571,7 +572,7 @@ impl Unpacker {
         Ok(())
     }
 
-    /// Opens an entry's parent directory, creating it if the archive did not describe it.
+    /// Opens an entry's parent directory, creating it if the archive has no entry for it.
     fn parent(&mut self, path: &[u8], entry: &[u8]) -> Result<OwnedFd, UnpackError> {
         match self.parent.take() {
             Some((cached, directory)) if cached == path => Ok(directory),
@@ -643,7 +644,7 @@ impl Unpacker {
 
     fn check_depth(&self, directory: &OwnedFd, entry: &[u8]) -> Result<(), UnpackError> {
         if self.into.is_some() {
-            // No limit in a container, where the user can create such directories anyway.
+            // The depth limit does not apply in a container, where the user can create deep directories anyway.
             return Ok(());
         }
         let path = real_path(directory).map_err(|errno| failure("find", entry, errno))?;
@@ -775,7 +776,7 @@ fn real_path(directory: &OwnedFd) -> nix::Result<PathBuf> {
 
 /// Removes an entry recursively.
 fn remove(parent: &OwnedFd, name: &[u8], entry: &[u8], depth: usize) -> Result<(), UnpackError> {
-    // A layer's depth was limited at creation, but a container's is not.
+    // Layer depth is limited at creation, but a container's directories can be arbitrarily deep.
     if depth > 2 * DEPTH_LIMIT {
         return Err(refused(entry, "the directory it replaces is nested too deeply"));
     }

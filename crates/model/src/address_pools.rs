@@ -6,7 +6,7 @@ use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A smaller subnet has no room for a host, a service and its tasks.
+/// The longest allowed prefix length. A smaller subnet has no room for a host, a service and its tasks.
 const MAX_SUBNET_SIZE: u8 = 29;
 /// The reserved ranges: "this network", loopback, and multicast and above.
 const RESERVED: [Ipv4Net; 3] = [
@@ -19,7 +19,7 @@ const RESERVED: [Ipv4Net; 3] = [
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddressPools {
-    /// In allocation order.
+    /// The pools, in allocation order.
     #[schema(value_type = Vec<String>)]
     pub pools: Vec<Ipv4Net>,
     /// The prefix length of each subnet.

@@ -32,15 +32,16 @@ pub struct AssignedTask {
     pub service: ServiceKey,
     pub slot: Slot,
     pub spec: Arc<TaskSpec>,
-    /// Whether it should run now.
+    /// Whether the task should run now.
     pub desired: DesiredState,
-    /// Pull its images, but do not start it yet. Sent only to nodes that support it ([`crate::node::PREPARES`]).
+    /// Pull the task's images, but do not start it yet. Sent only to nodes that support this
+    /// ([`crate::node::PREPARES`]).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub held: bool,
-    /// Sent only to nodes that support it ([`crate::node::REPORTS_VOLUMES`]).
+    /// The task's volume claim. Sent only to nodes that support claims ([`crate::node::REPORTS_VOLUMES`]).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<VolumeClaim>,
-    /// Its addresses on each of its networks, by the network's full name.
+    /// The task's addresses on each of its networks, by the network's full name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, Vec<String>>)]
     pub addresses: BTreeMap<String, Vec<IpAddr>>,

@@ -15,7 +15,7 @@ use crate::time::Timestamp;
 pub struct Event {
     /// The state revision that caused the event. Several events can share a revision.
     pub revision: u64,
-    /// In cluster time.
+    /// When the event occurred, in cluster time.
     pub time: Timestamp,
     /// The event's subject and action.
     #[serde(flatten)]
@@ -105,13 +105,13 @@ pub enum EventKind {
 pub enum Action {
     /// It was created.
     Created,
-    /// Its specification changed, or it was restarted.
+    /// The object's specification changed, or the object was restarted.
     Updated,
-    /// It has no tasks until it is started again.
+    /// The object was stopped, and has no tasks until it is started again.
     Stopped,
     /// It was started after a stop.
     Started,
-    /// Its tasks are stopping; then it is removed.
+    /// The object's tasks are stopping, after which it is removed.
     Removing,
     /// It was removed.
     Removed,

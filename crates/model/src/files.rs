@@ -130,7 +130,7 @@ pub struct SharedFile {
     pub external: bool,
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Expand Docker's service templates (`{{.Node.Hostname}}`) in it for each task.
+    /// Expand Docker's service templates (`{{.Node.Hostname}}`) in the content for each task.
     #[serde(default)]
     pub template: bool,
     /// The content id. Set by the controller that accepts the deploy, or by `apply` for an external file.
@@ -170,7 +170,7 @@ pub struct TaskFile {
     pub name: String,
     /// The content id. A task keeps the content that it was created with.
     pub content: ContentId,
-    /// Expand service templates in it.
+    /// Expand service templates in the content.
     #[serde(default)]
     pub template: bool,
     pub reference: FileReference,

@@ -10,7 +10,7 @@ use crate::time::Timestamp;
 /// Distinguishes a volume from others with the same name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeIdentity {
-    /// A random id. In an expectation, `None` means that no host has reported it yet.
+    /// A random id. For an expected volume, `None` means that no host has reported the id yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     /// The revision of the last task, move or restore that claimed this copy. The copy with the highest generation is
@@ -30,7 +30,7 @@ impl VolumeIdentity {
 /// The named volumes of a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Inventory {
-    /// By name.
+    /// The volumes, by name.
     pub volumes: BTreeMap<String, VolumeIdentity>,
     /// Volumes that a user removed through the Docker API.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]

@@ -120,7 +120,8 @@ fn service_rule(text: &str) -> Result<(), &'static str> {
 }
 
 impl StackName {
-    /// The name in the cluster of a network, volume, secret or config of this stack: the one that it is given, or `STACK_KEY`.
+    /// The cluster-wide name of one of this stack's networks, volumes, secrets or configs: its explicit name, or else
+    /// `STACK_KEY`.
     #[must_use]
     pub fn full_name(&self, given: Option<&String>, key: &str) -> String {
         given.cloned().unwrap_or_else(|| format!("{self}_{key}"))

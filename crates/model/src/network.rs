@@ -163,7 +163,7 @@ pub struct NetworkService {
     /// Its VIPs on the network, IPv4 first. They are allocated in every endpoint mode.
     #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
-    /// What its name resolves to.
+    /// What the service's name resolves to.
     pub endpoint_mode: EndpointMode,
     /// Whether a client address sticks to one task while that task is ready.
     #[serde(default, skip_serializing_if = "crate::spec::is_false")]
@@ -180,7 +180,7 @@ pub struct NetworkService {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Draining {
-    /// Network documents from this revision on send it no new connections.
+    /// From this revision on, network documents route no new connections to the task.
     pub revision: u64,
     /// When draining began, in cluster time.
     pub since: Timestamp,

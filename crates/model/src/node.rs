@@ -136,11 +136,11 @@ pub struct NodeDescription {
     /// The underlay MTU in bytes, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// The newest version of assignments and log entries that its daemon can read. The leader uses no feature that a
-    /// node does not support.
+    /// The newest version of assignments and log entries that the node's daemon can read. The leader only uses features
+    /// that a node supports.
     #[serde(default)]
     pub protocol: u32,
-    /// The port of the registry that it serves.
+    /// The port of the registry that the node serves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<u16>,
     /// The DNS names and addresses in the `registry_certificate` of its configuration.
@@ -198,10 +198,10 @@ pub struct Node {
     pub labels: BTreeMap<String, String>,
     /// Set by the agent.
     pub description: NodeDescription,
-    /// The revision up to which it has applied all its network documents. Set by the agent.
+    /// The revision up to which the node has applied all its network documents. Set by the agent.
     #[serde(default)]
     pub networks_applied: u64,
-    /// The revision at which it last announced keys for encrypted networks.
+    /// The revision at which the node last announced keys for encrypted networks.
     #[serde(default)]
     pub encryption_since: u64,
     /// When it joined.

@@ -17,7 +17,7 @@ use crate::time::Timestamp;
 /// The observed state of one task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskStatus {
-    /// Only moves forward.
+    /// The lifecycle phase, which only moves forward.
     pub phase: Phase,
     /// The container is running, and healthy if it has a health check.
     pub ready: bool,
@@ -27,7 +27,8 @@ pub struct TaskStatus {
     /// The container's restart count within this task.
     #[serde(default)]
     pub restarts: u32,
-    /// A human-readable reason why it is not progressing: the last failure, what it is waiting for, or when it retries.
+    /// A human-readable reason why the task is not progressing: the last failure, what it is waiting for, or when it
+    /// retries.
     #[serde(default)]
     pub message: Option<String>,
     /// The container's last exit code; 128 + signal if it was killed by a signal.
@@ -45,13 +46,13 @@ pub struct TaskStatus {
     /// The pid of the container's main process in the host's pid namespace.
     #[serde(default)]
     pub pid: Option<u32>,
-    /// Its images are on the host, so a held task can start immediately.
+    /// The task's images are on the host, so a held task can start immediately.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prepared: bool,
-    /// Pulling its images failed several times in a row.
+    /// Pulling the task's images failed several times in a row.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_image: bool,
-    /// The full names of its relative mounts' volumes that a container on this host has written to.
+    /// The full names of the volumes behind the task's relative mounts that a container on this host has written to.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub written_volumes: BTreeSet<String>,
     /// The paths in its container with an anonymous volume, such as an image's `VOLUME`.
@@ -93,9 +94,9 @@ pub struct Report {
     pub node: NodeId,
     /// The generation of the assignment that the report refers to.
     pub generation: u64,
-    /// All its tasks, or only those that changed since its last accepted report.
+    /// All of the node's tasks, or only those that changed since its last accepted report.
     pub tasks: BTreeMap<TaskId, TaskStatus>,
-    /// Sent only for an assignment with [`crate::Assignment::kept_volumes`].
+    /// The host's volumes. Sent only if the assignment has [`crate::Assignment::kept_volumes`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inventory: Option<Inventory>,
 }

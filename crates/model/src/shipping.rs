@@ -21,7 +21,7 @@ pub const MAX_LISTING_BYTES: usize = 64 << 20;
 pub struct RelativeMount {
     /// The normalised path: `./data`, `../conf`, `~/keys`.
     pub source: String,
-    /// A service of the stack mounts it without `:ro`.
+    /// At least one service of the stack mounts the path without `:ro`.
     pub writable: bool,
     /// The client's files.
     pub files: Shipment,
@@ -33,9 +33,9 @@ pub struct RelativeMount {
 pub enum Shipment {
     /// The path does not exist on the client.
     Missing,
-    /// The client has not uploaded them yet. Controllers reject this state.
+    /// The client has not uploaded the files yet. Controllers reject this state.
     Pending,
-    /// They are in the cluster's image store.
+    /// The files are in the cluster's image store.
     Uploaded(ShippedFiles),
 }
 
@@ -48,7 +48,7 @@ pub struct ShippedFiles {
     pub listing: Digest,
     /// The manifest of the image with the content.
     pub image: Digest,
-    /// It contains only directories and files like `.gitkeep`.
+    /// The mount contains only directories and placeholder files such as `.gitkeep`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub placeholder: bool,
 }
@@ -63,8 +63,8 @@ impl RelativeMount {
         }
     }
 
-    /// Whether this is an empty writable directory, which is assumed to be for data and pins its task from the start.
-    /// Other mounts pin it once a host reports a write.
+    /// Whether this is an empty writable directory. Such a mount is assumed to hold data, and pins its task to a node
+    /// from the start. Other mounts pin the task once a host reports a write.
     #[must_use]
     pub fn is_for_data(&self) -> bool {
         self.writable && self.shipped().is_none_or(|files| files.placeholder)
@@ -104,7 +104,7 @@ pub enum Entry {
 /// A change of shipped files that a host does not apply, because it would damage a container's data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Conflict {
-    /// As in the [`Listing`].
+    /// The relative path, as in the [`Listing`].
     pub path: String,
     pub kind: ConflictKind,
 }

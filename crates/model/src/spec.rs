@@ -33,18 +33,18 @@ use crate::time::Milliseconds;
 pub struct StackSpec {
     /// Unique in the cluster.
     pub name: StackName,
-    /// By their keys in the stack file.
+    /// The services, by their keys in the stack file.
     pub services: BTreeMap<ServiceName, ServiceSpec>,
-    /// By their keys in the stack file. A service that lists no network is attached to `default`.
+    /// The networks, by their keys in the stack file. A service that lists no network is attached to `default`.
     #[serde(default)]
     pub networks: BTreeMap<String, NetworkSpec>,
-    /// By their keys in the stack file.
+    /// The volumes, by their keys in the stack file.
     #[serde(default)]
     pub volumes: BTreeMap<String, VolumeSpec>,
-    /// By their keys in the stack file.
+    /// The secrets, by their keys in the stack file.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, SharedFile>,
-    /// By their keys in the stack file.
+    /// The configs, by their keys in the stack file.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub configs: BTreeMap<String, SharedFile>,
 }
@@ -132,10 +132,10 @@ pub struct ServiceSpec {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum EndpointMode {
-    /// To one VIP, load-balanced across the ready tasks.
+    /// The name resolves to one VIP, load-balanced across the ready tasks.
     #[default]
     Vip,
-    /// To the addresses of the ready tasks.
+    /// The name resolves to the addresses of the ready tasks.
     Dnsrr,
 }
 
@@ -148,7 +148,7 @@ pub enum ServiceMode {
         /// May be zero.
         replicas: u32,
     },
-    /// One on every node that the constraints allow.
+    /// One task on every node that the constraints allow.
     Global,
     /// A job: each of its tasks runs until it succeeds.
     ReplicatedJob {
@@ -211,7 +211,7 @@ impl ServiceMode {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Placement {
-    /// All must hold.
+    /// The constraints, all of which must hold.
     #[serde(default)]
     pub constraints: Vec<Constraint>,
     /// Node attributes to spread tasks evenly over, in order of priority (`node.labels.zone`).
@@ -378,7 +378,7 @@ pub struct VolumeSpec {
     /// Created outside the stack. A host without it cannot run the task.
     #[serde(default)]
     pub external: bool,
-    /// Its data is expendable: a task may start on another host with an empty volume.
+    /// The volume's data is expendable: a task may start on another host with an empty volume.
     #[serde(default, skip_serializing_if = "is_false")]
     pub start_empty: bool,
     /// Each replica has its own volume. In a task's spec, the name contains [`SLOT`].
@@ -467,7 +467,7 @@ impl VolumeSpec {
         if self.per_replica { name.strip_suffix(SLOT) } else { Some(name) }
     }
 
-    /// The earliest [`crate::NodeDescription::protocol`] that supports its fields.
+    /// The earliest [`crate::NodeDescription::protocol`] that supports the fields set on this volume.
     #[must_use]
     pub const fn protocol(&self) -> u32 {
         if self.standby.is_some() {

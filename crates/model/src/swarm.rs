@@ -9,7 +9,8 @@ use crate::name::ServiceKey;
 
 /// The label with the stack of an object.
 pub const NAMESPACE: &str = "com.docker.stack.namespace";
-/// The label on a service and its containers that holds a Docker client's name for it, if that is not `STACK_SERVICE`.
+/// The label on a service and its containers that holds the name a Docker client gave the service, if that differs from
+/// `STACK_SERVICE`.
 pub const OWN_NAME: &str = "stack.docker.name";
 
 /// The usual paths of Docker's socket.

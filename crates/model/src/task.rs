@@ -47,7 +47,7 @@ pub enum Phase {
     Preparing,
     /// The container is being started for the first time.
     Starting,
-    /// It has started at least once. See [`TaskStatus::ready`] for whether it is serving now.
+    /// The task has started at least once. See [`TaskStatus::ready`] for whether it is serving now.
     Running,
     /// It was asked to stop.
     Stopping,
@@ -55,7 +55,7 @@ pub enum Phase {
     Complete,
     /// Failed, and its restart policy is exhausted.
     Failed,
-    /// Its node can never run it; the status says why.
+    /// The node can never run the task; the status says why.
     Rejected,
     /// Its node was lost or removed from the cluster. Set by the leader.
     Lost,
@@ -158,21 +158,21 @@ pub struct Task {
     pub spec_version: u64,
     /// Whether it should run. Set by the leader's plan.
     pub desired: DesiredState,
-    /// Its node pulls its images but does not start it yet, because its predecessor in the slot is still running. Set
-    /// by the leader's plan.
+    /// The node pulls the task's images but does not start it yet, because its predecessor in the slot is still
+    /// running. Set by the leader's plan.
     #[serde(default, skip_serializing_if = "is_false")]
     pub held: bool,
-    /// Set by `apply`.
+    /// The task's volume claim. Set by `apply`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<VolumeClaim>,
-    /// It was running before a restore and does not match the restored state. It is kept until its service is
+    /// The task was running before a restore and does not match the restored state. It is kept until its service is
     /// redeployed.
     #[serde(default, skip_serializing_if = "is_false")]
     pub newer: bool,
     /// Its addresses on each of its networks, by full name. Set by `apply`.
     #[serde(default)]
     pub addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// It should stop, but keeps running until no host sends it new connections. Set by `apply`.
+    /// The task should stop, but keeps running until no host sends it new connections. Set by `apply`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<Draining>,
     /// The user request that last set `desired`.
@@ -185,7 +185,7 @@ pub struct Task {
     pub revision: u64,
     /// The latest status from its node, or [`Phase::Lost`] set by the leader.
     pub status: TaskStatus,
-    /// Since when it has been continuously ready, in cluster time. Set by `apply`.
+    /// When the task last became ready, in cluster time, if it has been ready ever since. Set by `apply`.
     #[serde(default)]
     pub ready_since: Option<Timestamp>,
     /// When it reached a terminal phase, in cluster time. Set by `apply`.

@@ -25,7 +25,7 @@ const INTERRUPTED: u16 = 0x10;
 const REASON: u16 = 1;
 const AFTER_REQUEST: usize = 20;
 
-/// Twice the size of the largest datagram that the kernel sends.
+/// The receive buffer size: twice the largest datagram that the kernel sends.
 const BUFFER: usize = 64 * 1024;
 /// Receive timeout. The kernel responds before the send returns, so this only guards against a response that never
 /// comes.
@@ -105,7 +105,7 @@ impl Socket {
         }
     }
 
-    /// Sends a request that is only acknowledged.
+    /// Sends a request whose only response is an acknowledgement.
     pub fn request(&self, message: &Message) -> Result<(), Error> {
         self.ask(message, &mut |_| {}).map(drop)
     }

@@ -69,11 +69,11 @@ pub struct Wireguard {
 /// A WireGuard interface.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Device {
-    /// `None`: it has no key yet.
+    /// `None` if the interface has no key yet.
     pub public_key: Option<Key>,
     /// The UDP port; 0 if not set yet.
     pub port: u16,
-    /// In no particular order.
+    /// The peers, in no particular order.
     pub peers: Vec<Peer>,
 }
 
@@ -139,7 +139,7 @@ fn read_socket_address(bytes: &[u8]) -> Option<SocketAddr> {
 impl Peer {
     fn read(value: &[u8], now: Duration) -> Option<Self> {
         let number = |kind| find(value, kind).and_then(|value| at(value, 0)).map_or(0, u64::from_ne_bytes);
-        // `struct __kernel_timespec`; zero: never.
+        // A `struct __kernel_timespec`. Zero means that there has been no handshake.
         let handshake = Duration::from_secs(number(peer::HANDSHAKE));
         Some(Self {
             public_key: find(value, peer::PUBLIC_KEY)?.try_into().ok()?,

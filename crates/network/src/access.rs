@@ -14,7 +14,7 @@ use super::request::NetworkEndpoint;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverlayGrant {
     pub network: String,
-    /// With prefix lengths, IPv4 first.
+    /// The addresses with their prefix lengths, IPv4 first.
     pub addresses: Vec<IpNet>,
     /// This host's addresses on the network.
     pub gateways: Vec<IpAddr>,

@@ -62,9 +62,9 @@ pub fn gateway6(subnet: Ipv6Net) -> Ipv6Addr {
     Ipv6Addr::from_bits(subnet.network().to_bits().saturating_add(1))
 }
 
-/// Picks a free IPv6 address in `range`, a part of the subnet. With an IPv4 address, it uses the same offset in the
-/// subnet, so that it always maps to the same MAC address (which derives from the IPv4 address). Otherwise it is the
-/// next free address after `last`, wrapping around.
+/// Picks a free IPv6 address in `range`, a part of the subnet. If the container has an IPv4 address, the same offset is
+/// used, so that the IPv6 address always maps to the same MAC address (which derives from the IPv4 address). Otherwise
+/// picks the next free address after `last`, wrapping around.
 #[must_use]
 pub fn choose_address6(
     subnet: Ipv6Net,
@@ -88,7 +88,8 @@ pub fn choose_address6(
     alike.into_iter().chain(in_order).find(is_free)
 }
 
-/// Whether this IPv6 address is assignable in the subnet. The first is the subnet-router anycast address.
+/// Whether this IPv6 address is assignable in the subnet. The subnet's first address is reserved for subnet-router
+/// anycast.
 #[must_use]
 pub fn is_host6(subnet: Ipv6Net, address: Ipv6Addr) -> bool {
     subnet.contains(&address) && address != subnet.network()

@@ -14,7 +14,7 @@ use super::networks::{Networks, now};
 use super::request::{GatewayMode, Ipv6Part, MAX_LINK_NAME, NetworkRecord, NetworkSettings};
 use stack_faults::crash_point;
 
-/// Maximum number of bridges per engine. In link names, bridge numbers differ from addresses only by their length.
+/// Maximum number of bridges per engine. Link names distinguish a bridge number from an address only by its length.
 const MAX_NETWORKS: u16 = 9999;
 
 impl Networks {

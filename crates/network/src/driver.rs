@@ -36,12 +36,12 @@ pub enum Driver {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MacvlanMode {
-    /// Other containers and the parent's network.
+    /// Containers can reach each other and the parent's network.
     #[default]
     Bridge,
-    /// Only the parent's network.
+    /// Containers can reach only the parent's network.
     Private,
-    /// The parent's network. Its switch must hairpin traffic between containers.
+    /// All traffic goes to the parent's network, whose switch must hairpin traffic between containers.
     Vepa,
     /// A single container receives the parent's traffic.
     Passthru,
@@ -64,12 +64,12 @@ pub enum IpvlanMode {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IpvlanReach {
-    /// Other containers and the parent's network.
+    /// Containers can reach each other and the parent's network.
     #[default]
     Bridge,
-    /// Only the parent's network.
+    /// Containers can reach only the parent's network.
     Private,
-    /// The parent's network. Its switch must hairpin traffic between containers.
+    /// All traffic goes to the parent's network, whose switch must hairpin traffic between containers.
     Vepa,
 }
 

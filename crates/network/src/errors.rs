@@ -157,7 +157,7 @@ pub enum Failure {
 pub struct Failures {
     /// Describes the operation.
     pub what: String,
-    /// Each is displayed with its causes.
+    /// The failed steps. Each is displayed with its causes.
     pub failures: Vec<Failure>,
 }
 

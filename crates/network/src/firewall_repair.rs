@@ -45,7 +45,7 @@ impl Networks {
         }
     }
 
-    /// Returns whether anything was repaired.
+    /// Checks the rules and repairs them if needed. Returns whether anything was repaired.
     async fn check_rules(&self, seen: &mut LastSeen) -> Result<bool, KernelError> {
         // Reloading the sysctl configuration files may have disabled forwarding.
         if self.records().iter().any(|network| network.subnet.is_some())

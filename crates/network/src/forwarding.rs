@@ -13,10 +13,11 @@ use super::networks::Networks;
 /// The IP forwarding sysctls, by address family.
 const FORWARDING: [&str; 2] = ["/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding"];
 
-/// Changes with every boot.
+/// The file with the kernel's boot id, which changes on every boot.
 const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 
-/// The links from which the host must not forward, by family: forwarding was disabled before containers needed it.
+/// The links from which the host must not forward packets, per address family. Forwarding was disabled on them until it
+/// was enabled for containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClosedLinks {
     /// Empty if the host was already a router.
@@ -31,7 +32,8 @@ pub struct ClosedLink {
     pub is_bridge: bool,
 }
 
-/// The forwarding state found by the first daemon after boot. Later daemons would only see what the first one changed.
+/// The forwarding state found by the first daemon after boot. It is saved because later daemons would only see the
+/// state after the first one changed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitialForwarding {
     /// The boot id.
@@ -111,9 +113,9 @@ pub fn route_loopback(bridge: &str) -> Result<(), SettingError> {
     set(format!("/proc/sys/net/ipv4/conf/{bridge}/route_localnet"), "1")
 }
 
-/// Disables duplicate address detection on a bridge. It takes up to two seconds for the bridge's link-local address
-/// once the first container starts. The host sends no neighbour solicitations meanwhile, so the first connections would
-/// fail.
+/// Disables duplicate address detection on a bridge. Detection takes up to two seconds for the bridge's link-local
+/// address once the first container starts. The host sends no neighbour solicitations meanwhile, so the first
+/// connections would fail.
 pub(crate) const NO_DETECTION: &str = "0";
 
 /// Enables IPv6 forwarding, and enables IPv6 on a bridge without accepting router advertisements from its containers.

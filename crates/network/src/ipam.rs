@@ -175,8 +175,8 @@ impl State {
         self.explain_no_address(record, desired.map(IpAddr::V6), &all).map(|()| None)
     }
 
-    /// Explains why no address of a family was allocated. `Ok` if the family is disabled and no address was requested.
-    /// `tried` lists the searched ranges.
+    /// Returns an error that explains why no address of a family was allocated, or `Ok` if the family is disabled and
+    /// no address was requested. `tried` lists the searched ranges.
     fn explain_no_address(
         &self,
         record: &NetworkRecord,

@@ -1,8 +1,8 @@
-//! This host's networks: state, and reconciliation with the kernel.
+//! This host's networks: their state, and its reconciliation with the kernel.
 //!
-//! A container's allocations are made under a short lock and saved before the kernel is changed, so a crash leaves a
-//! record to clean up from. The ruleset is a function of the whole state; one of several concurrent callers applies it
-//! for all.
+//! A container's addresses and ports are allocated under a short-lived lock and saved before the kernel is changed, so
+//! a crash leaves a record to clean up from. The ruleset is computed from the whole state, so one caller applies the
+//! changes of all concurrent callers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -324,8 +324,8 @@ impl Networks {
         })
     }
 
-    /// Whether a network has external connectivity in this family. A network that does not exist yet will have it for
-    /// IPv4.
+    /// Whether a network has external connectivity in this address family. A network that does not exist yet is assumed
+    /// to have it for IPv4.
     #[must_use]
     pub fn has_external_route(&self, name: &str, is_ipv6: bool) -> bool {
         let state = self.lock();

@@ -1,7 +1,8 @@
 //! Records on disk: one file for each network and container.
 //!
-//! Networks and templates are synced, because they are created again after a reboot. The other records describe kernel state that a
-//! reboot removes, and only have to survive a restart of `stackd`. An incomplete file is moved aside with a warning.
+//! Network and template records are fsynced, because they are needed to recreate networks after a reboot. The other
+//! records describe kernel state that a reboot clears, and only have to survive a restart of `stackd`. An incomplete
+//! file is moved aside with a warning.
 
 use std::fs;
 use std::io::{self};
@@ -41,7 +42,7 @@ pub struct LoadedRecords {
     pub containers: Vec<ContainerRecord>,
     /// Configuration networks.
     pub templates: Vec<NetworkTemplate>,
-    /// One for each corrupt file that was moved aside.
+    /// One warning for each corrupt file that was moved aside.
     pub warnings: Vec<String>,
 }
 

@@ -167,7 +167,7 @@ pub struct NetworkEndpoint {
     /// name.
     #[serde(default)]
     pub priority: i64,
-    /// The network is an overlay network, so [`super::OverlayAccess`] allocates the address.
+    /// The network is an overlay network, so the address is allocated by [`super::OverlayAccess`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub between_hosts: bool,
     /// Additional link-local addresses.
@@ -256,7 +256,7 @@ impl fmt::Display for MacAddress {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkRequest {
-    /// In interface order. If empty, the container only has loopback.
+    /// The networks, in interface order. If empty, the container only has loopback.
     #[serde(default)]
     pub networks: Vec<NetworkEndpoint>,
     /// The ports to publish.
@@ -445,7 +445,8 @@ pub struct NetworkSettings {
     pub range: Option<Ipv4Net>,
     /// `None`: the first address of the subnet.
     pub gateway: Option<Ipv4Addr>,
-    /// Reserved addresses of either family, by the name of their user. No container gets them.
+    /// Reserved addresses of either family, keyed by the name of the device that uses them. They are never allocated to
+    /// containers.
     #[serde(alias = "reserved")]
     pub auxiliary: BTreeMap<String, IpAddr>,
     pub without_ipv4: bool,

@@ -1,7 +1,7 @@
 //! Pure. The nftables table for networks and published ports.
 //!
-//! It is replaced in one transaction. The number of rules depends on networks and published ports, not on containers, and a
-//! packet needs one look-up for any number of ports.
+//! The table is replaced in one transaction. The number of rules depends on networks and published ports, not on
+//! containers, and a packet needs a single lookup regardless of the number of ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -108,7 +108,7 @@ pub fn ruleset(
     Table { name: table.to_owned(), maps: vec![published], chains, ..Table::default() }
 }
 
-/// The loopback network, which bridges route so that `127.0.0.1:PORT` works on the host.
+/// The loopback subnet. Bridges route it so that `127.0.0.1:PORT` works on the host.
 const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 
 /// The IPv6 loopback. Its packets cannot leave the host, since IPv6 has no `route_localnet`.
@@ -130,7 +130,8 @@ fn port_rules(protocol: Protocol, by_address: Backends) -> Vec<Rule> {
             if let Some(host) = host {
                 conditions.push(Condition::Destination(IpNet::from(host)));
             }
-            // One in n, then one in n - 1 of the rest, …: each backend gets the same share.
+            // Match with probability 1/n, then 1/(n - 1) of the remainder, and so on, so that each backend gets the
+            // same share.
             if remaining > 1 {
                 conditions.push(Condition::OneIn(remaining));
             }

@@ -44,8 +44,8 @@ impl UdpBackends {
     }
 }
 
-/// Whether a flow must be deleted after the backends changed from `had` to `has`: it points to something other than the
-/// port's backends, or to a backend of a port that is no longer published.
+/// Whether a flow must be deleted after the backends changed from `had` to `has`. That is the case if it points to
+/// something other than the port's backends, or to a backend of a port that is no longer published.
 #[must_use]
 pub fn is_stale(flow: Flow, had: &UdpBackends, has: &UdpBackends) -> bool {
     let servers = has.at(flow.asked);

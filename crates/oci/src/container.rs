@@ -70,9 +70,9 @@ pub struct Ulimit {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DeviceMapping {
-    /// On the host.
+    /// The device path on the host.
     pub source: String,
-    /// In the container.
+    /// The device path in the container.
     pub target: String,
     /// Any of `r`, `w`, `m`.
     pub permissions: String,

@@ -16,11 +16,11 @@ pub struct ImageDefaults {
     pub environment: Vec<String>,
     /// `USER[:GROUP]`, names or numbers.
     pub user: String,
-    /// Absolute; empty is `/`.
+    /// The working directory, as an absolute path. Empty means `/`.
     pub working_dir: String,
     /// Mount points of anonymous volumes.
     pub volumes: Vec<String>,
-    /// A name or number.
+    /// The stop signal, as a name or number.
     pub stop_signal: Option<String>,
     pub healthcheck: Option<Healthcheck>,
     /// Labels, which its containers inherit.
@@ -34,7 +34,8 @@ pub struct ImageDefaults {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Healthcheck {
-    /// `NONE` disables; `CMD` and arguments; `CMD-SHELL` and one shell line. Empty: the image's test.
+    /// The probe command: `NONE` disables the check, `CMD` is followed by arguments, and `CMD-SHELL` by one shell
+    /// command line. If empty, the image's test is used.
     pub test: Vec<String>,
     /// Time between probes. Default: 30 s.
     pub interval: Option<Duration>,

@@ -6,7 +6,7 @@ use std::{fmt, io};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use sha2::{Digest as _, Sha256};
 
-/// The prefix of every digest. Other algorithms are rejected, since no registry in use serves them.
+/// The prefix of every digest. Other algorithms are rejected, because registries do not use them in practice.
 const ALGORITHM: &str = "sha256:";
 
 /// A string that is not a valid digest.

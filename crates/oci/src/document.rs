@@ -44,7 +44,7 @@ pub struct Descriptor {
     /// In an index: the platform of the referenced image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub platform: Option<Platform>,
-    /// In an OCI layout, these include the image's name.
+    /// Annotations. In an OCI layout, they include the image's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub annotations: Option<std::collections::BTreeMap<String, String>>,
 }
@@ -84,8 +84,8 @@ impl Platform {
         Self { architecture: architecture.to_owned(), os: "linux".to_owned(), variant: variant.map(str::to_owned) }
     }
 
-    /// The variant to record in an image built here, only if omitting it would imply a different one. The host's
-    /// `amd64` level describes what it can run, not what an image needs.
+    /// The variant to record in an image built on this host. Only ARM variants are recorded, because omitting them
+    /// would imply a different variant. The host's `amd64` level describes what it can run, not what an image requires.
     #[must_use]
     pub fn architecture_variant(&self) -> Option<&str> {
         match self.architecture.as_str() {

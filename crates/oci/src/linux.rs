@@ -1,5 +1,5 @@
-//! Pure. Names that Linux defines. The validation of specifications and the engine share these lists, so that a value is valid
-//! exactly if a host can apply it.
+//! Pure. Names of Linux capabilities, resource limits and signals. Spec validation and the engine share these lists, so
+//! that a value passes validation if and only if a host can apply it.
 
 /// Capabilities without the `CAP_` prefix. The index is the number in linux/capability.h.
 pub const CAPABILITIES: [&str; 41] = [

@@ -23,13 +23,13 @@ pub struct ManifestSummary {
     /// The manifests of an index.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub manifests: BTreeSet<Digest>,
-    /// The manifest that it describes or signs.
+    /// The subject manifest, which this manifest describes or signs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Digest>,
     /// The artifact type, defaulting to the configuration's media type.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub artifact_type: Option<String>,
-    /// The annotations, if it has a subject.
+    /// The annotations. Only kept if the manifest has a subject.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
 }
@@ -125,7 +125,7 @@ impl ManifestSummary {
         })
     }
 
-    /// The digests that this manifest references directly, all of which a host needs to have it complete.
+    /// The digests that this manifest references directly. A host needs all of them for the manifest to be complete.
     pub fn content(&self) -> impl Iterator<Item = &Digest> {
         self.blobs.keys()
     }

@@ -29,11 +29,11 @@ use tasks::{Loads, commit, lose, take_report};
 pub struct Entry {
     /// The log index.
     pub revision: u64,
-    /// From the proposer's clock. `apply` never lets the state's time go backwards.
+    /// The time from the proposer's clock. `apply` never lets the state's time go backwards.
     pub time: Timestamp,
-    /// The user request that caused it; `None` for the cluster's own decisions.
+    /// The user request that caused this entry; `None` for internally generated commands.
     pub request: Option<RequestId>,
-    /// The deduplication id. If a proposal is in the log twice, the second gets the result of the first.
+    /// The deduplication id. If a proposal is in the log twice, the duplicate returns the result of the first.
     pub proposal: Option<ProposalId>,
     /// For a deploy, the location of the stack's files.
     pub origin: Option<Origin>,
@@ -54,7 +54,7 @@ impl Entry {
 pub struct Applied {
     /// This entry's revision or, if the stack was already up to date, the revision that last changed it.
     pub revision: u64,
-    /// Whether it changed anything.
+    /// Whether the entry changed the state.
     pub changed: bool,
     /// For a commit, the number of changes that no longer applied and were skipped.
     #[serde(default)]

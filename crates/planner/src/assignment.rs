@@ -15,7 +15,8 @@ pub fn assignment(state: &State, node: NodeId) -> Assignment {
     let mut registry_credentials = BTreeMap::new();
     let mut contents = Contents::new();
     for task in state.tasks_on(node) {
-        // A `newer` task's spec comes from its host, which must not be able to choose the credentials that it receives.
+        // A `newer` task's spec was supplied by its host, and a host must not be able to choose which credentials it
+        // receives.
         for image in task.spec.container.images().filter(|_| !task.newer) {
             let registry = registry_of(&image.reference);
             if let Some(credential) = state.registry_credential(&image.reference) {

@@ -69,7 +69,7 @@ impl Scheduled<'_> {
     }
 }
 
-/// The full names of the volumes whose schedule can never write a backup, each with the reason.
+/// The full names of the volumes whose scheduled backups can never succeed, each with the reason.
 pub fn impossible(state: &State) -> impl Iterator<Item = (String, &'static str)> {
     state.stacks.values().filter(|stack| !stack.removing).flat_map(|Stack { spec, .. }| {
         spec.volumes.iter().filter(|(_, volume)| volume.backup.is_some()).filter_map(|(key, volume)| {

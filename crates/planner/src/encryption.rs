@@ -1,8 +1,8 @@
 //! Pure. Nodes on encrypted networks, and the state of their key rotations.
 //!
-//! A host first announces a new key alongside the old one, then that it sends with the new one, then the removal of the
-//! old one. Each step waits until all peers acknowledge the previous one, so every host always sends with a key that
-//! the receiver has.
+//! A rotation has three steps: a host announces a new key alongside the old one, then announces that it sends with the
+//! new key, then withdraws the old key. Each step waits until all peers acknowledge the previous one, so every host
+//! always sends with a key that the receiver has.
 
 use stack_model::{Node, NodeId, Readiness};
 
@@ -14,7 +14,7 @@ pub(crate) fn unable(node: &Node) -> Option<String> {
     match &node.description.encryption {
         None => Some("it has not reported encryption support yet".to_owned()),
         Some(encryption) if encryption.keys.is_empty() => {
-            Some(encryption.unable.clone().unwrap_or_else(|| "it has announced no key".to_owned()))
+            Some(encryption.unable.clone().unwrap_or_else(|| "it has not announced a WireGuard key".to_owned()))
         }
         Some(_) => None,
     }

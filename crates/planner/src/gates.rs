@@ -1,5 +1,5 @@
-//! Pure. Gates: a new version of a service waits for its dependencies. A gate opens once for each version. Later failures of the
-//! dependencies do not prevent replacements.
+//! Pure. Gates: a new version of a service waits for its dependencies. A gate opens once per version; if a dependency
+//! fails later, the service's tasks can still be replaced.
 
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::{Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
@@ -43,7 +43,8 @@ fn unmet_dependency(state: &State, key: &ServiceKey, name: &ServiceName, depende
     if failed { waiting(&format!("{for_what}, but it has failed")) } else { waiting(for_what) }
 }
 
-/// Whether a global slot's node is down. It is not waited for, because its task starts when the node returns.
+/// Whether a global slot's node is down. The gate does not wait for such a slot, because its task starts when the node
+/// returns.
 fn is_away(state: &State, slot: Slot) -> bool {
     let Slot::Node(node) = slot else { return false };
     state.nodes.get(&node).is_none_or(|node| node.readiness == Readiness::Down)

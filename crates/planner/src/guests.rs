@@ -20,13 +20,14 @@ use crate::state::State;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guest {
     pub node: NodeId,
-    /// The offset of its addresses in the subnets.
+    /// The offset of the container's addresses within the subnets.
     pub number: u32,
     /// Its DNS names on the network.
     pub names: Vec<String>,
 }
 
-/// The position of a host's latest declaration. Older declarations from the same incarnation are ignored.
+/// The incarnation and sequence number of a host's latest declaration. Older declarations from the same incarnation are
+/// ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Said {
     /// The daemon's incarnation, generated at each start.
@@ -98,7 +99,7 @@ pub fn guest_answers(
         match (network, guest) {
             (Some(network), Some(guest)) => AttachmentResponse::Addresses(network.addresses(guest.number)),
             _ => AttachmentResponse::Refused(rejection(state, node, name, container, request).unwrap_or_else(|| {
-                // It was rejected when applied but would be accepted now, so a retry will succeed.
+                // The request was rejected when applied but would be accepted now, so a retry will succeed.
                 "the network changed concurrently: try again".to_owned()
             })),
         }

@@ -1,6 +1,6 @@
 //! Pure. The recent versions of each stack, and what changed between them. Secret and config contents are kept as long
-//! as a version references them. No history is kept while an older controller is a member, because it would not keep
-//! the same.
+//! as a version references them. No history is kept while a controller runs an older release, because its state would
+//! diverge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::state::{Stack, State};
 
 /// The number of versions kept in addition to the current one.
 const MAX_VERSIONS: usize = 10;
-/// The maximum total size of those versions in bytes, including contents that only they reference.
+/// The maximum total size of previous versions in bytes, including secret and config contents that only they reference.
 const MAX_BYTES: u64 = 4 << 20;
 
 /// One version of a stack.
@@ -102,8 +102,8 @@ impl Stack {
         found.map(|(version, spec)| (version.revision, &**spec))
     }
 
-    /// The current specification with one service reverted to before its last change, and the revision that the service
-    /// comes from.
+    /// Returns the current specification with one service reverted to its previous definition, and the revision that
+    /// this definition comes from.
     #[must_use]
     pub fn with_previous_service(&self, name: &ServiceName) -> Option<(u64, StackSpec)> {
         let differs =
@@ -112,8 +112,8 @@ impl Stack {
         let (version, previous) = self.former().find(|(_, spec)| differs(spec))?;
         let mut spec = StackSpec::clone(&self.spec);
         spec.services.insert(name.clone(), previous.services.get(name)?.clone());
-        // The service may need resources that have since left the stack. Existing ones are kept for the other services,
-        // except for files that only this service reads.
+        // The service may need resources that were since removed from the stack. Resources that still exist keep their
+        // current definition for the other services, except for files that only this service reads.
         let others = |kind: FileKind, key: &str| {
             let mut others = self.spec.services.iter().filter(|(other, _)| *other != name);
             others.any(|(_, other)| other.container.files(kind).iter().any(|reference| reference.source == key))

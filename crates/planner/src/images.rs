@@ -51,7 +51,7 @@ impl Images {
 pub struct Repository {
     #[serde(default)]
     pub tags: OrdMap<String, Digest>,
-    /// By tag, the identity of the build that produced its image, if a host reported one.
+    /// Maps each tag to the identity of the build that produced its image, if a host reported one.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub builds: OrdMap<String, Digest>,
     /// Its manifests, including untagged ones.
@@ -72,7 +72,7 @@ pub struct StoredManifest {
     /// The hosts that have a copy. Set by their agents.
     #[serde(default)]
     pub holders: OrdSet<NodeId>,
-    /// Hosts that build with it, and when their access expires.
+    /// Hosts that use the image in a build, and when their access expires.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub borrowers: OrdMap<NodeId, Timestamp>,
 }
@@ -83,7 +83,7 @@ pub struct StoredManifest {
 pub struct RegistryToken {
     /// The digest of the random token.
     pub digest: Digest,
-    /// It may only pull.
+    /// The token may only pull.
     pub read_only: bool,
     pub created_at: Timestamp,
 }
@@ -99,7 +99,7 @@ pub struct NewManifest {
     pub digest: Digest,
     /// The blobs and manifests that it references.
     pub summary: Arc<ManifestSummary>,
-    /// The host that has its content.
+    /// The host that has the manifest's content.
     pub node: NodeId,
     /// Do not overwrite an existing tag.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -133,7 +133,7 @@ pub fn with_registry(path: &str) -> Option<String> {
     Some(format!("{}/{rest}", registry.replacen('_', ":", 1)))
 }
 
-/// Strips the registry of one of the cluster's hosts from the start of a name or pattern.
+/// Strips a leading registry host from an image name or pattern, if it is one of the cluster's own hosts.
 #[must_use]
 pub fn own_path<'a>(state: &State, name: &'a str) -> Option<&'a str> {
     let (registry, path) = name.split_once('/')?;
@@ -275,7 +275,7 @@ pub fn user(state: &State, image: &Digest) -> Option<ServiceKey> {
     })
 }
 
-/// A service whose stack history references an image. No registry could supply it for a rollback.
+/// A service whose stack history references an image. A rollback could not pull that image from any other registry.
 fn previous_user(state: &State, is_it: &dyn Fn(Option<&Digest>) -> bool) -> Option<ServiceKey> {
     let specs = state
         .stacks
@@ -496,7 +496,7 @@ pub(crate) fn prune(state: &mut State, before: Timestamp, all: bool) -> bool {
             |digest: &&Digest| state.images.manifests.get(*digest).is_some_and(|stored| stored.changed_at > before);
         let Some(repository) = state.images.repositories.get(&name) else { continue };
         let kept: Vec<Digest> = repository.manifests.iter().filter(young).cloned().collect();
-        // The children of an index are older than the loss of its tag, so spare them explicitly.
+        // An index's children keep their old timestamps when the index loses its tag, so exempt them explicitly.
         let spared = if state.controllers_support(KEEPS_HISTORY_IMAGES) { kept.as_slice() } else { &[] };
         drop_unneeded(state, &name, spared);
         if let Some(repository) = state.images.repositories.get_mut(&name) {

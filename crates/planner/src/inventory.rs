@@ -1,7 +1,7 @@
 //! Pure. The volumes that hosts report, compared with the records of [`crate::volumes`].
 //!
-//! A record determines where a task must run; inventories describe what is on the disks. Inventories decide if there is
-//! no record, and after a restore, when the records may be stale.
+//! A record determines where a task must run; inventories describe what is on the disks. Inventories are authoritative
+//! if there is no record, and after a restore, when the records may be stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use crate::volumes::{self, VolumeHome};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeCopy {
     pub identity: VolumeIdentity,
-    /// Its data was discarded or superseded, so no task is scheduled for it.
+    /// The copy's data was discarded or superseded, so no task is scheduled onto it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub outdated: bool,
 }
@@ -59,7 +59,7 @@ fn has_record(state: &State, name: &str) -> bool {
     state.volumes.get(name).is_some_and(|home| home.nodes().iter().any(|node| state.nodes.contains_key(node)))
 }
 
-/// The nodes with the newest copy of a volume that has no record on any member.
+/// The nodes with the newest copy of a volume that is not recorded on any current member.
 #[must_use]
 pub fn holders(state: &State, name: &str) -> BTreeSet<NodeId> {
     if has_record(state, name) {
@@ -81,7 +81,8 @@ pub fn adopt(state: &mut State, name: &str) {
     }
 }
 
-/// The state with a record added for each replicated service's volume that only a host knows about, as after a restore.
+/// Returns the state with records added for volumes of replicated services that appear only in a host's inventory, as
+/// happens after a restore.
 #[must_use]
 pub fn with_unrecorded(state: &State) -> State {
     let mut adopted = state.clone();
@@ -114,8 +115,8 @@ pub(crate) fn refresh(state: &mut State, name: &str, node: NodeId) {
     }
 }
 
-/// Marks the copies of a dropped record as outdated so that they are not adopted, except for a volume that a user put
-/// in place of the expected one.
+/// Marks the copies of a dropped record as outdated so that they are not adopted. A volume that a user substituted for
+/// the expected one is exempt.
 pub(crate) fn give_up(state: &mut State, name: &str) {
     let is_replacement = |node: NodeId| state.is_up(node) && is_missing(state, name, node);
     let nodes: Vec<NodeId> = copies(state, name).map(|(node, _)| node).filter(|node| !is_replacement(*node)).collect();
@@ -149,7 +150,8 @@ pub(crate) fn take_report(state: &mut State, report: &Report) -> Vec<String> {
     let Some(inventory) = current(state, report) else { return Vec::new() };
     let before = state.inventories.get(&report.node).cloned().unwrap_or_default();
     store(state, report.node, inventory);
-    // A volume without a service is unprotected, and its host may have restarted before it could report the removal.
+    // A volume that no service uses is not protected from removal, and its host may have restarted before it could
+    // report the removal.
     let vanished = before.keys().filter(|name| !inventory.volumes.contains_key(*name));
     let unused = vanished.filter(|name| volumes::services(state, name).next().is_none());
     let is_recorded = |name: &&String| {
@@ -185,8 +187,8 @@ fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
     }
 }
 
-/// Handles a node's first inventory after a restore. Records move to newer copies; returns the names of those that
-/// moved.
+/// Handles a node's first inventory after a restore. Points records at newer copies, and returns the names of the
+/// volumes whose record changed.
 pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) -> Vec<String> {
     store(state, node, inventory);
     let is_newest = |(name, copy): &(&String, &VolumeCopy)| {
@@ -200,7 +202,7 @@ pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) 
     for name in &newest {
         let previous = state.volumes.get(name).map(|home| home.last).filter(|previous| is_reporting(state, *previous));
         settle(state, name, node);
-        // A promotion left superseded data there.
+        // A promotion left superseded data on this node.
         let until = expected(state, name, node).generation.saturating_sub(1);
         if let Some(home) = state.volumes.get_mut(name) {
             home.superseded.extend(previous.map(|previous| (previous, until)));
@@ -209,7 +211,8 @@ pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) 
     newest
 }
 
-/// The claim for a new task. `None` if it is not the only writer of any volume, or its node cannot check claims.
+/// The volume claim for a new task. `None` if the task is not the sole writer of any volume, or its node cannot check
+/// claims.
 pub(crate) fn claim(
     state: &State,
     key: &ServiceKey,
@@ -230,7 +233,7 @@ pub(crate) fn claim(
     Some(claim)
 }
 
-/// Whether a task's volume is on another node, according to its record or else to a newer copy.
+/// Whether a task's volume is on another node, judging by the volume's record or, failing that, by a newer copy.
 pub(crate) fn is_misplaced(state: &State, task: &Task) -> bool {
     let Some(service) = state.services.get(&task.service) else { return false };
     volumes::exclusive(service, &task.spec, task.slot).any(|(volume, name)| {
@@ -244,7 +247,7 @@ pub(crate) fn is_misplaced(state: &State, task: &Task) -> bool {
     })
 }
 
-/// Records the volumes of a task whose container is created, and lets it start.
+/// Records the volumes of a task whose container has been created, and allows the task to start.
 pub(crate) fn confirm(state: &mut State, id: TaskId, inventory: Option<&Inventory>) {
     let Some(task) = state.tasks.get(&id).cloned() else { return };
     volumes::note(&mut state.volumes, &task, true);

@@ -116,7 +116,7 @@ fn stand<'a>(
                 start(None);
             }
         }
-        // It has succeeded, or its restart policy is exhausted.
+        // The task has succeeded, or its restart policy is exhausted.
         Some(_) => {}
         None => start(None),
     }

@@ -20,7 +20,7 @@ const MAX_TASK_BYTES: u64 = 256 * 1024 * 1024;
 /// The maximum length of a label key or registry name, the same as for a host name.
 const MAX_NAME: usize = 253;
 const MAX_LABEL: usize = 4096;
-/// Large, because a password may be a key file.
+/// The maximum password size. It is large because a password may be a whole key file.
 const MAX_PASSWORD: usize = 64 * 1024;
 const MAX_LABELS: usize = 256;
 /// The maximum size of a manifest summary: its references and signature annotations.

@@ -1,7 +1,7 @@
 //! Pure. Volume moves between nodes.
 //!
-//! A move is part of the state. After its pre-copy, no task runs with the volume. The leader executes the [`steps`] and
-//! proposes their results. The source is authoritative until the copy is complete. After that the copy is
+//! A move is recorded in the state. After the pre-copy phase, no task runs with the volume. The leader executes the
+//! [`steps`] and proposes their results. The source is authoritative until the copy is complete. After that the copy is
 //! authoritative, and the outdated source is removed last. A move therefore survives a leader change and the loss of
 //! any host.
 //!
@@ -29,7 +29,7 @@ pub struct VolumeMove {
     pub from: NodeId,
     /// The target node.
     pub to: NodeId,
-    /// The revision from which no task starts with the volume. It is also the copy's generation.
+    /// The revision from which tasks are blocked from starting with the volume. It is also the copy's generation.
     pub generation: u64,
     /// The start time.
     pub since: Timestamp,
@@ -48,9 +48,9 @@ pub enum Transfer {
     /// One archive per volume, after the tasks have stopped. The only mode that older hosts support.
     #[default]
     Archive,
-    /// All volumes together, while the tasks run.
+    /// Copy all volumes together while the tasks are still running.
     PreCopy,
-    /// The changes since the pre-copy, after the tasks have stopped.
+    /// Copy the changes made since the pre-copy, after the tasks have stopped.
     Remainder,
 }
 
@@ -65,7 +65,7 @@ impl Transfer {
 pub struct FailedMove {
     /// The intended target node.
     pub to: NodeId,
-    /// The revision of the command that started it.
+    /// The revision of the command that started the move.
     pub generation: u64,
     /// A human-readable reason.
     pub reason: String,
@@ -111,7 +111,7 @@ pub enum VolumeChange {
     },
     /// Promotes a node's standby copy to replace lost data.
     Promote { node: NodeId },
-    /// The node has turned its standby copy into the volumes.
+    /// The node has converted its standby copy into regular volumes.
     Promoted {
         /// Identifies the promotion.
         generation: u64,
@@ -119,7 +119,7 @@ pub enum VolumeChange {
     /// A node has set superseded data aside.
     SetAside {
         node: NodeId,
-        /// The newest generation that was superseded there.
+        /// The newest superseded generation on that node.
         generation: u64,
     },
     /// The status of the standby copy has changed.
@@ -144,7 +144,7 @@ pub enum VolumeChange {
     /// An outdated copy was removed.
     Clean {
         node: NodeId,
-        /// The newest generation that was outdated there.
+        /// The newest outdated generation on that node.
         generation: u64,
     },
 }
@@ -164,15 +164,15 @@ pub enum VolumeStep {
     /// Remove an outdated copy.
     Clean {
         node: NodeId,
-        /// The newest generation that is outdated there.
+        /// The newest outdated generation on that node.
         generation: u64,
     },
-    /// Turn a standby copy into the volumes.
+    /// Convert a standby copy into regular volumes.
     Promote { node: NodeId, promotion: Promotion },
     /// Rename superseded data.
     SetAside {
         node: NodeId,
-        /// The newest generation that is superseded there.
+        /// The newest superseded generation on that node.
         generation: u64,
     },
 }
@@ -378,7 +378,7 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
     }
 }
 
-/// The volumes that one command moves.
+/// The volumes that are being moved by the same command.
 #[must_use]
 pub fn of_generation(state: &State, generation: u64) -> BTreeSet<String> {
     let is_meant = |home: &VolumeHome| home.moving.as_ref().is_some_and(|moving| moving.generation == generation);
@@ -549,7 +549,7 @@ fn source(state: &State, name: &str, home: &VolumeHome) -> Result<NodeId, Reject
     }
 }
 
-/// A volume and those that its tasks need on the same node.
+/// A volume plus the other volumes that its tasks need on the same node.
 #[must_use]
 pub fn together(state: &State, name: &str) -> BTreeSet<String> {
     let mut together = BTreeSet::from([name.to_owned()]);
@@ -580,7 +580,7 @@ pub(crate) fn forget_node(state: &mut State, node: NodeId) {
         let Some(home) = state.volumes.get_mut(&name) else { continue };
         if let Some(moving) = home.moving.take_if(|moving| moving.from == node || moving.to == node) {
             home.outdated.insert(moving.to, moving.generation);
-            let reason = "a host of the move left the cluster".to_owned();
+            let reason = "the source or target host left the cluster".to_owned();
             home.failed = Some(FailedMove { to: moving.to, generation: moving.generation, reason });
         }
         home.outdated.remove(&node);

@@ -1,7 +1,8 @@
 //! Pure. Overlay networks: subnets, members and their addresses.
 //!
-//! An address is stored as a number: its offset in the subnets, the same for IPv4 and IPv6. Hosts, services (VIPs) and
-//! tasks share one number space. Released numbers are reused last, so that stale clients do not reach a new owner.
+//! An address is stored as its offset in the subnets (`number` in the code), which is the same for IPv4 and IPv6.
+//! Hosts, services (VIPs) and tasks share one range of offsets. Released offsets are reused last, so that stale clients
+//! do not reach a new owner.
 
 pub(crate) mod adoption;
 
@@ -52,21 +53,21 @@ pub struct Network {
     pub subnets: Vec<IpNet>,
     /// The revision that last changed its document.
     pub generation: u64,
-    /// The attached hosts and their address numbers.
+    /// The attached hosts and their address offsets.
     pub hosts: OrdMap<NodeId, u32>,
-    /// The attached services and the numbers of their VIPs.
+    /// The attached services and the address offsets of their VIPs.
     pub services: OrdMap<ServiceKey, u32>,
-    /// The attached tasks and their address numbers.
+    /// The attached tasks and their address offsets.
     pub tasks: OrdMap<TaskId, u32>,
     /// The attached standalone containers, by container id.
     #[serde(default)]
     pub guests: OrdMap<String, Guest>,
-    /// The numbers of static addresses of single-task services.
+    /// The offsets of the static addresses of single-task services.
     #[serde(default)]
     pub fixed: OrdMap<ServiceKey, u32>,
-    /// The most recently allocated number.
+    /// The most recently allocated offset.
     pub last: u32,
-    /// Index over all the numbers above.
+    /// An index of all the offsets above.
     #[serde(skip)]
     used: OrdSet<u32>,
 }
@@ -101,7 +102,7 @@ impl Network {
         self.used.contains(&number)
     }
 
-    /// Allocates this number if it is free.
+    /// Allocates this address offset if it is free.
     pub(crate) fn take_number(&mut self, number: u32) -> Option<u32> {
         let is_free = (1..=self.capacity()).contains(&number) && !self.used.contains(&number);
         is_free.then(|| {
@@ -124,7 +125,7 @@ impl Network {
         None
     }
 
-    /// Allocates a number for a new task of the service.
+    /// Allocates an address offset for a new task of the service.
     fn take_for(&mut self, service: &ServiceKey) -> Option<u32> {
         match self.fixed.get(service) {
             Some(fixed) if self.tasks.values().any(|taken| taken == fixed) => None,
@@ -139,7 +140,7 @@ impl Network {
         }
     }
 
-    /// The addresses that a number stands for.
+    /// The addresses at this offset, one per subnet.
     #[must_use]
     pub fn addresses(&self, number: u32) -> Vec<IpAddr> {
         self.subnets.iter().map(|subnet| address(subnet, number)).collect()
@@ -150,7 +151,7 @@ impl Network {
         self.subnets.iter().filter_map(with_length).collect()
     }
 
-    /// The number of an address, if it is an allocatable address of the subnets.
+    /// The offset of an address, if it is an allocatable address of the subnets.
     pub(crate) fn number_of(&self, address: IpAddr) -> Option<u32> {
         let subnet = self.subnets.iter().find(|subnet| subnet.contains(&address))?;
         let number = match (subnet.network(), address) {
@@ -161,7 +162,7 @@ impl Network {
         (1..=self.capacity()).contains(&number).then_some(number)
     }
 
-    /// The number of a service's static addresses, which must be the same in both families.
+    /// The offset of a service's static addresses, which must be the same in both families.
     fn fixed_number(&self, key: &str, attachment: &NetworkAttachment) -> Result<Option<u32>, (IpAddr, String)> {
         let given = [attachment.address.map(IpAddr::V4), attachment.ipv6_address.map(IpAddr::V6)];
         let mut found: Option<u32> = None;
@@ -408,7 +409,7 @@ fn put(
         last: 0,
         used: OrdSet::new(),
     };
-    // Keep its services attached; it had no other members.
+    // Keep the network's services attached; it had no other members.
     if let Some(present) = networks.get(name) {
         for service in present.services.keys() {
             let number = network.take();
@@ -540,9 +541,9 @@ pub(crate) fn settle_service(state: &mut State, key: &ServiceKey) {
     }
 }
 
-/// The ports that a service publishes through a network. All of them use the network with its tasks' default route, so
-/// that replies take the same path as requests. This includes `host` mode ports, which each host publishes for its own
-/// tasks.
+/// The ports that a service publishes through a network. All ports use the network that has the tasks' default route,
+/// so that replies take the same path as requests. This includes `host` mode ports, which each host publishes for its
+/// own tasks.
 pub(crate) fn published(state: &State, name: &str, key: &ServiceKey) -> Vec<PublishedPort> {
     let Some(service) = state.services.get(key) else { return Vec::new() };
     let has_external_route = |name: &String| state.networks.get(name).is_some_and(|network| !network.spec.internal);

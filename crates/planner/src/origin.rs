@@ -6,8 +6,8 @@ use stack_model::{Origin, ServiceName};
 use crate::rejected::Rejected;
 use crate::state::State;
 
-/// Rejects a deploy that is named after its folder, comes from a different project than the existing stack, and would
-/// remove services of that stack.
+/// Rejects a deploy if the stack is named after its folder, the existing stack came from a different project, and the
+/// deploy would remove some of its services.
 ///
 /// # Errors
 /// Returns [`Rejected::OtherProject`] with both origins and the affected services.

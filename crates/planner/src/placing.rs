@@ -12,7 +12,7 @@ use crate::{moves, reconciliation, rollout, volumes};
 
 /// The replacement for a task.
 pub(crate) enum Successor {
-    /// A task created before the old one stops. It either starts first or is held until then.
+    /// A task created before the old one stops. It either starts right away or is held until the old task has stopped.
     Start(NewTask),
     /// The replacement is scheduled only after the old task has stopped.
     AfterStop,
@@ -25,7 +25,8 @@ pub(crate) struct Placing<'a, 'b, 'c> {
     pub(crate) service: &'a Service,
     pub(crate) ids: &'b mut Ids<'c>,
     pub(crate) board: &'b mut Scheduler<'a>,
-    /// Caches why no node can take another task. Later placements only use more room, so it stays valid for this plan.
+    /// The cached reason why no node can take another task. Later placements only consume more resources, so it stays
+    /// valid for this plan.
     pub(crate) no_fit_reason: Option<String>,
 }
 

@@ -144,7 +144,8 @@ fn plan_service<'a>(
                 if (!is_misplaced || stays) && task.status.ready {
                     continue;
                 }
-                // It must leave or is not ready, so stopping it to make room for its successor loses nothing.
+                // The task must leave its node or is not ready, so nothing is lost by stopping it to make room for its
+                // successor.
                 plan.changes.push(Change::StopTask { stop: task.id });
             }
         }
@@ -166,7 +167,7 @@ impl Plan {
         self.changes.is_empty()
     }
 
-    /// The number of tasks that it starts and stops.
+    /// The number of tasks that the plan starts and stops.
     #[must_use]
     pub fn starts_and_stops(&self) -> (usize, usize) {
         self.changes.iter().fold((0, 0), |(starts, stops), change| match change {

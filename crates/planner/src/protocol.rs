@@ -15,11 +15,11 @@ use crate::state::State;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MinProtocol {
     pub version: u32,
-    /// Completes "does not support" in a message.
+    /// The feature's name, as it appears after "does not support" in a message.
     pub feature: &'static str,
 }
 
-/// Every release supports it.
+/// Supported by every release.
 const ANY: MinProtocol = needs(0, "");
 
 pub const RELATIVE_MOUNTS: MinProtocol = needs(SHIPS_FILES, "relative mounts");
@@ -33,8 +33,8 @@ fn highest(requirements: impl IntoIterator<Item = MinProtocol>) -> MinProtocol {
 }
 
 impl Command {
-    /// What every controller needs before this command may enter the log. The patterns name all fields, so that a new field does not
-    /// compile until it is classified here.
+    /// The minimum protocol that every controller must support before this command may enter the log. The patterns name
+    /// all fields, so that a new field does not compile until it is classified here.
     #[must_use]
     pub fn min_protocol(&self) -> MinProtocol {
         match self {
@@ -142,7 +142,7 @@ fn for_controllers(spec: &StackSpec) -> MinProtocol {
     highest([jobs, platforms, Some(for_nodes(spec))].into_iter().flatten())
 }
 
-/// What workers need, too: any of them may get a task of the stack.
+/// The minimum protocol that workers must support as well, because any of them may get a task of the stack.
 #[must_use]
 pub fn for_nodes(spec: &StackSpec) -> MinProtocol {
     let mounts = spec.relative_mounts().next().map(|_| RELATIVE_MOUNTS);

@@ -1,5 +1,5 @@
 //! Pure. After a restore or recovery, the hosts are ahead of the state. Each host reports its tasks, networks and
-//! volumes before it gets an assignment, and the state adopts them.
+//! volumes before it gets an assignment, and these are adopted into the state.
 
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
@@ -20,14 +20,15 @@ pub struct Reconciliation {
     pub resumed: u64,
     /// The nodes that have not reported. They get no assignment and no new task.
     pub pending: OrdSet<NodeId>,
-    /// The stacks that users have deployed or removed since the restore. Their tasks that are reported later do not
-    /// count as newer.
+    /// The stacks that users have deployed or removed since the restore. Tasks of these stacks that are reported later
+    /// are not marked as newer.
     #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
     pub decided_stacks: OrdSet<StackName>,
-    /// Likewise for commands on single services.
+    /// The same as `decided_stacks`, for commands on single services.
     #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
     pub decided_services: OrdSet<ServiceKey>,
-    /// Until this time, a task that may already be running on a pending node is not started. `None` once it has passed.
+    /// Until this time, a task that may already be running on a pending node is not started. `None` once the deadline
+    /// has passed.
     pub until: Option<Timestamp>,
 }
 
@@ -75,12 +76,12 @@ fn waiting(state: &State) -> Option<&Reconciliation> {
     state.reconciliation.as_ref().filter(|found| found.until.is_some() && !found.pending.is_empty())
 }
 
-/// Names the awaited hosts, as the end of a message. `None` if no host is awaited.
+/// The end of a message that lists the hosts yet to report. `None` if all have reported.
 #[must_use]
 pub fn awaited_hosts(state: &State) -> Option<String> {
     let names: Vec<String> = waiting(state)?.pending.iter().map(|node| node_name(state, *node)).collect();
     Some(format!(
-        "{}, not heard from since the cluster was restored. For a lost host: stack node rm --force NODE",
+        "{}, which has not reported since the cluster was restored. If a host is lost: stack node rm --force NODE",
         names.join(", ")
     ))
 }
@@ -119,7 +120,7 @@ pub(crate) fn stop_waiting(state: &mut State) -> bool {
     was_waiting
 }
 
-/// The specifications that hosts reported for a service, and that its stack does not have.
+/// The task specifications that hosts reported for a service but that are not in the stored stack.
 fn newer_specs<'a>(state: &'a State, key: &'a ServiceKey) -> impl Iterator<Item = &'a TaskSpec> {
     let known = state.services.get(key).filter(|service| !service.removing).map(|service| &*service.task_spec);
     let tasks = state.tasks_of(key).filter(|task| task.newer && task.is_active()).map(|task| &*task.spec);

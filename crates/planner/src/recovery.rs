@@ -1,4 +1,4 @@
-//! Pure. Continues a state without its previous controllers, after quorum loss or from a backup.
+//! Pure. Resumes from a state without its previous controllers, after quorum loss or from a backup.
 //!
 //! Hosts reject documents older than those that they have. The revision therefore jumps past any that the previous
 //! controllers can reach, even if they come back and write.
@@ -10,7 +10,7 @@ use crate::networks;
 use crate::reconciliation::Reconciliation;
 use crate::state::{ControllerMember, RETURN, State};
 
-/// How long the remaining hosts have to report after a recovery. The lost controllers never do.
+/// How long the remaining hosts have to report after a recovery. The lost controllers never report.
 const RECONNECT: Milliseconds = Milliseconds::from_seconds(15);
 
 /// The new revision is at least the time in milliseconds times this factor, which exceeds any cluster's sustained rate
@@ -39,7 +39,7 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
     if reconciles {
         let until = Some(state.time + if survivor.is_some() { RECONNECT } else { RETURN });
         let pending = state.nodes.keys().copied().collect();
-        // A backup taken during a reconciliation lacks what that reconciliation's hosts knew.
+        // A backup taken during an earlier reconciliation lacks the state that its pending hosts had not reported yet.
         let backup = state
             .reconciliation
             .as_ref()

@@ -17,7 +17,7 @@ pub enum Rejected {
         /// A human-readable name of the object.
         what: String,
     },
-    /// A cluster needs a controller.
+    /// A cluster must keep at least one controller.
     #[error("`{name}` is the last controller: promote another node first")]
     LastController { name: String },
     #[error("the cluster is already initialized")]
@@ -134,7 +134,7 @@ pub enum Rejected {
     SubnetTaken {
         network: String,
         subnet: IpNet,
-        /// A description of what it overlaps.
+        /// A description of the conflicting subnet's owner.
         whose: String,
     },
     /// The subnet's address family is disabled on the network.
@@ -196,7 +196,7 @@ pub enum Rejected {
     NodeInUse { name: String, tasks: usize },
 }
 
-/// Formats the first few service names, and the number of remaining ones.
+/// Formats the first few service names, and a count of the rest.
 fn services_text(services: &[ServiceName]) -> String {
     const SHOWN: usize = 5;
     let names: Vec<String> = services.iter().take(SHOWN).map(|name| format!("`{name}`")).collect();

@@ -5,14 +5,14 @@ use stack_model::NodeId;
 use crate::state::State;
 use crate::{images, inventory, reconciliation, volumes};
 
-/// The data that exists only on one node. Removal without `--force` requires it to be empty.
+/// The data that exists only on one node. A node can be removed without `--force` only if there is no such data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Loss {
     /// Volumes of deployed services.
     pub volumes: Vec<String>,
     /// Images that are tagged or used by a service.
     pub images: Vec<String>,
-    /// The cluster was restored, and the node has not yet reported what it has.
+    /// The cluster was restored, and the node has not yet reported its volumes and images.
     pub is_unknown: bool,
 }
 

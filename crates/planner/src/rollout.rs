@@ -21,7 +21,7 @@ pub const HISTORY: usize = 5;
 /// The initial backoff before a rejected task is retried. It doubles up to [`MAX_REJECTED_BACKOFF`].
 const REJECTED_BACKOFF: Milliseconds = Milliseconds::from_seconds(1);
 const MAX_REJECTED_BACKOFF: Milliseconds = Milliseconds::from_seconds(60);
-/// The number of consecutive rejections that reaches the maximum backoff. No more are kept.
+/// The number of consecutive rejections at which the backoff reaches its maximum. Older rejections are not kept.
 const REJECTIONS: usize = 7;
 
 /// What one service needs now.
@@ -30,12 +30,12 @@ pub(crate) struct Needs<'a> {
     pub(crate) starts: Vec<Start>,
     /// The maximum number of `starts` to execute, not counting replacements for lost tasks. `None` means all.
     pub(crate) room: Option<usize>,
-    /// The tasks to replace within the policy's limit, once it is known which `starts` were scheduled.
+    /// The tasks to replace, up to the update policy's limit. Evaluated once it is known which `starts` were scheduled.
     pub(crate) turn: Turn<'a>,
     pub(crate) stops: Vec<TaskId>,
     /// Held tasks whose predecessor has stopped.
     pub(crate) launches: Vec<TaskId>,
-    /// Tasks whose nodes cannot pull their images. They move if another node has them.
+    /// Tasks whose nodes cannot pull their images. Such a task moves if another node has the images.
     pub(crate) lack_images: Vec<&'a Task>,
     /// Slots that wait for the node with their data, each with the reason.
     pub(crate) awaits_data: Vec<(Slot, String)>,
@@ -71,9 +71,9 @@ impl Turn<'_> {
 #[derive(Debug)]
 pub(crate) struct Candidate<'a> {
     pub(crate) task: &'a Task,
-    /// It must leave its node even if no replacement can be scheduled.
+    /// The task must leave its node even if no replacement can be scheduled.
     pub(crate) is_misplaced: bool,
-    /// Nodes that recently failed to run it.
+    /// Nodes that recently failed to run this slot's task.
     pub(crate) avoid: Vec<NodeId>,
 }
 
@@ -83,9 +83,9 @@ pub(crate) struct Start {
     pub(crate) slot: Slot,
     /// The slot's task on a lost node. It is marked lost only if another node can run its replacement.
     pub(crate) instead_of_lost: Option<TaskId>,
-    /// The rollout emptied this slot, so it empties no further slots until this one is scheduled.
+    /// The rollout emptied this slot, and must not empty another until this one has been scheduled.
     pub(crate) holds_up_rollout: bool,
-    /// Nodes that recently failed to run it.
+    /// Nodes that recently failed to run this slot's task.
     pub(crate) avoid: Vec<NodeId>,
 }
 
@@ -162,17 +162,17 @@ enum SlotState<'a> {
     Settled(Option<&'a Task>),
     /// In transition.
     Busy,
-    /// Its node is down and it cannot move.
+    /// The task's node is down and the task cannot move.
     Away,
-    /// Its task is due to be replaced.
+    /// The task is due to be replaced.
     Outdated(&'a Task),
-    /// Its task is due to leave its node.
+    /// The task is due to leave its node.
     Misplaced(&'a Task),
-    /// Its task went down with its node.
+    /// The task was lost with its node.
     Lost(&'a Task),
-    /// It has no task.
+    /// The slot has no task.
     Empty,
-    /// It has no task and is in backoff until this time.
+    /// The slot has no task and is in backoff until this time.
     Waiting(Timestamp),
 }
 
@@ -300,7 +300,7 @@ pub(crate) fn retire(state: &State, tasks: &[&Task], needs: &mut Needs<'_>) {
         if !schedule::occupies_slot(state, task) {
             needs.forgets.push(task.id);
         } else if state.nodes.get(&task.node).is_none_or(|node| node.readiness == Readiness::Down) {
-            // When its node returns, it removes any task that is not in its assignment.
+            // When the node returns, it removes any task that is not in its assignment.
             needs.forgets.push(task.id);
         }
     }
@@ -365,7 +365,7 @@ fn stand<'a>(
             let until = last.ended_at.unwrap_or(now) + rejected_backoff(service, tasks);
             if until > now { SlotState::Waiting(until) } else { SlotState::Empty }
         }
-        // It exited, and its restart policy does not restart it.
+        // The task exited, and its restart policy does not restart it.
         _ => SlotState::Settled(None),
     }
 }
@@ -392,7 +392,7 @@ fn stand_without_good_one<'a>(
     needs: &mut Needs<'_>,
 ) -> SlotState<'a> {
     let is_down = |task: &Task| state.nodes.get(&task.node).is_none_or(|node| node.readiness == Readiness::Down);
-    // Keep one for now, preferring a reachable one, then a ready one, then the newest.
+    // Keep one task for now, preferring a reachable one, then a ready one, then the newest.
     let incumbent = active.iter().copied().enumerate().max_by_key(|(age, task)| {
         let reachable = !is_down(task);
         (reachable, reachable && task.status.ready, !task.held, *age)
@@ -412,7 +412,7 @@ fn stand_without_good_one<'a>(
         return SlotState::Busy;
     }
     let is_misplaced = is_current(service, incumbent);
-    // Its replacement was already created and has exited.
+    // The replacement task was already created and has exited.
     if let Some(last) = tasks.last()
         && last.status.phase.is_terminal()
         && last.desired == DesiredState::Running
@@ -530,7 +530,7 @@ fn take_turns<'a>(
     let policy = policy(service);
     let is = |state: fn(&UpdateState) -> bool| service.update.as_ref().is_some_and(|update| state(&update.state));
     let paused = is(|state| matches!(state, UpdateState::Paused { .. }));
-    // A new version is monitored for failures before the next batch. A rollback target is already proven.
+    // A new version is monitored for failures before the next batch. A rollback target is already known to work.
     let rolling = is(|state| matches!(state, UpdateState::Rolling));
     let pause = if rolling { policy.delay.max(policy.monitor) } else { policy.delay };
     candidates.retain(|candidate| candidate.is_misplaced || !paused);

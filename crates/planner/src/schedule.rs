@@ -1,4 +1,4 @@
-//! Pure. Filters and ranks nodes for a task. Every filter has an explanation.
+//! Pure. Filters and ranks nodes for a task. Every filter gives a reason when it rejects a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -47,7 +47,7 @@ impl Unschedulable {
             Self::Platform(platform) => format!("{} the unsupported platform {platform}", verb("has", "have")),
             Self::Cpu(millis) => format!("{} {} free CPUs", verb("lacks", "lack"), Cpus(*millis)),
             Self::Memory(bytes) => format!("{} {} of free memory", verb("lacks", "lack"), Bytes(*bytes)),
-            Self::Port(port) => format!("{} port {port} taken", verb("has", "have")),
+            Self::Port(port) => format!("{} port {port} in use", verb("has", "have")),
             Self::Replicas(limit) => format!("already {} {limit} of its tasks", verb("runs", "run")),
             Self::Encryption(reason) => {
                 format!("cannot join its encrypted networks ({reason})")
@@ -148,7 +148,7 @@ fn matches(node: &Node, constraint: &Constraint) -> bool {
     present == constraint.equal
 }
 
-/// The value of a node attribute as constraints and spread preferences name it.
+/// Looks up a node attribute by the name used in constraints and spread preferences.
 fn attribute(node: &Node, attribute: &str) -> Option<String> {
     if let Some(label) = attribute.strip_prefix("node.labels.") {
         return node.labels.get(label).cloned();
@@ -173,7 +173,7 @@ pub(crate) struct TaskRequest<'a> {
     pub(crate) key: &'a ServiceKey,
     pub(crate) service: &'a ServiceSpec,
     pub(crate) task: &'a TaskSpec,
-    /// The task that it replaces, which stops before it starts.
+    /// The task being replaced, which is stopped before the new one starts.
     pub(crate) instead_of: Option<&'a Task>,
 }
 
@@ -290,13 +290,13 @@ impl<'a> Scheduler<'a> {
                 return held.then(|| format!("network `{name}`: the previous task still holds the static address"));
             }
             let taken = self.taken_addresses.get(name.as_str()).copied().unwrap_or(0);
-            // One for the task, and one for its host, which may not be attached yet.
+            // Two addresses are needed: one for the task, and one for its host, which may not be attached yet.
             (network.free() < taken + 2)
-                .then(|| format!("network `{name}` has no free address: all {} are taken", network.capacity()))
+                .then(|| format!("network `{name}` has no free address: all {} are in use", network.capacity()))
         })
     }
 
-    /// Why a node cannot take another task of the service, as a predicate for a message about the node.
+    /// Why a node cannot take another task of the service, phrased to follow the node's name in a message.
     pub(crate) fn problem(&self, desired: TaskRequest<'_>, node: NodeId) -> Option<String> {
         let idle = Load::default();
         let found = self.state.nodes.get(&node)?;
@@ -304,9 +304,9 @@ impl<'a> Scheduler<'a> {
         rejection(self.state, found, load, desired).map(|rejection| rejection.of(true))
     }
 
-    /// The best node for another task of the service. Ranks by having its data, fewest of its tasks in the spread
-    /// groups, fewest of its tasks, having the image, and fewest tasks overall. `only` restricts the choice to one
-    /// node, `avoid` excludes nodes, and `home` is the node with the task's volumes.
+    /// The best node for another task of the service. Ranking criteria, in order: has the task's data, fewest of the
+    /// service's tasks in its spread groups, fewest of the service's tasks, has the image, fewest tasks overall. `only`
+    /// restricts the choice to one node, `avoid` excludes nodes, and `home` is the node with the task's volumes.
     ///
     /// # Errors
     /// Explains, with counts, why no node fits.
@@ -352,7 +352,7 @@ impl<'a> Scheduler<'a> {
             let mut rank = vec![u32::from(home.is_some_and(|home| home != node.id))];
             rank.extend(groups.iter().map(|(name, groups)| groups.get(&attribute(node, name)).copied().unwrap_or(0)));
             let lacks_image = u32::from(!self.has_image(node.id, desired.task));
-            // If a node failed to run it, the image may be the cause, so prefer nodes that have it.
+            // If a node failed to run the task, the image may be the cause, so prefer nodes that have the image.
             rank.push(if avoid.is_empty() { 0 } else { lacks_image });
             rank.push(of_service(node));
             rank.push(lacks_image);

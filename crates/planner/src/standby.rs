@@ -28,16 +28,16 @@ pub struct Promotion {
     pub generation: u64,
 }
 
-/// Volumes that are copied at the same instant, because their tasks need them together.
+/// Volumes that are copied at the same point in time, because the same tasks use them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Group {
     /// The name of the first volume, which also names the copy.
     pub name: String,
-    /// Their full names.
+    /// The volumes' full names.
     pub volumes: BTreeSet<String>,
-    /// The node that has them.
+    /// The node that has the volumes.
     pub source: NodeId,
-    /// The strictest of their settings.
+    /// The strictest of the volumes' standby settings.
     pub spec: StandbySpec,
 }
 
@@ -51,7 +51,7 @@ pub struct Found<'a> {
     pub copy: &'a StandbyCopy,
 }
 
-/// Work for the leader, which continues for as long as the state requires it.
+/// A job that the leader runs for as long as the state requires it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StandbyStep {
     /// Update a copy at its interval.
@@ -64,9 +64,9 @@ pub enum StandbyStep {
     Release {
         node: NodeId,
         name: String,
-        /// The copy as reported. The host keeps it if it has changed since.
+        /// The copy as last reported. The host does not release a copy that has changed since.
         copy: StandbyCopy,
-        /// It may be the last copy of its data, so convert it to ordinary volumes.
+        /// The copy may be the last one of its data, so convert it to ordinary volumes instead of deleting it.
         keep_data: bool,
     },
 }
@@ -95,7 +95,8 @@ fn only_node(state: &State, name: &str) -> Option<NodeId> {
     nodes.first().copied().filter(|_| nodes.len() == 1)
 }
 
-/// Unlike [`moves::together`] it does not depend on the number of replicas, so scaling to 0 keeps the copy.
+/// A volume and those used alongside it. Unlike [`moves::together`], this does not depend on the number of replicas, so
+/// scaling to 0 keeps the copy.
 fn with_siblings(state: &State, name: &str, source: NodeId) -> BTreeSet<String> {
     let (mut all, mut new) = (BTreeSet::from([name.to_owned()]), vec![name.to_owned()]);
     while let Some(next) = new.pop() {
@@ -127,7 +128,7 @@ pub fn groups(state: &State) -> Vec<Group> {
     groups.into_values().collect()
 }
 
-/// Whether a copy is of the recorded volume. The same name with a different id is different data.
+/// Whether a copy belongs to the recorded volume. A volume with the same name but a different id holds different data.
 fn is_of_record(state: &State, name: &str, copied: &VolumeIdentity) -> bool {
     state.volumes.get(name).is_some_and(|home| {
         home.identities.get(&home.last).is_none_or(|expected| expected.id.is_none() || expected.id == copied.id)
@@ -156,10 +157,10 @@ impl Group {
         state.standbys.get(&node)?.get(&self.name)
     }
 
-    /// The host for the copy. It stays the same as long as it is usable, even across a reboot.
+    /// Selects the host for the copy. The choice is stable as long as that host is usable, even across a reboot.
     ///
     /// # Errors
-    /// Returns a human-readable reason if there is none.
+    /// Returns a human-readable reason if no host is suitable.
     pub fn target(&self, state: &State, now: Timestamp) -> Result<NodeId, &'static str> {
         let knows = |node: &Node| node.description.protocol >= COPIES_BLOCKS;
         if !state.controllers_support(COPIES_BLOCKS) || !state.nodes.get(&self.source).is_some_and(knows) {
@@ -225,7 +226,7 @@ fn is_available(state: &State, name: &str) -> bool {
     })
 }
 
-/// The work for all copies.
+/// The pending steps for all standby copies.
 #[must_use]
 pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
     // The records may be older than the copies.
@@ -283,7 +284,7 @@ pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> 
     if let Some(up) = home.nodes().into_iter().find(|up| state.is_up(*up) && !inventory::is_missing(state, name, *up)) {
         let (up, target) = (node_name(state, up), newest(state, name).map(|found| node_name(state, found.node)));
         let remedy = target
-            .map(|target| format!(" `stack volume move {name} --to {target}` loses no data."))
+            .map(|target| format!(" `stack volume move {name} --to {target}` moves it without data loss."))
             .unwrap_or_default();
         return rejected(format!(
             "{up} is up and has all of its data.{remedy} A lost host is marked down after a few seconds"
@@ -309,7 +310,7 @@ pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> 
     users.next().map_or(Ok(found), Err)
 }
 
-/// The volumes of a copy that are promoted together with one of them.
+/// The volumes of a copy that are promoted together with the named volume.
 #[must_use]
 pub fn promoted<'a>(state: &State, name: &str, found: &Found<'a>) -> Vec<&'a str> {
     let node = |name: &str| state.volumes.get(name).map(|home| home.last);
@@ -321,7 +322,8 @@ pub fn promoted<'a>(state: &State, name: &str, found: &Found<'a>) -> Vec<&'a str
 /// Makes the copy on `node` authoritative.
 pub(crate) fn promote(state: &mut State, name: &str, node: NodeId) -> Result<(), Rejected> {
     let found = promotable(state, name, Some(node))?;
-    // The command may be repeated before the node has reported the result, when its copy no longer exists.
+    // The command may be repeated before the node has reported the result, and by then the standby copy no longer
+    // exists.
     let expected = state.volumes.get(name).and_then(|home| home.identities.get(&node));
     let repeated = expected.filter(|expected| expected.id.is_none() && expected.generation > 0);
     let (copy, generation) = (found.name.to_owned(), repeated.map_or(state.revision, |expected| expected.generation));
@@ -345,7 +347,7 @@ pub(crate) fn promote(state: &mut State, name: &str, node: NodeId) -> Result<(),
     Ok(())
 }
 
-/// The volumes that one command promoted and that their host has not confirmed yet.
+/// The volumes promoted by the same command that their host has not confirmed yet.
 #[must_use]
 pub fn of_promotion(state: &State, generation: u64) -> BTreeSet<String> {
     let pending = state.volumes.iter().filter_map(|(name, home)| Some((name, home.promotion.as_ref()?)));

@@ -57,7 +57,7 @@ pub struct State {
     pub secrets: OrdMap<String, StoredFile>,
     /// Manually created configs, by name.
     pub configs: OrdMap<String, StoredFile>,
-    /// The position of each host's latest declaration of standalone containers.
+    /// The incarnation and sequence number of each host's latest declaration of standalone containers.
     pub said: OrdMap<NodeId, Said>,
     /// The nodes with each volume's data, by full name. Like the volumes, these records outlive their stack.
     pub volumes: OrdMap<String, VolumeHome>,
@@ -73,7 +73,7 @@ pub struct State {
     pub images: Images,
     /// The highest VNI of any removed network, so that it is not reused soon.
     pub last_vni: u32,
-    /// When a backup was restored. Its hosts have [`RETURN`] to rejoin before they count as lost.
+    /// When a backup was restored. Hosts then have [`RETURN`] to rejoin before they count as lost.
     pub restored_at: Option<Timestamp>,
     /// The results of recent proposals, for deduplication.
     pub(crate) answers: Results,
@@ -107,9 +107,9 @@ pub struct ControllerMember {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Stack {
-    /// As the user wrote it, with digests filled in.
+    /// The specification as the user wrote it, with digests filled in.
     pub spec: Arc<StackSpec>,
-    /// Where it was last deployed from. `None` if no client has sent that.
+    /// Where the stack was last deployed from. `None` if no client has sent an origin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
     /// The revision that last changed the spec. A deploy's expected revision is compared with it.
@@ -118,7 +118,7 @@ pub struct Stack {
     pub created_at: Timestamp,
     /// When its spec last changed.
     pub updated_at: Timestamp,
-    /// It is being removed: its tasks stop, then it is deleted.
+    /// The stack is being removed: its tasks are stopped, then it is deleted.
     pub removing: bool,
     /// Its recent versions, oldest first. The last one is current.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -130,7 +130,7 @@ pub struct Stack {
 pub struct Service {
     /// The desired spec, with every published port allocated.
     pub spec: Arc<ServiceSpec>,
-    /// What its tasks run, derived from `spec` and the stack.
+    /// The spec that the service's tasks run, derived from `spec` and the stack.
     pub task_spec: Arc<TaskSpec>,
     /// The revision that last changed `task_spec`.
     pub version: u64,
@@ -142,21 +142,21 @@ pub struct Service {
     pub previous_task_spec: Option<Arc<TaskSpec>>,
     /// The rollout in progress, or the failure of the last one.
     pub update: Option<Update>,
-    /// It was removed from the stack file: its tasks stop, then it is deleted.
+    /// The service was removed from the stack file: its tasks are stopped, then it is deleted.
     pub removing: bool,
-    /// The user stopped it: it has no tasks until it is started or deployed.
+    /// The user stopped the service: it has no tasks until it is started or deployed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
     /// This version starts no tasks yet because its dependencies are not met. Set by a deploy and cleared by the
     /// leader's plan, once per version.
     #[serde(default)]
     pub waits: bool,
-    /// The user request that last changed it.
+    /// The user request that last changed the service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,
     /// Slots that cannot be scheduled now, and why. Set by the leader's plan.
     pub unplaced: Option<Unplaced>,
-    /// Its last change. `None` if an older release made it.
+    /// The service's last change. `None` if that change was made by an older release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record: Option<ServiceRecord>,
 }
@@ -180,7 +180,7 @@ impl Service {
     }
 }
 
-/// The last change of a service, for clients. No plan depends on it.
+/// Metadata about the last change to a service. Only shown to clients; planning does not use it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ServiceRecord {
     /// The first deploy of the service.
@@ -285,8 +285,8 @@ impl State {
             && self.stacks.get(&key.stack).is_some_and(|stack| !stack.spec.services.contains_key(&key.service))
     }
 
-    /// Whether every controller supports at least this [`stack_model::NodeDescription::protocol`]. An older one halts
-    /// at a command that it cannot parse.
+    /// Whether every controller supports at least this [`stack_model::NodeDescription::protocol`]. An older controller
+    /// halts at a command that it cannot parse.
     #[must_use]
     pub fn controllers_support(&self, protocol: u32) -> bool {
         let knows = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.description.protocol >= protocol);

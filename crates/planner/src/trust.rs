@@ -18,8 +18,8 @@ pub struct TrustRule {
     pub created_at: Timestamp,
 }
 
-/// The rules that cover an image, with their names. One of their keys must have signed it; if there are none, it needs
-/// no signature.
+/// The rules that cover an image, with their names. The image must be signed by one of their keys; if no rule applies,
+/// it needs no signature.
 #[must_use]
 pub fn rules_for<'a>(state: &'a State, name: &str) -> Vec<(&'a str, &'a TrustRule)> {
     let names = spellings(state, name);
@@ -30,7 +30,8 @@ pub fn rules_for<'a>(state: &'a State, name: &str) -> Vec<(&'a str, &'a TrustRul
     rules.map(|(rule_name, rule)| (rule_name.as_str(), rule)).collect()
 }
 
-/// Rejects a pattern that matches no image, or only some tags, since the same image could then run by digest.
+/// Rejects a pattern that can match no image. Also rejects one that matches only some tags, since the same image could
+/// then be run by digest.
 ///
 /// # Errors
 /// Returns the reason and a suggested fix.

@@ -1,5 +1,6 @@
 //! Pure. Tracks which nodes have each volume's data. A named volume is a directory on one node. A single-replica
-//! service runs only there, so it never finds an empty volume. One of several replicas returns there if possible.
+//! service runs only on that node, so it never starts with an empty volume. A replica of a larger service returns to
+//! its node if possible.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -21,7 +22,7 @@ use crate::{inventory, schedule};
 /// The nodes that have the data of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeHome {
-    /// The node that most recently ran a task with it.
+    /// The node that most recently ran a task with this volume.
     pub last: NodeId,
     /// The most recent node of each replica.
     #[serde(default)]
@@ -50,7 +51,7 @@ pub struct VolumeHome {
     /// Nodes that had the data before a promotion and must set it aside, each with its newest superseded generation.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub superseded: OrdMap<NodeId, u64>,
-    /// A human-readable reason why its standby copy is not being updated or promoted.
+    /// A human-readable reason why the volume's standby copy is not being updated or promoted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby_problem: Option<String>,
 }
@@ -81,7 +82,8 @@ impl VolumeHome {
         self.services = self.services.keys().map(|service| (service.clone(), node)).collect();
     }
 
-    /// Records that the data is now on one node, in a not yet reported copy with at least this generation.
+    /// Records that the data is now on one node, in a copy that has not been reported yet and has at least this
+    /// generation.
     pub(crate) fn expect_copy(&mut self, node: NodeId, generation: u64) {
         let generation = self.identities.values().map(|identity| identity.generation).fold(generation, u64::max);
         self.identities = OrdMap::unit(node, VolumeIdentity { id: None, generation });
@@ -111,12 +113,13 @@ impl VolumeHome {
         true
     }
 
-    /// The nodes that must not remove it, including the target of a move, whose copy is about to become authoritative.
+    /// The nodes that must not remove the volume, including the target of a move, whose copy is about to become
+    /// authoritative.
     pub(crate) fn keepers(&self) -> BTreeSet<NodeId> {
         self.nodes().into_iter().chain(self.moving.as_ref().map(|moving| moving.to)).collect()
     }
 
-    /// The nodes that ran tasks with it.
+    /// The nodes that ran tasks with this volume.
     #[must_use]
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.replicas.values().chain(self.services.values()).chain([&self.last]).copied().collect()
@@ -136,8 +139,8 @@ pub(crate) fn local_volumes(spec: &TaskSpec, slot: Slot) -> impl Iterator<Item =
     spec.volumes.values().filter(|volume| is_local(volume)).filter_map(move |volume| volume.name_for(slot))
 }
 
-/// Whether a volume backs a relative mount and no host has reported a write. Any host can populate it with the shipped
-/// files, so it pins no task.
+/// Whether a volume backs a relative mount and no host has reported a write to it. Any host can populate such a volume
+/// from the shipped files, so it does not pin a task to a node.
 pub(crate) fn is_unwritten(homes: &OrdMap<String, VolumeHome>, spec: &TaskSpec, name: &str) -> bool {
     let is_named = |key: &String| spec.volumes.get(key).is_some_and(|volume| volume.name.as_deref() == Some(name));
     let mut mounts = spec.container.relative_mounts.iter();
@@ -170,7 +173,7 @@ pub(crate) fn anonymous_node(state: &State, key: &ServiceKey, slot: Slot) -> Opt
     with_volumes.max_by_key(|task| task.revision).map(|task| task.node)
 }
 
-/// The node of a slot's last task, if that task may write to a relative mount before the leader learns of it.
+/// The node of a slot's last task, if that task may have written to a relative mount without the leader knowing yet.
 pub(crate) fn former_node(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<NodeId> {
     let last =
         state.tasks_in(key, slot).filter(|task| task.status.container.is_some()).max_by_key(|task| task.revision)?;
@@ -189,7 +192,7 @@ fn host_paths(spec: &TaskSpec) -> impl Iterator<Item = &str> {
     paths.filter(move |path| !is_system(path))
 }
 
-/// Whether a volume name in the state is a host path. Only the planner uses those.
+/// Whether a volume name in the state is a host path. Such names are internal to the planner.
 #[must_use]
 pub fn is_host_path(name: &str) -> bool {
     name.starts_with('/')
@@ -205,7 +208,8 @@ pub(crate) fn note(homes: &mut OrdMap<String, VolumeHome>, task: &Task, with_pat
     }
 }
 
-/// Records the first reported writes to a task's relative mounts. `before` lists those from its previous report.
+/// Records the first reported writes to a task's relative mounts. `before` lists the mounts already written according
+/// to the task's previous report.
 pub(crate) fn note_written(state: &mut State, id: stack_model::TaskId, before: &BTreeSet<String>) {
     let Some(task) = state.tasks.get(&id).filter(|task| task.status.written_volumes != *before).cloned() else {
         return;
@@ -215,7 +219,7 @@ pub(crate) fn note_written(state: &mut State, id: stack_model::TaskId, before: &
             // A partitioned host may report a write after another one took over. The running task's data wins.
             Some(home) if !home.nodes().contains(&task.node) && !task.is_active() => continue,
             Some(_) => {}
-            // It now becomes an ordinary volume, and each replica uses the copy on its own node.
+            // The mount now becomes an ordinary volume, and each replica uses the copy on its own node.
             None => {
                 let runs = |other: &&Task| {
                     other.slot != task.slot && other.is_active() && other.status.phase == Phase::Running
@@ -348,13 +352,13 @@ pub(crate) fn unrecorded<'a>(state: &State, service: &'a Service, slot: Slot) ->
     with_holders.filter(|(_, holders)| !holders.is_empty()).collect()
 }
 
-/// The node of the first task with a volume, which may write before the leader learns of its start. A node that was
-/// lost while preparing the task is not waited for.
+/// The node of the first task that uses a volume, since that task may write before the leader learns that it started. A
+/// node that was lost while preparing the task is ignored.
 fn begins(state: &State, key: &ServiceKey, slot: Slot, name: &str) -> Option<NodeId> {
     let is_up = |node: NodeId| state.nodes.get(&node).is_some_and(|node| node.readiness == Readiness::Ready);
     let mut tasks = state.tasks_in(key, slot).filter(|task| !task.held && schedule::occupies_slot(state, task));
     let first = tasks.find(|task| {
-        // It does not start before its volumes have a record.
+        // Such a task does not start until its volumes are recorded.
         if task.claim.as_ref().is_some_and(|claim| !claim.confirmed) {
             return is_up(task.node) && has(&task.spec, name, slot);
         }
@@ -388,7 +392,8 @@ pub(crate) fn apart(state: &State, key: &ServiceKey, service: &Service, slot: Sl
         return Some(waits(state, down, lost, "is down"));
     }
     Some(format!(
-        "volume `{volume}` is on {first}, and volume `{elsewhere}` on {second}. To bring them together: stack volume move {elsewhere} --to {first}"
+        "volume `{volume}` is on {first}, but volume `{elsewhere}` is on {second}. To put them on one host: stack \
+         volume move {elsewhere} --to {first}"
     ))
 }
 
@@ -466,12 +471,12 @@ pub(crate) fn waits(state: &State, node: NodeId, volume: &str, problem: &str) ->
         ),
         _ => (problem.to_owned(), format!("To move it: stack volume move {volume} --to NODE")),
     };
-    format!("volume `{volume}` is on {}, which {problem}: elsewhere it would be empty. {remedies}", found.name)
+    format!("volume `{volume}` is on {}, which {problem}: on another host it would be empty. {remedies}", found.name)
 }
 
 /// Discards a volume's data, so that its tasks may start on other nodes with an empty one.
 pub(crate) fn forget(state: &mut State, name: &str) -> Result<(), Rejected> {
-    // Its first task may have started on a host that was lost immediately afterwards.
+    // The volume's first task may have started on a host that was lost immediately afterwards.
     let may_exist = state.controllers_support(MOVES_VOLUMES) && tasks(state, name).next().is_some();
     if !state.volumes.contains_key(name) && !may_exist && inventory::holders(state, name).is_empty() {
         return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });

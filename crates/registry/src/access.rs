@@ -19,7 +19,7 @@ use crate::listener::PeerAddress;
 use crate::login::{ANONYMOUS_TOKEN, Authorization, claimed, pause, token};
 use crate::registry::{Inner, Parameters, lock};
 
-/// How long the cluster's verdict on a login is cached.
+/// How long the result of a login check by the cluster is cached.
 const CACHE_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of cached logins, and of tracked addresses.
 const MAX_ENTRIES: usize = 1024;
@@ -30,7 +30,7 @@ const MAX_QUEUED: usize = 32;
 
 /// Login cache and throttling state.
 pub(crate) struct Logins {
-    /// Makes credential hashes useless outside this process.
+    /// Salt for the credential hashes, so that they are useless outside this process.
     salt: [u8; 32],
     answers: Mutex<HashMap<Digest, (Instant, Option<Access>)>>,
     sources: Mutex<HashMap<IpAddr, Throttle>>,
@@ -52,7 +52,8 @@ fn source_of(address: Option<&PeerAddress>) -> IpAddr {
     }
 }
 
-/// Whether a client presents no login, token or certificate. `/v2/` tells such a client where to get a token.
+/// Whether the request has no login, token or certificate. `/v2/` responds to such a client with a challenge that
+/// points to the token endpoint.
 pub(crate) fn is_unauthenticated(parts: &Parts) -> bool {
     parts.extensions.get::<Access>().is_none() && !parts.headers.contains_key(AUTHORIZATION)
 }
@@ -150,7 +151,7 @@ impl Inner {
             return HeaderValue::from_static(r#"Basic realm="stack registry", charset="UTF-8""#);
         };
         let repository = ["/blobs/", "/manifests/"].iter().find_map(|part| Some(path.rsplit_once(part)?.0));
-        // Anonymous pulls need no token, so the scope includes push.
+        // Anonymous pulls need no token, so a challenge always asks for push scope as well.
         let scope = match repository.filter(|repository| is_repository(repository)) {
             Some(repository) => format!(r#",scope="repository:{repository}:pull,push""#),
             None => String::new(),

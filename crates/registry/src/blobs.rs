@@ -88,8 +88,8 @@ impl Inner {
     ) -> Result<Response, Rejection> {
         let mut found = self.find_blob(digest).await?;
         let Places { own, source } = places(repository, namespace, &self.settings.upstreams);
-        // Behind a load balancer, a different host may have fetched the manifest. A push probes with HEAD and must
-        // still upload the blob.
+        // Behind a load balancer, a different host may have fetched the manifest, so also check the upstream. Skip this
+        // for the HEAD probe of a push, which must still upload the blob.
         if let Some(source) = source.filter(|_| found.is_none() && (own.is_none() || parts.method == Method::GET)) {
             found =
                 self.mirrored_blob_bytes(&source, digest).await?.map(|bytes| (BlobLocation::Upstream(source), bytes));

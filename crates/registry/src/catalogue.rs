@@ -97,9 +97,9 @@ pub trait Catalogue: Send + Sync + 'static {
     /// The size of a blob referenced by a manifest in any repository, regardless of which host stores it.
     fn blob_bytes<'a>(&'a self, digest: &'a Digest) -> BoxFuture<'a, Result<Option<u64>, CatalogueError>>;
 
-    /// Adds a manifest to a repository and tags it. `mirrored` means that it comes from an upstream registry, whose
-    /// name prefixes the repository name. All its content must be on this host or known to the catalogue. Returns once
-    /// the cluster has enough replicas, or after a timeout.
+    /// Adds a manifest to a repository and tags it. `mirrored` means that the manifest comes from an upstream registry,
+    /// whose name prefixes the repository name. All referenced content must be on this host or known to the catalogue.
+    /// Returns once the cluster has enough replicas, or after a timeout.
     fn put<'a>(
         &'a self,
         repository: &'a str,
@@ -111,7 +111,7 @@ pub trait Catalogue: Send + Sync + 'static {
     /// Removes a tag, or a manifest with all its tags in this repository. Returns false if it does not exist.
     fn remove<'a>(&'a self, repository: &'a str, target: &'a Target) -> BoxFuture<'a, Result<bool, CatalogueError>>;
 
-    /// Reads a blob or manifest from another host. `range` must lie within its size.
+    /// Reads a blob or manifest from another host. `range` must be within bounds.
     fn read<'a>(
         &'a self,
         digest: &'a Digest,

@@ -8,9 +8,9 @@ const UNREFERENCED_TTL: u64 = 24 * 60 * 60;
 /// Whether the cluster references a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Referenced {
-    /// A manifest refers to it.
+    /// A manifest references the blob.
     Yes,
-    /// No manifest refers to it.
+    /// No manifest references the blob.
     No,
     /// The cluster did not respond.
     Unclear,

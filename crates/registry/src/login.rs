@@ -10,7 +10,7 @@ use base64::Engine as _;
 
 use crate::catalogue::Login;
 
-/// Maximum header length. None of our logins is longer.
+/// Maximum length of the `Authorization` header. No valid login is longer.
 const MAX_HEADER_BYTES: usize = 4096;
 /// Number of failed logins per address before throttling starts.
 const FREE: u32 = 5;

@@ -157,7 +157,8 @@ impl Inner {
                 let reason = format!("it lists {digest} as {stated} bytes, but the blob is {bytes}");
                 return Err(Rejection::ManifestInvalid(reason));
             }
-            // A base image layer that the client found through the mirror and therefore did not push.
+            // This is a base image layer that the client found through the mirror and therefore did not push, so
+            // download it.
             if let BlobLocation::Upstream(source) = place
                 && let Some(download) = self.download(&source, digest, bytes)?
             {

@@ -1,9 +1,9 @@
 //! Pull-through cache for upstream registries. Images are fetched on demand, stored, and served locally when the
 //! upstream is unavailable.
 //!
-//! Pins retain them and are the only state that survives a restart: `mirror/NAME:TAG` holds a tag's digest, and
-//! `mirror/NAME@DIGEST` a manifest with its content. A manifest is added to the catalogue once all its content is
-//! stored. For an index, only the requested manifests are added.
+//! Cached images are retained by pins, which are the only state that survives a restart: `mirror/NAME:TAG` holds a
+//! tag's digest, and `mirror/NAME@DIGEST` holds a manifest and its content. A manifest is added to the catalogue once
+//! all its content is stored. For an index, only the requested manifests are added.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, Weak};
@@ -191,7 +191,7 @@ impl Inner {
         let _turn = turn.lock().await;
         let (stored, is_current) = match self.mirror.tag(&name, tag) {
             Some((digest, is_current)) => (self.known(&name, &Target::Digest(digest)).await, is_current),
-            // Another host may have it.
+            // Another host may have the manifest.
             None => (self.known(&name, target).await, false),
         };
         if is_current && stored.is_some() {
@@ -296,7 +296,7 @@ impl Inner {
             let (inner, pin, blobs) =
                 (Arc::clone(self), format!("{PIN}{name}:{tag}"), BTreeSet::from([digest.clone()]));
             tokio::task::spawn_blocking(move || inner.change_pins(|| inner.store.pin(&pin, blobs))).await??;
-            // All its content may already be stored.
+            // The manifest's content may already be fully stored, so try to publish it now.
             let (inner, name) = (Arc::clone(self), name.to_owned());
             tokio::spawn(async move { inner.publish(&name).await });
         }
@@ -315,7 +315,7 @@ impl Inner {
             }
             match published {
                 Ok(()) => self.mirror.mark_published(name, &found, tags),
-                // The next blob or tag triggers a retry.
+                // Publishing is retried when the next blob or tag is stored.
                 Err(error) => tracing::warn!(name, %error, "could not publish a mirrored image to the cluster"),
             }
         }

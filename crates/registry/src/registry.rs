@@ -65,7 +65,7 @@ pub(crate) struct Inner {
     pub(crate) settings: Settings,
     pub(crate) logins: Logins,
     pub(crate) mirror: Mirror,
-    /// Blobs pushed to this host, mirroring the pins.
+    /// In-memory copy of the set of pinned blobs that were pushed to this host.
     pushed: Mutex<BTreeSet<Digest>>,
     /// Serializes pin changes. Lock it only on blocking threads.
     pinning: Mutex<()>,
@@ -247,7 +247,8 @@ impl Inner {
         lock(&self.pushed).contains(digest)
     }
 
-    /// Durably pins blobs on this host until the cluster has replicated them. `name` is the digest they belong to.
+    /// Durably pins blobs on this host until the cluster has replicated them. `name` is the digest that the pin is
+    /// named after.
     pub(crate) fn keep(&self, name: &Digest, blobs: BTreeSet<Digest>) -> Result<(), RecordError> {
         self.change_pins(|| {
             self.store.pin(&format!("{UPLOAD_PIN}{name}"), blobs.clone())?;
@@ -307,7 +308,7 @@ impl Inner {
             let Some(digest) = name.strip_prefix(UPLOAD_PIN).filter(|_| is_due(age)) else { continue };
             let known = self.is_known(digest, &pin.blobs).await;
             if known == Referenced::Unclear {
-                // Stop here, because every further request may time out too.
+                // Stop checking, because the remaining requests would probably time out too.
                 break;
             }
             if is_over(age, known) {
@@ -317,7 +318,7 @@ impl Inner {
         let inner = Arc::clone(self);
         let release = move || {
             inner.change_pins(|| {
-                // Keep pins that were pushed again in the meantime.
+                // Keep the pins of blobs that were pushed again in the meantime.
                 let present = inner.store.pins()?;
                 let over: Vec<_> = over
                     .into_iter()
@@ -335,8 +336,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether the cluster's manifests reference a pin's blobs. A manifest's pin is named after the manifest and is
-    /// checked by its content.
+    /// Whether any manifest in the cluster references a pin's blobs. A manifest's pin is named after the manifest, so
+    /// for such a pin the referenced content is checked.
     async fn is_known(&self, name: &str, blobs: &BTreeSet<Digest>) -> Referenced {
         let content: Vec<_> = blobs.iter().filter(|blob| blobs.len() == 1 || blob.as_str() != name).collect();
         for blob in content {
@@ -349,7 +350,7 @@ impl Inner {
         Referenced::Yes
     }
 
-    /// Remembers that a repository exists, even if the cluster has nothing in it.
+    /// Records that a repository exists, even if the cluster stores nothing in it.
     pub(crate) fn note_name(&self, repository: &str) {
         let mut names = lock(&self.names);
         if names.len() >= MAX_NAMES {

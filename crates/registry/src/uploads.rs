@@ -69,7 +69,7 @@ impl Sessions {
 /// The response that reports an upload's progress.
 fn progress(status: StatusCode, repository: &str, id: &str, bytes: u64) -> Response {
     let location = value(&format!("/v2/{repository}/blobs/uploads/{id}"));
-    // The header format cannot express an empty upload, so that is `0-0` too.
+    // The `Range` header cannot express an empty upload, so that is also reported as `0-0`.
     let range = value(&format!("0-{}", bytes.saturating_sub(1)));
     let name = HeaderName::from_static("docker-upload-uuid");
     (status, [(LOCATION, location), (RANGE, range), (name, value(id))]).into_response()
@@ -139,12 +139,12 @@ impl Inner {
             match self.find_blob(&digest).await? {
                 Some((BlobLocation::Here, _)) => {
                     let (inner, kept) = (Arc::clone(self), digest.clone());
-                    // Pin it until the manifest arrives.
+                    // Pin the blob until its manifest arrives.
                     tokio::task::spawn_blocking(move || inner.keep(&kept, BTreeSet::from([kept.clone()]))).await??;
                     return Ok(created(repository, &digest));
                 }
                 Some((BlobLocation::Elsewhere, _)) => return Ok(created(repository, &digest)),
-                // An upstream blob may never be downloaded, so do not mount it.
+                // Do not cross-mount a blob that exists only upstream, because it may never be downloaded.
                 Some((BlobLocation::Upstream(_), _)) | None => {}
             }
         }
@@ -154,7 +154,7 @@ impl Inner {
         let Some(digest) = digest else { return Ok(progress(StatusCode::ACCEPTED, repository, &id, 0)) };
         let done = self.take(parts, &id, Some(&digest), body).await;
         if done.is_err() {
-            // The client was never given this upload's URL.
+            // Remove the upload, because the client never received its URL and cannot resume it.
             self.remove_upload(&id).await;
         }
         done.map(|_| created(repository, &digest))
@@ -202,7 +202,7 @@ impl Inner {
 
     async fn remove_upload(self: &Arc<Self>, id: &str) {
         let (inner, name) = (Arc::clone(self), id.to_owned());
-        // It may already be finished, or removed by another request.
+        // The upload may already have finished, or been removed by another request.
         let _ = tokio::task::spawn_blocking(move || inner.uploads.remove(&name)).await;
         self.sessions.forget(id);
     }

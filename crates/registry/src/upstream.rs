@@ -17,7 +17,7 @@ pub(crate) struct Source {
 /// Where to look for a repository.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Places {
-    /// Its catalogue name, if it was pushed to this registry.
+    /// The repository's catalogue name, if it was pushed to this registry.
     pub(crate) own: Option<String>,
     /// The upstream to fall back to.
     pub(crate) source: Option<Source>,
@@ -34,17 +34,17 @@ impl Source {
         Self { registry: registry.to_owned(), repository }
     }
 
-    /// Its name in the catalogue.
+    /// The repository's name in the catalogue.
     pub(crate) fn name(&self) -> String {
         format!("{}/{}", component(&self.registry), self.repository)
     }
 
-    /// A reference to one of its tags.
+    /// Returns a reference to a tag in this repository.
     pub(crate) fn tagged(&self, tag: &str) -> Option<Reference> {
         format!("{}/{}:{tag}", self.registry, self.repository).parse().ok()
     }
 
-    /// A reference to one of its manifests or blobs by digest.
+    /// Returns a reference to a manifest or blob in this repository, by digest.
     pub(crate) fn pinned(&self, digest: &Digest) -> Option<Reference> {
         format!("{}/{}@{digest}", self.registry, self.repository).parse().ok()
     }

@@ -1,8 +1,9 @@
-//! axum's routing functions, with the handler type erased first.
+//! Wrappers for axum's routing functions that erase the handler type first.
 //!
-//! axum instantiates its services for each handler type, and for each instance the compiler proves again that the
-//! handler's future is `Send`. With one type for all handlers that happens once per handler, which shortens builds and
-//! shrinks `stackd`. Combine methods with `get(a).merge(delete(b))`, because `get(a).delete(b)` does not erase `b`.
+//! axum monomorphizes its services for each handler type, and for each instantiation the compiler proves again that the
+//! handler's future is `Send`. With a single erased type, that proof is needed only once per handler, which shortens
+//! builds and shrinks `stackd`. Combine methods with `get(a).merge(delete(b))`, because `get(a).delete(b)` does not
+//! erase `b`.
 
 mod typed;
 
@@ -46,7 +47,8 @@ macro_rules! methods {
 
 methods!(any, delete, get, head, patch, post, put);
 
-/// Like [`any`], for the method of a route of the REST API. [`handle`] also checks the types.
+/// Like [`any`], but restricted to the HTTP method of a REST API route. [`handle`] additionally checks the handler's
+/// types.
 pub fn on<H, T, S>(route: Route, handler: H) -> MethodRouter<S>
 where
     H: Handler<T, S>,

@@ -1,5 +1,5 @@
-//! Ties handlers of the REST API to the route table. A handler compiles only if its extractors and its result have the types that
-//! the table, and so the OpenAPI document, states.
+//! Binds REST API handlers to the route table. A handler compiles only if its extractor and result types match those
+//! declared in the table, and therefore in the OpenAPI document.
 
 use axum::body::Body;
 use axum::extract::{Extension, Path, State};
@@ -14,7 +14,7 @@ use stack_api::routes::Route;
 
 use crate::{MethodRouter, on};
 
-/// An extractor that reads nothing but the query `Q` and the request body `B`.
+/// An extractor that reads only the query `Q` and the request body `B`.
 #[diagnostic::on_unimplemented(message = "`{Self}` does not match the route table: query `{Q}`, request `{B}`")]
 pub trait Reads<Q, B> {}
 
@@ -27,7 +27,7 @@ impl<Q, T> Reads<Q, Json<T>> for extract::Json<T> {}
 impl<Q> Reads<Q, Binary> for Body {}
 impl<Q, T> Reads<Q, Frames<T>> for Body {}
 
-/// A result of a handler that is the response `R` if it succeeds.
+/// A handler return type whose success response is `R`.
 #[diagnostic::on_unimplemented(message = "`{Self}` does not match the route table: response `{R}`")]
 pub trait Responds<R> {}
 
@@ -38,14 +38,14 @@ impl<T> Responds<Plain<T>> for extract::Json<T> {}
 impl<T> Responds<JsonArray<T>> for extract::Json<Vec<T>> {}
 impl<T> Responds<Opaque> for extract::Json<T> {}
 impl Responds<Binary> for Body {}
-// The elements of a stream are not checked.
+// The item types of streaming responses are not checked.
 impl Responds<Binary> for Response {}
 impl Responds<Metrics> for Response {}
 impl<T> Responds<JsonLines<T>> for Response {}
 impl<T> Responds<Frames<T>> for Response {}
 impl<T, P> Responds<WithProgress<T, P>> for Response {}
 
-/// A function with the arguments `A` that fits the types of an [`Operation`].
+/// A handler function with arguments `A` whose types match those of an [`Operation`].
 pub trait Serves<A, Q, B, R> {}
 
 macro_rules! serves {
@@ -102,7 +102,7 @@ impl<S: Clone + Send + Sync + 'static> Endpoint<S> {
 #[derive(Debug, Clone, Copy)]
 pub struct BodyLimit(pub usize);
 
-/// The routes of several endpoints.
+/// Builds a router from several endpoints.
 pub fn router<S: Clone + Send + Sync + 'static>(endpoints: impl IntoIterator<Item = Endpoint<S>>) -> Router<S> {
     endpoints.into_iter().fold(Router::new(), |router, endpoint| router.route(endpoint.route.path, endpoint.handler))
 }

@@ -7,7 +7,7 @@ use std::os::fd::BorrowedFd;
 use crate::identity::{self, Identity};
 use crate::root_path::{self, Links};
 
-/// Longer passwd and group files are truncated, since they come from an untrusted image.
+/// The maximum size of a passwd or group file. Longer files are truncated, since they come from an untrusted image.
 const MAX_FILE: u64 = 16 * 1024 * 1024;
 
 /// Resolves `user` and the additional groups `more` from the files under the container's `root`.
@@ -16,7 +16,8 @@ const MAX_FILE: u64 = 16 * 1024 * 1024;
 /// See [`identity::resolve`].
 pub fn look_up(user: &str, more: &[String], root: BorrowedFd<'_>) -> Result<Identity, String> {
     let file = |path: &str| -> String {
-        // A missing, special or unreadable file counts as empty: the lookup then names the missing user.
+        // A missing, special or unreadable file is treated as empty, so the lookup fails with an error that names the
+        // missing user.
         let flags = libc::O_RDONLY | libc::O_NONBLOCK | libc::O_NOCTTY;
         let Ok(file) = root_path::open(root, path, flags, Links::Follow).map(File::from) else { return String::new() };
         let is_file = file.metadata().is_ok_and(|found| found.is_file());

@@ -1,7 +1,7 @@
 //! One connection to the shim's socket: requests and responses, or the streams of an attached client.
 //!
-//! A slow client costs at most a bounded buffer. When that is full, output stays in its pipe, and after [`STALL`] the
-//! client is disconnected. The client of an exec is exempt: the command waits for it.
+//! A slow client uses at most a bounded buffer. When that is full, output stays in its pipe, and after [`STALL`] the
+//! client is disconnected. The client of an exec is never disconnected: the command blocks instead.
 
 use std::io::{self, IoSlice, IoSliceMut, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -24,7 +24,7 @@ pub const STALL: Duration = Duration::from_secs(2);
 /// Timeout for flushing the remaining output after the container has exited.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long output waits for a full connection.
+/// How long output blocks on a connection whose buffer is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Backpressure {
     /// Up to [`STALL`], so that one reader cannot block a container.

@@ -23,9 +23,9 @@ use crate::{hooks, init, mounts, process, syscalls};
 pub enum SetupMessage {
     /// Setup is complete. Carries the PTY master, if there is one.
     Ready,
-    /// An exec's process was created; it sends the remaining messages itself.
+    /// An exec's process was created, and sends the remaining messages itself.
     Born {
-        /// In the shim's pid namespace.
+        /// The pid in the shim's pid namespace.
         pid: i32,
     },
     /// Setup failed.
@@ -34,9 +34,9 @@ pub enum SetupMessage {
 
 /// The standard streams of the first process.
 pub struct Streams {
-    /// `None`: `/dev/null`.
+    /// Stdin. `None` means `/dev/null`.
     pub input: Option<OwnedFd>,
-    /// `None` with a terminal.
+    /// Stdout and stderr. `None` if there is a terminal.
     pub output: Option<(OwnedFd, OwnedFd)>,
 }
 
@@ -107,7 +107,7 @@ pub fn receive(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<(usize, O
 
 /// The entry point of the cloned child. Never returns.
 pub fn child_main(launch: &Launch, shim: &OwnedFd, streams: Streams, peers: Peers, founder: Option<Founder>) -> ! {
-    // The shim kills the founder, not this process.
+    // The shim is responsible for killing the founder process, so do not drop it here.
     let founder = std::mem::ManuallyDrop::new(founder);
     let failure = match set_up(launch, shim, streams, peers, founder.as_ref()) {
         Ok(prepared) if launch.init => init::run(prepared),
@@ -130,8 +130,8 @@ pub fn join_cgroups(groups: &[fs::File]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Opens each directory's `tasks` file. A thread can move itself there without blocking. With `cgroup.procs`, the
-/// kernel waits until no process on the host is in fork or exit, which takes milliseconds.
+/// Opens each cgroup's `tasks` file, through which a thread can move itself without blocking. A write to `cgroup.procs`
+/// would wait until no process on the host is in fork or exit, which takes milliseconds.
 pub fn open_cgroups(directories: &[std::path::PathBuf]) -> Result<Vec<fs::File>, Failure> {
     directories
         .iter()

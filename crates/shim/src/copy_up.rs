@@ -21,7 +21,7 @@ type Copied = HashMap<(u64, u64), CString>;
 /// The initial mode of a new volume's directory.
 const INITIAL_MODE: u32 = 0o755;
 
-/// When an empty volume inherits the owner, mode and xattrs of an image directory that is also empty.
+/// When an empty volume inherits the owner, mode and xattrs of an empty image directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Attributes {
     /// Always. Used on a container's first start, matching what Docker does on create.
@@ -54,7 +54,7 @@ pub fn fill(from: BorrowedFd<'_>, to: BorrowedFd<'_>, attributes: Attributes) ->
         return Ok(());
     }
     match copy_attributes(&requested, &from, &to) {
-        // The mounted storage may be read-only or control file ownership itself. No data is missing.
+        // The mounted storage may be read-only or manage file ownership itself. No data is lost by ignoring this.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EROFS | libc::EINVAL)) => Ok(()),
         result => result,
     }

@@ -37,7 +37,7 @@ pub fn make(root: BorrowedFd<'_>, launch: &Launch, device: &DeviceNode) -> io::R
         result => result?,
     }
     if (device.uid, device.gid) != (0, 0) {
-        // An owner that is not mapped in the container's user namespace becomes its root.
+        // An owner that is not mapped in the container's user namespace is replaced by the container's root user.
         let owner =
             |id: u32| launch.users.as_ref().map_or(id, |users| users.ids.on_host(id).unwrap_or(users.ids.first));
         let (uid, gid) = (Some(owner(device.uid).into()), Some(owner(device.gid).into()));

@@ -109,7 +109,7 @@ fn wait(pid: Pid, signals: &SignalFd, engine: &UnixStream) -> io::Result<i32> {
         }
         if waited.get(1).is_some_and(|fd| fd.any().unwrap_or(true)) {
             abandoned = true;
-            // It may have exited already.
+            // The process may have exited already.
             let _ = kill(pid, Signal::SIGKILL);
         }
         while let Ok(Some(_)) = signals.read_signal() {}
@@ -157,7 +157,7 @@ fn spawn(request: &ExecRequest, streams: Streams) -> Result<Spawned, Failure> {
             }
         }
     }
-    // It exits on its own; reap it.
+    // The intermediate child exits on its own; reap it.
     let _ = waitpid(Pid::from_raw(enterer), None);
     match (pid, rejection) {
         (Some(pid), None) => Ok(Spawned { pid, terminal }),
@@ -277,7 +277,7 @@ fn set_up(
     if request.process.terminal {
         let root = File::open("/").during(|| "open the container's root".to_owned())?;
         let (controlling, peer) = container::allocate_terminal(root.as_fd())?;
-        // Set it before exec, since the program may query it immediately.
+        // Set the terminal size before exec, since the program may query it immediately.
         if let Some(size) = request.terminal_size {
             syscalls::set_terminal_size(controlling.as_fd(), size.rows, size.columns)
                 .during(|| "set the terminal size".to_owned())?;

@@ -90,7 +90,7 @@ fn run_one(hook: &Hook, state: &str) -> io::Result<(Option<ExitStatus>, String)>
     let errors = child.stderr.take().map(|stream| File::from(OwnedFd::from(stream)));
     let ended = wait(&mut child, errors, Instant::now() + timeout(hook));
     if !matches!(ended, Ok((Some(_), _))) {
-        // It may have exited already.
+        // The hook may have exited already.
         let _ = child.kill();
         child.wait()?;
     }

@@ -11,7 +11,7 @@ pub struct Identity {
     pub home: String,
 }
 
-/// The highest valid uid and gid. Higher values include -1, which the kernel treats as "no change".
+/// The highest valid uid and gid. The range above it includes -1, which the kernel treats as "no change".
 const HIGHEST: u32 = 2_147_483_647;
 
 struct User<'a> {

@@ -1,5 +1,5 @@
-//! The optional init process of a container. It forwards signals and reaps orphans, with the user and the filter of the
-//! container.
+//! The optional init process of a container. It forwards signals and reaps orphans, and runs with the container's user
+//! and seccomp filter.
 
 use std::io;
 
@@ -47,7 +47,7 @@ fn supervise(child: Pid) -> ! {
         if signal == Signal::SIGCHLD {
             reap(child);
         } else {
-            // If it just exited, SIGCHLD arrives next.
+            // If the child has just exited, SIGCHLD arrives next.
             let _ = kill(child, signal);
         }
     }

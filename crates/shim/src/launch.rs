@@ -1,6 +1,8 @@
-//! Pure. The launch document, which holds all of the engine's decisions for a shim. The shim makes none itself.
+//! Pure. The launch document, which holds all of the engine's decisions for a shim. The shim makes no decisions of its
+//! own.
 //!
-//! It is stored in the container's run directory, readable only by root because it contains the environment.
+//! The document is stored in the container's run directory, and is readable only by root because it contains the
+//! environment.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -93,7 +95,7 @@ pub struct OciRuntime {
 /// needs the mounted image.
 pub const BUNDLE: &str = "bundle";
 
-/// The namespaces that the container gets. It shares the others with the shim, and thus the host.
+/// The namespaces that are created for the container. All others are shared with the shim, and thus with the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Namespaces {
     pub pid: bool,
@@ -119,7 +121,7 @@ pub struct Joined {
 pub struct Users {
     /// The host ids of its users and groups.
     pub ids: IdRange,
-    /// The container whose user namespace is shared, because other namespaces of that container are joined.
+    /// The container whose user namespace is shared. Set when other namespaces of that container are joined.
     pub shared: Option<Peer>,
     /// The root's layer directories. They are idmapped, so that files have the same owner in the container as on disk.
     pub layers: Vec<PathBuf>,
@@ -150,7 +152,7 @@ impl IdRange {
 /// The first process of another container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// In the shim's pid namespace.
+    /// The pid in the shim's pid namespace.
     pub pid: i32,
     /// The start time (field 22 of /proc/PID/stat), which detects pid reuse.
     pub started: u64,
@@ -161,9 +163,9 @@ pub struct Peer {
 pub struct Cgroups {
     /// The cgroup v1 directories that the first process joins.
     pub joined: Vec<PathBuf>,
-    /// The cgroup v2 directory that it is cloned into.
+    /// The cgroup v2 directory that the first process is cloned into.
     pub unified: Option<PathBuf>,
-    /// The file that counts its OOM kills.
+    /// The file that counts the container's OOM kills.
     pub oom: Option<OomCounter>,
 }
 
@@ -183,14 +185,14 @@ pub struct Root {
     pub upper: PathBuf,
     /// The overlayfs work directory.
     pub work: PathBuf,
-    /// An empty directory to mount it on, in the container's mount namespace.
+    /// An empty directory to mount the root on, in the container's mount namespace.
     pub mountpoint: PathBuf,
-    /// Remount it read-only after setup.
+    /// Remount the root read-only after setup.
     pub read_only: bool,
     /// The SELinux label of all its files, and of the container's other private mounts. `None`: the default label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
-    /// Whether the overlay is volatile: the unmount does not sync the changes, and after a crash of the host they are lost.
+    /// Whether the overlay is volatile: changes are not synced on unmount, and are lost if the host crashes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub volatile: bool,
 }
@@ -198,7 +200,7 @@ pub struct Root {
 /// One file system in the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
-    /// Absolute, in the container. Created if missing.
+    /// The absolute path in the container. Created if missing.
     pub target: String,
     pub source: MountSource,
     /// `MOUNT_ATTR_*` bits, see mount_setattr(2).
@@ -206,7 +208,7 @@ pub struct Mount {
     /// Apply the attributes only to this mount, not to submounts of its source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub topmost_only: bool,
-    /// A bind mount does not inherit `noexec` from its source.
+    /// Clear the `noexec` flag that a bind mount would inherit from its source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub executable: bool,
     /// How later mounts on either side propagate.
@@ -228,9 +230,9 @@ impl Mount {
 pub enum MountSource {
     /// A bind mount of a host path.
     Bind {
-        /// Absolute.
+        /// The absolute path on the host.
         path: PathBuf,
-        /// A path within `path`, which it cannot escape.
+        /// A subpath, resolved without escaping `path`.
         subpath: Option<String>,
         /// Include submounts.
         recursive: bool,
@@ -244,18 +246,18 @@ pub enum MountSource {
     Image {
         /// Its layers, the topmost first; at least one.
         lower: Vec<PathBuf>,
-        /// A path within the image, which it cannot escape.
+        /// A subpath, resolved without escaping the image.
         subpath: Option<String>,
     },
-    /// A mount of another container, at a path that only its shim can have mounted.
+    /// A mount from another container, at a path where only that container's shim can have mounted something.
     OfPeer {
         peer: Peer,
-        /// Absolute, in that container.
+        /// The absolute path in that container.
         path: String,
     },
     /// A new file system.
     Filesystem {
-        /// As in /proc/filesystems.
+        /// The file system type, as in /proc/filesystems.
         kind: String,
         /// Shown in /proc/mounts.
         source: String,
@@ -281,7 +283,7 @@ pub enum Propagation {
 /// A device node to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceNode {
-    /// Absolute, in the container.
+    /// The absolute path in the container.
     pub path: String,
     pub kind: DeviceKind,
     pub major: u64,
@@ -296,7 +298,7 @@ pub struct DeviceNode {
 /// A host program that runs while the container is created (`createContainer` in the OCI runtime specification).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hook {
-    /// Absolute, on the host.
+    /// The absolute path on the host.
     pub path: String,
     /// Includes `argv[0]`.
     pub arguments: Vec<String>,
@@ -319,7 +321,7 @@ pub struct Process {
     pub arguments: Vec<String>,
     /// `KEY=value`.
     pub environment: Vec<String>,
-    /// Absolute, in the container.
+    /// The working directory, as an absolute path in the container.
     pub working_dir: String,
     /// Create the working directory if it is missing.
     pub make_working_dir: bool,
@@ -356,8 +358,8 @@ pub struct Confinement {
 /// When a process's profile takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConfinementMoment {
-    /// Before the user switch. The profile must allow that and the exec. Unlike `Program`, this does not clear the
-    /// parent-death signal.
+    /// Before the user switch, so the profile must allow both the switch and the exec. Unlike `Program`, this does not
+    /// clear the parent-death signal.
     Now,
     /// On exec.
     Program,
@@ -379,7 +381,7 @@ pub struct Capabilities {
 pub struct Limit {
     /// `RLIMIT_*` as a number.
     pub resource: u32,
-    /// For messages: `nofile`.
+    /// The limit's name for error messages, such as `nofile`.
     pub name: String,
     pub soft: u64,
     pub hard: u64,

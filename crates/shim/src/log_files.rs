@@ -26,7 +26,7 @@ struct Open {
 }
 
 impl FileWriter {
-    /// Opens no file until the first write.
+    /// Creates a writer. No file is opened until the first write.
     pub fn new(files: LogFiles) -> Self {
         Self { files, open: None, compressor: Compressor::default(), lost: 0 }
     }
@@ -47,7 +47,8 @@ impl FileWriter {
             match open_next(&self.files, open.number) {
                 Ok(next) => open = next,
                 Err(error) => {
-                    // Keep the file open: finding its end again means reading all of it.
+                    // Keep the file open, because reopening it would mean scanning the whole file to find the last
+                    // record.
                     self.open = Some(open);
                     return Err(error);
                 }

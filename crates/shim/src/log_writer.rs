@@ -28,7 +28,7 @@ enum Sink {
 }
 
 impl LogWriter {
-    /// Opens no file until the first write.
+    /// Creates a writer. No file is opened until the first write.
     pub fn new(files: Option<LogFiles>) -> Self {
         let max = files.as_ref().and_then(|files| usize::try_from(files.max_bytes).ok()).unwrap_or(BATCH).min(BATCH);
         let sink = match files {
@@ -103,8 +103,8 @@ impl LogWriter {
 struct Queue {
     shared: Arc<Shared>,
     limit: u64,
-    /// Moved into the thread, which starts with the first output because the shim must be single-threaded while it
-    /// creates the container.
+    /// The log settings, until they are moved into the writer thread. That thread only starts with the first output,
+    /// because the shim must be single-threaded while it creates the container.
     files: Option<LogFiles>,
     thread: Option<JoinHandle<()>>,
 }

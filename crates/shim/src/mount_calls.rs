@@ -212,7 +212,7 @@ struct Layers<'a> {
     lower: &'a [PathBuf],
     /// The upper and work directories. `None` for a read-only overlay.
     written: Option<(&'a Path, &'a Path)>,
-    /// A directory for mounting it temporarily.
+    /// A directory on which to mount the overlay temporarily.
     mountpoint: &'a Path,
     /// The SELinux label of its files.
     label: Option<&'a str>,

@@ -171,7 +171,7 @@ pub fn populate_root(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<
     mark(root, launch)?;
     let mut mounts: Vec<_> = launch.mounts.iter().zip(sources).collect();
     order_by_links(root, &mut mounts);
-    // Copy before the first mount, which could hide the image's files for a volume under it.
+    // Copy before attaching the first mount, which could hide image files needed by a nested volume.
     for (mount, source) in &mounts {
         if let (MountSource::Bind { copy_up: true, .. }, Some(Source { tree, is_directory: true })) =
             (&mount.source, source)
@@ -179,7 +179,8 @@ pub fn populate_root(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<
             let working_dir = &launch.process.working_dir;
             let is_read_only = mount.attributes & libc::MOUNT_ATTR_RDONLY != 0;
             if is_read_only && launch.process.make_working_dir && Path::new(working_dir).starts_with(&mount.target) {
-                // The directory can only get into this volume along with the image's files.
+                // Create the working directory first, so that it is copied into this volume along with the image's
+                // files.
                 root_path::open_or_make(root, working_dir, Make::Directory, Links::Follow)
                     .during(|| format!("create the working directory {working_dir}"))?;
             }
@@ -216,7 +217,7 @@ pub fn populate_root(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<
         }
     }
     make_devices(root, launch, false)?;
-    // Before the root becomes read-only.
+    // Create the working directory before the root becomes read-only.
     if launch.process.make_working_dir {
         let path = &launch.process.working_dir;
         root_path::open_or_make(root, path, Make::Directory, Links::Follow)
@@ -247,7 +248,7 @@ fn order_by_links<T>(root: BorrowedFd<'_>, mounts: &mut [(&Mount, T)]) {
         let Some(outer) = &paths[index] else { continue };
         let is_hidden =
             |path: &Option<PathBuf>| path.as_ref().is_some_and(|path| path != outer && path.starts_with(outer));
-        // Keep it after the mounts that its own path passes through.
+        // Keep the mount after those that its own path passes through.
         let target = Path::new(&mounts[index].0.target);
         let earliest =
             mounts[..index].iter().rposition(|(other, _)| target.starts_with(&other.target)).map_or(0, |at| at + 1);
@@ -288,7 +289,8 @@ pub fn mark(root: BorrowedFd<'_>, launch: &Launch) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns a tmpfs that the caller still has to make read-only, once the mountpoints within it exist.
+/// Mounts a new file system. Returns a tmpfs that the caller must still make read-only, once the mountpoints within it
+/// exist.
 fn mount_filesystem(
     root: BorrowedFd<'_>,
     mount: &Mount,

@@ -30,7 +30,7 @@ const MAX_MESSAGE: usize = 2000;
 
 /// A process created by a runtime.
 pub struct RuntimeProcess {
-    /// In the shim's pid namespace.
+    /// The pid in the shim's pid namespace.
     pub pid: Pid,
     /// The PTY master, if it has a terminal.
     pub terminal: Option<OwnedFd>,
@@ -90,7 +90,7 @@ pub fn exec(
     made
 }
 
-/// Does what runtimes do not: stages mount sources and populates new volumes from the image.
+/// Does the setup that OCI runtimes do not: stages mount sources and populates new volumes from the image.
 fn prepare_sources(root: BorrowedFd<'_>, launch: &Launch, runtime: &OciRuntime) -> Result<(), Failure> {
     for (index, mount) in launch.mounts.iter().enumerate() {
         let staged = mount.staged_source(runtime, index);
@@ -145,7 +145,7 @@ struct Invocation {
 }
 
 impl Invocation {
-    /// `name` is the base name of its files.
+    /// Prepares a runtime command. `name` is the base name of the invocation's files.
     fn new(runtime: &OciRuntime, verb: &str, name: &str, terminal: bool) -> Result<Self, Failure> {
         let step = format!("run `{} {verb}`", runtime.program.display());
         let file = |ending: &str| runtime.directory.join(format!("{name}.{ending}"));

@@ -49,7 +49,7 @@ impl Peers {
 
 /// Restores the shim's own pid namespace for new children. Otherwise the kernel refuses to create threads.
 pub fn leave_pid_namespace() -> Result<(), Failure> {
-    let step = || "return to the host's pid namespace".to_owned();
+    let step = || "return to the host's PID namespace".to_owned();
     let own = std::fs::File::open("/proc/self/ns/pid").during(step)?;
     setns(own, CloneFlags::CLONE_NEWPID).during(step)
 }

@@ -145,8 +145,8 @@ pub fn become_user(process: &Process, prepared: &mut Prepared) -> Result<(), Fai
             Some(libc::EINVAL) => failure(
                 FailureKind::Setting,
                 step,
-                "the container's user namespace has no such id: choose a smaller one, or give the daemon more ids \
-                 (`user_namespaces.count`)",
+                "the UID or GID is not mapped in the container's user namespace: use a lower one, or increase \
+                 `user_namespaces.count`",
             ),
             _ => failing(&error, step),
         }

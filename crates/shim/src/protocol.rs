@@ -91,11 +91,11 @@ pub enum Response {
 pub enum State {
     /// Setup is complete, and the first process is waiting for [`Request::Start`].
     Created {
-        /// In the shim's pid namespace.
+        /// The pid in the shim's pid namespace.
         pid: i32,
     },
     Running {
-        /// In the shim's pid namespace.
+        /// The pid in the shim's pid namespace.
         pid: i32,
         /// Nanoseconds since the Unix epoch.
         started_at: u64,
@@ -220,7 +220,7 @@ pub const EXEC_FILE: &str = "exec.json";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExecResponse {
     Started {
-        /// In the engine's pid namespace.
+        /// The pid in the engine's pid namespace.
         pid: i32,
     },
     Failed(Failure),

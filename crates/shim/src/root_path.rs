@@ -54,7 +54,7 @@ pub fn open_or_make(root: BorrowedFd<'_>, path: &str, make: Make, links: Links) 
         .filter_map(|component| match component {
             Component::Normal(name) => name.to_str(),
             Component::RootDir | Component::CurDir | Component::Prefix(_) => None,
-            // The kernel keeps this inside: `..` of the root is the root.
+            // This cannot escape the root, because the kernel resolves `..` of the root to the root itself.
             Component::ParentDir => Some(".."),
         })
         .collect();

@@ -58,7 +58,7 @@ pub fn run(directory: &Path, listener: OwnedFd) -> io::Result<()> {
         Err((failure, pid)) => {
             forget(launch.runtime.as_ref());
             if let Some(pid) = pid {
-                // The process is useless now. An error means that it already exited.
+                // The process is no longer needed. An error means that it has already exited.
                 let _ = nix::sys::signal::kill(pid, Signal::SIGKILL);
                 let _ = waitpid(pid, None);
             }
@@ -93,9 +93,9 @@ fn forget(runtime: Option<&OciRuntime>) {
 
 /// A container whose first process is waiting to start.
 enum Waiting {
-    /// It waits on the other end of this socket.
+    /// The process waits on the other end of this socket.
     Here(Option<OwnedFd>),
-    /// It waits for the `start` command of the runtime that created it.
+    /// The process waits for the `start` command of the runtime that created it.
     For(OciRuntime),
 }
 
@@ -131,7 +131,7 @@ pub fn status_socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     )?)
 }
 
-/// Creates the pipes of a process without a terminal. Returns its ends and the shim's.
+/// Creates the stdio pipes for a process without a terminal. Returns the process's ends and the shim's.
 pub fn pipes(input: bool, output: bool) -> io::Result<(Streams, HeldStreams)> {
     let mut held = HeldStreams::default();
     let mut streams = Streams { input: None, output: None };
@@ -192,7 +192,7 @@ fn make(launch: &Launch) -> Result<(Waiting, Pid, HeldStreams), (Failure, Option
     peers.join(launch.joined.pid, CloneFlags::CLONE_NEWPID, "pid").map_err(unborn)?;
     let mut made = launch.namespaces;
     if founder.is_some() {
-        // The founder already created these, so that the user namespace owns them.
+        // The founder process already created these namespaces, so that the user namespace owns them.
         (made.network, made.ipc, made.uts) = (false, false, false);
     }
     let flags = container::clone_flags(made);

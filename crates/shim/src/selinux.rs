@@ -68,7 +68,7 @@ pub fn label_keys(label: &str, proc: BorrowedFd<'_>) -> Result<(), Failure> {
     write(&mut attribute, label).map_err(|error| refused(&error, step()))
 }
 
-/// The kernel requires a single write.
+/// Writes a label to an attribute file. The kernel requires a single write.
 fn write(attribute: &mut File, label: &str) -> io::Result<()> {
     match attribute.write(label.as_bytes())? {
         written if written == label.len() => Ok(()),
@@ -82,8 +82,8 @@ fn refused(error: &io::Error, step: String) -> Failure {
         Some(libc::EACCES | libc::EPERM) => failure(
             FailureKind::Setting,
             step,
-            "this host's policy denies it to the daemon: see the denial in the audit log, and give stackd a \
-             container runtime type",
+            "this host's policy does not allow the daemon to use it: see the denial in the audit log, and run \
+             stackd with a container runtime type",
         ),
         _ => failing(error, step),
     }

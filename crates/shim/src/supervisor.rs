@@ -98,7 +98,7 @@ pub trait Program {
 pub struct ExitRecording {
     /// The container's start count.
     pub attempt: u64,
-    /// Where the record goes.
+    /// The path of the exit record.
     pub exit_file: PathBuf,
     /// Counts OOM kills.
     pub oom: Option<OomCounter>,
@@ -212,7 +212,7 @@ impl<P: Program> Supervisor<P> {
             PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
         ];
         let mut whose = vec![PollSource::Signals, PollSource::Listener];
-        // Backpressure: while any attached client is full, output stays in its pipe.
+        // Backpressure: while any attached client's buffer is full, output stays in its pipe.
         if !self.connections.iter().any(Connection::is_full) {
             for (index, output) in self.held.outputs.iter().enumerate() {
                 fds.push(PollFd::new(output.file.as_fd(), PollFlags::POLLIN));
@@ -392,7 +392,7 @@ impl<P: Program> Supervisor<P> {
 
     fn respond(&mut self, request: &Request) -> Response {
         match request {
-            // All but the first are handled earlier.
+            // All of these requests except the first are handled earlier.
             Request::Describe
             | Request::Wait
             | Request::Attach(_)

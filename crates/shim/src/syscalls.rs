@@ -122,7 +122,7 @@ fn prctl(option: libc::c_int, argument: libc::c_ulong, second: libc::c_ulong) ->
     Ok(())
 }
 
-/// Prevents anyone but the host's root from reading this process's memory or `/proc/PID/exe`.
+/// Prevents all processes except those of the host's root from reading this process's memory or `/proc/PID/exe`.
 pub fn forbid_dumping() -> io::Result<()> {
     prctl(libc::PR_SET_DUMPABLE, 0, 0)
 }

@@ -1,9 +1,9 @@
 //! User namespaces: root in the container is an unprivileged user on the host.
 //!
-//! A short-lived process, the founder, creates the user namespace and the namespaces that it owns, and the shim writes
-//! the id maps. The container's first process joins those while it is still host root, and does all privileged setup:
-//! mounts, devices, opening files. It enters the user namespace last, with a copy of its mounts that the kernel locks
-//! against changes.
+//! A short-lived helper process, the founder, creates the user namespace and the namespaces owned by it, and the shim
+//! writes the id maps. The container's first process joins the owned namespaces while it is still host root, and does
+//! all privileged setup: mounts, devices, opening files. It enters the user namespace last, with a copy of its mounts
+//! that the kernel locks against changes.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -37,7 +37,7 @@ pub struct Founder {
 
 impl Drop for Founder {
     fn drop(&mut self) {
-        // It may be gone already.
+        // The founder process may have exited already.
         let _ = kill(self.process, Signal::SIGKILL);
         let _ = waitpid(self.process, None);
     }
@@ -99,9 +99,9 @@ impl Founder {
         let step = || "move the container's mounts into its user namespace".to_owned();
         let mounts = clone_tree(None, c"/", true).during(step)?;
         enter(self.held.as_fd())?;
-        // The kernel locks mounts that are copied from another user namespace together, so neither the container nor
-        // the engine (for file copies) could clone a single one. Mounts cloned beforehand are not locked, so they
-        // replace the copies.
+        // The kernel locks together all mounts that are copied from another user namespace, so neither the container
+        // nor the engine (for file copies) could clone an individual mount. Mounts cloned beforehand are not locked, so
+        // they replace the copies.
         unshare(CloneFlags::CLONE_NEWNS).during(step)?;
         let root = fs::File::open("/").during(step)?;
         move_mount(mounts.as_fd(), root.as_fd()).during(step)?;

@@ -52,7 +52,8 @@ impl DirEntryRef {
         }
     }
 
-    /// The owner of the existing entry, or else of the directory, so that new files match an entrypoint's `chown -R`.
+    /// The owner of the existing entry, or else of the parent directory, so that new files get the owner that an
+    /// entrypoint set with `chown -R`.
     fn owner(&self) -> io::Result<(Option<u32>, Option<u32>)> {
         let metadata = self.metadata()?.map_or_else(|| self.directory.metadata(), Ok)?;
         Ok((Some(metadata.uid()), Some(metadata.gid())))
@@ -92,7 +93,8 @@ impl Update<'_> {
         if self.is_large() {
             nix::unistd::syncfs(self.root)?;
         }
-        // Rename database markers last, because nothing is added to a directory that looks like a database.
+        // Rename database marker files last, because a merge never adds files to a directory that already looks like a
+        // database.
         staged.sort_by_key(|(path, _)| is_database_marker(split(path).1));
         for (path, temporary) in staged {
             let (from, to) = (DirEntryRef::of(self.root, &temporary)?, DirEntryRef::of(self.root, path)?);
@@ -122,7 +124,7 @@ impl Update<'_> {
         Ok(())
     }
 
-    /// Fails if a container has written since the scan. The next attempt then reports a conflict.
+    /// Fails if a container has modified the entry since the scan. The next attempt then reports a conflict.
     fn check_unchanged(&self, path: &str, place: &DirEntryRef) -> io::Result<()> {
         match place.metadata()? {
             Some(metadata) if self.scan.stamps.get(path) != Some(&Stamp::of(&metadata)) => {

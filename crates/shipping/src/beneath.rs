@@ -1,11 +1,11 @@
-//! Path resolution that a running container cannot redirect.
+//! Path resolution that is safe against concurrent changes by a running container.
 
 use std::fs::File;
 use std::io;
 
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 
-/// Opens a listing path under `root` without following any symlink. Does not block on a FIFO.
+/// Opens a path from a file listing, relative to `root`, without following any symlink. Does not block on a FIFO.
 pub(crate) fn open(root: &File, path: &str, flags: OFlag) -> io::Result<File> {
     let how = OpenHow::new()
         .flags(flags | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK | OFlag::O_NOCTTY)

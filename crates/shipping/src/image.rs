@@ -98,7 +98,7 @@ impl Source {
     }
 }
 
-/// The unpacked layer of such an image on a host.
+/// The unpacked layer of a shipped-files image on a host.
 #[derive(Debug)]
 pub struct Unpacked {
     pub(crate) files: File,

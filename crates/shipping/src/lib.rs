@@ -1,8 +1,8 @@
 //! Ships the files of relative mounts from the client's disk into a volume.
 //!
-//! The client lists a path ([`Source`]) and packs it as an image. A host compares three listings: the previously
-//! shipped one, the new one, and the volume's content. It applies only changes that do not lose anything a container
-//! wrote ([`VolumeFiles`]).
+//! The client lists the files under a path ([`Source`]) and packs them as an image. The host does a three-way merge of
+//! the previously shipped listing, the new listing, and the volume's current content. It applies only the changes that
+//! do not overwrite or remove anything that a container wrote ([`VolumeFiles`]).
 
 mod apply;
 mod beneath;

@@ -25,7 +25,8 @@ pub(crate) fn sqlite_database(path: &str) -> Option<&str> {
     SQLITE_SUFFIXES.iter().find_map(|suffix| path.strip_suffix(suffix))
 }
 
-/// Shipped files that nevertheless count as data, and are kept when the client no longer has them.
+/// Selects shipped files that are treated as container data, and are therefore kept even if the client no longer has
+/// them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Keep<'a> {
     /// Files that a container wrote before a client shipped the same content.
@@ -37,20 +38,21 @@ pub(crate) struct Keep<'a> {
 /// The changes to a volume.
 #[derive(Debug, Default)]
 pub(crate) struct Merge {
-    /// Removed first, in reverse order.
+    /// Paths to remove. They are removed before any writes, in reverse order.
     pub remove: BTreeSet<String>,
-    /// Created, or replaced by a rename.
+    /// Entries to create, or to replace by renaming.
     pub write: Listing,
     pub chmod: BTreeMap<String, u32>,
     pub conflicts: Vec<Conflict>,
-    /// The base for the next merge. It keeps the old entry of a conflict, so that the conflict is reported until it is
-    /// resolved.
+    /// The base listing for the next merge. For a conflict it keeps the old entry, so that the conflict is reported
+    /// until it is resolved.
     pub base: Listing,
-    /// The next [`Keep::adopted`].
+    /// The value of [`Keep::adopted`] for the next merge.
     pub adopted: BTreeSet<String>,
 }
 
-/// Ignores owners and modes, because entrypoints set them on every start.
+/// Whether two entries have the same content. Owners and modes are ignored, because entrypoints set them on every
+/// start.
 fn same_content(one: Option<&Entry>, other: Option<&Entry>) -> bool {
     match (one, other) {
         (None, None) | (Some(Entry::Directory { .. }), Some(Entry::Directory { .. })) => true,
@@ -149,7 +151,7 @@ pub(crate) fn merge(base: &Listing, desired: &Listing, found: &Listing, keep: Ke
             merge.base.insert(path.clone(), new.clone());
         }
     }
-    // A kept entry that is no longer shipped belongs to the container from now on.
+    // An entry that is kept but no longer shipped is treated as container data from now on.
     merge.base.retain(|path, _| desired.contains_key(path));
     merge.adopted.retain(|path| desired.contains_key(path));
     merge

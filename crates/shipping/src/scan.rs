@@ -1,4 +1,5 @@
-//! Lists the parts of a volume that concern shipped files. Files and directories created by a container are not read.
+//! Scans the parts of a volume that are relevant to shipped files. Files and directories created by a container are not
+//! read.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File, Metadata};
@@ -17,7 +18,7 @@ use crate::{beneath, hash, join};
 /// A file can change again within the timestamp granularity, so digests of newer files are not cached.
 const TIME_RESOLUTION: Duration = Duration::from_secs(1);
 
-/// Changes on every write, because programs cannot set the ctime.
+/// File metadata that changes on every write, because programs cannot set the ctime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Stamp {
     inode: u64,
@@ -37,7 +38,7 @@ pub(crate) type DigestCache = HashMap<Stamp, Digest>;
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
     pub found: Listing,
-    /// The stamp of each entry when it was read, and of mountpoints.
+    /// The change stamp of each entry and mountpoint at the time it was read.
     pub stamps: HashMap<String, Stamp>,
     /// Temporary files left by an interrupted update.
     pub leftovers: Vec<String>,
@@ -48,7 +49,7 @@ pub(crate) struct Scanner<'a> {
     pub root: &'a File,
     /// The shipped versions to compare with.
     pub known: [&'a Listing; 2],
-    /// Empty files and directories that only exist for other mounts, with their parents.
+    /// Empty files and directories that exist only as targets of other mounts, plus their parent directories.
     pub mountpoints: &'a BTreeSet<String>,
     pub cache: &'a DigestCache,
 }

@@ -14,7 +14,7 @@ use crate::{hash, join, split};
 const MAX_BYTES: u64 = 2 << 30;
 /// Files that exist only to keep a directory in version control.
 const PLACEHOLDERS: [&str; 6] = [".DS_Store", ".empty", ".gitignore", ".gitkeep", ".keep", ".placeholder"];
-/// Layer whiteouts, and our own files in a volume.
+/// Reserved name prefixes: layer whiteouts, and the internal files that this crate keeps in a volume.
 const RESERVED_PREFIXES: [&str; 3] = [".wh.", SINGLE_FILE, crate::apply::TEMPORARY];
 
 #[derive(Debug, thiserror::Error)]
@@ -127,8 +127,8 @@ impl Source {
         self.listing.values().map(|entry| if let Entry::File { size, .. } = entry { *size } else { 0 }).sum()
     }
 
-    /// Whether the source has no content for a container to read. An empty single file, such as `acme.json`, also
-    /// exists only to be written.
+    /// Whether the source has no content for a container to read. This includes an empty single file, such as
+    /// `acme.json`, which exists only to be written to.
     #[must_use]
     pub fn is_placeholder(&self) -> bool {
         self.listing.iter().all(|(path, entry)| match entry {

@@ -16,7 +16,7 @@ use crate::image::Unpacked;
 use crate::merge::{Keep, is_written, merge};
 use crate::scan::{DigestCache, Scan, Scanner, Stamp};
 
-/// Stored next to the data, and included in its backups and moves.
+/// The shipping state of a volume. It is stored next to the data, and included in volume backups and moves.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Record {
@@ -26,10 +26,11 @@ struct Record {
     base: Listing,
     /// The listing of an update in progress.
     pending: Listing,
-    /// Files that a container wrote before they were shipped.
+    /// Files that a container wrote before a client shipped the same content.
     adopted: BTreeSet<String>,
     has_conflicts: bool,
-    /// Never reset: the volume counts as data from the first write on.
+    /// Whether a container has ever written to the volume. Never reset: from the first write on, the volume is treated
+    /// as holding data.
     written: bool,
     mountpoints: BTreeSet<String>,
 }
@@ -192,8 +193,8 @@ impl VolumeFiles {
         Ok(merge.conflicts)
     }
 
-    /// Creates the targets of nested mounts. The runtime cannot do that in a read-only mount, and they must not count
-    /// as data.
+    /// Creates the targets of nested mounts. The runtime cannot create them in a read-only mount, and they must not be
+    /// mistaken for container data.
     pub fn make_mountpoints(&mut self, mountpoints: &[Mountpoint]) -> io::Result<()> {
         let root = self.open()?;
         for Mountpoint { path, is_file } in mountpoints {
@@ -202,7 +203,7 @@ impl VolumeFiles {
                 let place = DirEntryRef::of(&root, part)?;
                 match place.metadata()? {
                     Some(metadata) if metadata.is_dir() => continue,
-                    // Only the runtime can resolve a symlink, inside the container.
+                    // Stop at a symlink, because only the runtime can resolve it inside the container.
                     Some(_) => break,
                     None => {}
                 }

@@ -1,5 +1,5 @@
-//! Cluster images in a backup. The state and a newline are followed by the blobs, each as a `DIGEST SIZE` line and its
-//! content. Images from other registries are omitted.
+//! Cluster images in a backup. The backup contains the state and a newline, followed by the blobs, each as a `DIGEST
+//! SIZE` line and its content. Images from other registries are omitted.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -34,7 +34,7 @@ const MAX_HEADER_BYTES: u64 = 200;
 /// Backs up and restores the cluster's images on a controller.
 #[derive(Clone)]
 pub struct ClusterImages {
-    /// Provides the image names and their holders.
+    /// Provides the image names and the hosts that have each image.
     pub controller: Arc<Controller>,
     /// This host's image store.
     pub store: ImageStore,

@@ -44,7 +44,7 @@ impl BackupMetrics {
     }
 }
 
-/// The raw settings.
+/// The backup settings as written in the configuration file, before validation.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Written {
     /// `backup_schedule`.
@@ -184,7 +184,7 @@ impl Daemon {
         let Some(controller) = self.controller().await else { return Ok(false) };
         let place = &backups.place;
         let Some(identity) = self.identity().await else { return Ok(false) };
-        // Including the id keeps a new cluster on this host from pruning the backups of a lost one.
+        // Including the cluster id keeps a new cluster on this host from pruning the backups of a lost cluster.
         let suffix = format!("-{}{ENCRYPTED}", identity.cluster_id);
         let name = format!("cluster-{}{suffix}", stamp(due));
         if place.has(&name).await.unwrap_or(false) {
@@ -199,12 +199,13 @@ impl Daemon {
             (content.len() as u64, futures::stream::iter([Ok(content.into())]).boxed())
         };
         let sealed = stack_backup::seal_stream(content, &backups.lock).map_err(|error| chain(&error))?;
-        // Allow for age's overhead.
+        // Allow for the overhead of `age` encryption.
         let size = Some(size.saturating_add(size / 100));
         place.write(&name, &mut StreamReader::new(sealed), size).await.map_err(|error| chain(&error))?;
         tracing::info!(backup = name, ?place, "backed up the cluster state");
         match place.remove_old(("cluster-", &suffix), backups.keep).await {
-            // Not an error: a key without delete permission protects the backups from an intruder.
+            // Not an error: the access key may deliberately lack delete permission, to protect the backups from an
+            // intruder.
             Err(PlaceError::Bucket(error)) if error.is_access_denied() => Ok(true),
             removed => removed.map(|_| true).map_err(|error| chain(&error)),
         }

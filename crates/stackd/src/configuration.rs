@@ -197,7 +197,7 @@ pub struct Configuration {
     /// When the tunnel keys are rotated.
     pub rotation: Rotation,
     pub log_format: LogFormat,
-    /// `engine.labels.*`.
+    /// This host's labels, available to constraints as `engine.labels.*`.
     pub labels: BTreeMap<String, String>,
     /// The node heartbeat interval. Controllers only.
     pub heartbeat: Option<Duration>,
@@ -240,7 +240,7 @@ pub enum ConfigurationError {
     Copies { path: PathBuf },
     #[error("{}: `registry_certificate` and `registry_key` must be set together", path.display())]
     Certificate { path: PathBuf },
-    #[error("{}: `encryption.port` is {port}: expected 1024 to 65534, because the next port is also used", path.display())]
+    #[error("{}: `encryption.port` is {port}: expected 1024 to 65534, because the following port is also used", path.display())]
     Port { path: PathBuf, port: u16 },
     #[error(
         "{}: `user_namespaces.first` is {first} and `user_namespaces.count` is {count}: expected the first id to \

@@ -37,7 +37,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The disk must accept this many bytes before the controller is restarted. Otherwise its first writes would fail.
 const MIN_FREE_BYTES: usize = 4 * 1024 * 1024;
 
-/// What a member serves, with or without a controller.
+/// The components that a cluster member serves, whether or not it runs a controller.
 #[derive(Clone)]
 pub struct Served {
     /// The routes served to other hosts.
@@ -145,7 +145,7 @@ impl Daemon {
                     reason = controller.failed() => Some(reason.to_string()),
                     () = controller.store().needs_longer_timeouts() => None,
                     reason = controller.store().left_behind() => {
-                        // A controller that is leaving gets the same signal, and needs no restart.
+                        // A controller that is leaving the cluster triggers the same signal, and must not be restarted.
                         if stop.run_until_cancelled(self.membership.lock()).await.is_none() {
                             return;
                         }
@@ -163,7 +163,7 @@ impl Daemon {
                     );
                     self.serve_member(&served, None);
                 } else {
-                    tracing::info!("round trips to other controllers are slow: restarting Raft with longer timeouts");
+                    tracing::info!("latency to the other controllers is high: restarting Raft with longer timeouts");
                     paused = stop.run_until_cancelled(self.drain.pause(DRAIN_TIMEOUT)).await;
                     if paused.is_none() {
                         return;

@@ -65,9 +65,9 @@ pub type Failure = Box<dyn Error + Send + Sync>;
 /// How the daemon exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
-    /// It was asked to stop.
+    /// The daemon was asked to stop.
     Final,
-    /// Its identity changed, so it restarts.
+    /// The host's identity changed, so the daemon restarts.
     Restart,
 }
 
@@ -85,7 +85,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Daemon {
     /// The effective configuration.
     pub configuration: Configuration,
-    /// Serializes attempts to become a member.
+    /// Serializes attempts to create or join a cluster.
     pub membership: Mutex<()>,
     pub engine: Engine,
     pub builder: Builder,
@@ -99,26 +99,26 @@ pub struct Daemon {
     pub backup_metrics: crate::backups::BackupMetrics,
     /// This host's cluster identity at daemon startup.
     known: Mutex<Option<Arc<NodeIdentity>>>,
-    /// The address on which it listens for other hosts as a member.
+    /// The address on which this host listens for other hosts while it is a member.
     pub listen_address: watch::Sender<SocketAddr>,
-    /// Whether it has registered with the cluster yet.
+    /// Whether this host has registered with the cluster yet.
     pub standing: watch::Sender<Registration>,
     member: Mutex<Option<Member>>,
     /// Changes when the controller of this host starts or stops.
     pub controller_changes: watch::Sender<()>,
     /// The agent's persistent state, on a member.
     ledger: Mutex<Option<SharedLedger>>,
-    /// Cancels everything.
+    /// Cancels all of the daemon's tasks.
     pub stop: CancellationToken,
     /// The tasks that end with `stop`.
     pub tasks: TaskTracker,
-    /// Agent, controller and listeners for other hosts.
+    /// The tasks of the agent, the controller and the listeners for other hosts.
     pub member_tasks: MemberTasks,
     /// Any component reports a fatal error here to stop the daemon.
     pub fatal: mpsc::Sender<String>,
     /// Notified when this host's identity changes, which restarts the daemon.
     pub restart_daemon: Notify,
-    /// The time of this start, or of the last leave. `stack cluster leave` waits for a new value.
+    /// When the daemon started, or when it last left a cluster. `stack cluster leave` waits for this value to change.
     pub started_at: watch::Sender<Timestamp>,
 }
 
@@ -218,7 +218,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
         "stackd is ready"
     );
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::debug!(%error, "no service manager is waiting for readiness");
+        tracing::debug!(%error, "no service manager is waiting for a readiness notification");
     }
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let mut interrupt = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
@@ -370,7 +370,7 @@ impl Daemon {
         self.controller_changes.send_replace(());
     }
 
-    /// Available while the controller is running.
+    /// The handle for backing up and restoring cluster images. Available while the controller is running.
     pub async fn cluster_images(&self) -> Option<ClusterImages> {
         let member = self.member.lock().await;
         let Member { controller, loaded, .. } = member.as_ref()?;
@@ -538,7 +538,7 @@ impl Daemon {
         let address = life.address;
         match self.engine.overlay().mtu_of(address.ip()).await {
             Ok(mtu) => description.mtu = mtu,
-            Err(error) => tracing::warn!(error = %chain(&error), "the path MTU between hosts is unknown"),
+            Err(error) => tracing::warn!(error = %chain(&error), "could not determine the path MTU between hosts"),
         }
         let able = tunnels.implementation().await;
         match &able {
@@ -551,7 +551,7 @@ impl Daemon {
             self.configuration.tunnels.port,
             able.map(drop),
         )
-        .map_err(|error| format!("the keys for encrypted networks: {error}"))?;
+        .map_err(|error| format!("cannot load the keys for encrypted networks: {error}"))?;
         self.member_tasks.spawn(relative.clone().run(Arc::clone(&wake), self.member_tasks.token()));
         let host = Arc::new(EngineHost::new(
             relative,
@@ -591,7 +591,7 @@ impl Daemon {
         let directory = self.configuration.state_directory.clone();
         let mut controllers = identity.controllers.clone();
         if identity.raft_id.is_some() && !controllers.contains(&address) {
-            // This controller's address has changed, and it may be the only one that knows.
+            // This controller's address has changed, and the other controllers may not know that yet.
             controllers.insert(0, address);
         }
         let config = SessionConfig {
@@ -658,7 +658,7 @@ impl Daemon {
         has_stopped
     }
 
-    /// Call after [`Self::stop_member`]. Resets the daemon to the state of one started outside a cluster.
+    /// Resets the daemon to the state that it has when started outside a cluster. Call it after [`Self::stop_member`].
     pub async fn become_standalone(self: &Arc<Self>) {
         *self.known.lock().await = None;
         *self.member.lock().await = None;
@@ -668,7 +668,7 @@ impl Daemon {
         self.started_at.send_replace(stack_api::clock::now());
     }
 
-    /// With `with_host`, containers are stopped too.
+    /// Shuts the daemon down. With `with_host`, containers are stopped too.
     async fn shut_down(&self, with_host: bool) {
         self.stop.cancel();
         self.member_tasks.token().cancel();

@@ -7,8 +7,8 @@ use stack_model::NodeDescription;
 use crate::configuration::Configuration;
 use crate::listen_address::with_default_port;
 
-/// Reads the description from the kernel. Routes are not included, because only the engine knows which of them are its
-/// own.
+/// Reads the description from the kernel. Routes are not included, because only the engine knows which routes it
+/// created.
 pub fn describe(configuration: &Configuration) -> NodeDescription {
     let name = nix::sys::utsname::uname().ok();
     let text = |value: Option<&std::ffi::OsStr>| value.map(|value| value.to_string_lossy().into_owned());
@@ -67,7 +67,7 @@ pub fn advertised(configuration: &Configuration, listen: SocketAddr, asked: Opti
     Some(SocketAddr::new(address, listen.port()))
 }
 
-/// Ignores container bridges.
+/// The host's address, if it has exactly one. Container bridges are ignored.
 fn only_address(own_prefix: &str) -> Option<IpAddr> {
     let mut addresses = nix::ifaddrs::getifaddrs()
         .ok()?

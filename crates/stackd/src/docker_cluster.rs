@@ -1,4 +1,4 @@
-//! The daemon, as the Swarm API needs it.
+//! The daemon's implementation of the host interface that the Swarm API needs.
 
 use std::sync::{Arc, Weak};
 

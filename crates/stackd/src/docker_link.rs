@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-/// Links `link` to our socket if the path is free. A host that runs Docker keeps Docker's socket.
+/// Links `link` to our socket if the path is free. On a host that runs Docker, Docker's socket is left in place.
 pub fn offer(link: &Path, socket: &Path) {
     match make(link, socket) {
         Ok(true) => tracing::info!(link = %link.display(), "the Docker API is also available at this path"),

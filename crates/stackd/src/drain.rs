@@ -20,19 +20,21 @@ struct Requests {
 #[derive(Clone, Default)]
 pub struct Drain(Arc<watch::Sender<Requests>>);
 
-/// New requests wait until this is dropped.
+/// A guard that holds back new requests until it is dropped.
 pub struct Paused(Drain);
 
-/// A pause waits until this is dropped.
+/// A guard for a request in flight. A pause waits until it is dropped.
 pub struct InFlight(Drain);
 
 impl Drain {
-    /// Applies to operator and local socket requests. Other hosts retry on their own, and Raft must not wait.
+    /// Adds draining to operator and local socket requests. Requests from other hosts are exempt: they retry on their
+    /// own, and Raft must not wait.
     pub fn wrap(&self, router: Router) -> Router {
         router.layer(from_fn_with_state(self.clone(), count))
     }
 
-    /// Returns once no request is in flight, or after `timeout`, since a long poll does not finish.
+    /// Pauses new requests. Returns once no request is in flight, or after `timeout`, since a long poll may not finish
+    /// in time.
     pub async fn pause(&self, timeout: Duration) -> Paused {
         self.0.send_modify(|requests| requests.is_paused = true);
         let paused = Paused(self.clone());
@@ -40,8 +42,8 @@ impl Drain {
         paused
     }
 
-    /// Admits a request that uses the controller without a router. It must not call a wrapped router, which could block
-    /// on the pause.
+    /// Admits a request that calls the controller directly, without a router. Such a request must not call a wrapped
+    /// router, which could block on the pause.
     pub async fn admit(&self) -> InFlight {
         let mut changes = self.0.subscribe();
         let enter = |requests: &mut Requests| {

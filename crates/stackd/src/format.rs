@@ -1,4 +1,4 @@
-//! The format version of the state directory. An older format is converted, and the earlier release's records are kept
+//! The format version of the state directory. An older format is converted, and a backup of the state files is kept
 //! until the upgrade is confirmed. A newer format is rejected before anything is changed.
 
 use std::fs::{self, File};
@@ -10,7 +10,7 @@ use stack_model::FORMAT;
 
 /// The file that records the format version.
 const MARK: &str = "format.json";
-/// The directory that holds the records of earlier releases.
+/// The directory that holds pre-upgrade backups of the state files.
 const KEPT: &str = "before-upgrade";
 
 /// The format of a state directory and the release that last wrote it. Format 1 has no such file.
@@ -30,7 +30,7 @@ pub enum FormatError {
         /// The state directory.
         path: PathBuf,
         format: u32,
-        /// The release that wrote it.
+        /// The release that wrote the state directory.
         release: String,
     },
     #[error("cannot read the format in {path}")]
@@ -65,7 +65,7 @@ pub fn open(directory: &Path) -> Result<(), FormatError> {
     if let Some(Mark { format, release }) = found.clone().filter(|mark| mark.format > FORMAT) {
         return Err(FormatError::Newer { path: directory.to_owned(), format, release });
     }
-    // A new host has no records.
+    // A new host has no state files to back up.
     let is_in_use = found.is_some() || directory.join("images").exists() || directory.join("identity.json").exists();
     let format = found.as_ref().map_or(1, |mark| mark.format);
     if is_in_use && format < FORMAT {
@@ -74,8 +74,8 @@ pub fn open(directory: &Path) -> Result<(), FormatError> {
         tracing::info!(
             from = format,
             to = FORMAT,
-            "opened the state directory of {release}; its records are kept in {KEPT} until `stack cluster \
-             confirm-upgrade`"
+            "upgraded the state directory of {release}; a backup of its state files is kept in {KEPT} until `stack \
+             cluster confirm-upgrade`"
         );
     }
     let mark = Mark { format: FORMAT, release: stack_program::VERSION.to_owned() };
@@ -86,7 +86,7 @@ pub fn open(directory: &Path) -> Result<(), FormatError> {
     written().map_err(disk("write", &path))
 }
 
-/// Copies an earlier release's records: everything except container, image and volume data.
+/// Backs up the state files before an upgrade: everything except container, image and volume data.
 fn keep_records(directory: &Path, format: u32) -> Result<(), FormatError> {
     let kept = directory.join(KEPT);
     let (whole, partial) = (kept.join(format!("format-{format}")), kept.join("partial"));
@@ -103,10 +103,10 @@ fn keep_records(directory: &Path, format: u32) -> Result<(), FormatError> {
         nix::unistd::syncfs(File::open(&partial)?)?;
         fs::rename(&partial, &whole)
     };
-    copied().map_err(disk("keep the records of the earlier release in", &kept))
+    copied().map_err(disk("back up the pre-upgrade state files to", &kept))
 }
 
-/// Pure. Whether a path in the state directory is bulk data instead of a record.
+/// Pure. Whether a path in the state directory is bulk data rather than a state file.
 fn is_data(path: &Path) -> bool {
     let mut parts = path.iter().filter_map(|part| part.to_str());
     match (parts.next(), parts.next(), parts.next()) {
@@ -137,7 +137,7 @@ fn copy(from: &Path, to: &Path, below: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the records of earlier releases. Returns false if there are none.
+/// Removes the pre-upgrade backups of the state files. Returns false if there are none.
 pub fn confirm(directory: &Path) -> Result<bool, FormatError> {
     let kept = directory.join(KEPT);
     match fs::remove_dir_all(&kept) {

@@ -8,13 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::configuration::Configuration;
 
-/// A file in the state directory that exists only while the two differ.
+/// A file in the state directory that exists only while the listen address differs from the configured one.
 const FILE: &str = "listen.json";
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
     listen: SocketAddr,
-    /// The configured `listen` at that time. A later change to it takes precedence, so that a host can move.
+    /// The configured `listen` address when the file was written. A later configuration change takes precedence, so
+    /// that a host can move.
     configured: SocketAddr,
 }
 
@@ -30,7 +31,7 @@ pub fn load(configuration: &Configuration) -> Result<SocketAddr, String> {
     }
 }
 
-/// Called before a new identity is written.
+/// Saves the listen address. Called before a new identity is written.
 pub fn store(configuration: &Configuration, listen: SocketAddr) -> io::Result<()> {
     let directory = &configuration.state_directory;
     if listen == configuration.listen {

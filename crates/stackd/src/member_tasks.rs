@@ -19,12 +19,12 @@ impl MemberTasks {
         self.stop.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// `task` must exit when [`Self::token`] is cancelled.
+    /// Spawns a member task, which must exit when [`Self::token`] is cancelled.
     pub fn spawn(&self, task: impl Future<Output: Send + 'static> + Send + 'static) {
         self.tracker.spawn(task);
     }
 
-    /// Returns whether all tasks ended in time.
+    /// Cancels the member tasks. Returns whether all of them ended in time.
     pub async fn stop(&self, timeout: Duration) -> bool {
         self.token().cancel();
         self.tracker.close();

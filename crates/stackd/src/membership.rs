@@ -32,7 +32,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the first node of a cluster waits to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The routes of the local socket: the common ones, a member's (its metrics), and a controller's if the host is one.
+/// The routes of the local socket: the common routes, a member's metrics route, and the controller routes if the host
+/// is a controller.
 pub fn routes(daemon: &Arc<Daemon>, member: Router, controller: Option<Router>) -> Router {
     let own = stack_routing::router([
         handle(operations::LOCAL, local),
@@ -119,7 +120,7 @@ fn addresses(
     let bound = listen.map_or(configuration.listen, |asked| with_default_port(asked, configuration.listen.port()));
     let advertised = description::advertised(configuration, bound, advertise).ok_or_else(no_address)?;
     let reached = configuration.advertise.unwrap_or(advertised).ip();
-    // Another machine's address may be forwarded to this one.
+    // The advertised address may belong to another machine that forwards to this one.
     if listen.is_some() && !bound.ip().is_unspecified() && bound.ip() != reached && description::is_own(reached) {
         let message = format!("this host would advertise {reached}, but listen only on {bound}");
         return Err(
@@ -129,7 +130,8 @@ fn addresses(
     Ok((bound, advertised))
 }
 
-/// Called before the identity is written, so that a port conflict leaves the host outside the cluster.
+/// Binds the listener. Called before the identity is written, so that a port conflict leaves the host outside the
+/// cluster.
 async fn bind(daemon: &Daemon, listen: SocketAddr) -> Result<TcpListener, Failure> {
     if let Some(identity) = daemon.identity().await {
         let error = BootstrapError::AlreadyMember { cluster_id: identity.cluster_id.clone() };
@@ -214,11 +216,10 @@ pub async fn join(daemon: &Arc<Daemon>, request: JoinClusterRequest) -> Result<M
             && session.all_networks().await.is_ok()
         {
             let message = format!("this host is already in cluster {}", previous.cluster_id);
-            return Err(
-                Failure::new(ErrorCode::Conflict, message).with_hint("`stack cluster leave` ends its membership")
-            );
+            return Err(Failure::new(ErrorCode::Conflict, message)
+                .with_hint("`stack cluster leave` removes it from that cluster"));
         }
-        // A member of the same cluster, which was recovered or restored without this host.
+        // This host is already a member of that cluster, which was recovered or restored without it.
         if let Some(identity) = join_again(directory, &previous, &target).await.map_err(join_failure)? {
             daemon.restart_daemon.notify_one();
             return Ok(member_view(&identity));
@@ -237,7 +238,7 @@ pub async fn join(daemon: &Arc<Daemon>, request: JoinClusterRequest) -> Result<M
     Ok(view)
 }
 
-/// The membership, for the local socket.
+/// Describes this host's membership for responses on the local socket.
 pub fn member_view(identity: &NodeIdentity) -> MemberView {
     MemberView { cluster_id: identity.cluster_id.clone(), node: identity.node, role: identity.role }
 }
@@ -252,8 +253,8 @@ fn join_failure(error: JoinClusterError) -> Failure {
     Failure::new(code, chain(&error))
 }
 
-/// Waits for the first leader, so that a newly created or joined cluster can serve requests immediately. A timeout does
-/// not fail the membership.
+/// Waits for the first leader, so that a newly created or joined cluster can serve requests immediately. A timeout is
+/// not an error.
 async fn wait_for_leader(daemon: &Daemon) {
     let until = Instant::now() + LEADER_TIMEOUT;
     while !daemon.has_leader().await && Instant::now() < until {
@@ -261,8 +262,7 @@ async fn wait_for_leader(daemon: &Daemon) {
     }
 }
 
-/// Waits until the only node is ready, so that a new cluster accepts images immediately. A timeout does not fail the
-/// membership.
+/// Waits until the only node is ready, so that a new cluster accepts images immediately. A timeout is not an error.
 async fn wait_until_ready(daemon: &Daemon) {
     let until = Instant::now() + READY_TIMEOUT;
     while !daemon.is_ready().await && Instant::now() < until {

@@ -10,15 +10,17 @@ use tokio_util::sync::CancellationToken;
 const PERIOD: Duration = Duration::from_secs(10);
 /// How much free memory may accumulate since the last trim.
 const KEPT: usize = 8 << 20;
-/// Few threads are active at once, and free memory in one arena cannot be used by another.
+/// The number of malloc arenas. It is small because few threads are active at once, and free memory in one arena cannot
+/// be used by another.
 const ARENAS: i32 = 2;
 
-/// Pure. The free memory at the last trim, or less if some has been reused since. This much is not resident.
+/// Pure. The amount of free memory at the last trim, reduced if some has been reused since. This amount is not
+/// resident.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Trimmed(usize);
 
 impl Trimmed {
-    /// Whether enough memory has been freed since then to trim again.
+    /// Whether enough memory has been freed since the last trim to trim again.
     fn is_due(&mut self, free: usize) -> bool {
         self.0 = self.0.min(free);
         let is_due = free - self.0 > KEPT;

@@ -12,7 +12,7 @@ use stack_controller::controller::Controller;
 use stack_controller::service::Failure;
 use stack_routing::handle;
 
-/// The terminator of a document in this format.
+/// The end marker of the metrics text format.
 const END: &str = "# EOF\n";
 
 /// The metrics route. The caller must add authorization.

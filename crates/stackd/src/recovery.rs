@@ -57,7 +57,7 @@ async fn controller(daemon: &Daemon) -> Result<Arc<Controller>, Failure> {
         .with_hint("recover on a host that was a controller, or restore a backup: `stack cluster restore`"))
 }
 
-/// The controllers that a recovery on this host leaves behind.
+/// The controllers that a recovery on this host would drop.
 async fn lost(store: &Store) -> Vec<LostController> {
     let state = store.state();
     let others = state.controllers.keys().filter(|id| **id != store.node()).filter_map(|id| state.nodes.get(id));
@@ -91,7 +91,7 @@ async fn recover(State(daemon): State<Arc<Daemon>>) -> Result<Json<MemberView>, 
         daemon.identity().await.ok_or_else(|| Failure::new(ErrorCode::Conflict, "this host is not in a cluster"))?;
     let address =
         daemon.address(&identity).ok_or_else(|| Failure::new(ErrorCode::Conflict, "set `advertise` in stackd.toml"))?;
-    tracing::warn!("this controller continues alone: the others are removed from the cluster");
+    tracing::warn!("recovering with this controller only: the others are removed from the cluster");
     daemon.set_controller(None, Some("the cluster is being recovered".to_owned())).await;
     controller.shutdown().await;
     let recovered = recover_alone(&daemon.configuration.state_directory, &identity, address).await;
@@ -131,13 +131,16 @@ async fn leave_cluster(daemon: Arc<Daemon>, request: LeaveRequest) -> Result<(),
             Some(body) => Failure::new(body.code, body.message.clone()),
             None => Failure::new(ErrorCode::Unavailable, full_text(&error)),
         }),
-        None => Err(Failure::new(ErrorCode::Unavailable, "the cluster has rejected this host, so it is not notified")),
+        None => Err(Failure::new(
+            ErrorCode::Unavailable,
+            "leaving without notifying the cluster, which has already rejected this host",
+        )),
     };
     let is_known = asked.is_ok();
     match asked {
         Ok(()) => {}
         Err(failure) if request.force => {
-            tracing::warn!(reason = failure.0.message, "this host is leaving without the cluster's approval");
+            tracing::warn!(reason = failure.0.message, "this host is leaving without confirmation from the cluster");
         }
         Err(failure) => {
             let hint = "`stack node drain` moves its tasks away. `--force` leaves anyway";
@@ -163,12 +166,13 @@ pub async fn removed(State(daemon): State<Arc<Daemon>>) -> Json<()> {
     Json(())
 }
 
-/// Removes the records of an earlier release.
+/// Removes the pre-upgrade backups of the state files.
 pub async fn confirm_upgrade(State(daemon): State<Arc<Daemon>>) -> Result<Json<bool>, Failure> {
     format::confirm(&daemon.configuration.state_directory).map(Json).map_err(|error| internal(&error))
 }
 
-/// Stops this host's tasks and controller, and forgets its cluster. `is_known` means that the cluster has agreed.
+/// Stops this host's tasks and controller, and deletes its membership data. `is_known` means that the cluster has
+/// accepted the departure.
 async fn end_membership(daemon: &Arc<Daemon>, identity: &NodeIdentity, is_known: bool) -> Result<(), Failure> {
     if is_known {
         wait_for_release(daemon, identity).await;
@@ -183,7 +187,7 @@ async fn end_membership(daemon: &Arc<Daemon>, identity: &NodeIdentity, is_known:
     if has_stopped && forgotten.is_ok() {
         daemon.become_standalone().await;
     } else {
-        tracing::warn!("the membership did not end cleanly: restarting the daemon");
+        tracing::warn!("could not leave the cluster cleanly: restarting the daemon");
         daemon.restart_daemon.notify_one();
     }
     forgotten.map_err(|error| internal(&error))?;
@@ -191,7 +195,8 @@ async fn end_membership(daemon: &Arc<Daemon>, identity: &NodeIdentity, is_known:
     Ok(())
 }
 
-/// Waits until Raft has removed this host's controller, since the others may need its vote for that.
+/// Waits until this host's controller has left the Raft group, since the other controllers may need its vote to commit
+/// the removal.
 async fn wait_for_release(daemon: &Daemon, identity: &NodeIdentity) {
     let (Some(controller), Some(raft_id)) = (daemon.controller().await, identity.raft_id) else { return };
     let until = Instant::now() + RELEASE;

@@ -43,7 +43,7 @@ impl Daemon {
             .ok_or("cannot determine the address at which other hosts reach this one: set `advertise`")?;
         let (life, kept) = incarnation::begin(&self.configuration.state_directory, address);
         if let Err(error) = kept {
-            tracing::warn!(%error, "could not record this daemon start");
+            tracing::warn!(%error, "could not save the incarnation id of this daemon");
         }
         Ok(life)
     }
@@ -61,7 +61,10 @@ impl Daemon {
             return Ok(());
         };
         drop(listener);
-        tracing::error!(reason, "the cluster rejects this host: it starts no tasks and no controller, and asks again");
+        tracing::error!(
+            reason,
+            "the cluster rejects this host: it starts no tasks and no controller, and keeps retrying"
+        );
         self.standing.send_replace(Registration::Refused(reason));
         let daemon = Arc::clone(self);
         self.member_tasks.spawn(async move {
@@ -79,7 +82,7 @@ impl Daemon {
         loop {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(MAX_BACKOFF);
-            // No response is not permission, because the other host may be the cause.
+            // Do not treat a missing response as permission, because the other host may be the cause.
             match incarnation::claim(&identity, &life).await {
                 Claim::Admitted => break,
                 Claim::Refused(reason) => {
@@ -107,7 +110,7 @@ impl Daemon {
     pub fn give_way(&self) -> GiveWay {
         let fatal = self.fatal.clone();
         Arc::new(move |reason| {
-            // If a reason is already queued, that is enough.
+            // If the channel is full, a fatal error is already queued.
             let _ = fatal.try_send(reason);
         })
     }

@@ -206,7 +206,7 @@ impl Catalogue for ClusterCatalogue {
 
     fn blob_bytes<'a>(&'a self, digest: &'a Digest) -> BoxFuture<'a, Result<Option<u64>, CatalogueError>> {
         async move {
-            // Claim only blobs that can be served, because a client skips pushing those.
+            // Report a blob as present only if it can be served, because a client skips pushing such blobs.
             let can_send = |host: bool| host || self.images.blob_bytes(digest).is_some();
             Ok(self.locate(digest, &[]).await?.filter(|(.., host)| can_send(host.is_some())).map(|(bytes, ..)| bytes))
         }
@@ -384,7 +384,7 @@ fn read_pem((certificate, key): &(PathBuf, PathBuf)) -> Pem {
     Ok((read(certificate)?, read(key)?))
 }
 
-/// Waits until the files contain a new valid pair. A renewal writes them one at a time.
+/// Waits until the files contain a new valid certificate and key. A renewal writes them one at a time.
 async fn reloaded(credentials: &Credentials, files: &(PathBuf, PathBuf), last: &mut Pem) -> Arc<rustls::ServerConfig> {
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;

@@ -13,7 +13,7 @@ use crate::daemon::chain;
 /// Maximum size of a signature document.
 const DOCUMENT_LIMIT: u64 = 4 << 20;
 
-/// The engine as a resolver.
+/// Implements image resolution with the engine.
 pub struct EngineResolver(pub Engine);
 
 impl ImageResolver for EngineResolver {

@@ -1,4 +1,4 @@
-//! Follows a promotion or demotion of this host: it gets a new identity and the daemon restarts. Containers keep
+//! Handles a promotion or demotion of this host: the host gets a new identity and the daemon restarts. Containers keep
 //! running.
 
 use std::sync::Arc;
@@ -29,7 +29,7 @@ impl Daemon {
             match self.take_role(&session, &credentials, own).await.map_err(|error| chain(error.as_ref())) {
                 Ok(true) => return self.restart_daemon.notify_one(),
                 Err(reason) if reason != reported => {
-                    tracing::info!(reason, "this host cannot assume its new role yet");
+                    tracing::info!(reason, "this host cannot switch to its new role yet");
                     reported = reason;
                 }
                 Ok(false) | Err(_) => {}
@@ -38,7 +38,7 @@ impl Daemon {
         }
     }
 
-    /// Returns false if no quorum confirms the change.
+    /// Switches to the role that the cluster assigned. Returns false if no quorum confirms the change.
     async fn take_role(&self, session: &Session, credentials: &Credentials, own: Seat) -> Result<bool, Failure> {
         let _one_at_a_time = self.membership.lock().await;
         let (key, request) = authority::new_key()?;

@@ -1,4 +1,4 @@
-//! Pure. Codes of diagnostics. A code keeps its number and meaning forever.
+//! Pure. Diagnostic codes. A code's number and meaning never change.
 
 use std::fmt;
 
@@ -24,7 +24,7 @@ macro_rules! codes {
                 match self { $(Self::$name => $text,)* }
             }
 
-            /// Whether a file with such a problem can be deployed.
+            /// The severity, which determines whether a file with this problem can be deployed.
             #[must_use]
             pub const fn severity(self) -> Severity {
                 match self { $(Self::$name => Severity::$severity,)* }
@@ -72,7 +72,7 @@ codes! {
          `!!bool`, `!!null`, `!!map`, `!!seq`.";
     /// `<<` with a value that is not a mapping.
     BadMergeKey = "E0109", Error, "The merge key `<<` takes an alias of a mapping, or a list of such aliases: `<<: *defaults`.";
-    /// More problems than are shown.
+    /// There are more diagnostics than can be shown.
     TooManyProblems = "E0199", Error, "Only the first problems in a file are shown. Fix them and check again.";
 
     /// A malformed variable reference.
@@ -162,7 +162,7 @@ codes! {
          double quotes (`\\n` and variables are expanded); quotes must be closed; a comment after a value needs a \
          space before its `#`.";
 
-    /// A service with nothing to run.
+    /// A service has no image to run.
     NothingToRun = "E0501", Error, "A service needs an `image`: there is nothing to run otherwise.";
     /// A reference to something that the file does not define.
     Undefined = "E0502", Error, "A service refers to a network, volume, config, secret or service that the stack file does not \
@@ -176,14 +176,14 @@ codes! {
     StackName = "E0511", Error, "A stack name consists of lower-case letters, digits, `_` and `-`, and starts with a letter or a \
          digit.\n\nIt is taken from the command line, else from the variable COMPOSE_PROJECT_NAME, else from \
          `name:` in the stack file, else from the directory name.";
-    /// No service at all.
+    /// The stack has no services.
     NoServices = "E0512", Error, "The file has no services, or none that the chosen profiles enable: there is nothing to deploy.";
 
     /// A feature that is not implemented yet.
     NotSupportedYet = "E0601", Error, "The key is part of the Compose Specification, but this version of stack does not support it yet. It is \
          rejected rather than ignored, so that nothing runs differently from what the file says.\n\nThe hint says \
          what to do instead.";
-    /// Something that has no meaning in a cluster.
+    /// A key that does not apply in a cluster.
     Refused = "E0602", Error, "The key is part of the Compose Specification, but has no meaning in a cluster, or cannot be supported \
          safely there. It is rejected rather than ignored. The hint says what to do instead.";
     /// A relative bind mount that cannot be shipped.
@@ -194,7 +194,7 @@ codes! {
     /// A version that `docker stack deploy` does not support; only with `--docker-stack`.
     DockerStackVersion = "E0604", Error, "`stack check --docker-stack` checks that `docker stack deploy` also accepts the file, and that command \
          accepts only versions 3 to 3.13, or no version. Both stack and Docker Compose ignore the key.";
-    /// Versions that differ; only with `--docker-stack`.
+    /// The files declare different `version` values. Only reported with `--docker-stack`.
     DockerStackVersions = "E0605", Error, "`stack check --docker-stack` checks that `docker stack deploy` also accepts the files, and that command \
          merges files only if they have the same version. Both stack and Docker Compose ignore the key.";
 
@@ -222,7 +222,7 @@ codes! {
     UnknownOption = "E0908", Warning, "A short-form volume has an unknown option after its second colon. It is ignored, as in Docker \
          Compose.\n\nValid options are `ro`, `rw`, `nocopy`, `z`, `Z`, `cached`, `delegated`, `consistent` and \
          propagation modes such as `rslave`.";
-    /// A volume that a task may leave behind.
+    /// A volume whose data is on one host only, and would not follow a task to another host.
     DataOnOneHost = "E0909", Warning, "A named volume is a directory on one host. Replicas on different hosts do not see each other's data, and \
          a replica that starts on another host finds an empty volume.\n\n`x-stack-per-replica: true` gives each \
          replica its own volume, which it always returns to. A volume's `driver_opts` can mount shared storage. \

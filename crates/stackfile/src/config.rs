@@ -1,4 +1,5 @@
-//! Pure. The canonical model of stack files: merged, in long form. It prints as an equivalent stack file.
+//! Pure. The canonical model of stack files, merged and with all short forms expanded. It can be printed as an
+//! equivalent stack file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,13 +59,14 @@ pub struct Canonical {
 }
 
 impl Canonical {
-    /// As JSON, with the keys in the order of the files.
+    /// Converts the model to JSON, preserving the key order of the files.
     #[must_use]
     pub fn to_json(&self) -> serde_json::Value {
         self.root.to_json()
     }
 
-    /// As a JSON stack file that round-trips: dollar signs are doubled if variables were interpolated.
+    /// Converts the model to a JSON stack file that round-trips. Dollar signs are escaped as `$$` if variables were
+    /// interpolated.
     #[must_use]
     pub fn to_json_file(&self) -> serde_json::Value {
         let mut file = self.to_json();
@@ -144,7 +146,7 @@ impl Canonical {
         }
     }
 
-    /// As YAML that round-trips: dollar signs are doubled if variables were interpolated.
+    /// Converts the model to YAML that round-trips. Dollar signs are escaped as `$$` if variables were interpolated.
     #[must_use]
     pub fn to_yaml(&self) -> String {
         crate::print::yaml(&self.root, self.interpolated)
@@ -160,15 +162,15 @@ fn double_dollars(value: &mut serde_json::Value) {
     }
 }
 
-/// A variable that stack files refer to. Its values are verbatim from the files.
+/// A variable referenced in the stack files. The default and alternative values are copied verbatim from the files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Variable {
     pub name: String,
-    /// The files require it (`${NAME:?…}`).
+    /// Whether the variable is required (`${NAME:?…}`).
     pub required: bool,
-    /// The value used if it is unset.
+    /// The value used if the variable is unset.
     pub default: Option<String>,
-    /// The value used if it is set (`${NAME:+…}`).
+    /// The value used if the variable is set (`${NAME:+…}`).
     pub alternative: Option<String>,
 }
 

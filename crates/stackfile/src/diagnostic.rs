@@ -1,4 +1,4 @@
-//! Pure. Diagnostics: problem, position, remedy.
+//! Pure. Diagnostics, each with a message, a source position and a suggested fix.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,7 +7,8 @@ use serde::Serialize;
 
 use crate::code::Code;
 
-/// The maximum number of errors kept, and likewise of warnings. A broken file can have one on each of a million lines.
+/// The maximum number of errors kept. The same limit applies separately to warnings. Without it, a broken million-line
+/// file could produce one per line.
 const MAX_DIAGNOSTICS: usize = 200;
 
 /// Whether a diagnostic prevents a deploy.
@@ -38,7 +39,7 @@ pub struct Location {
     pub line: u32,
     /// In characters, 1-based.
     pub column: u32,
-    /// In characters, within the line; at least 1.
+    /// The length of the span in characters. It is at least 1 and does not extend past the line.
     pub length: u32,
     /// The whole source line, for display. Empty if the file's contents must not be shown (environment files).
     pub line_text: String,
@@ -144,7 +145,7 @@ struct SourceText {
     line_starts: Vec<usize>,
 }
 
-/// The files that were read and their diagnostics.
+/// Collects the files that were read and the diagnostics reported for them.
 #[derive(Default)]
 pub(crate) struct Journal {
     /// Interpolation is off, so a string with a dollar sign cannot be validated.
@@ -162,7 +163,8 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Registers a file and returns the index for its nodes' spans. `shown` allows its lines to be quoted.
+    /// Registers a file and returns the index to use in its nodes' spans. `shown` controls whether diagnostics may
+    /// quote the file's lines.
     pub fn add_file(&mut self, name: &str, text: &str, shown: bool) -> u32 {
         let mut line_starts = vec![0];
         if shown {

@@ -1,13 +1,13 @@
 //! Pure. Converts a stack file in Compose Specification format to a [`stack_model::StackSpec`], or reports all its
 //! problems.
 //!
-//! The steps: YAML events become a tree with the position of every value (`tree`). Variables are interpolated
-//! (`interpolate`). Types and keys are checked against tables of the whole specification (`schema`). Short forms are
-//! expanded (`canonical`). Files are merged, extended and included (`merge`, `load`). The result is lowered to the
-//! model (`lower`). Every key is applied, applied with a warning, or rejected with a reason and an alternative. All
-//! diagnostics are reported at once.
+//! The pipeline: YAML events are parsed into a tree that records the position of every value (`tree`). Variables are
+//! interpolated (`interpolate`). Types and keys are checked against tables that cover the whole specification
+//! (`schema`). Short forms are expanded (`canonical`). Files are merged, and `extends` and `include` are resolved
+//! (`merge`, `load`). The result is lowered to the model (`lower`). Every key is applied, applied with a warning, or
+//! rejected with a reason and an alternative. All diagnostics are reported at once.
 //!
-//! Nothing here reads files or clocks: [`Files`] provides additional files.
+//! This crate does no I/O and does not read the clock. Additional files are provided through [`Files`].
 
 mod canonical;
 mod code;
@@ -66,7 +66,7 @@ pub struct Parsed {
     pub contents: FileContents,
     /// The images to build, in dependency order.
     pub builds: Vec<Build>,
-    /// The paths of relative mounts. The caller ships their files before a deploy.
+    /// The paths of relative mounts. The caller uploads their files before deploying.
     pub mounted_paths: Vec<MountedPath>,
     pub warnings: Vec<Diagnostic>,
 }

@@ -213,7 +213,7 @@ impl Loader<'_> {
                     &path.key("extends"),
                     format!("the services of this stack expand to more than {MAX_COPIES} values"),
                 )
-                .hint("a service that many others extend should be small"),
+                .hint("keep services small if many others extend them"),
             );
             return;
         }
@@ -533,8 +533,8 @@ fn template_cause(cause: &(dyn std::error::Error + 'static)) -> String {
     }
 }
 
-/// Fills in valueless variables of included services from the include's environment files, which only the included
-/// files can see.
+/// For variables without a value in included services, takes the value from the include's environment files, which are
+/// visible only to the included files.
 fn look_up_variables(included: &mut Node, variables: &Variables<'_>) {
     let services = included.as_mapping_mut().and_then(|top| top.get_mut("services"));
     for (_, entry) in services.and_then(|entry| entry.node.as_mapping_mut()).into_iter().flatten() {

@@ -1,8 +1,8 @@
 //! Pure. Merges canonical files; later files override earlier ones.
 //!
-//! Mappings are merged by key and lists are appended, with the exceptions in the tables below. List items with an identity
-//! (ports, volume targets) replace each other. So merging is associative, except for `logging`, where the specification drops
-//! options of another driver.
+//! Mappings are merged by key and lists are appended, with the exceptions in the tables below. List items with the same
+//! identity (ports, volume targets) replace each other. Merging is therefore associative, except for `logging`, where
+//! the specification discards the options when the driver changes.
 
 use std::collections::BTreeMap;
 
@@ -190,8 +190,8 @@ fn identity(path: &Path<'_>) -> Option<Identity> {
     }
 }
 
-/// Removes an earlier file's ports that a later file publishes for another target, because a host port can have only
-/// one.
+/// Removes an earlier file's port mappings if a later file maps the same host port to a different target, because a
+/// host port can have only one target.
 fn remove_overridden_ports(earlier: &mut Vec<Node>, later: &[Node]) {
     let published = |port: &Node| {
         let text = |key: &str| port.get(key).and_then(Node::scalar_text).unwrap_or_default();

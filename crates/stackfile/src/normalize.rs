@@ -66,7 +66,7 @@ fn build(service: &mut Mapping, environment: &Environment) {
     }
 }
 
-/// Fills in valueless variables from the outside environment.
+/// Fills in variables that have no value from the external environment.
 fn look_up(mapping: &mut Mapping, key: &str, environment: &Environment) {
     let variables = mapping.get_mut(key).and_then(|entry| entry.node.as_mapping_mut());
     for (name, entry) in variables.into_iter().flatten() {

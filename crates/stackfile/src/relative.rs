@@ -1,7 +1,7 @@
-//! Pure. Relative mounts: client paths that do not exist on the hosts. Each becomes a named volume that the client
-//! ships its files into. A small file that no service can write becomes a config.
+//! Pure. Relative mounts, whose source paths exist on the client but not on the hosts. Each becomes a named volume that
+//! the client uploads its files to. A small file that no service can write becomes a config instead.
 //!
-//! A volume's name depends only on the stack file, never on the client's disk.
+//! A volume's name depends only on the stack file, never on the contents of the client's disk.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub struct MountedPath {
     pub path: String,
     /// Whether the path exists on the client.
     pub exists: bool,
-    /// A service mounts it without `:ro`.
+    /// Whether any service mounts the path without `:ro`.
     pub writable: bool,
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn replace(root: &mut Node, directory: &str, reader: &dyn Files, jour
     usages.into_values().filter(|usage| usage.as_config().is_none()).map(|usage| usage.mounted).collect()
 }
 
-/// Marks the volumes of these paths in the services that mount them.
+/// Marks the volumes that back these paths as relative mounts in the services that use them.
 pub(crate) fn mark(spec: &mut StackSpec, paths: &[MountedPath]) {
     for container in spec.services.values_mut().map(|service| &mut service.container) {
         for mount in &container.mounts {
@@ -124,7 +124,8 @@ fn client_path(directory: &str, written: &str) -> String {
     paths::join(directory, &normalised(written))
 }
 
-/// Existing volumes have these names, so the rule must not change.
+/// Derives a volume key from a mount source. The naming scheme must not change, because existing volumes use these
+/// names.
 fn new_key(written: &str, taken: &mut BTreeSet<String>) -> String {
     let written = written.strip_prefix('~').map_or_else(|| written.to_owned(), |rest| format!("home{rest}"));
     let plain = written.replace(|letter: char| !letter.is_ascii_alphanumeric() && !"._-".contains(letter), "-");
@@ -146,8 +147,8 @@ fn note_collisions(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
         let first = *first_by_key.entry(new_key(&mounted.source, &mut BTreeSet::new())).or_insert(mounted);
         if first != mounted && (first.writable || mounted.writable) {
             let message = format!(
-                "`{}` uses the volume `{}`, and `{}` uses `{}`: these names depend on their order in the file, so \
-                 do not change it",
+                "`{}` uses the volume `{}`, and `{}` uses `{}`: these names depend on the order of the mounts in \
+                 the file, so do not reorder them",
                 first.source, first.volume, mounted.source, mounted.volume
             );
             journal.push(Problem::new(Code::Noted, *place, &Path::Root.key("services"), message));
@@ -207,7 +208,7 @@ fn relative_bind(item: &Node) -> Option<(&str, &str)> {
     (is_relative && text("type")? == "bind").then_some((source, text("target")?))
 }
 
-/// Docker creates a missing directory, unless `create_host_path` is false.
+/// Whether a missing source directory may be created. Docker creates it unless `create_host_path` is false.
 fn may_be_created(item: &Node) -> bool {
     item.get("bind").and_then(|bind| bind.get("create_host_path")).and_then(as_boolean) != Some(false)
 }

@@ -40,13 +40,13 @@ pub trait Files {
 /// The file type at a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
-    /// This reader cannot determine it.
+    /// The reader cannot determine the file type.
     Unknown,
     /// The path does not exist.
     Nothing,
     /// A regular file.
     File(FoundFile),
-    /// A directory. The list may be empty: the content of a directory never changes the specification.
+    /// A directory. The file list may be empty, because a directory's contents never affect the specification.
     Directory(Vec<FoundFile>),
     /// Something that cannot be shipped, such as a socket or device.
     TooMuch,
@@ -58,7 +58,7 @@ pub struct FoundFile {
     /// Relative to the requested directory; empty if the requested path is the file itself.
     pub path: String,
     pub bytes: u64,
-    /// Whether its owner may execute it.
+    /// Whether the file is executable by its owner.
     pub is_executable: bool,
 }
 
@@ -91,8 +91,8 @@ pub struct SourceFile<'a> {
 pub struct Source<'a> {
     /// The stack files; later ones override earlier ones.
     pub files: &'a [SourceFile<'a>],
-    /// The absolute base directory for relative paths, which is that of the first file. May be empty for stdin. Its
-    /// last component is the default stack name.
+    /// The absolute base directory for relative paths, which is the directory of the first file. May be empty for
+    /// stdin. Its last component is the default stack name.
     pub directory: &'a str,
     /// The stack name from the command line, which takes precedence.
     pub name: Option<&'a str>,

@@ -18,7 +18,7 @@ pub enum TemplateError {
         /// The byte offset of the fragment.
         offset: usize,
     },
-    /// `${NAME:?message}`, and the variable is not set or, with the colon, empty.
+    /// A `${NAME:?message}` variable is unset, or is empty and the colon form was used.
     #[error("the variable `{name}` must be set{}{message}", if message.is_empty() { "" } else { ": " })]
     Required {
         name: String,
@@ -139,11 +139,11 @@ pub(crate) struct Reference<'a> {
 pub(crate) enum Operator<'a> {
     /// `$NAME`, `${NAME}`.
     None,
-    /// `${NAME-text}`, `${NAME:-text}`: the value used if it is unset.
+    /// `${NAME-text}`, `${NAME:-text}`: the value used if the variable is unset.
     Default(&'a str),
-    /// `${NAME+text}`, `${NAME:+text}`: the value used if it is set.
+    /// `${NAME+text}`, `${NAME:+text}`: the value used if the variable is set.
     Alternative(&'a str),
-    /// `${NAME?text}`, `${NAME:?text}`: it must be set.
+    /// `${NAME?text}`, `${NAME:?text}`: the variable must be set.
     Required,
 }
 
@@ -201,7 +201,8 @@ pub(crate) fn name_prefix(text: &str) -> &str {
     &text[..end]
 }
 
-/// Splits at the brace that closes the one just opened. Nested brace pairs count as text, as in `${A:-{"key": 1}}`.
+/// Splits at the closing brace that matches an already consumed opening brace. Nested brace pairs are treated as text,
+/// as in `${A:-{"key": 1}}`.
 fn braced(text: &str) -> Option<(&str, &str)> {
     let mut depth = 0usize;
     for (at, byte) in text.bytes().enumerate() {
@@ -212,7 +213,7 @@ fn braced(text: &str) -> Option<(&str, &str)> {
             _ => {}
         }
     }
-    // The braces are unbalanced, so match only those of references.
+    // The braces are unbalanced, so count only the braces that belong to variable references.
     let mut depth = 0usize;
     let mut last = 0;
     for (at, byte) in text.bytes().enumerate() {

@@ -39,8 +39,8 @@ fn external(mapping: &Mapping, section: &str, noun: &str, path: &Path<'_>, journ
     }
     for (key, entry) in mapping {
         let allowed = matches!(key.as_str(), "external" | "name") || key.starts_with("x-") || entry.node.is_null();
-        // Docker Compose rejects all extra keys only for volumes; for other resources, only keys that would create them
-        // conflict.
+        // Docker Compose rejects all extra keys only on external volumes. For other external resources, only the keys
+        // that would create the resource are a conflict.
         let makes = matches!(key.as_str(), "file" | "environment" | "content");
         if allowed || (section != "volumes" && !makes) {
             continue;

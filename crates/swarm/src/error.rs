@@ -68,7 +68,8 @@ impl From<SwarmError> for ApiError {
     }
 }
 
-/// Docker's error responses have no field for a hint, so it becomes part of the message.
+/// Converts a service layer failure. Docker's error responses have no field for a hint, so the hint is included in the
+/// message.
 pub fn cluster_error(Failure(body): Failure) -> ClusterError {
     let text = match body.hint {
         Some(hint) => format!("{} ({hint})", body.message),

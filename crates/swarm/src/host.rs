@@ -20,28 +20,29 @@ pub struct Membership {
     pub part: Part,
     /// The address that it advertises to other hosts.
     pub address: Option<SocketAddr>,
-    /// The controllers that it knows.
+    /// The controllers known to this host.
     pub controllers: Vec<SocketAddr>,
 }
 
 /// The service layer of the running controller.
 pub struct ServiceHandle {
     pub service: ServiceLayer,
-    /// Delays a planned restart of the controller until it is dropped.
+    /// A guard that delays a planned restart of the controller until it is dropped.
     pub in_flight: Box<dyn Send + Sync>,
 }
 
-/// The daemon of this host. Its controller can start and stop at any time, so the adapter asks for it on each request.
+/// This host's daemon. Its controller can start and stop at any time, so the adapter looks the controller up on each
+/// request.
 pub trait Host: Send + Sync {
-    /// `None`: the host is not in a cluster.
+    /// This host's membership, or `None` if it is not in a cluster.
     fn membership(&self) -> BoxFuture<'_, Option<Membership>>;
 
     fn service(&self) -> BoxFuture<'_, Result<ServiceHandle, Failure>>;
 
-    /// The states of this host's controller, whenever it has one, until the daemon stops.
+    /// A stream of the local controller's states. It continues across controller restarts until the daemon stops.
     fn states(&self) -> BoxStream<'static, Arc<State>>;
 
-    /// From the leader, because workers list overlay networks too.
+    /// Lists the overlay networks. Queries the leader, because workers must list them too.
     fn networks(&self) -> BoxFuture<'_, Result<Vec<NetworkView>, Failure>>;
 
     fn init(&self, request: InitRequest) -> BoxFuture<'_, Result<MemberView, Failure>>;

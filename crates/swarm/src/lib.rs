@@ -4,7 +4,7 @@
 //! [`stack_controller::service`] as [`Actor::DockerSocket`], and encodes the result. Validation and admission happen there, so they are
 //! the same as for the REST API.
 
-#![expect(clippy::result_large_err, reason = "handlers return the error of the Docker API, once for a request")]
+#![expect(clippy::result_large_err, reason = "handlers return the Docker API's error type, at most once per request")]
 
 mod documents;
 mod error;
@@ -27,7 +27,7 @@ use self::error::{SwarmError, cluster_error};
 pub use self::host::{Host, Membership, ServiceHandle};
 use self::routes::{Departed, Journal, ResponseCache};
 
-/// The cluster of a host, for its Docker API. Cheap to clone.
+/// A host's handle to its cluster, used by its Docker API. Cheap to clone.
 #[derive(Clone)]
 pub struct Swarm {
     host: Arc<dyn Host>,
@@ -42,7 +42,7 @@ impl std::fmt::Debug for Swarm {
     }
 }
 
-/// The context of one operation. A planned restart of the controller waits until it is dropped.
+/// The context of one operation. A planned restart of the controller waits until this is dropped.
 struct Request {
     context: Context,
     _in_flight: Box<dyn Send + Sync>,
@@ -63,11 +63,11 @@ enum Consistency {
     Stale,
 }
 
-/// Reads need no more than this, whichever socket they came from.
+/// The actor for all reads. Read-only access is enough, whichever socket the request came from.
 const READER: Actor = Actor::DockerSocket { read_only: true };
 
 impl Swarm {
-    /// Must be called within a Tokio runtime: it follows the state for `/events`.
+    /// Creates the adapter. Must be called within a Tokio runtime, because it starts watching the state for `/events`.
     pub fn new(host: Arc<dyn Host>) -> Self {
         let journal = Journal::follow(host.states());
         Self { host, answers: ResponseCache::default(), departed: Departed::default(), journal }

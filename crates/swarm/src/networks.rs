@@ -10,7 +10,7 @@ use stack_model::swarm::NAMESPACE;
 
 use crate::{Swarm, cluster_error};
 
-/// The read-only socket rejects these requests before they are routed.
+/// The actor for writes. The read-only socket rejects write requests before they are routed.
 const WRITER: Actor = Actor::DockerSocket { read_only: false };
 
 pub async fn list(swarm: &Swarm) -> Result<Vec<ClusterNetwork>, ClusterError> {

@@ -49,7 +49,7 @@ type WireGuard = Device<(UdpSocketFactory, Tun, Tun)>;
 struct Tunnel {
     tun: Tun,
     mtu: watch::Sender<u16>,
-    /// Set once the settings and a first peer are known.
+    /// The WireGuard device and its settings. Created once the settings and at least one peer are known.
     made: Option<(WireGuard, Settings)>,
 }
 

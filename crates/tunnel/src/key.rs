@@ -42,8 +42,8 @@ impl PublicKey {
         &self.0
     }
 
-    /// The tunnel address for this key: 80 bits of its hash under [`PREFIX`]. It needs no coordination, and no host can
-    /// claim another's.
+    /// The tunnel address for this key: [`PREFIX`] followed by 80 bits of the key's hash. Addresses therefore need no
+    /// coordination, and no host can claim another host's address.
     #[must_use]
     pub fn address(&self) -> Ipv6Addr {
         let digest = Sha256::digest(self.0);

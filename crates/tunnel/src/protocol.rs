@@ -25,17 +25,17 @@ pub enum Request {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// Cannot change during the interface's lifetime.
+    /// The private key, which cannot change during the interface's lifetime.
     pub private_key: PrivateKey,
-    /// The UDP port that it listens on.
+    /// The UDP listen port.
     pub port: u16,
     /// The interface's MTU in bytes.
     pub mtu: u16,
     pub peers: Vec<Peer>,
 }
 
-/// A remote peer. Packets to [`PublicKey::address`] are sent to it, and only packets from that address are accepted
-/// from it.
+/// A remote peer. Packets for its [`PublicKey::address`] are routed to the peer, and packets from the peer are accepted
+/// only with that source address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Peer {
@@ -60,9 +60,9 @@ pub enum Response {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
-    /// `None` if it has no key yet.
+    /// The interface's public key, or `None` if no key has been set yet.
     pub public_key: Option<PublicKey>,
-    /// The UDP port that it listens on.
+    /// The UDP listen port.
     pub port: u16,
     /// Sorted by key.
     pub peers: Vec<PeerState>,

@@ -42,7 +42,7 @@ fn doctor_reports_traffic_blocked_by_a_firewall() {
     // Three hosts give six paths, plus two more between the controller and each other host.
     assert_eq!(view["paths"].as_array().map(Vec::len), Some(6 + 4));
     let message = cluster.stack_ok(&["doctor"]);
-    assert!(message.contains("all 10 are fine"), "{message}");
+    assert!(message.contains("all 10 are working"), "{message}");
 
     // One host blocks all overlay traffic, and another lets only small packets through.
     nft(&cluster, "node2", "add table inet fw");
@@ -64,7 +64,7 @@ fn doctor_reports_traffic_blocked_by_a_firewall() {
     assert_eq!(output.status.code(), Some(1));
     let message = String::from_utf8_lossy(&output.stdout).into_owned();
     let address = |host: &str| cluster.host(host).address.to_string();
-    assert!(message.contains(&format!("open UDP port 4792 on node2 for node1 ({})", address("node1"))), "{message}");
+    assert!(message.contains(&format!("open UDP port 4792 on node2 to node1 ({})", address("node1"))), "{message}");
     assert!(
         message.contains("packets of 1400 bytes arrive at UDP port 4792, but larger ones up to 1500 do not"),
         "{message}"

@@ -28,7 +28,7 @@ use crate::reconcile::networks::HostNetworks;
 use crate::reconcile::now;
 use crate::session::Twin;
 
-/// How much later other hosts may start.
+/// How much later than this host the other hosts may start probing.
 const START_DELAY: Duration = Duration::from_millis(700);
 /// Delay between probe rounds. A single lost packet does not imply a firewall.
 const ROUND: Duration = Duration::from_millis(250);
@@ -40,7 +40,7 @@ const CONNECT: Duration = Duration::from_secs(2);
 /// Probe sizes in bytes, including the IP header: the IPv6 minimum, typical tunnel MTUs, Ethernet, and jumbo frames.
 /// Sizes above the interface's MTU are not sent.
 const SIZES: [u32; 9] = [1280, 1350, 1400, 1450, 1480, 1492, 1500, 4000, 9000];
-/// Magic, nonce and sender.
+/// The size of a probe's header: magic, nonce and sender.
 const PROBE_HEADER: usize = 8 + 8 + 16;
 const UDP_HEADER: u32 = 8;
 
@@ -137,7 +137,7 @@ fn probe(own: NodeId, nonce: u64, others: &[IpAddr]) -> io::Result<Vec<Heard>> {
         for _round in 0..ROUNDS {
             for &other in others {
                 if let Err(error) = send(own, nonce, other) {
-                    // The other host reports that it received nothing.
+                    // The failure shows up in the other host's report, since it receives nothing.
                     tracing::debug!(%other, %error, "cannot send packets");
                 }
             }
@@ -161,7 +161,7 @@ fn listener(is_ipv6: bool) -> io::Result<OwnedFd> {
     let family = if is_ipv6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
     let socket = socket::socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Udp)?;
     socket::setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::new(0, 100_000))?;
-    // A busy host's other packets arrive here too.
+    // This socket also receives the host's other UDP packets, which can be many on a busy host.
     let _ = socket::setsockopt(&socket, sockopt::RcvBuf, &(4 * 1024 * 1024));
     Ok(socket)
 }
@@ -217,7 +217,7 @@ fn send(own: NodeId, nonce: u64, to: IpAddr) -> io::Result<()> {
         packet.resize(usize::try_from(size.saturating_sub(header)).unwrap_or(0).max(packet.len()), 0);
         packet
     };
-    // Send the largest first, so that the other packets can carry its size.
+    // Send the largest packet first, so that the others can report its size.
     let mut largest = 0;
     let mut outcome = Err(io::ErrorKind::InvalidInput.into());
     for size in SIZES.into_iter().rev() {
@@ -248,7 +248,7 @@ fn disable_fragmentation(socket: &UdpSocket, is_ipv6: bool) -> io::Result<()> {
 }
 
 fn check_clone(address: SocketAddr) -> Finding {
-    let text = format!("the host at {address} has a copy of this host's disk and is being rejected");
+    let text = format!("the host at {address} is a clone of this host's disk, and the cluster rejects it");
     let remedy = "shut it down, or give it its own identity: docs/operations.md, \"Copied disks\"";
     Finding::of("identity", Verdict::Failure, text, remedy)
 }
@@ -335,7 +335,7 @@ fn kernel() -> Finding {
     }
     // Without module lists, the kernel's built-in features are unknown.
     if builtin.is_empty() && there.is_empty() {
-        return Finding::fine("kernel", format!("Linux {release}; it does not list its modules"));
+        return Finding::fine("kernel", format!("Linux {release}; its module list is unavailable"));
     }
     let text = format!("Linux {release} lacks {}", missing.join(", "));
     Finding::of(
@@ -369,7 +369,7 @@ fn disk(directory: &Path) -> Finding {
 }
 
 fn check_disk_usage(percent: u8, directory: &Path) -> Finding {
-    let text = format!("{percent} % of {}'s disk is used", directory.display());
+    let text = format!("the disk of {} is {percent} % full", directory.display());
     let remedy = "free disk space: `stack image rm`, `docker system prune`, old volumes";
     match percent {
         0..=85 => Finding::fine("disk", text),
@@ -384,7 +384,7 @@ fn clock() -> Finding {
     // SAFETY: the structure outlives the call.
     let response = unsafe { libc::adjtimex(&raw mut state) };
     if response == libc::TIME_ERROR {
-        let remedy = "run a time service: systemd-timesyncd, chrony";
+        let remedy = "run an NTP client such as systemd-timesyncd or chrony";
         return Finding::of("clock", Verdict::Warning, "the clock is not synchronized", remedy);
     }
     Finding::fine("clock", "the clock is synchronized")
@@ -394,10 +394,10 @@ fn files() -> Finding {
     use nix::sys::resource::{Resource, getrlimit};
     match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok((soft, _)) if soft < 16_384 => {
-            let text = format!("stackd may open {soft} files, enough for about {} containers", soft / 6);
+            let text = format!("the open file limit of stackd is {soft}, enough for about {} containers", soft / 6);
             Finding::of("open files", Verdict::Warning, text, "start it with a higher limit, as deploy/systemd does")
         }
-        Ok((soft, _)) => Finding::fine("open files", format!("stackd may open {soft} files")),
+        Ok((soft, _)) => Finding::fine("open files", format!("the open file limit of stackd is {soft}")),
         Err(error) => Finding::of("open files", Verdict::Warning, full_text(&error), "see the stackd log"),
     }
 }

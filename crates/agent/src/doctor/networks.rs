@@ -35,7 +35,7 @@ fn places<'a>(networks: &'a HostNetworks, others: &BTreeMap<NodeId, SocketAddr>)
     places
 }
 
-/// Tries every other host once. `others` has their daemons' addresses.
+/// Probes every other host once. `others` has their daemons' addresses.
 pub(crate) async fn examine(networks: &HostNetworks, others: &BTreeMap<NodeId, SocketAddr>) -> Vec<Finding> {
     let places = places(networks, others);
     let tried = join_all(places.iter().filter_map(|(node, place)| {
@@ -59,7 +59,7 @@ pub(crate) async fn examine(networks: &HostNetworks, others: &BTreeMap<NodeId, S
                     "the host at {daemon} does not respond at {address} on network `{network}` ({error}): \
                      containers on the two hosts cannot reach each other"
                 ),
-                "allow the hosts to reach each other's own addresses on the overlay UDP port, without NAT",
+                "allow direct traffic between the hosts on the overlay UDP port, without NAT",
             ))
         })
         .collect();
@@ -71,7 +71,7 @@ pub(crate) async fn examine(networks: &HostNetworks, others: &BTreeMap<NodeId, S
     failures
 }
 
-/// A refused connection also counts as a response.
+/// Checks that an address is reachable. A refused connection also counts as a response.
 async fn reach(target: SocketAddr) -> Result<(), String> {
     match tokio::time::timeout(TIMEOUT, tokio::net::TcpStream::connect(target)).await {
         Ok(Ok(_connected)) => Ok(()),

@@ -311,7 +311,7 @@ async fn get_pinned(engine: &Engine, build: &stack_build::Request) -> Result<(),
                 let message = format!("cannot get the image {}: {}", reference.familiar(), full_text(error));
                 ErrorBody::new(ErrorCode::Unprocessable, message)
             };
-            // Omit the tag, which may refer to another image on this host.
+            // Omit the tag, which may refer to a different image on this host.
             let untagged = format!("{}@{digest}", reference.name()).parse::<Reference>();
             let untagged = untagged.map_err(|error| failed(&error))?;
             let pull = images.pull_for_task(&untagged, credentials.as_ref(), Reach::Everywhere, &|_| ());

@@ -1,5 +1,5 @@
-//! A task's log in blocks of lines. Single lines would become single HTTP/2 frames, and servers close connections that
-//! flood them with small frames.
+//! Streams a task's log in blocks of lines. Otherwise each line would become its own HTTP/2 frame, and servers close
+//! connections that flood them with small frames.
 
 use std::io;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::http::log_lines::{Form, LogLines};
 
 /// The minimum size of a block in bytes. A block is smaller only when no more output is available.
 const BLOCK: usize = 64 * 1024;
-/// The maximum delay of output for a follower.
+/// The maximum time that output is buffered for a client that follows the log.
 const PAUSE: Duration = Duration::from_millis(2);
 struct Blocks {
-    /// `None` after a failure.
+    /// The log's records. `None` after a read error.
     records: Option<LogStream>,
     lines: LogLines,
-    /// Reported after the output that preceded it.
+    /// A read error, reported after the output that preceded it.
     failure: Option<io::Error>,
 }
 

@@ -1,6 +1,6 @@
 //! One-off containers that run a command with a service's configuration. They are not tasks: they are in no assignment
-//! and receive no traffic. Each stops with its client and is removed on exit. Those of a previous daemon are removed at
-//! startup.
+//! and receive no traffic. Each is stopped when its client disconnects, and removed on exit. Those left by a previous
+//! daemon are removed at startup.
 
 use std::sync::LazyLock;
 

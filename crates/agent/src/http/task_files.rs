@@ -19,10 +19,10 @@ use crate::http::volume_data::tar;
 
 /// Maximum bytes after an archive's end to read and discard.
 const REST: u64 = 1024 * 1024;
-/// Maximum time for discarding them.
+/// Maximum time spent discarding the bytes after an archive's end.
 const REST_TIME: Duration = Duration::from_secs(10);
 
-/// Pure.
+/// Pure. Converts a copy error to an error response.
 fn rejection(error: &CopyError) -> Rejection {
     let code = match error {
         CopyError::Missing { .. } | CopyError::NotFound { .. } => ErrorCode::NotFound,

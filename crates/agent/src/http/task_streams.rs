@@ -1,5 +1,5 @@
 //! Connects a client to a process: input, output, signals and terminal size, until either side ends. Nothing is
-//! buffered here. An exec waits for a slow client; a container disconnects it.
+//! buffered here. A slow client applies backpressure to an exec, but is disconnected from a container.
 
 use std::time::Duration;
 
@@ -57,11 +57,11 @@ pub(crate) const fn terminal_size(size: WindowSize) -> TerminalSize {
 /// The process that a client is connected to.
 #[derive(Debug, Clone)]
 pub(crate) enum Process {
-    /// An exec, which ends with its client.
+    /// An exec, which is terminated when its client disconnects.
     Command(ExecId),
     /// A container's first process, which outlives its clients.
     Container(ContainerId),
-    /// The first process of a one-off container, which ends with its client.
+    /// The first process of a one-off container, which is terminated when its client disconnects.
     OneOff(ContainerId),
 }
 
@@ -157,14 +157,14 @@ fn unknown() -> ErrorBody {
 async fn end(engine: &Engine, process: &Process) {
     match process {
         Process::Command(id) => {
-            tracing::info!(exec = %id, "a command's client disconnected; stopping the command");
+            tracing::info!(exec = %id, "the client of an exec disconnected; stopping the command");
             process.signal(engine, nix::libc::SIGHUP).await;
             if tokio::time::timeout(GRACE, engine.execs().wait(id)).await.is_err() {
                 process.signal(engine, nix::libc::SIGKILL).await;
             }
         }
         Process::OneOff(id) => {
-            tracing::info!(container = %id, "a container's client disconnected; stopping the container");
+            tracing::info!(container = %id, "the client of a container disconnected; stopping the container");
             if let Err(error) = engine.stop(id, None).await {
                 tracing::warn!(container = %id, %error, "could not stop a container");
             }
@@ -206,7 +206,7 @@ async fn carry_output(mut output: AttachedOutput, outgoing: &Outgoing) -> Left {
             Ok(Some(chunk)) => chunk,
             Ok(None) => return Left::Finished,
             Err(error) => {
-                tracing::debug!(%error, "the streams of a process broke");
+                tracing::debug!(%error, "the I/O streams of a process failed");
                 return Left::Finished;
             }
         };
@@ -255,7 +255,7 @@ pub(crate) async fn relay(connection: TcpStream, mut incoming: Incoming, outgoin
         () = outgoing.closed() => return,
     };
     let error =
-        carried.err().map(|error| ErrorBody::new(ErrorCode::Upstream, format!("the connection broke: {error}")));
+        carried.err().map(|error| ErrorBody::new(ErrorCode::Upstream, format!("the connection was lost: {error}")));
     // The client may be gone.
     let _ = outgoing.send(Frame::end(&Ended { exit_code: None, error })).await;
 }

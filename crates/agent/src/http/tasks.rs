@@ -61,7 +61,7 @@ pub(crate) async fn exec(
     Path(task): Path<String>,
     body: Body,
 ) -> Result<Response, Rejection> {
-    // A client disconnect cancels this handler. During the start, that would leak a process.
+    // A client disconnect cancels this handler, which would leak a process if it happened during the start.
     let start = tracing::Instrument::in_current_span(start_command(engine, task, body));
     tokio::spawn(start).await.map_err(|error| Rejection::of(ErrorCode::Internal, &error))?
 }
@@ -105,7 +105,7 @@ async fn start_command(engine: Engine, task: String, body: Body) -> Result<Respo
         }
         Err(error) => return Err(rejection(&error)),
     };
-    // There is room for one frame.
+    // Cannot fail: the channel has room for one frame.
     let _ = sender.try_send(Frame::end(&ended));
     Ok(frames(response))
 }

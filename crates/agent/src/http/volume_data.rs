@@ -74,7 +74,10 @@ pub(crate) async fn transfer(
     Query(TransferQuery { generation }): Query<TransferQuery>,
 ) -> Result<Response, Rejection> {
     if !sharing.take_offer(&name, asker, generation) {
-        return Err(Rejection::new(ErrorCode::Forbidden, format!("volume `{name}` was not offered to host {asker}")));
+        return Err(Rejection::new(
+            ErrorCode::Forbidden,
+            format!("host {asker} is not authorised to fetch volume `{name}`"),
+        ));
     }
     engine
         .volume_data()

@@ -18,7 +18,8 @@ pub const COPY: &str = "copy/";
 /// Retry delay after a failure.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Checking all copies may use at most 1/`CHECK_SHARE` of the time, so that a push does not pay for all earlier ones.
+/// Checking all copies may use at most 1/`CHECK_SHARE` of the time, so that the cost of a push does not grow with the
+/// number of earlier pushes.
 const CHECK_SHARE: u32 = 100;
 
 /// The pin of a copy.
@@ -47,7 +48,7 @@ async fn present(images: &ImageStore) -> Result<BTreeSet<Digest>, String> {
     tokio::task::spawn_blocking(look).await.map_err(|error| error.to_string())?
 }
 
-/// Removes all copies except `kept` and `wanted`, and fetches the latter's missing content from other hosts where
+/// Removes all copies except `kept` and `wanted`, and fetches missing content for `wanted` from other hosts where
 /// possible.
 async fn match_copies(
     images: &ImageStore,
@@ -73,7 +74,7 @@ async fn match_copies(
         for blob in blobs.iter().filter(|blob| images.blob_bytes(blob).is_none()) {
             let bytes = summary.blobs.get(blob).copied().unwrap_or(summary.bytes);
             if let Err(error) = images.copy_from_peers(manifest, blob, Some(bytes)).await {
-                tracing::warn!(error = failed(&error), %manifest, %blob, "an image copy is not complete yet");
+                tracing::warn!(error = failed(&error), %manifest, %blob, "replication of an image is not complete yet");
                 break;
             }
         }
@@ -92,7 +93,7 @@ struct Keeper {
     images: ImageStore,
     /// The copies whose content is complete.
     whole: BTreeSet<Digest>,
-    /// The generation that they match. With 0, the leader responds immediately.
+    /// The generation that the local copies match. If it is 0, the leader responds immediately.
     known: u64,
     next_check: Instant,
 }
@@ -132,7 +133,7 @@ impl Keeper {
             Ok(Some(news)) => self.follow(news).await,
             Ok(None) => Ok(true),
             Err(error) => {
-                tracing::debug!(%error, "could not get the list of images to keep from the leader");
+                tracing::debug!(%error, "could not get the list of images to replicate from the leader");
                 Ok(false)
             }
         }

@@ -25,7 +25,7 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry delay after a failure.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Registers such images with the cluster. Cheap to clone.
+/// Registers local-only images with the cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Loaded {
     images: ImageStore,
@@ -55,7 +55,7 @@ struct Named {
     is_fresh: bool,
 }
 
-/// The names of images that are in no registry and have not been reported since they were loaded.
+/// The names of local-only images that have not been reported since they were loaded.
 fn named(images: &ImageStore, reported: &BTreeMap<String, Reported>, fresh: &Fresh) -> Result<Vec<Named>, String> {
     let all = images.list().map_err(|error| full_text(&error))?;
     let mut found = Vec::new();
@@ -98,7 +98,7 @@ impl Loaded {
     async fn tell(&self, fresh: Fresh, built: Option<(&Digest, &Digest)>) -> Result<(), String> {
         let _turn = self.turn.lock().await;
         let mut reported = self.told.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        // Report it again, since its name may have been reported meanwhile without the build.
+        // Report the image again, since its name may have been reported meanwhile without the build identity.
         reported.retain(|_, reported| built.is_none_or(|(image, _)| reported.manifest != *image));
         let images = self.images.clone();
         let found = tokio::task::spawn_blocking(move || named(&images, &reported, &fresh)).await;
@@ -156,7 +156,7 @@ impl Loaded {
         let _turn = self.turn.lock().await;
         let session = self.sharing.session().ok_or("this host is not in a cluster")?;
         for name in names {
-            // No image references the index, and a copy is only kept once the leader knows it.
+            // No image references the index, and it is only kept as a copy once it is registered with the leader.
             let index = std::iter::once(bundle.digest.clone()).collect();
             self.images.pin(&format!("index/{name}"), index).map_err(|error| full_text(&error))?;
         }
@@ -200,7 +200,7 @@ impl Loaded {
         }
     }
 
-    /// Keeps registering such images with the cluster until `stop`.
+    /// Keeps registering local-only images with the cluster until `stop`.
     pub async fn run(self, engine: Engine, stop: CancellationToken) {
         let mut events = engine.events().listen();
         let mut fresh = Fresh::new();
@@ -239,7 +239,7 @@ impl Loaded {
     }
 }
 
-/// The id or familiar name of an event's image, if it may be in no registry.
+/// The id or familiar name of an event's image, if the image may be local-only.
 fn loaded_image(data: &EventData) -> Option<&str> {
     match data {
         EventData::Image { id, kind: ImageEvent::Loaded | ImageEvent::Imported, .. } => Some(id),

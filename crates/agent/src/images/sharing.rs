@@ -162,7 +162,7 @@ impl Sharing {
                 Ok(belongs)
             }
             Some(ImagesAnswer::Refused { reason }) => Err(reason),
-            _ => Err("no controller has confirmed that this host may fetch the image".to_owned()),
+            _ => Err("no controller has authorised this host to fetch the image".to_owned()),
         }
     }
 }

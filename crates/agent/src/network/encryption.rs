@@ -1,10 +1,10 @@
 //! This host's keys for encrypted networks: storage, rotation and announcement.
 //!
-//! A rotation has three announcements: the new key after the old one, the new key first, and the new key alone. Each
-//! waits until all peers have applied the previous one, so a host only sends with keys that the receiver knows.
+//! A rotation publishes three key lists in turn: [old, new], [new, old] and [new]. Each step waits until all peers have
+//! applied the previous one, so a host only sends with keys that the receiver knows.
 //!
-//! To prevent replays, WireGuard only accepts a handshake with a later timestamp than the last one of the same key. If
-//! the clock is set back, the key is therefore rotated immediately.
+//! To prevent replays, WireGuard only accepts a handshake whose timestamp is later than that of the previous handshake
+//! with the same key. If the clock is set back, the key is therefore rotated immediately.
 
 use std::io::{self};
 use std::net::{IpAddr, SocketAddr};
@@ -30,7 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const TIMESTAMP_INTERVAL: Duration = Duration::from_secs(30);
 /// Smaller clock rollbacks are harmless, since handshakes are at least this far apart.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(5);
-/// In the state directory, readable only by root. Its mtime is the last time that the host used these keys.
+/// The key file in the state directory, readable only by root. Its mtime is the last time that the host used these
+/// keys.
 const FILE: &str = "encryption.json";
 
 /// The key rotation schedule.
@@ -262,7 +263,7 @@ fn load(directory: &Path) -> io::Result<Keys> {
                 save(directory, &keys)?;
                 return Ok(keys);
             }
-            // Only this host needs the old contents, so they can be discarded.
+            // The old keys can be discarded, because only this host needs them.
             _ => {
                 tracing::error!(path = %path.display(), "the network encryption keys are damaged; replacing them")
             }

@@ -88,8 +88,8 @@ fn place(host: &NetworkHost, encrypted: bool) -> Option<IpAddr> {
     Some(key.address().into())
 }
 
-/// Determines which tasks on a network receive new connections. The document decides for remote tasks and for draining
-/// ones; for other local tasks, the host's own view is fresher.
+/// Determines which tasks on a network receive new connections. The network document from the leader is authoritative
+/// for remote tasks and for draining ones; for other local tasks, the host's own view is more recent.
 pub(crate) struct Serving<'a> {
     pub(crate) node: NodeId,
     pub(crate) ready: &'a BTreeSet<TaskId>,
@@ -177,7 +177,7 @@ pub fn endpoints(assigned: &AssignedTask, networks: &BTreeMap<String, AssignedNe
     let mut numbers = (0_u32..).map(|number| format!("eth{number}")).filter(|name| !chosen.contains(name.as_str()));
     let mut made = Vec::new();
     for (name, addresses) in ordered {
-        // A network that has not arrived yet keeps its interface number.
+        // Reserve the interface number of a network that has not been received yet.
         let own = attachment(name).and_then(|attachment| attachment.interface_name.clone());
         let interface = own.or_else(|| numbers.next()).unwrap_or_else(|| "eth0".to_owned());
         let Some(network) = networks.get(name) else { continue };

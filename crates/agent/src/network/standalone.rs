@@ -1,7 +1,8 @@
-//! Standalone containers (guests) of this host that are on overlay networks.
+//! This host's standalone containers on overlay networks.
 //!
-//! The host declares all of them at once, on every change and periodically. The response has each one's addresses or
-//! the reason for its rejection. Nothing is stored: after a restart, the engine knows the running containers.
+//! The host declares all of them to the leader at once, on every change and periodically. The response has each
+//! container's addresses, or the reason why it was rejected. Nothing is persisted: after a restart, the engine reports
+//! the running containers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,7 +26,7 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct Wanted {
     /// Incremented by every change.
     pub sequence: u64,
-    /// By network and container.
+    /// The attachment requests, by network and container.
     pub guests: AttachmentRequests,
     /// The engine has reported its containers. Nothing is sent to the leader before then.
     pub is_known: bool,
@@ -134,7 +135,7 @@ impl Guests {
                 Some(AttachmentResponse::Addresses(found)) => addresses.push(found.clone()),
                 Some(AttachmentResponse::Refused(reason)) => return Err(GrantError::new(reason.clone())),
                 None => {
-                    return Err(GrantError::new(format!("the container has meanwhile left network {}", endpoint.name)));
+                    return Err(GrantError::new(format!("the container has since left network {}", endpoint.name)));
                 }
             }
         }

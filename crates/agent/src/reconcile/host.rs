@@ -26,11 +26,11 @@ pub struct ObservedContainer {
     /// The engine's container id.
     pub id: String,
     pub state: ObservedState,
-    /// The host ports that it holds while running, as (number, protocol name).
+    /// The host ports that the container holds while running, as (number, protocol name).
     pub ports: Vec<(u16, &'static str)>,
-    /// The output of the latest health check, if that made it unhealthy.
+    /// The output of the latest health check, if that check made the container unhealthy.
     pub complaint: Option<String>,
-    /// Its data outside the volumes named in the stack file.
+    /// The container's data outside the volumes named in the stack file.
     pub volumes: ObservedVolumes,
 }
 
@@ -41,7 +41,8 @@ pub struct ObservedVolumes {
     pub written: BTreeSet<String>,
     /// The paths with an anonymous volume.
     pub anonymous: BTreeSet<String>,
-    /// The slot whose next container inherits them, as `STACK/SERVICE.SLOT`. `None` if there are none.
+    /// The slot whose next container inherits the anonymous volumes, as `STACK/SERVICE.SLOT`. `None` if there are no
+    /// such volumes.
     pub heir: Option<String>,
 }
 

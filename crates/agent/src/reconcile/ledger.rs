@@ -17,7 +17,7 @@ pub enum LedgerError {
     /// A file cannot be read or written.
     #[error("cannot {action} {}", path.display())]
     File {
-        /// `read`, `write`.
+        /// The failed operation: `read` or `write`.
         action: &'static str,
         path: PathBuf,
         #[source]
@@ -48,7 +48,7 @@ pub fn is_news(present: &Assignment, offered: &Assignment) -> Result<bool, Ledge
     Ok(true)
 }
 
-/// A host's three persisted documents: assignment, memory and networks.
+/// A host's three persisted documents: the assignment, the per-task state (`Memory`) and the networks.
 #[derive(Debug)]
 pub struct Ledger {
     directory: PathBuf,
@@ -151,13 +151,13 @@ impl Ledger {
         Ok(true)
     }
 
-    /// Replaces the memory and saves it if it changed. A failed save is handled as in [`accept`](Self::accept).
+    /// Replaces the per-task state and saves it if it changed. A failed save is handled as in [`accept`](Self::accept).
     pub fn set_memory(&mut self, memory: Memory) {
         self.remember(memory);
         self.save();
     }
 
-    /// Replaces the memory immediately, and defers writing it to the next save.
+    /// Replaces the per-task state immediately, and defers writing it to the next save.
     pub fn remember(&mut self, memory: Memory) {
         if memory != self.memory {
             self.memory = memory;
@@ -170,7 +170,7 @@ impl Ledger {
         let outcome = self.write_unsaved();
         match &outcome {
             Ok(()) if self.complained => {
-                tracing::info!("saved the assignment and the agent's state again");
+                tracing::info!("retried and saved the assignment and the agent state");
                 self.complained = false;
             }
             Err(error) if !self.complained => {
@@ -200,8 +200,8 @@ impl Ledger {
     }
 }
 
-/// The ledger, shared by the session that fills it and the loop that reads it. Disk writes can be slow, so they never
-/// block an async worker thread.
+/// The ledger, shared by the session that writes it and the loop that reads it. Disk writes can be slow, so they are
+/// kept off the async worker threads.
 #[derive(Debug, Clone)]
 pub struct SharedLedger(Arc<Mutex<Ledger>>);
 
@@ -249,7 +249,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LedgerError> {
     }
 }
 
-/// Private, because assignments contain credentials.
+/// Writes a document. The file is readable only by its owner, because assignments contain credentials.
 fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), LedgerError> {
     let write = || stack_durable::write(path, stack_durable::PRIVATE, &serde_json::to_vec(value)?);
     write().map_err(|source| LedgerError::File { action: "write", path: path.to_owned(), source })

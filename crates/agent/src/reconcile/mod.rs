@@ -180,7 +180,7 @@ impl<H: Host> Reconciler<H> {
         self.metrics.tasks(want.tasks.len(), have.containers.len());
         let is_news = decided.memory != *ledger.memory() || !ledger.is_saved();
         drop(ledger);
-        // Only this loop changes the memory.
+        // Only this loop changes the per-task state.
         if is_news {
             self.ledger.change(|ledger| ledger.set_memory(decided.memory)).await;
         }

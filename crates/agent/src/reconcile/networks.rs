@@ -22,10 +22,10 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 /// The desired state of the host's networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostNetworks {
-    /// By full name, from the assignment.
+    /// The host's networks from its assignment, by full name.
     #[serde(default)]
     pub assigned: BTreeMap<String, AssignedNetwork>,
-    /// By full name, from the leader.
+    /// The network documents from the leader, by full name.
     #[serde(default)]
     pub documents: BTreeMap<String, NetworkDocument>,
     /// This host's serving tasks, as observed locally. It is fresher than the documents, and works without a
@@ -161,7 +161,7 @@ impl Networks {
             names.filter(|name| !is_there(&state, name)).map(|name| format!("`{name}`")).collect();
         let why = match state.failure {
             Some(failure) => failure.message,
-            None => "no controller has sent its members yet".to_owned(),
+            None => "no controller has sent its member list yet".to_owned(),
         };
         let (noun, verb) = if missing.len() == 1 { ("network", "is") } else { ("networks", "are") };
         Err(StepFailure {

@@ -1,5 +1,5 @@
-//! Pure. One pass of the reconcile loop: from the whole state to steps, report and memory. The loop and the simulation run this
-//! function.
+//! Pure. One pass of the reconcile loop: computes the steps, the report and the per-task state from the whole state.
+//! Both the loop and the simulation call this function.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ pub struct Pass {
     pub steps: Vec<Step>,
     /// The status of every assigned task.
     pub report: Report,
-    /// Must be saved before the steps start.
+    /// The updated per-task state. It must be saved before the steps start.
     pub memory: Memory,
     /// When to run again without an event. `None` if no timer is needed.
     pub wake_at: Option<Timestamp>,

@@ -74,7 +74,7 @@ impl Step {
         }
     }
 
-    /// For logs and metrics.
+    /// The step's name, for logs and metrics.
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
@@ -159,7 +159,7 @@ pub fn plan(want: &Assignment, have: &Observed, circumstances: PlanInputs<'_>) -
     Steps { steps: ends, wake_at: begins.wake_at }
 }
 
-/// As in [`crate::ObservedVolumes::heir`].
+/// The name of a task's slot, in the format of [`crate::ObservedVolumes::heir`].
 #[must_use]
 pub fn slot_name(assigned: &AssignedTask) -> String {
     format!("{}.{}", assigned.service, assigned.slot)
@@ -172,7 +172,7 @@ fn awaits_heir(container: &ObservedContainer, want: &Assignment, have: &Observed
     heirs.peek().is_some() && heirs.all(|(task, _)| !have.containers.contains_key(task))
 }
 
-/// Whether it is too early for a step. If so, schedules another pass for that time.
+/// Whether it is too early for a step. If so, schedules another pass for when the step is due.
 fn must_wait(at: Option<Timestamp>, now: Timestamp, steps: &mut Steps) -> bool {
     match at {
         Some(at) if at > now => {
@@ -267,8 +267,8 @@ fn next_step(
 /// The ports of containers that are still stopping, each with its task if known.
 type LeavingPorts<'a> = Vec<(u16, &'static str, Option<&'a AssignedTask>)>;
 
-/// Whether a stopping container blocks the task's port. Tasks of one service share their ports unless each owns its
-/// own.
+/// Whether a stopping container blocks the task's port. Tasks of one service share their ports, unless each task binds
+/// its port exclusively.
 fn keeps_port(number: u16, protocol: &str, leaving: Option<&AssignedTask>, assigned: &AssignedTask) -> bool {
     let of = |task: &AssignedTask| {
         task.spec

@@ -10,7 +10,7 @@ use crate::reconcile::restart_state::{Memory, TaskMemory};
 
 /// After this many consecutive failed pulls, the failure counts as persistent. Another host may have the image.
 const TOO_MANY_PULLS: u32 = 2;
-/// Limited because every controller stores the message.
+/// The maximum length of a status message. It is limited because every controller stores the message.
 const MAX_MESSAGE: usize = 4096;
 
 /// The status of every assigned task. Phases never go backwards: `memory` has the furthest one reached, and the caller

@@ -11,7 +11,7 @@ use stack_model::{Milliseconds, Phase, TaskId, Timestamp};
 use crate::reconcile::host::StepFailure;
 use crate::reconcile::plan::Step;
 
-/// A run of this length resets a container's backoff.
+/// A container that runs for this long has its backoff reset.
 pub const STEADY: Milliseconds = Milliseconds::from_seconds(10);
 const INITIAL_BACKOFF: Milliseconds = Milliseconds(100);
 const MAX_BACKOFF: Milliseconds = Milliseconds::from_seconds(60);
@@ -39,13 +39,13 @@ pub struct TaskMemory {
     /// The exit code before the last restart.
     #[serde(default)]
     pub last_code: Option<i32>,
-    /// The description of that exit.
+    /// A description of the exit before the last restart.
     #[serde(default)]
     pub last_end: Option<String>,
     /// Consecutive exits after short runs.
     #[serde(default)]
     pub quick_ends: u32,
-    /// Consecutive failures to prepare or start it.
+    /// Consecutive failures to prepare or start the task.
     #[serde(default)]
     pub attempts: u32,
     /// Consecutive failures to pull its images.
@@ -75,7 +75,7 @@ pub struct TaskMemory {
     /// The container was stopped for failing its health check, so its exit counts as a failure regardless of the code.
     #[serde(default)]
     pub was_unhealthy: bool,
-    /// The output of that health check.
+    /// The output of the failed health check.
     #[serde(default)]
     pub complaint: Option<String>,
     /// The container was stopped for a host shutdown, so its exit counts as a failure regardless of the code.

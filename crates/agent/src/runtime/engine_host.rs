@@ -139,7 +139,7 @@ impl EngineHost {
         anonymous::inherit(&self.engine, &id, &mut config)?;
         let created = self.engine.create(Some(id), config).await;
         created.map_err(|error| StepFailure { may_heal: error.is_retryable(), message: full_text(&error) })?;
-        // For the volumes that were created with the container.
+        // Claim again, to cover the volumes that were created with the container.
         inventory::claim(self.engine.volumes(), assigned).await
     }
 
@@ -162,12 +162,12 @@ impl EngineHost {
         drop(locks);
         match started {
             Ok(()) => {}
-            // Another caller started it, or an earlier attempt succeeded after all.
+            // Another caller started the container, or an earlier attempt succeeded after all.
             Err(StartError::State { state: "running", .. }) => {}
             Err(error) => return Err(StepFailure { may_heal: error.is_retryable(), message: full_text(&error) }),
         }
         let Err(reason) = hooks::run(&self.engine, &id, hooks, hooks::POST_START_TIMEOUT).await else { return Ok(()) };
-        // Stop it, so that the retry starts from the beginning.
+        // Stop the container, so that the retry starts from the beginning.
         if let Err(error) = self.engine.stop(&id, None).await {
             tracing::warn!(error = %full_text(&error), "could not stop a container whose `post_start` failed");
         }
@@ -220,7 +220,7 @@ async fn pull_image(
                     "image {}: it is not on this host, and its pull policy is `never`: load it ({reason})",
                     image.reference
                 ),
-                // The image can still be loaded.
+                // Retryable: a user may still load the image.
                 may_heal: true,
             };
         }

@@ -10,9 +10,10 @@ use crate::hooks;
 use crate::reconcile::ledger::SharedLedger;
 use crate::runtime::translate::TASK_LABEL;
 
-/// Stops every container like a task stop, running its `pre_stop` commands first. Neither those nor the stop may exceed
-/// `longest`. The shutdown is recorded on disk first, so that the next agent does not mistake a clean exit for
-/// completed work. The agent's loop must have stopped. `ledger` is set if the host is in a cluster.
+/// Stops every container the same way as a normal task stop, running its `pre_stop` commands first. Neither the
+/// commands nor the stop may exceed `longest`. The shutdown is recorded on disk first, so that the next agent does not
+/// mistake a clean exit for completed work. The agent's loop must have stopped. `ledger` is set if the host is in a
+/// cluster.
 pub async fn end_with_host(engine: &Engine, ledger: Option<SharedLedger>, longest: Duration) {
     if let Some(ledger) = ledger {
         let running: Vec<(TaskId, ContainerId)> = engine

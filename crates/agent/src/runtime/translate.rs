@@ -155,7 +155,7 @@ pub fn container_config(task: TaskId, assigned: &AssignedTask, place: TaskHost<'
     }
 }
 
-/// The host names of the task's external volumes, which must already exist.
+/// The names on this host of the task's external volumes, which must already exist.
 #[must_use]
 pub fn external_volumes(task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> BTreeSet<String> {
     let placeholders = placeholders(task, assigned, place);
@@ -236,7 +236,7 @@ fn swarm_labels(task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> V
 /// One mount for each secret and config.
 fn file_mounts(task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> impl Iterator<Item = ContainerMount> {
     assigned.spec.files.iter().enumerate().map(move |(index, file)| ContainerMount {
-        // No other container needs access to it.
+        // No other container needs access to this file.
         relabel: Some(Relabel::Private),
         target: file.reference.target.clone(),
         read_only: true,

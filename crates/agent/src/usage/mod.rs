@@ -149,7 +149,7 @@ impl Usage {
     }
 }
 
-/// Pure. The CPU usage between two samples, in millicores. Nothing is known before the first sample.
+/// Pure. The CPU usage between two samples, in millicores. No usage is reported before the first sample.
 fn busy(before: &HostCounters, now: &HostCounters, cpus: u32) -> u64 {
     let all = now.all.saturating_sub(before.all);
     if before.at == 0 || all == 0 {

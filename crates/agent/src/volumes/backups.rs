@@ -38,7 +38,7 @@ const HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
 pub(crate) struct Saver {
     engine: Engine,
     cluster_id: String,
-    /// Locked by volume, since concurrent backups would interleave their commands.
+    /// One lock per volume, since concurrent backups would interleave their hook commands.
     running: NamedLocks,
 }
 
@@ -93,7 +93,7 @@ impl Saver {
         {
             return Err(Rejection::new(
                 ErrorCode::Conflict,
-                format!("volume `{name}` is not the one that had the data"),
+                format!("volume `{name}` has been replaced by a different volume with the same name"),
             ));
         }
         let suffix = format!("-{}{ARCHIVE}", series(&self.cluster_id, &volume.id()));
@@ -114,7 +114,7 @@ impl Saver {
         }
         let keep = usize::try_from(request.spec.keep).unwrap_or(usize::MAX);
         let removed = match place.remove_old((&prefix, &suffix), keep).await {
-            // A key without delete permission protects the backups from an intruder.
+            // The access key may deliberately lack delete permission, to protect the backups from an intruder.
             Err(PlaceError::Bucket(error)) if error.is_access_denied() => {
                 tracing::warn!(volume = name, %error, "cannot delete old backups: a lifecycle rule on the bucket must remove them");
                 Vec::new()
@@ -137,8 +137,8 @@ impl Saver {
         hooks::run(&self.engine, &container, hooks, HOOK_TIMEOUT).await.map_err(failed)
     }
 
-    /// Writes the archive to its directory. For a bucket, returns a local file and its size instead, so that the upload
-    /// knows its length and containers without a local copy are not paused during it.
+    /// Writes the archive to the target directory. For a bucket, returns a local file and its size instead, so that the
+    /// upload length is known and containers without a local copy are not paused during the upload.
     async fn read(
         &self,
         name: &str,

@@ -53,7 +53,7 @@ impl InventoryCache {
 }
 
 /// The volumes that get the generation of a task's claim. A copy of shipped files without a recorded write keeps
-/// generation 0: it holds no user data, so it must not count as the newest copy, and is removed with its last
+/// generation 0: it holds no user data, so it must not count as the newest copy, and it is removed with its last
 /// container.
 #[must_use]
 pub fn claimed_volumes(assigned: &AssignedTask) -> Vec<String> {

@@ -103,7 +103,7 @@ macro_rules! routes {
                     response: schema_name!($response),
                 };
             )*
-            /// A part of [`all`](super::all).
+            /// A subset of the routes in [`all`](super::all).
             pub const $group: &[Route] = &[$($name),*];
         )*
 
@@ -129,8 +129,8 @@ routes! {
         LOCAL = "GET" "/v1/local" Local none => LocalView, "Status of this host";
         CLUSTER_INIT = "POST" "/v1/cluster/init" Local InitRequest => MemberView, "Create a new cluster on this host";
         CLUSTER_JOIN = "POST" "/v1/cluster/join" Local JoinClusterRequest => MemberView, "Join this host to a cluster";
-        RECOVERY = "GET" "/v1/cluster/recovery" Local none => RecoveryView, "The state that a recovery on this host would continue from";
-        RECOVER = "POST" "/v1/cluster/recover" Local none => MemberView, "Continue with only this controller after quorum loss";
+        RECOVERY = "GET" "/v1/cluster/recovery" Local none => RecoveryView, "Preview the state that a recovery on this host would start from";
+        RECOVER = "POST" "/v1/cluster/recover" Local none => MemberView, "Recover from quorum loss with this controller only";
         RESTORE = "POST" "/v1/cluster/restore" Local RestoreRequest => MemberView, "Restore a cluster from a backup, with this host as its first node";
         CLUSTER_LEAVE = "POST" "/v1/cluster/leave" Local LeaveRequest => none, "Remove this host from its cluster";
         JOIN = "POST" "/v1/join" Anyone JoinRequest => JoinResponse, "Join the cluster with a token";
@@ -140,7 +140,7 @@ routes! {
         CLUSTER_BACKUP = "GET" "/v1/cluster/backup" Operator none => ClusterBackup, "The whole state of the cluster, with its keys and secrets";
         CLUSTER_BACKUP_WITH_IMAGES = "GET" "/v1/cluster/backup/full" Operator none => (Binary), "The state of the cluster, followed by the blobs of its images";
         RESTORE_IMAGES = "PUT" "/v1/cluster/backup/images" Operator (Binary) => RestoredImagesView, "Store the image blobs from a cluster backup";
-        CONFIRM_UPGRADE = "POST" "/v1/cluster/confirm-upgrade" Operator none => [ConfirmedView], "Remove the records that hosts keep for an earlier release";
+        CONFIRM_UPGRADE = "POST" "/v1/cluster/confirm-upgrade" Operator none => [ConfirmedView], "Remove the pre-upgrade state backups on all hosts";
         TOKENS = "GET" "/v1/cluster/tokens" Operator none => TokensView, "The join tokens";
         ROTATE_TOKEN = "POST" "/v1/cluster/tokens/{role}/rotate" Operator none => TokensView, "Replace a join token";
         STACKS = "GET" "/v1/stacks" Operator none => [StackView], "All stacks";
@@ -214,15 +214,15 @@ routes! {
         NODE_REGISTER = "POST" "/v1/node/register" Node RegisterRequest => RegisterResponse, "Register a node";
         NODE_ROLE = "POST" "/v1/node/role" Node RoleRequest => RoleResponse, "Issue the certificate for a node's new role";
         NODE_LEAVE = "POST" "/v1/node/leave" Node LeavingRequest => RemovedNodeView, "Remove the calling node from the cluster";
-        NODE_HEARTBEAT = "POST" "/v1/node/heartbeat" Node HeartbeatRequest => HeartbeatResponse, "A node is alive";
+        NODE_HEARTBEAT = "POST" "/v1/node/heartbeat" Node HeartbeatRequest => HeartbeatResponse, "Node heartbeat";
         NODE_ASSIGNMENT = "GET" "/v1/node/assignment" ?AssignmentQuery Node none => AssignmentResponse, "Long-poll for a node's assignment";
-        NODE_NETWORKS = "POST" "/v1/node/networks" Node NetworksRequest => NetworksResponse, "Long-poll for the documents of a node's networks";
+        NODE_NETWORKS = "POST" "/v1/node/networks" Node NetworksRequest => NetworksResponse, "Long-poll for the member lists of a node's networks";
         NODE_GUESTS = "POST" "/v1/node/guests" Node GuestsRequest => GuestsResponse, "Declare a node's standalone containers on overlay networks";
         NODE_ALL_NETWORKS = "GET" "/v1/node/all-networks" ?AllNetworksQuery Node none => [NetworkView], "All overlay networks, for the Docker API of a node";
         NODE_IMAGE_SOURCES = "POST" "/v1/node/image-sources" Node ImagesRequest => ImagesAnswer, "Find a source for an image blob, or check a host's access to it";
         NODE_COPIES = "POST" "/v1/node/copies" Node CopiesRequest => CopiesResponse, "The cluster images that a node should store";
         NODE_REGISTRY = "POST" "/v1/node/registry" Node RegistryRequest => RegistryAnswer, "Query names and tags for the registry that a node serves";
-        NODE_REPORT = "POST" "/v1/node/report" Node Report => Written, "Report of a node";
+        NODE_REPORT = "POST" "/v1/node/report" Node Report => Written, "Report the status of a node's tasks";
         NODE_RECONCILE = "POST" "/v1/node/reconcile" Node HostState => Written, "Report a node's tasks, networks and volumes after a cluster restore";
         HOST_IMAGES = "GET" "/v1/host/images" Controller none => [ImageView], "The images of this host";
         HOST_IMAGE = "GET" "/v1/host/image" ?ImageQuery Controller none => ImageView, "One image of this host, by name";
@@ -240,7 +240,7 @@ routes! {
         HOST_BUILD_CACHE = "GET" "/v1/host/build/cache" Controller none => [BuildCacheView], "The build cache of this host";
         HOST_BUILD_PRUNE = "POST" "/v1/host/build/prune" Controller PruneBuildsRequest => PrunedView, "Prune the build cache of this host";
         HOST_LEAVE = "POST" "/v1/host/leave" Controller none => none, "Notify this host that it was removed from the cluster";
-        HOST_CONFIRM_UPGRADE = "POST" "/v1/host/confirm-upgrade" Controller none => (Plain<bool>), "Remove the records that this host keeps for an earlier release";
+        HOST_CONFIRM_UPGRADE = "POST" "/v1/host/confirm-upgrade" Controller none => (Plain<bool>), "Remove the pre-upgrade state backups on this host";
         HOST_VOLUMES = "GET" "/v1/host/volumes" ?HostVolumesQuery Controller none => [HostVolumeView], "The volumes of this host";
         HOST_VOLUME_REMOVE = "DELETE" "/v1/host/volumes/{volume}" ?HostRemoveQuery Controller none => HostVolumeView, "Remove a volume from this host";
         HOST_VOLUME_BACKUP = "GET" "/v1/host/volumes/{volume}/data" ?HostBackupQuery Controller none => (Binary), "The data of a volume of this host, as a tar archive";
@@ -251,20 +251,20 @@ routes! {
         HOST_BACKUP_CHECK = "POST" "/v1/host/backup-check" Controller BackupTargetRequest => none, "Check that this host can write backups to a directory or bucket";
         HOST_BACKUP_VERIFY = "POST" "/v1/host/backup-verify" Controller (Binary) => VerifiedBackupView, "Read a volume archive in full and verify its digest";
         HOST_VOLUME_PREVIEW = "POST" "/v1/host/volumes/{volume}/preview" Controller HostMountRequest => HostMountPreview, "Compare the files of a relative mount with its volume on this host";
-        HOST_VOLUME_DISCARD = "POST" "/v1/host/volumes/{volume}/discard" Controller none => none, "Remove an unused volume if it has only unchanged shipped files";
+        HOST_VOLUME_DISCARD = "POST" "/v1/host/volumes/{volume}/discard" Controller none => none, "Remove the unused volume of a relative mount if no container has modified it";
         HOST_VOLUME_OFFER = "POST" "/v1/host/volumes/{volume}/offer" Controller OfferVolumeRequest => (Plain<Labels>), "Allow another host to fetch a volume's data";
         HOST_VOLUME_FETCH = "POST" "/v1/host/volumes/{volume}/fetch" Controller FetchVolumeRequest => none, "Fetch a volume's data from another host";
-        HOST_VOLUME_TRANSFER = "GET" "/v1/host/volumes/{volume}/transfer" ?TransferQuery Member none => (Binary), "The data of a volume, for the host that it was offered to";
-        HOST_VOLUME_SET_ASIDE = "POST" "/v1/host/volumes/{volume}/set-aside" Controller SetAsideRequest => none, "Rename a volume that a promotion has superseded";
+        HOST_VOLUME_TRANSFER = "GET" "/v1/host/volumes/{volume}/transfer" ?TransferQuery Member none => (Binary), "Download the data of a volume, as the authorised host";
+        HOST_VOLUME_SET_ASIDE = "POST" "/v1/host/volumes/{volume}/set-aside" Controller SetAsideRequest => none, "Rename a volume that was superseded by a failover";
         HOST_STANDBY_OFFER = "POST" "/v1/host/standbys/{copy}/offer" Controller OfferRoundRequest => RoundOffer, "Allow another host to fetch the changes to volumes";
         HOST_STANDBY_RECEIVE = "POST" "/v1/host/standbys/{copy}/receive" Controller ReceiveRoundRequest => none, "Update a copy with the changes from another host";
-        HOST_STANDBY_CHANGES = "POST" "/v1/host/standbys/{copy}/changes" ?ChangesQuery Member (Binary) => (Binary), "The changes to volumes, for the host that they were offered to";
+        HOST_STANDBY_CHANGES = "POST" "/v1/host/standbys/{copy}/changes" ?ChangesQuery Member (Binary) => (Binary), "Download the changes to volumes, as the authorised host";
         HOST_STANDBY_PROMOTE = "POST" "/v1/host/standbys/{copy}/promote" Controller HostPromoteRequest => none, "Turn a standby copy into volumes on this host";
         HOST_STANDBY_RELEASE = "POST" "/v1/host/standbys/{copy}/release" Controller ReleaseStandbyRequest => none, "Remove a standby copy, or keep it as renamed volumes";
-        HOST_BLOB = "GET" "/v1/host/blobs/{digest}" ?BlobQuery Member none => (Binary), "An image blob, for another host that runs the image";
+        HOST_BLOB = "GET" "/v1/host/blobs/{digest}" ?BlobQuery Member none => (Binary), "Download an image blob, as another host that runs the image";
         HOST_NETWORKS = "GET" "/v1/host/networks" Controller none => HostNetworksView, "Applied generations of the overlay networks";
         HOST_EXAMINE = "POST" "/v1/host/examine" Controller ExamineRequest => HostExamination, "Check this host and its connections to other hosts";
-        OPENAPI = "GET" "/v1/openapi.json" Anyone none => (Opaque), "This document";
+        OPENAPI = "GET" "/v1/openapi.json" Anyone none => (Opaque), "This OpenAPI document";
         METRICS = "GET" "/metrics" Operator none => (Metrics), "Prometheus metrics";
     }
     OF_TASKS {

@@ -31,7 +31,7 @@ pub enum Frame {
     Begin(Bytes),
     /// To the host: bytes for standard input, or for the connection.
     Input(Bytes),
-    /// In both directions: the sender has no more bytes.
+    /// In both directions: the sender has reached EOF.
     EndOfInput,
     /// To the host: the client's terminal was resized.
     Resize(WindowSize),

@@ -38,7 +38,7 @@ impl Written<'_> {
         let reported = |error: &dyn std::error::Error| stack_faults::full_text(error);
         let listing = Listing::new(self.steps, (!target.is_whole).then_some(&self.result));
         let mut lease = self.images.lease_layers(listing.layers());
-        // Steps from an imported cache may have no layers on this host.
+        // The layers of steps from an imported cache may not be stored on this host.
         let is_away = |layer: &&StepLayer| self.images.blob_bytes(&layer.blob).is_none();
         let away: Vec<StepLayer> = listing.layers().iter().filter(is_away).cloned().collect();
         let _fetched = match away.is_empty() {

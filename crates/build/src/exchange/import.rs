@@ -12,7 +12,7 @@ use super::{CacheLocation, LISTING};
 use crate::client::Client;
 use crate::error::BuildError;
 
-/// Maximum size of a listing.
+/// Maximum size of a cache listing, in bytes.
 const LISTING_LIMIT: u64 = 16 << 20;
 /// Maximum number of images in an index whose inline caches are read.
 const MAX_IMAGES: usize = 16;
@@ -196,7 +196,8 @@ fn listing(media_type: &str, text: &[u8]) -> Result<Option<Listing>, String> {
     read.map_err(|error| error.to_string())
 }
 
-/// The listings for a name: a single one, or one per image of an index. A local image may also have one.
+/// Fetches the cache listings for an image reference: a single listing, or one per image if the reference is an index.
+/// A local image may also contain a listing.
 async fn of_registry(images: &ImageStore, client: &dyn Client, reference: &Reference) -> Result<Vec<Listing>, String> {
     let credentials = client.credentials(reference.registry()).await;
     let credentials = credentials.as_ref();

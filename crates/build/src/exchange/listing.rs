@@ -1,4 +1,4 @@
-//! Pure. The listing of an exported cache: step results by key, and their layers.
+//! Pure. The listing (table of contents) of an exported cache, which maps cache keys to step results and their layers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,27 +26,27 @@ pub struct Listing {
 struct Entry {
     /// The step's cache key.
     key: Digest,
-    /// The manifest digest of its image.
+    /// The manifest digest of the result's image.
     image: Digest,
-    /// Represents this result in the keys of later steps.
+    /// Identifies this result in the cache keys of dependent steps.
     id: Digest,
     /// Human-readable description.
     description: String,
-    /// Indexes of its layers, bottom first. `None` if the cache does not include them, in which case the result only
-    /// serves to compute the keys of later steps.
+    /// Indexes of the result's layers, bottom first. `None` if the cache does not include the layers, in which case the
+    /// result is only used to compute the keys of dependent steps.
     layers: Option<Vec<usize>>,
 }
 
 /// The result of a step, with its layers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownStep {
-    /// The manifest digest of its image.
+    /// The manifest digest of the result's image.
     pub image: Digest,
-    /// Represents this result in the keys of later steps.
+    /// Identifies this result in the cache keys of dependent steps.
     pub id: Digest,
     /// Human-readable description.
     pub description: String,
-    /// Its layers, bottom first, if available.
+    /// The result's layers, bottom first, if available.
     pub layers: Option<Vec<StepLayer>>,
 }
 
@@ -59,7 +59,7 @@ pub enum ListingError {
     Malformed(#[from] serde_json::Error),
     #[error("the cache was written by a newer release (version {0})")]
     Version(u32),
-    /// Its keys may map to incorrect results.
+    /// The listing has an older format version, so its keys may map to incorrect results.
     #[error("the cache was written by an older release, so its steps will run again; `--cache-to` replaces it")]
     Outdated,
     #[error("the cache is corrupt: a step references an unknown layer")]

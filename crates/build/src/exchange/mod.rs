@@ -1,8 +1,8 @@
 //! Remote caches: `--cache-from` and `--cache-to`.
 //!
-//! A cache is a manifest with all layers, whose configuration is a listing (`listing`). An image with an inline cache
-//! has the listing in its own configuration. A build reads the listings up front and fetches layers lazily, when a step
-//! needs them.
+//! A cache is stored as a manifest that references all layers and whose config blob lists the step results (see
+//! `listing`). An image with an inline cache embeds that listing in its own configuration. A build reads the listings
+//! up front and fetches layers lazily, when a step needs them.
 
 mod export;
 mod import;

@@ -1,5 +1,5 @@
-//! Writes the `.git` directory of a shallow clone: one commit with its tag, an index, and the remote URL. The output is
-//! deterministic for a commit regardless of how the server packs it, because it affects the cache key.
+//! Writes the `.git` directory of a shallow clone: one commit with its tag, an index, and the remote URL. The output
+//! affects the cache key, so it is deterministic for a given commit, regardless of how the server packs the objects.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, Write};

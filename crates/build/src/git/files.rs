@@ -18,11 +18,11 @@ const MAX_NESTING: usize = 256;
 /// A submodule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Module {
-    /// Its directory.
+    /// The submodule's directory.
     pub path: PathBuf,
-    /// Its URL, which may be relative.
+    /// The submodule's URL, which may be relative.
     pub url: String,
-    /// The hash of its commit.
+    /// The commit that the submodule is pinned to.
     pub commit: String,
 }
 
@@ -140,7 +140,7 @@ pub fn write(pack: &mut Pack, requested: &Checkout, to: &Path) -> io::Result<Vec
     Ok(links.into_iter().filter_map(module).collect())
 }
 
-/// Every name is created exclusively, so a symlink cannot redirect later files.
+/// Creates every entry exclusively (failing if it exists), so that a symlink cannot redirect later writes.
 fn put(
     pack: &mut Pack,
     tree: &Id,

@@ -7,13 +7,13 @@ use ring::hmac::{HMAC_SHA1_FOR_LEGACY_USE_ONLY, Key, verify};
 /// The result of checking a host key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostKeyStatus {
-    /// The list has this key for the server.
+    /// known_hosts has this key for the server.
     Known,
-    /// The list does not have the server.
+    /// known_hosts has no entry for the server.
     New,
-    /// The list has only other keys for the server.
+    /// known_hosts lists the server, but with different keys.
     Other,
-    /// The list revokes the key.
+    /// known_hosts marks the key as revoked.
     Revoked,
 }
 

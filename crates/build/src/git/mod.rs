@@ -89,7 +89,7 @@ impl<'a> Access<'a> {
         }
     }
 
-    /// Messages for the user. Also available after a failure.
+    /// Returns the collected user-facing messages, even if the fetch failed.
     pub fn notes(self) -> String {
         let notes = self.notes.into_inner().unwrap_or_else(PoisonError::into_inner);
         notes.into_iter().map(|note| note + "\n").collect()

@@ -100,7 +100,8 @@ pub fn fetch(object: &str) -> Vec<u8> {
     command("fetch", &arguments.chain(more).collect::<Vec<String>>())
 }
 
-/// Like `fetch`, for servers without version 2. The second part is sent after the response to the first.
+/// Like `fetch`, for servers without protocol version 2. Returns two messages; the second is sent after the server
+/// responds to the first.
 pub fn old_fetch(object: &str) -> (Vec<u8>, Vec<u8>) {
     let want = format!("want {object} side-band-64k ofs-delta shallow no-progress agent=stack\n");
     let request = format!("{:04x}{want}000ddeepen 1\n0000", want.len() + 4);
@@ -115,7 +116,7 @@ pub const PACK_FOLLOWS: &[u8] = b"000dpackfile\n";
 pub struct Name {
     /// `HEAD`, `refs/heads/main`
     pub name: String,
-    /// The hash it points to: a commit or an annotated tag.
+    /// The object that the ref points to: a commit or an annotated tag.
     pub hash: String,
     /// The commit hash, with annotated tags peeled.
     pub commit: String,

@@ -13,7 +13,7 @@ pub use options::Attestations;
 pub use provenance::Facts;
 pub use sbom::scan;
 
-/// A statement without its subject.
+/// An in-toto predicate, which is a statement without its subject.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Predicate {
     /// The URI of the predicate type.
@@ -34,7 +34,7 @@ fn package(name: &Reference, platform: &Platform) -> String {
 }
 
 impl Predicate {
-    /// The statement about an image with these names.
+    /// Builds the in-toto statement for an image with the given names.
     pub fn about(&self, image: &PlatformImage, names: &[Reference]) -> Statement {
         let digest = json!({ "sha256": image.image.digest.hex() });
         let mut subjects: Vec<Value> =

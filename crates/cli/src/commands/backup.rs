@@ -29,7 +29,7 @@ pub fn failed(error: &(dyn std::error::Error + 'static)) -> Failure {
     Failure::new(ExitCode::Failed, chain(error))
 }
 
-/// The directory or bucket of `--from`.
+/// Returns the backup location (directory or bucket) given by `--from`.
 pub fn place(source: &BackupSource) -> Result<Option<Place>, Failure> {
     let Some(from) = &source.from else { return Ok(None) };
     if !from.starts_with("s3://") {
@@ -70,7 +70,8 @@ async fn list(
     Ok(found)
 }
 
-/// Pure. The newest backup. With several series the user must choose, because the newest could be of an empty volume.
+/// Pure. Returns the newest backup. If there are several backup series, the user must choose, because the newest backup
+/// could be of an empty volume.
 pub fn newest<'a>(backups: &'a [StoredBackupView], of: &str) -> Result<&'a StoredBackupView, Failure> {
     let mut series = BTreeMap::new();
     for (name, backup) in backups.iter().filter_map(|backup| Some((BackupName::parse(&backup.name)?, backup))) {
@@ -85,14 +86,16 @@ pub fn newest<'a>(backups: &'a [StoredBackupView], of: &str) -> Result<&'a Store
         several => {
             let line = |backup: &&StoredBackupView| format!("{} ({})", backup.name, output::bytes(backup.size_bytes));
             let newest = several.iter().map(line).collect::<Vec<_>>().join(", ");
-            let failure =
-                Failure::new(ExitCode::Usage, format!("the backups of {of} belong to {} series", several.len()));
+            let failure = Failure::new(
+                ExitCode::Usage,
+                format!("the backups of {of} belong to {} different series", several.len()),
+            );
             Err(failure.with_hint(format!("specify one. The newest of each series: {newest}")))
         }
     }
 }
 
-/// The name of a backup, and its decrypted content.
+/// Opens a backup and returns its name and decrypted content.
 async fn open(session: &Session, choice: &BackupChoice) -> Result<(String, ByteStream), Failure> {
     let (place, volume) = (place(&choice.source)?, choice.volume.as_str());
     let name = match &choice.backup {

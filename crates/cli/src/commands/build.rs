@@ -110,7 +110,7 @@ pub enum Choice {
     None,
 }
 
-/// Builds the images for a deploy. Services use them regardless of their pull policy.
+/// Builds the images for a deploy. Services use the built images regardless of their pull policy.
 pub async fn for_deploy(
     client: &Client,
     spec: &mut StackSpec,
@@ -131,7 +131,7 @@ pub async fn for_deploy(
     Ok(())
 }
 
-/// The builds that a deploy needs. A named image is not built if its registry has it.
+/// Selects the builds that a deploy needs. A named image is not built if it already exists in its registry.
 pub async fn chosen(client: &Client, builds: &[Build], choice: Choice) -> Result<Vec<Build>, Failure> {
     let mut chosen = Vec::new();
     for build in builds {

@@ -42,7 +42,7 @@ type ContextDirectory = (PathBuf, Vec<u8>);
 pub struct Host<'a> {
     client: &'a Client,
     node: NodeView,
-    /// The image of each service. Built images are pinned by digest, so they need no registry lookup.
+    /// The image reference of each service. Built images are pinned by digest, so they need no registry lookup.
     images: BTreeMap<ServiceName, String>,
     lists: BTreeMap<ContextDirectory, FileList>,
     /// Context directories already uploaded to the host.
@@ -54,7 +54,7 @@ struct Prepared {
     request: BuildImageRequest,
     /// Context directories by name. The main context comes first.
     places: Vec<(String, ContextDirectory)>,
-    /// The image, if the cluster already has it from an identical build.
+    /// The image digest, if the cluster already has the image from an identical build.
     image: Option<Digest>,
 }
 
@@ -226,8 +226,8 @@ impl<'a> Host<'a> {
         Ok(Prepared { request, places, image })
     }
 
-    /// Whether an image built by an older release is known to be current. If the host cannot confirm that, it is
-    /// rebuilt.
+    /// Whether an image built by an older release is known to be up to date. If the host cannot confirm this, the image
+    /// is rebuilt.
     async fn trusts_legacy(&self, request: &BuildImageRequest, image: &Digest) -> bool {
         let Some((base, added)) = build_legacy::trusted(request) else { return false };
         let entries = async |reference: &str| {
@@ -238,7 +238,8 @@ impl<'a> Host<'a> {
         entries(base).await.zip(entries(image.as_str()).await).is_some_and(|(before, after)| before + added == after)
     }
 
-    /// Whether a build's base images on this host are unchanged by pulls. Also true if the host has none of them.
+    /// Whether this host's copies of a build's base images are unchanged, that is, no pull has replaced them. Also true
+    /// if the host has none of them.
     async fn has_same_bases(
         &self,
         build: &Build,
@@ -265,7 +266,7 @@ impl<'a> Host<'a> {
         Ok(present.is_empty() || KnownBuild::new(&request.identity(), &present) == *known)
     }
 
-    /// Sorts builds so that each comes after those whose images it uses.
+    /// Sorts builds topologically, so that each build comes after the builds whose images it uses.
     pub fn in_order(&self, builds: Vec<Build>) -> Result<Vec<Build>, Failure> {
         build_order::sorted(builds, |build| {
             // An unreadable Dockerfile is reported later by the build itself.
@@ -279,7 +280,7 @@ impl<'a> Host<'a> {
         let request = KeptImagesRequest { references: names.cloned().collect() };
         let response = self.client.call(routes::KEPT_IMAGES, &[], None::<&()>, Some(&request), QUICK).await;
         let kept: Vec<KeptImageView> = match response {
-            // Older controllers lack this route, so everything is built.
+            // Older controllers do not have this endpoint, so every image is built.
             Err(error) if is_unknown(&error) => Vec::new(),
             response => response?,
         };
@@ -368,8 +369,8 @@ fn options(build: &Build, node: &NodeView) -> Options {
     }
 }
 
-/// Pure. The unpinned images that the Dockerfile uses as a base or copies from. With `pull`, only images of services,
-/// because all others are resolved by their registries.
+/// Pure. Returns the unpinned images that the Dockerfile uses as a base or copies from. With `pull`, only the images of
+/// the stack's services are returned, because all others are resolved by their registries.
 fn bases(build: &Build, request: &BuildImageRequest, node: &NodeView) -> Vec<String> {
     let named = request.contexts.iter().filter_map(|(name, context)| match context {
         BuildContext::Image { reference } => Some((name, reference)),
@@ -403,7 +404,7 @@ fn pin_bases(request: &mut BuildImageRequest, bases: &[String], kept: &BTreeMap<
     }
 }
 
-/// Pure. The image that carries all tags of a build, and the build that produced it.
+/// Pure. Returns the image that all of a build's tags point to, and the build that produced that image.
 fn image_of(request: &BuildImageRequest, kept: &BTreeMap<String, KeptImageView>) -> Option<(Digest, KnownBuild)> {
     let first = kept.get(request.names.first()?)?;
     let known = KnownBuild(first.build.clone()?);
@@ -413,7 +414,7 @@ fn image_of(request: &BuildImageRequest, kept: &BTreeMap<String, KeptImageView>)
     request.names.iter().all(is_it).then(|| (first.digest.clone(), known))
 }
 
-/// Pure. Picks the build host for a stack. The choice rarely changes when hosts join or leave.
+/// Pure. Picks the build host for a stack. The choice is mostly stable as hosts join or leave.
 fn best(nodes: Vec<NodeView>, stack: &str, platforms: &[&[String]]) -> Option<NodeView> {
     let suits = |node: &NodeView| {
         platforms.iter().all(|requested| requested.is_empty() || requested.iter().any(|platform| fits(node, platform)))

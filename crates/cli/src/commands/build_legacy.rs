@@ -1,5 +1,6 @@
-//! Pure. Recognizes builds recorded with version 1 cache keys. Their images can be stale, so they are reused only for
-//! Dockerfiles where that is impossible. Those services keep their tasks across a cluster upgrade.
+//! Pure. Recognizes builds recorded with version 1 cache keys. Images from such builds can be stale, so they are reused
+//! only if the Dockerfile cannot produce a stale image. Reusing them lets the services keep their tasks across a
+//! cluster upgrade.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +28,8 @@ pub fn identity(request: &BuildImageRequest) -> Digest {
     Digest::of(&serde_json::to_vec(&decisive).unwrap_or_default())
 }
 
-/// If the image cannot be stale, returns its base digest and the number of history entries that the Dockerfile adds. An
-/// image with more entries ran `ONBUILD` instructions, which could be anything.
+/// If the image cannot be stale, returns its base image digest and the number of history entries that the Dockerfile
+/// adds. An image with more entries than that ran `ONBUILD` instructions, whose effects are unknown.
 pub fn trusted(request: &BuildImageRequest) -> Option<(&str, usize)> {
     let dockerfile = Dockerfile::parse(&request.dockerfile.content.0).ok()?;
     let (name, BuildContext::Image { reference }) = request.contexts.first_key_value()? else { return None };
@@ -38,7 +39,8 @@ pub fn trusted(request: &BuildImageRequest) -> Option<(&str, usize)> {
     Some((base, safe_instructions(&dockerfile)?))
 }
 
-/// The number of instructions, if none depends on file times, on an earlier command, on a download, or on the number of matches.
+/// Returns the number of instructions, or `None` if any of them depends on file timestamps, an earlier command, a
+/// download, or the number of matched files.
 fn safe_instructions(dockerfile: &Dockerfile) -> Option<usize> {
     let ([stage], []) = (dockerfile.stages.as_slice(), dockerfile.arguments.as_slice()) else { return None };
     let (mut has_run, mut has_copied) = (false, false);

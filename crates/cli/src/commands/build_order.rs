@@ -8,7 +8,7 @@ use stack_stackfile::{Build, NamedSource};
 
 use crate::failure::{ExitCode, Failure};
 
-/// `docker.io/library/app:latest` for `app`.
+/// Expands an image name to its fully qualified form: `app` becomes `docker.io/library/app:latest`.
 pub fn full_name(name: &str) -> String {
     name.parse::<Reference>().map_or_else(|_| name.to_owned(), |reference| reference.to_string())
 }

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use stack_api::builds::BuildLine;
 
-/// Number of trailing lines of a failed step to repeat if other output followed them.
+/// Number of trailing output lines of a failed step to print again if other steps' output came after them.
 const LAST_LINES: usize = 20;
 /// Maximum line length in bytes. Longer lines are split.
 const MAX_LINE_LENGTH: usize = 16 << 10;
 
-/// The steps of a build.
+/// Tracks the steps of a build and formats their output.
 #[derive(Debug)]
 pub struct Transcript<'a> {
     service: &'a str,

@@ -18,7 +18,7 @@ use crate::output::{self, Format};
 use crate::remote::{self, Target, Task};
 use crate::request::{QUICK, Session};
 
-/// A join waits until the new member is known to the leader.
+/// Timeout for a join, which blocks until the leader has registered the new member.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode, Failure> {
@@ -29,7 +29,7 @@ pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode,
                 session.local()?.call(routes::CLUSTER_INIT, &[], None::<&()>, Some(&request), JOIN_TIMEOUT).await?;
             print_member(&member, format)?;
             if format == Format::Table {
-                output::hint("`stack cluster token` shows how other hosts join");
+                output::hint("`stack cluster token` prints the command for joining other hosts");
             }
         }
         ClusterCommand::Create { host, name, advertise, encrypt_networks, from } => {
@@ -104,9 +104,7 @@ pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode,
                     },
                 )?;
                 if cluster.controllers.len().is_multiple_of(2) {
-                    output::hint(
-                        "an even number of controllers tolerates no more failures than one fewer would: use 1, 3 or 5",
-                    );
+                    output::hint("an even number of controllers adds no fault tolerance: use 1, 3 or 5");
                 }
             }
         }

@@ -29,7 +29,7 @@ use crate::request::{QUICK, Session};
 const STATE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for a daemon restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-/// The tasks of a leaving host may use their full stop grace period.
+/// Timeout for leaving the cluster. The host's tasks may take their full stop grace period to exit.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(180);
 
 const WITHOUT_PROMPT: &str = "use --passphrase-file to read it from a file";
@@ -96,7 +96,7 @@ pub async fn backup(
     }
     destination.finish().map_err(|error| volume_data::failed("write", file, &error))?;
     output::progress(&format!("backup of {what}: {}", output::bytes(size)));
-    let lacks = if images { "no volumes" } else { "no volumes, and without `--images` no images" };
+    let lacks = if images { "no volumes" } else { "no volumes and, without `--images`, no images" };
     output::hint(&format!("it contains {lacks}: use `stack volume backup` to back up volumes"));
     Ok(())
 }
@@ -105,7 +105,7 @@ pub async fn backup(
 pub struct Opened {
     name: String,
     backup: ClusterBackup,
-    /// The rest of the file, if it has images.
+    /// The rest of the backup file, if the backup includes images.
     blobs: Option<ByteStream>,
 }
 
@@ -218,7 +218,7 @@ pub async fn confirm_upgrade(session: &Session) -> Result<ExitCode, Failure> {
     let mut code = ExitCode::Done;
     for host in hosts {
         match (host.removed, host.problem) {
-            (Some(true), _) => output::progress(&format!("{}: removed the records of the previous release", host.node)),
+            (Some(true), _) => output::progress(&format!("{}: removed the pre-upgrade state backup", host.node)),
             (Some(false), _) => output::progress(&format!("{}: nothing to remove", host.node)),
             (None, problem) => {
                 code = ExitCode::Failed;

@@ -136,7 +136,8 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
         .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot write {}: {error}", path.display())))
 }
 
-/// The digest that a deploy would pin each image to, by image name. Obtained by planning a stack without tasks.
+/// Returns the digest that a deploy would pin each image to, keyed by image name. The digests come from requesting a
+/// plan for a stack with no tasks.
 async fn digests(session: &Session, understood: &Canonical) -> Result<BTreeMap<String, String>, Failure> {
     let images = understood.images();
     if images.is_empty() {

@@ -19,7 +19,7 @@ const CHUNK_SIZE: usize = 128 * 1024;
 /// Maximum number of queued chunks.
 const QUEUED_CHUNKS: usize = 8;
 
-/// One side of a copy.
+/// The source or destination of a copy.
 #[derive(Debug, PartialEq, Eq)]
 enum Side<'text> {
     Task(&'text str, &'text str),
@@ -50,7 +50,7 @@ impl Source {
     }
 }
 
-/// Pure. The final path of the copy. `found` is `Some(is_directory)` if the destination exists.
+/// Pure. Computes the final destination path. `found` is `Some(is_directory)` if the destination exists.
 fn place(source: &Source, destination: &str, found: Option<bool>) -> Result<String, Failure> {
     let reject = |message: String| Err(Failure::new(ExitCode::Failed, message));
     let has_slash = destination.ends_with('/');
@@ -87,7 +87,7 @@ pub async fn copy(session: &Session, arguments: CopyArguments) -> Result<ExitCod
     Ok(ExitCode::Done)
 }
 
-/// The task's side.
+/// The remote end of a copy, inside a task.
 struct Remote {
     client: Client,
     task: String,
@@ -256,7 +256,7 @@ impl Read for Archive {
     }
 }
 
-/// Extracts the only file of an archive under another name.
+/// Extracts a single-file archive to `target`, ignoring the file name in the archive.
 fn unpack_file(archive: Archive, target: &Path, keeps: bool) -> io::Result<()> {
     use std::os::unix::fs::PermissionsExt as _;
 

@@ -20,7 +20,7 @@ use crate::failure::{ExitCode, Failure};
 use crate::output;
 
 const APPLICATION: &str = include_str!("../../../../examples/visits/app.yml");
-/// The application's binaries. Each is the only file in its image.
+/// The demo application's binaries. Each image contains just one of them.
 const PROGRAMS: [&str; 2] = ["web", "worker"];
 /// Timeout for every wait in the demo.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -100,7 +100,7 @@ fn heading(text: &str) {
 impl Stage {
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
-        // The user's own contexts are left alone.
+        // Use a separate config directory so that the user's contexts are not modified.
         command.args(arguments).env("STACK_CONFIG_DIR", self.directory.join("config")).stdin(Stdio::null());
         command.env_remove("STACK_CONTEXT").env_remove("STACK_SOCKET").kill_on_drop(true);
         command
@@ -221,7 +221,7 @@ impl Stage {
         heading("Every host serves the published port");
         self.visit_all().await?;
 
-        heading("The same file again: nothing changes");
+        heading("Deploy the same file again: nothing changes");
         self.show(&["deploy", &file]).await?;
 
         heading("A container is killed: it restarts on the same host");

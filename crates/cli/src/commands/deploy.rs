@@ -24,7 +24,7 @@ use crate::progress::{self, Outcome, Progress};
 use crate::request::{Session, Timeouts};
 use crate::stack_files;
 
-/// How many of a failing task's last lines are shown.
+/// Number of trailing log lines shown for a failing task.
 const LAST_LINES: u64 = 10;
 /// Print a progress message if a response takes longer than this.
 const SLOW_RESPONSE: Duration = Duration::from_secs(2);
@@ -61,7 +61,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
             && nodes < asked
         {
             output::progress(&format!("image {} is loaded on only {nodes} of {asked} hosts", image.reference));
-            output::hint("`stack image load` puts it on all of them");
+            output::hint("`stack image load` loads it on all hosts");
         }
     }
     warn_about_images(&response.images);
@@ -79,7 +79,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     if !arguments.detach {
         let stable = if response.changed || arguments.force { arguments.stable.into() } else { Milliseconds(0) };
         wait_until_running(&client, name.as_str(), None, stable, timeout).await?;
-        // Only hosts know the `VOLUME`s of an image.
+        // An image's `VOLUME` declarations are known only to the hosts, not to the client.
         for (service, path) in anonymous_volumes(&client, name.as_str()).await.difference(&known_volumes) {
             output::note(&format!(
                 "{service} has an anonymous volume at {}, which is not backed up. It survives restarts and updates \
@@ -138,7 +138,7 @@ pub(super) async fn ask<A: DeserializeOwned>(
     }
 }
 
-/// Explains a slow deploy: every image without a digest needs a registry lookup.
+/// The message shown when a deploy is slow, which explains that every image without a digest needs a registry lookup.
 fn wait_message(spec: &StackSpec) -> String {
     let all = spec.services.values().flat_map(|service| service.container.images());
     let names: BTreeSet<&str> =
@@ -153,7 +153,7 @@ fn wait_message(spec: &StackSpec) -> String {
     format!("resolving images: {text}")
 }
 
-/// Awaits `answer`, and prints `wait` if that takes long.
+/// Awaits `response`, and prints the `wait` message if the response is slow.
 async fn report_if_slow<A>(response: impl Future<Output = A>, wait: &str) -> A {
     let mut response = std::pin::pin!(response);
     match tokio::time::timeout(SLOW_RESPONSE, &mut response).await {
@@ -203,7 +203,7 @@ impl Follower<'_> {
     }
 }
 
-/// Waits until a stack reaches its desired state. `asked` limits this to the services that the command named.
+/// Waits until a stack reaches its desired state. `asked` limits the wait to the services named on the command line.
 pub async fn wait_until_running(
     client: &Client,
     stack: &str,

@@ -10,7 +10,7 @@ use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::Session;
 
-/// The checks take about three seconds, and hosts have twenty to respond.
+/// Request timeout. The checks take about 3 s, and hosts have up to 20 s to respond.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn run(session: &Session, arguments: &ListArguments) -> Result<ExitCode, Failure> {
@@ -39,7 +39,7 @@ fn text(view: &ExaminationView) -> Vec<String> {
     let ways = view.paths.len();
     match bad.len() {
         0 if ways == 0 => {}
-        0 => lines.push(format!("connections between hosts: all {ways} are fine")),
+        0 => lines.push(format!("connections between hosts: all {ways} are working")),
         count => lines.push(format!("connections between hosts: {count} of {ways} have problems")),
     }
     for path in bad {

@@ -103,7 +103,8 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
             let query = ImageQuery { reference: reference.clone() };
             let mut removed = 0;
             if everywhere {
-                // Remove it from the cluster first, or a host that still has it would replicate it again.
+                // Remove the image from the cluster's registry first. Otherwise a host that still has it would
+                // replicate it again.
                 let response: Result<Written, ClientError> =
                     client.call(routes::REMOVE_IMAGE, &[], Some(&query), None::<&()>, QUICK).await;
                 match response {

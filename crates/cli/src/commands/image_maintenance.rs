@@ -107,7 +107,7 @@ pub async fn fsck(client: &Client, nodes: Vec<NodeView>, repair: bool, format: F
                 (bytes, false) => format!(", {} unused", output::bytes(bytes)),
             };
             let (images, blobs, layers) = (checked.images, checked.blobs, checked.layers);
-            output::data(&format!("{node}: {images} images, {blobs} blobs, {layers} layers checked{unneeded}"));
+            output::data(&format!("{node}: checked {images} images, {blobs} blobs and {layers} layers{unneeded}"));
         }
     }
     if left == 0 {

@@ -223,7 +223,7 @@ impl Push<'_> {
         }
     }
 
-    /// The images of an index that are complete in the archive.
+    /// Returns the images of an index whose content is fully present in the archive.
     fn whole_parts(&self, index: &Index) -> Result<Vec<Listed>, Failure> {
         let mut whole = Vec::new();
         for listed in &index.manifests {
@@ -241,7 +241,7 @@ impl Push<'_> {
     }
 }
 
-/// Pushes shipped files without a tag and returns their manifest. `layer` contains only the layer.
+/// Pushes the files of a relative mount as an untagged image and returns its manifest. `layer` contains only the layer.
 pub(super) async fn push_packed(
     client: &Client,
     repository: &str,
@@ -260,7 +260,8 @@ pub(super) async fn push_packed(
     Ok(listed.digest)
 }
 
-/// After a pull, untags a different image stored in the cluster under this name, because deploys would prefer it.
+/// After a pull, removes the tag from any different image that the cluster stores under the same name, because deploys
+/// would prefer that image over the pulled one.
 pub(super) async fn untag_superseded(client: &Client, name: &str, pulled: &Digest) -> Result<(), Failure> {
     let Some(reference) = name.parse::<Reference>().ok().filter(|name| name.digest().is_none()) else { return Ok(()) };
     let (path, tag) = (path_of(&reference), reference.tag().unwrap_or("latest"));
@@ -282,7 +283,7 @@ pub(super) async fn untag_superseded(client: &Client, name: &str, pulled: &Diges
         return Err(fail(format!("deploys still use the cluster's own {name}: removing its tag failed with {status}")));
     }
     output::note(&format!(
-        "{name} now resolves through its registry; the tag was removed from the cluster's own image {}",
+        "{name} now resolves through its registry; the tag was removed from image {} in the cluster's store",
         old.digest
     ));
     Ok(())

@@ -1,4 +1,4 @@
-//! Prints logs: whole lines as text, records as JSON. Output is written in blocks.
+//! Prints logs, either as text (whole lines) or as JSON (one object per record). Output is buffered.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -214,8 +214,8 @@ async fn follow(
                         let tail = if first { query.tail } else { None };
                         Followed { query: LogQuery { tail, ..query.clone() }, place: Position::default(), reader: Reader::None }
                     });
-                    // An unfinished task can log again after its stream ended: its container may not exist yet, or may
-                    // be recreated.
+                    // A task that has not finished can produce more output after its log stream ends, because its
+                    // container may not exist yet or may be recreated.
                     match known.reader {
                         Reader::None => {}
                         Reader::Left if may_log_more(&task) => {}
@@ -257,7 +257,7 @@ struct Position {
     last_time: u64,
     /// Number of printed lines with that timestamp.
     shown: usize,
-    /// Number of those lines still to skip after a reconnect. `None` once the replay is over.
+    /// Number of already printed lines still to skip after a reconnect. `None` once all duplicates have been skipped.
     again: Option<usize>,
 }
 

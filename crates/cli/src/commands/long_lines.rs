@@ -1,4 +1,4 @@
-//! Pure. Joins the records of a long line.
+//! Pure. Reassembles long lines that were split across log records.
 
 use std::collections::BTreeMap;
 

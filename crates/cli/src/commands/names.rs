@@ -1,4 +1,4 @@
-//! Resolves names. Every name in a listing is valid in commands.
+//! Resolves names to cluster objects. Every name that a list command prints is accepted as a command argument.
 
 use std::cmp::Reverse;
 
@@ -43,7 +43,7 @@ pub struct NameResolver {
 }
 
 impl NameResolver {
-    /// Fetches them from the cluster.
+    /// Fetches the objects from the cluster.
     pub async fn of(client: &Client) -> Result<Self, Failure> {
         let (stacks, services, tasks): (Vec<StackView>, Vec<ServiceView>, Vec<TaskView>) = tokio::try_join!(
             client.invoke(routes::STACKS, &[], QUICK),
@@ -238,7 +238,7 @@ impl NameTarget {
         TaskQuery { stack: Some(self.stack().to_string()), service, node: None }
     }
 
-    /// Whether a task of the target's service matches.
+    /// Whether a task matches this target. The task must belong to the target's service.
     pub fn has(&self, task: &TaskView) -> bool {
         match self {
             Self::Stack(_) | Self::Service(_) => true,

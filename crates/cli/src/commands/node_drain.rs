@@ -17,7 +17,7 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The volumes that pin tasks to a node, including those of services that currently have no tasks.
 async fn binding(client: &Client, node: &str) -> Vec<VolumeView> {
-    // Older controllers cannot list volumes and move every task.
+    // Older controllers cannot list volumes, and they reschedule every task.
     let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
     volumes
         .into_iter()
@@ -98,9 +98,8 @@ async fn wait_for_images(client: &Client, node: &str) -> Result<(), Failure> {
             count if Instant::now() >= until => {
                 let failure =
                     Failure::new(ExitCode::NotConverged, format!("{count} images of {node} have no other copy yet"));
-                return Err(
-                    failure.with_hint("`stack doctor` shows full disks, `stack image ls` the hosts of each image")
-                );
+                return Err(failure
+                    .with_hint("`stack doctor` reports full disks; `stack image ls` shows the hosts of each image"));
             }
             count => output::status(&format!("{node}: {count} images are being copied")),
         }

@@ -111,7 +111,7 @@ async fn carry(mut connection: TcpStream, conversation: Conversation) -> Result<
             };
             let is_end = frame == Frame::EndOfInput;
             if sender.send(frame).await.is_err() || is_end {
-                // The other direction determines the result.
+                // Never complete: the opposite direction of the connection determines the result.
                 return std::future::pending::<io::Result<Ended>>().await;
             }
         }

@@ -1,4 +1,4 @@
-//! Ships the files of relative mounts for `stack deploy`, and previews that for `stack plan`.
+//! Uploads the files of relative bind mounts for `stack deploy`, and previews the upload for `stack plan`.
 
 use std::io::IsTerminal as _;
 
@@ -28,15 +28,18 @@ struct Previewed {
     preview: MountPreview,
 }
 
-/// The relative mounts of a stack, compared with the cluster.
+/// A stack's relative mounts, each compared with the copy in the cluster.
 pub struct Mounts(Vec<Previewed>);
 
 fn cannot_ship(path: &MountedPath) -> impl Fn(SourceError) -> Failure {
     move |error| {
-        Failure::new(ExitCode::StackFile, format!("cannot ship `{}`: {}", path.source, full_text(&error))).with_hint(format!(
-            "mount only the files that the service needs. If it is a data directory, mount a named volume `{}` instead: it keeps the data that is on the hosts",
-            path.volume
-        ))
+        Failure::new(ExitCode::StackFile, format!("cannot ship `{}`: {}", path.source, full_text(&error))).with_hint(
+            format!(
+                "mount only the files that the service needs. For a data directory, mount a named volume `{}` instead, \
+             which keeps the existing data on the hosts",
+                path.volume
+            ),
+        )
     }
 }
 
@@ -67,7 +70,7 @@ fn conflict_text(source: &str, node: &str, Conflict { path, kind }: &Conflict) -
         ConflictKind::Created => format!("a container on {node} has created a file at the same path"),
         ConflictKind::Database => format!("it holds a database on {node}"),
         ConflictKind::Emptied => format!("it is empty locally, and its files on {node} may be data"),
-        ConflictKind::Type => format!("it has data on {node}, and is a file on one side and a directory on the other"),
+        ConflictKind::Type => format!("it has data on {node}, and changed between file and directory"),
     };
     format!("conflict: {} is not updated, because {reason}", shown(source, path))
 }
@@ -128,7 +131,7 @@ impl Mounts {
                 ));
             }
             lines.extend(
-                problem.iter().map(|problem| format!("conflicts of {source} on {node} are unknown: {problem}")),
+                problem.iter().map(|problem| format!("cannot check {source} on {node} for conflicts: {problem}")),
             );
             lines.extend(preview.conflicts.iter().map(|conflict| conflict_text(source, node, conflict)));
         }
@@ -176,7 +179,7 @@ impl Mounts {
     /// References the files in a plan's spec without uploading them. Returns the uploads that a deploy would need.
     pub fn plan(&self, spec: &mut StackSpec) -> Vec<Upload> {
         let upload = |mount: &Previewed| {
-            // New files have no image yet. Any other digest makes the plan show a change.
+            // New files have no image yet. Use a placeholder digest, so that the plan shows a change.
             mount.pin(spec, mount.source.as_ref().map(Source::digest));
             let source = mount.source.as_ref()?;
             let entries = source.listing.iter().filter(|(path, _)| !path.is_empty() && *path != SINGLE_FILE);
@@ -215,7 +218,8 @@ impl Previewed {
         }
     }
 
-    /// `image` is the digest of the image with the files, unless the cluster already has them.
+    /// References the mount's files in the spec. `image` is the digest of the image that contains the files, or `None`
+    /// if the cluster already has them.
     fn pin(&self, spec: &mut StackSpec, image: Option<Digest>) {
         let new = || {
             let source = self.source.as_ref()?;

@@ -194,7 +194,7 @@ fn follow_size(to: Sender<Frame>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Handles incoming signals. The receiver yields the number of a signal that should exit this command.
+/// Handles incoming signals. The returned receiver yields a signal number when this command should exit.
 fn follow_signals(to: Sender<Frame>, pass_on: bool) -> Result<tokio::sync::oneshot::Receiver<i32>, Failure> {
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
     for which in FORWARDED_SIGNALS {
@@ -208,7 +208,8 @@ fn follow_signals(to: Sender<Frame>, pass_on: bool) -> Result<tokio::sync::onesh
         let mut last = None;
         while let Some(number) = receiver.recv().await {
             let frame = u8::try_from(number).map(Frame::Signal);
-            // Unread input can block the signal frame, so a repeated signal exits this command instead.
+            // The signal frame can get stuck behind input that the process has not read, so a repeated signal exits
+            // this command instead.
             let is_sent = pass_on && last != Some(number) && frame.is_ok_and(|frame| to.try_send(frame).is_ok());
             if !is_sent {
                 let _ = end.send(number);

@@ -58,7 +58,7 @@ impl Destination {
         let mut partial = name.to_owned();
         partial.push(format!(".{}.partial", std::process::id()));
         let partial = path.with_file_name(partial);
-        // Only its owner may read the data.
+        // Make the file readable only by its owner.
         let file = File::options().write(true).create_new(true).mode(0o600).open(&partial);
         let file = file.map_err(|error| failed("write", &partial, &error))?;
         Ok(Self::File { partial, file, path: path.to_owned() })
@@ -108,8 +108,8 @@ pub async fn backup(client: &Client, name: &str, path: &Path, query: &BackupQuer
             let hint = if query.live {
                 "see the log of the volume's host for the reason"
             } else {
-                "a host went down, or the containers were paused for the whole backup and either one started or \
-                 nothing was written for 30 s: `--live` does not pause them"
+                "either a host went down, or a paused container was started, or the transfer stalled for 30 s \
+                 while containers were paused; `--live` avoids the pause"
             };
             Failure::new(ExitCode::Failed, message).with_hint(hint)
         })?;

@@ -10,7 +10,7 @@ use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::QUICK;
 
-/// Pure. The column of `stack volume ls`.
+/// Pure. Formats the standby column of `stack volume ls`.
 pub fn column(standby: Option<&StandbyView>, now: Timestamp) -> String {
     let Some(standby) = standby else { return "-".to_owned() };
     let copy = match (&standby.node, standby.taken_at) {
@@ -26,12 +26,12 @@ fn utc(time: Timestamp) -> String {
     parsed.map_or_else(|| time.0.to_string(), |time| time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string())
 }
 
-/// Pure. The window of lost writes.
+/// Pure. Describes the time window in which writes were lost.
 fn loss(promoted: &PromotedView) -> String {
     let from = utc(promoted.taken_at);
     match (&promoted.former_node, promoted.down_since) {
         (Some(node), Some(down)) => format!(
-            "writes after {from} may be lost: {} until {node} was declared down, plus any that it accepted since",
+            "writes after {from} may be lost: {} of writes before {node} was declared down, plus any since then",
             down.since(promoted.taken_at)
         ),
         _ => format!("writes after {from} may be lost"),
@@ -85,7 +85,7 @@ mod tests {
         let (previous_node, down_since) = (Some("a".to_owned()), Some(Timestamp(95_000)));
         assert_eq!(
             loss(&PromotedView { volumes: Vec::new(), node, taken_at, former_node: previous_node, down_since }),
-            "writes after 1970-01-01 00:01:00 UTC may be lost: 35s until a was declared down, plus any that it accepted since"
+            "writes after 1970-01-01 00:01:00 UTC may be lost: 35s of writes before a was declared down, plus any since then"
         );
     }
 }

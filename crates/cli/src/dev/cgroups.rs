@@ -32,7 +32,7 @@ pub enum CgroupError {
     #[error("{count} processes in {} did not {what}, for example {example}", cgroup.display())]
     Unresponsive {
         cgroup: PathBuf,
-        /// `die`, `stop`.
+        /// The expected action: `die` or `stop`.
         what: &'static str,
         count: usize,
         /// The pid of one of the processes.
@@ -108,8 +108,8 @@ impl Hierarchies {
         Ok(())
     }
 
-    /// Gives a cgroup the CPU weight of `count` ordinary processes. With the default weight, all its processes together would get
-    /// as much CPU as one busy process beside it.
+    /// Gives a cgroup the CPU weight of `count` ordinary processes. With the default weight, the whole cgroup would get
+    /// only as much CPU as a single busy sibling process.
     pub fn set_cpu_weight(&self, cgroup: &Path, count: u64) {
         for (hierarchy, path) in self.each(cgroup) {
             let CpuWeight { file, default, max } = CpuWeight::of(hierarchy);
@@ -129,7 +129,7 @@ impl Hierarchies {
         }
     }
 
-    /// The files that a pid is written to in order to join the cgroup.
+    /// The files to write a pid to in order to move that process into the cgroup.
     #[must_use]
     pub fn member_files(&self, cgroup: &Path) -> Vec<PathBuf> {
         self.each(cgroup).map(|(_, path)| path.join("cgroup.procs")).collect()
@@ -150,8 +150,8 @@ impl Hierarchies {
         found
     }
 
-    /// The hierarchy used for freezing: the v1 freezer if mounted, otherwise v2. Never both: processes frozen by one
-    /// never reach the point where the other would freeze them.
+    /// The hierarchy used for freezing: the v1 freezer if mounted, otherwise v2. Only one may be used, because a
+    /// process frozen by one freezer never reaches the point where the other would freeze it.
     fn freezer(&self) -> Option<&Hierarchy> {
         let is_freezer = |hierarchy: &&Hierarchy| hierarchy.options.iter().any(|option| option == "freezer");
         self.0.iter().find(is_freezer).or_else(|| self.0.iter().find(|hierarchy| hierarchy.unified))
@@ -275,7 +275,7 @@ impl Hierarchies {
     /// Removes a cgroup from every hierarchy where it has no processes or children.
     pub fn remove_if_empty(&self, cgroup: &Path) {
         for (_, path) in self.each(cgroup) {
-            // Expected to fail while it contains another cluster's cgroup.
+            // Expected to fail while the cgroup still contains another cluster's cgroup.
             let _ = fs::remove_dir(path);
         }
     }
@@ -344,7 +344,8 @@ fn with_below(top: &Path) -> Vec<PathBuf> {
 fn delegate_controllers(above: &Path) {
     let available = fs::read_to_string(above.join("cgroup.controllers")).unwrap_or_default();
     for controller in available.split_whitespace() {
-        // Some cannot be enabled, e.g. while real-time processes run; containers then lack that limit.
+        // Some controllers cannot be enabled, e.g. while real-time processes run. Containers then run without that
+        // limit.
         let _ = put(&above.join("cgroup.subtree_control"), &format!("+{controller}"));
     }
 }

@@ -16,8 +16,8 @@ use super::supervisor::Launcher;
 use super::wiring::{self, WiringError};
 use super::{ClusterSetup, SetupError};
 
-/// Locked while choosing a subnet and changing IP forwarding, to serialize clusters. Using a directory that always
-/// exists avoids leaving a lock file behind.
+/// The path locked while choosing a subnet and changing IP forwarding, to serialize these steps across clusters.
+/// Locking a directory that always exists avoids leaving a lock file behind.
 const MACHINE_LOCK: &str = "/run";
 /// The default parent directory of clusters.
 pub const CLUSTERS: &str = "/var/lib/stack-dev";
@@ -85,7 +85,8 @@ fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ClusterE
     move |source| ClusterError::File { what, path, source }
 }
 
-/// A cluster's directory, which holds its record, locked so that only one command uses it at a time.
+/// The directory that holds a cluster's record. It is locked, so that only one command operates on the cluster at a
+/// time.
 #[derive(Debug)]
 pub struct ClusterDirectory {
     directory: PathBuf,
@@ -327,8 +328,8 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Unmounts everything below a directory. Hosts mount in their own namespaces, but the contents of a manual mount would
-/// be deleted with the directory.
+/// Unmounts everything below a directory. Hosts mount only in their own namespaces, but if a user mounted something
+/// here manually, removing the directory would delete the mounted data.
 fn unmount_below(directory: &Path) -> Result<(), ClusterError> {
     let path = Path::new("/proc/self/mountinfo");
     let text = fs::read_to_string(path).map_err(failed("read", path))?;
@@ -347,7 +348,7 @@ fn unmount_below(directory: &Path) -> Result<(), ClusterError> {
     Ok(())
 }
 
-/// Removes a cluster's directory, its record last.
+/// Removes a cluster's directory. The record file is removed last.
 fn remove_directory(directory: &Path) -> Result<(), ClusterError> {
     let record = record_path(directory);
     let entries = match fs::read_dir(directory) {

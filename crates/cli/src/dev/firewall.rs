@@ -1,5 +1,5 @@
-//! Support for a firewall on this machine that drops forwarded packets, as Docker configures it. With `bridge-nf-call-iptables`
-//! it also filters packets between the hosts of a test cluster.
+//! Handles a local firewall that drops forwarded packets, such as the one that Docker sets up. With
+//! `bridge-nf-call-iptables`, such a firewall also filters traffic between the hosts of a test cluster.
 
 use stack_netlink::nftables::{Action, Condition, Family, ListedChain, Nftables, Rule};
 
@@ -14,8 +14,8 @@ fn connect() -> Result<Nftables, WiringError> {
     Nftables::open().map_err(failed(|| "open an nftables socket".to_owned()))
 }
 
-/// If iptables' FORWARD chain has a drop policy, appends rules that accept the cluster's bridge, after any existing
-/// rules. Returns warnings about other chains that drop.
+/// If iptables' FORWARD chain has a drop policy, appends rules that accept traffic on the cluster's bridge. Returns
+/// warnings about other chains that drop packets.
 pub fn open(cluster: &Cluster) -> Result<Vec<String>, WiringError> {
     let connection = connect()?;
     let chains = connection.chains().map_err(failed(|| "list the nftables chains".to_owned()))?;

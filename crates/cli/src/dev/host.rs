@@ -25,7 +25,7 @@ pub enum HostState {
     Paused,
     /// Running but disconnected from the other hosts.
     Partitioned,
-    /// Powered off: it has no processes.
+    /// The host is powered off and has no processes.
     Dead,
 }
 
@@ -51,7 +51,7 @@ pub enum HostError {
         path: PathBuf,
         source: io::Error,
     },
-    #[error("{host} is dead; `stack dev restart {host}` powers it on")]
+    #[error("{host} is powered off; `stack dev restart {host}` powers it on")]
     Dead { host: String },
     /// The host's supervisor exited or is not responding.
     #[error("{host} failed to start; the end of {}:\n{tail}", log.display())]

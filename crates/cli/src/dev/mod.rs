@@ -72,16 +72,16 @@ pub struct TaskPort {
 pub struct ListedHost {
     /// `node1`, …
     pub name: String,
-    /// The address that serves its published ports.
+    /// The host's IP address, on which its published ports are reachable.
     pub address: Ipv4Addr,
-    /// For `DOCKER_HOST`.
+    /// The value to use for `DOCKER_HOST`.
     pub docker_host: String,
-    /// The daemon's own API.
+    /// The socket of the daemon's native API.
     pub stackd_socket: PathBuf,
     pub state: HostState,
     /// The daemon's pid in this machine's pid namespace.
     pub pid: Option<i32>,
-    /// The ports that its tasks publish.
+    /// The ports published by the host's tasks.
     pub ports: Vec<TaskPort>,
 }
 

@@ -35,7 +35,7 @@ pub struct ClusterOptions {
     pub isolated: bool,
 }
 
-/// The record of a cluster of namespaced hosts, saved before any of it is created.
+/// The persisted description of a test cluster. It is saved before any of the cluster's resources are created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cluster {
@@ -71,13 +71,13 @@ pub struct Cluster {
 pub struct Host {
     /// `node1`, `node2`, …
     pub name: String,
-    /// Its address in the cluster's subnet.
+    /// The host's address in the cluster's subnet.
     pub address: Ipv4Addr,
-    /// This machine's end of its link.
+    /// The name of the host's link on this machine's side.
     pub link: String,
-    /// Its directory: `state`, `run`, `log`, `stackd.toml`.
+    /// The host's directory, which contains `state`, `run`, `log` and `stackd.toml`.
     pub directory: PathBuf,
-    /// Its cgroup path relative to each hierarchy's root, without a leading slash.
+    /// The host's cgroup path, relative to each hierarchy's root and without a leading slash.
     pub cgroup: PathBuf,
 }
 
@@ -143,7 +143,7 @@ pub fn decide(options: &ClusterOptions, subnet: Ipv4Addr) -> Result<Cluster, Opt
     })
 }
 
-/// The cgroup of all clusters of this machine.
+/// The parent cgroup of all test clusters on this machine.
 pub const CGROUP: &str = "stack-dev";
 
 fn check(options: &ClusterOptions) -> Result<(), OptionsError> {
@@ -212,13 +212,13 @@ impl Cluster {
 }
 
 impl Host {
-    /// Data that survives a power cut.
+    /// The directory for data that survives a power-off.
     #[must_use]
     pub fn state_directory(&self) -> PathBuf {
         self.directory.join("state")
     }
 
-    /// Sockets and other files that do not survive a power cut.
+    /// The directory for sockets and other files that do not survive a power-off.
     #[must_use]
     pub fn run_directory(&self) -> PathBuf {
         self.directory.join("run")
@@ -241,13 +241,13 @@ impl Host {
         self.run_directory().join("host.sock")
     }
 
-    /// The daemon's own API.
+    /// The socket of the daemon's native API.
     #[must_use]
     pub fn stackd_socket(&self) -> PathBuf {
         self.run_directory().join("stackd.sock")
     }
 
-    /// The Docker Engine API.
+    /// The socket of the Docker Engine API.
     #[must_use]
     pub fn docker_socket(&self) -> PathBuf {
         self.run_directory().join("docker.sock")

@@ -56,7 +56,7 @@ fn state(stat: &str) -> Option<&str> {
 }
 
 fn started(stat: &str) -> Option<u64> {
-    // The state is field 3, the start field 22.
+    // The first field here is the state (field 3), and the start time is field 22.
     fields(stat).nth(19).and_then(|field| field.parse().ok())
 }
 

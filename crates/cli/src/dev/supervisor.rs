@@ -138,7 +138,8 @@ fn respond(stream: &UnixStream, cluster: &Cluster, host: &Host, daemon: &Mutex<D
 
 /// Starts the daemon unless it is running.
 fn start(cluster: &Cluster, host: &Host, daemon: &Mutex<Daemon>) -> io::Result<i32> {
-    // A killed daemon looks dead before its last thread ends. It holds its locks and ports until it can be reaped.
+    // A killed daemon appears dead before its last thread exits, but still holds its locks and ports. Wait until it has
+    // been reaped.
     if !wait_until(|| lock(daemon).pid.is_none() || Identity::read(&daemon_file(host)).is_some()) {
         return Err(io::Error::other("the previous stackd did not exit"));
     }
@@ -209,9 +210,9 @@ pub fn start_daemon(host: &Host) -> Result<Pid, SupervisorError> {
 /// The binary that runs as a host's init process, and the arguments that precede the host-specific ones.
 #[derive(Debug, Clone)]
 pub struct Launcher {
-    /// `stack` itself.
+    /// The path of the `stack` binary.
     pub program: PathBuf,
-    /// `dev host`.
+    /// The subcommand: `dev host`.
     pub arguments: Vec<String>,
 }
 

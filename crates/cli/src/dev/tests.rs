@@ -328,7 +328,7 @@ async fn host_lifecycle_leaves_nothing_behind() {
         assert_eq!(starts(three), 1);
     }
     let rejected = trial.run(DevCommand::Pause { target: trial.target("node3") }).await.unwrap_err();
-    assert_eq!(rejected.to_string(), "node3 is dead; `stack dev restart node3` powers it on");
+    assert_eq!(rejected.to_string(), "node3 is powered off; `stack dev restart node3` powers it on");
     trial.run(DevCommand::Restart { target: trial.target("node3"), daemon: false }).await.unwrap();
     assert_eq!(from_one(address(3)), "node3 node3");
     assert_eq!(starts(three), 2);

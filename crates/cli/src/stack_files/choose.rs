@@ -1,13 +1,14 @@
-//! Pure. Selects the files if the command line names none: from variables and default names.
+//! Pure. Selects the stack files from environment variables and default file names when the command line specifies
+//! none.
 
 use std::path::PathBuf;
 
-/// Searched for upwards from the working directory, in order of preference.
+/// Default stack file names, in order of preference. The search starts in the working directory and moves up.
 pub const DEFAULT_NAMES: [&str; 6] =
     ["stack.yaml", "stack.yml", "compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 /// Override files merged over a default file in the same directory, in order of preference.
 const OVER_STACK: [&str; 2] = ["stack.override.yaml", "stack.override.yml"];
-/// Searched for as in Docker Compose, regardless of the default file's name.
+/// Compose override file names. As in Docker Compose, they are searched for regardless of the default file's name.
 const OVER_COMPOSE: [&str; 4] =
     ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 

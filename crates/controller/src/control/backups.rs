@@ -1,5 +1,5 @@
-//! Scheduled volume backups. The leader triggers each one on the volume's host, and the state records the last result.
-//! A missed backup is caught up.
+//! Scheduled volume backups. The leader triggers each one on the volume's host, and the last result is recorded in the
+//! state. A missed backup runs late rather than being skipped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! Pure. Decides which host represents a node when a cloned disk has created two with the same identity.
+//! Pure. Decides which host represents a node when a cloned disk has created two hosts with the same identity.
 //!
-//! A restart on the same disk is accepted immediately. Of two active hosts, the one that the cluster has known longer
-//! wins, even after a leader change.
+//! A restart on the same disk is accepted immediately. If both hosts are active, the one that the cluster has known
+//! longer wins, even after a leader change.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use stack_model::NodeId;
 
 /// A host that has moved is accepted once its previous address has been silent this long.
 const MOVE_TIMEOUT: Duration = Duration::from_millis(1_200);
-/// How long a rejected clone is reported.
+/// How long a rejected clone keeps being reported.
 const CLONE_RETENTION: Duration = Duration::from_secs(150);
 
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub struct Incarnations {
 
 /// Another host already represents the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("another active host at {holder} has the same identity: this host has a copy of its disk")]
+#[error("another active host at {holder} has the same identity: this host is a clone of its disk")]
 pub struct Twin {
     /// The address of the other host.
     pub holder: SocketAddr,

@@ -1,5 +1,5 @@
 //! The leader's background tasks: planning, collecting reports, checking readiness, and adjusting the Raft group. They
-//! are dropped on losing leadership, and hold nothing that the next leader needs.
+//! are cancelled when leadership is lost, and hold no state that the next leader needs.
 
 mod backups;
 pub(crate) mod events;
@@ -178,7 +178,7 @@ impl Control {
         }
     }
 
-    /// Batches reports briefly and proposes them as one command. A follower rejects them.
+    /// Batches reports for a short time and proposes them as one command. On a follower, rejects them instead.
     async fn take_reports(&self, leads: bool, reports: &mut mpsc::Receiver<(Report, Responder)>) {
         while let Some((first, response)) = reports.recv().await {
             if !leads {
@@ -241,7 +241,7 @@ impl Control {
                     plan
                 }
                 Err(error) => {
-                    tracing::error!(%error, "the planner failed: trying again when the state changes");
+                    tracing::error!(%error, "the planner failed; retrying when the state changes");
                     if states.changed().await.is_err() {
                         return;
                     }
@@ -432,8 +432,8 @@ fn batches(reports: Vec<Report>, max_bytes: usize) -> Vec<Vec<Report>> {
     let mut batches: Vec<Vec<Report>> = Vec::new();
     let mut bytes = usize::MAX;
     for Report { node, generation, tasks, inventory } in reports {
-        // Every part includes the inventory, because a claim is confirmed against the volumes observed with the
-        // container.
+        // Every part of a split report includes the inventory, because a volume claim is confirmed against the volumes
+        // observed together with the container.
         let head = Report { node, generation, tasks: BTreeMap::new(), inventory };
         let head_size = head.inventory.as_ref().map_or(0, |found| 256 * (found.volumes.len() + found.removed.len()));
         let only_inventory = (tasks.is_empty() && head.inventory.is_some()).then_some(None);

@@ -98,7 +98,7 @@ impl Control {
                 Ok(change) => Some(change),
                 Err(error) => {
                     failures += 1;
-                    tracing::warn!(volume = name, error = error.message, failures, "a volume step failed");
+                    tracing::warn!(volume = name, error = error.message, failures, "a step of a volume move failed");
                     match &step {
                         // `Unprocessable` means a full disk or data that cannot be stored there, so a retry would fail
                         // too.
@@ -121,7 +121,7 @@ impl Control {
             if let Some(change) = change {
                 match self.inner.store.propose(&Command::ChangeVolume { name: name.clone(), change }).await {
                     Ok(_) => return,
-                    Err(error) => tracing::debug!(%error, "could not record the result of a volume step"),
+                    Err(error) => tracing::debug!(%error, "could not record the result of a volume move step"),
                 }
             }
             tokio::time::sleep((INITIAL_BACKOFF * 2_u32.saturating_pow(failures.min(10))).min(MAX_BACKOFF)).await;
@@ -138,7 +138,7 @@ impl Control {
 
     async fn copy_changes(&self, state: &State, moving: &VolumeMove) -> Result<(), ErrorBody> {
         let volumes = &of_generation(state, moving.generation);
-        // A pre-copy to the host of a standby copy must not make that copy inconsistent.
+        // A pre-copy must not make a standby copy on the target host inconsistent.
         let is_standby = |group: &Group| {
             volumes.first() == Some(&group.name)
                 && group.copy_on(state, moving.to).is_some_and(|copy| copy.taken_at.is_some())

@@ -1,7 +1,8 @@
-//! Pure. Peer-to-peer image distribution. Each blob is pulled from the registry once, by the first host that asks.
-//! Later hosts fetch it from hosts that have it or are receiving it.
+//! Pure. Peer-to-peer image distribution. Each blob is pulled from the registry once, by the first host that requests
+//! it. Later hosts fetch it from hosts that have it or are receiving it.
 //!
-//! The leader learns this only from queries. A new leader starts with the hosts that run an image.
+//! The leader tracks blob locations only through these requests. A new leader initially knows only which hosts run an
+//! image.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -21,14 +22,14 @@ pub type Part = (Digest, Digest);
 enum Holding {
     /// The host has the complete blob.
     Whole,
-    /// The host is receiving it from this node, or from the registry if `None`.
+    /// The host is receiving the blob from this node, or from the registry if `None`.
     Receiving(Option<NodeId>),
 }
 
 #[derive(Debug)]
 struct Blob {
     hosts: BTreeMap<NodeId, Holding>,
-    /// A host failed to pull it from the registry.
+    /// A host failed to pull the blob from the registry.
     failed: bool,
     asked: Instant,
 }
@@ -92,7 +93,7 @@ impl Sources {
 }
 
 impl Blob {
-    /// Whether `node` receives the blob through `other`.
+    /// Whether `node` is receiving the blob from `other`, directly or indirectly.
     fn waits_for(&self, node: NodeId, other: NodeId) -> bool {
         let mut at = node;
         // No chain is longer than the number of hosts.

@@ -114,7 +114,7 @@ impl Control {
                 }
                 Err(error) => {
                     failures += 1;
-                    tracing::warn!(copy = group.name, error = error.message, failures, "a standby round failed");
+                    tracing::warn!(copy = group.name, error = error.message, failures, "could not sync a standby copy");
                     wait = backoff(failures);
                     if failures >= FAILURES_UNTIL_PROBLEM {
                         // Each attempt may pause the service.
@@ -130,7 +130,7 @@ impl Control {
         if self.inner.store.state().volumes.get(volume).is_some_and(|home| home.standby_problem != problem) {
             let command = Command::ChangeVolume { name: volume.to_owned(), change: VolumeChange::Standby { problem } };
             if let Err(error) = self.inner.store.propose(&command).await {
-                tracing::debug!(%error, "could not record the result of a standby round");
+                tracing::debug!(%error, "could not record the result of a standby sync");
             }
         }
     }

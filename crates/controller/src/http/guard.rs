@@ -19,14 +19,14 @@ use crate::service::views::controller_addresses;
 use crate::service::{Actor, Failure, ServiceLayer, access};
 use crate::store::Store;
 
-/// The maximum size of a library's error text.
+/// The maximum size of an error message produced by an HTTP library.
 const MAX_REASON: usize = 64 * 1024;
 
 /// The remote address of a connection; `None` for the local socket.
 #[derive(Debug, Clone, Copy)]
 pub struct PeerAddress(pub Option<SocketAddr>);
 
-/// Protects all routes of a router that are not operations of the service layer.
+/// Adds access control to a router whose routes do not go through the service layer.
 pub fn protect(router: Router, caller: Caller, store: Option<Store>) -> Router {
     router.route_layer(from_fn_with_state((caller, store), admit))
 }
@@ -92,8 +92,8 @@ impl Client {
     }
 }
 
-/// Adds the controller addresses to responses for operators, so that their contexts stay current. A partitioned
-/// controller adds none.
+/// Adds the controller addresses to responses for operators, so that their CLI contexts stay up to date. A partitioned
+/// controller omits the header.
 fn add_controllers_header(store: &Store, response: &mut Response) {
     if store.allows_stale_reads() || store.leader().is_none() {
         return;
@@ -146,7 +146,7 @@ fn is_library_error(response: &Response) -> bool {
     is_failure && !is_json
 }
 
-/// Converts such a response to the API's standard error body.
+/// Converts a library's error response to the API's standard error body.
 async fn to_api_error(response: Response, method: &Method, path: &str) -> Response {
     let status = response.status();
     let text = axum::body::to_bytes(response.into_body(), MAX_REASON).await.unwrap_or_default();

@@ -36,7 +36,8 @@ fn finished(router: Router, peer: Peer, address: Option<SocketAddr>) -> Router {
     router.layer(axum::middleware::from_fn(guard::follow)).layer(Extension(peer)).layer(Extension(PeerAddress(address)))
 }
 
-/// `known` is true if the peer has a certificate or uses the local socket. Its streams then do not block each other.
+/// Serves one connection. `known` is true if the peer has a certificate or uses the local socket; the streams of such a
+/// connection do not block each other.
 async fn serve_connection<I>(stream: I, router: Router, known: bool, stop: CancellationToken)
 where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -105,7 +106,7 @@ pub async fn serve_tls(
                 return;
             };
             if tokio::time::timeout(ANONYMOUS_LIFETIME, served).await.is_err() {
-                tracing::debug!(%address, "closed a connection without a valid certificate after its time limit");
+                tracing::debug!(%address, "closed an unauthenticated connection after its timeout");
             }
         });
     }
@@ -161,7 +162,7 @@ async fn tls_handshake(
             return None;
         }
         Ok(Err(error)) => {
-            tracing::debug!(%address, %error, "a TLS handshake was not completed");
+            tracing::debug!(%address, %error, "a TLS handshake was aborted");
             return None;
         }
         Err(_elapsed) => {

@@ -1,4 +1,5 @@
-//! Extractors for requests that name their sender. They compare the name with the certificate before a handler runs.
+//! Extractors for requests that contain the sender's node id. They check that id against the client certificate before
+//! the handler runs.
 
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
@@ -15,9 +16,9 @@ use super::extract::{Body, Query};
 use crate::identity::Peer;
 use crate::service::Failure;
 
-/// A request that names its sender.
+/// A request that contains the sender's node id.
 pub trait NamesSender {
-    /// The node that claims to send it.
+    /// The node id that the sender claims.
     fn node(&self) -> NodeId;
 }
 

@@ -17,7 +17,7 @@ use crate::service::{
 };
 use crate::store::MAX_COMMAND;
 
-/// A build request has its Dockerfile and secrets.
+/// The body limit for build requests, which include the Dockerfile and secrets.
 const MAX_BUILD_BYTES: usize = 32 * 1024 * 1024;
 const MAX_REPORT_BYTES: usize = 64 * 1024 * 1024;
 
@@ -30,7 +30,7 @@ macro_rules! stream {
     };
 }
 
-/// The same for a JSON response.
+/// Like `stream!`, for a JSON response.
 macro_rules! json {
     ($route:ident => $($operation:ident)::+ $(($constant:expr))? $(, $extractor:ident($value:ident))*) => {
         handle(api::$route, |context: Context $(, $extractor($value))*| async move {
@@ -39,7 +39,7 @@ macro_rules! json {
     };
 }
 
-/// Passes a request on unchanged, so both routes must have the same types.
+/// Forwards a request unchanged, so both routes must have the same types.
 fn forward<Q: 'static, B: 'static, R: 'static>(public: Operation<Q, B, R>, host: Operation<Q, B, R>) -> Endpoint<()> {
     handle(public, move |context: Context, Named(node): Named<String>, Raw(request)| async move {
         proxy::to_node(&context, host, &node, request).await

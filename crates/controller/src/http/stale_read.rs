@@ -38,7 +38,7 @@ pub(super) struct Old {
     last: Arc<Mutex<Option<Minority>>>,
 }
 
-/// When quorum was last found missing, and which controllers were unreachable.
+/// The time of the last failed quorum check, and the controllers that were unreachable.
 #[derive(Clone)]
 struct Minority {
     at: Instant,

@@ -26,16 +26,16 @@ const FILE: &str = "identity.json";
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
     pub cluster_id: String,
-    /// Generated when it joined.
+    /// The node id, generated when the host joined.
     pub node: NodeId,
     /// The role in its certificate.
     pub role: NodeRole,
     /// The Raft id, for a controller.
     #[serde(default)]
     pub raft_id: Option<u64>,
-    /// PEM.
+    /// The node's certificate, PEM.
     pub certificate: String,
-    /// PEM (PKCS #8).
+    /// The node's private key, PEM (PKCS #8).
     pub key: String,
     /// The cluster's CA certificate, PEM.
     pub ca_certificate: String,
@@ -114,7 +114,7 @@ impl NodeIdentity {
         write().map_err(|source| CredentialsError::File { action: "write", path: path.clone(), source })
     }
 
-    /// The start and end of its certificate's validity, in seconds since the Unix epoch.
+    /// The certificate's validity period (start and end), in seconds since the Unix epoch.
     pub fn validity(&self) -> Result<(i64, i64), CredentialsError> {
         let der = CertificateDer::from_pem_slice(self.certificate.as_bytes())
             .map_err(|_unreadable| CredentialsError::Pem { what: "the node's own certificate" })?;
@@ -258,8 +258,8 @@ impl Credentials {
         Ok(config)
     }
 
-    /// The TLS configuration for this host's registry. Client certificates are optional, and the cluster's are
-    /// verified. `chain` and `key` are PEM.
+    /// The TLS configuration for this host's registry. Client certificates are optional; those issued by the cluster
+    /// are verified. `chain` and `key` are PEM.
     pub fn registry_config(&self, chain: &str, key: &str) -> Result<ServerConfig, CredentialsError> {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider())
             .allow_unauthenticated()

@@ -15,13 +15,14 @@ use stack_api::{Client, ClientError, Endpoint, ErrorCode, routes};
 use super::NodeIdentity;
 
 const FILE: &str = "lives.json";
-/// The number of incarnations remembered, enough to cover those that no controller saw plus one that it did.
+/// The number of past incarnations stored: enough to cover those that never reached a controller, plus the last one
+/// that did.
 const REMEMBERED: usize = 16;
-/// The timeout for the controllers' response. Without one the host continues, because it may be needed for quorum.
+/// The timeout for the controllers' response. On timeout the host starts anyway, because it may be needed for quorum.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Starts a new incarnation. Also returns whether it was saved; if not, the next one may have to wait until this one
-/// times out.
+/// Starts a new incarnation. Also returns whether it was saved; if not, the next incarnation may have to wait until
+/// this one times out.
 pub fn begin(state_directory: &Path, address: SocketAddr) -> (Life, io::Result<()>) {
     let path = state_directory.join(FILE);
     // A missing or corrupt file must not prevent startup.
@@ -40,9 +41,9 @@ pub fn begin(state_directory: &Path, address: SocketAddr) -> (Life, io::Result<(
 /// The cluster's response to an incarnation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Claim {
-    /// It represents the node.
+    /// The incarnation was accepted for the node.
     Admitted,
-    /// It was rejected, with the leader's message and hint.
+    /// The incarnation was rejected. Contains the leader's message and hint.
     Refused(String),
     /// No leader was reachable.
     Unanswered,

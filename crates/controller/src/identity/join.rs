@@ -161,7 +161,8 @@ impl Candidate {
         Self::take_with(state_directory, None)
     }
 
-    /// Like `take`, for a previous member, which keeps its key. Its controller starts from scratch.
+    /// Like `take`, for a host that was a member before and keeps its key. If it runs a controller, that controller
+    /// starts with no state.
     pub fn again(state_directory: &Path, previous: &NodeIdentity) -> Result<Self, JoinError> {
         Self::take_with(state_directory, Some(&previous.key))
     }
@@ -201,7 +202,7 @@ impl Candidate {
     /// Deletes the pending identity once the host is a member.
     pub fn forget(state_directory: &Path) {
         if let Err(error) = std::fs::remove_file(state_directory.join(Self::FILE)) {
-            tracing::warn!(%error, file = Self::FILE, "the temporary key of the join could not be removed");
+            tracing::warn!(%error, file = Self::FILE, "could not remove the temporary key used for joining");
         }
     }
 }

@@ -60,8 +60,8 @@ pub async fn renew(credentials: &Credentials, state_directory: &std::path::Path)
     Ok(())
 }
 
-/// Issues a certificate to a controller whose own has expired, using the CA key in its state. Otherwise no host would
-/// accept it, and there may be no other controller to ask. Returns whether that was necessary.
+/// Reissues a controller's own expired certificate, using the CA key in its copy of the state. Otherwise no host would
+/// accept the controller, and there may be no other controller to ask. Returns whether a certificate was issued.
 pub fn certify_itself(
     credentials: &Credentials,
     state_directory: &std::path::Path,

@@ -11,9 +11,9 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 const PREFIX: &str = "STK-1-";
-/// 256 bits.
+/// The number of base-36 digits needed for 256 bits.
 const DIGEST_DIGITS: usize = 50;
-/// 128 bits.
+/// The number of base-36 digits needed for 128 bits.
 const SECRET_DIGITS: usize = 25;
 
 /// An invalid join token.

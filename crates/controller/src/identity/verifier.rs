@@ -1,5 +1,5 @@
-//! Accepts expired certificates in TLS, for renewal only: otherwise a host that was off for long could never return. All other
-//! checks of TLS apply.
+//! Accepts expired certificates in the TLS handshake, for renewal only: otherwise a host that was offline for a long
+//! time could never rejoin. All other TLS checks still apply.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -32,7 +32,7 @@ pub const PRE_VOTE: &str = "/raft/prevote";
 pub const SNAPSHOT: &str = "/raft/snapshot";
 /// The route for leadership transfers.
 pub const TRANSFER: &str = "/raft/transfer";
-/// The route for greetings, which exchange only addresses and clocks.
+/// The route for greetings: messages that only exchange the controllers' addresses and clock readings.
 pub const GREET: &str = "/raft/greet";
 /// The header that carries the sender's vote with a snapshot.
 pub const VOTE_HEADER: &str = "x-stack-vote";
@@ -45,7 +45,7 @@ const GREET_TIMEOUT: Duration = Duration::from_secs(3);
 const SILENCE: Duration = Duration::from_secs(1);
 /// The initial backoff after a controller reports that this one is not a member. It doubles each time.
 const FIRST_REJECTION: Duration = Duration::from_millis(500);
-/// The maximum backoff for that case.
+/// The maximum backoff after a controller reports that this one is not a member.
 const MAX_ERROR_BODY: Duration = Duration::from_secs(60);
 
 /// Tracks member data that Raft does not, and exchanges it alongside Raft messages.
@@ -62,7 +62,7 @@ pub trait Greeter: fmt::Debug + Send + Sync {
     /// Handles the headers received with a request or response.
     fn greeted(&self, node: NodeId, greeting: &http::HeaderMap);
 
-    /// Reports that the cluster has continued without this controller.
+    /// Reports that this controller has been excluded from the cluster.
     fn left_behind(&self, reason: &str);
 }
 
@@ -70,9 +70,9 @@ pub trait Greeter: fmt::Debug + Send + Sync {
 #[derive(Debug, Default)]
 struct Contact {
     problem: LogThrottle,
-    /// Since when the current address has not responded.
+    /// When the current address stopped responding.
     silent_since: Option<Instant>,
-    /// Set if it reported that this controller is not a member: the next retry time and the current backoff.
+    /// The next retry time and the current backoff. Set if the peer reported that this controller is not a member.
     refused: Option<(Instant, Duration)>,
 }
 
@@ -165,7 +165,7 @@ impl Connection {
         })
     }
 
-    /// Whether it recently reported that this controller is not a member.
+    /// Whether the peer recently reported that this controller is not a member.
     fn is_rejected(&self) -> bool {
         let rejected = self.network.contact(self.target, |contact| contact.refused);
         rejected.is_some_and(|(until, _)| Instant::now() < until)

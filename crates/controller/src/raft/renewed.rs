@@ -1,4 +1,4 @@
-//! Continues one controller's state in a new Raft group. The previous members cannot take part, because the new group
+//! Starts a new Raft group from one controller's state. The previous members cannot take part, because the new group
 //! does not know their ids.
 
 use std::collections::{BTreeMap, BTreeSet};

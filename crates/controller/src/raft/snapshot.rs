@@ -37,7 +37,7 @@ impl SnapshotFile {
         Ok(Self { file: Arc::new(File::open(path)?), path: path.to_owned() })
     }
 
-    /// Its path, which may no longer exist.
+    /// The snapshot's path. The file may have been unlinked since.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path

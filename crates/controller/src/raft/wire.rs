@@ -1,7 +1,7 @@
-//! Pure. The bytes of an append request between controllers.
+//! Pure. The wire format of an append request between controllers.
 //!
-//! `u32` length of a header, the header as JSON (vote, predecessor, commit mark), then for each entry a `u32` length and
-//! the entry as the log file has it. Numbers are little-endian.
+//! A `u32` header length, the header as JSON (vote, previous log id, commit index), then for each entry a `u32` length
+//! and the entry in its on-disk encoding. Numbers are little-endian.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use openraft::raft::AppendEntriesRequest;

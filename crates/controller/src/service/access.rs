@@ -16,7 +16,7 @@ use crate::store::Store;
 pub enum Actor {
     /// A client of the REST API.
     Peer(Peer),
-    /// A client of the Docker API on this host. The permissions of the socket are its authentication.
+    /// A client of the Docker API on this host. Access is controlled only by the socket's file permissions.
     DockerSocket { read_only: bool },
 }
 
@@ -31,7 +31,7 @@ impl fmt::Display for Actor {
 }
 
 impl Actor {
-    /// The author in the history of a stack.
+    /// The name recorded as the author in a stack's history.
     pub(super) fn name(&self) -> Option<&str> {
         match self {
             Self::Peer(Peer::Operator { name }) => Some(name),
@@ -41,7 +41,7 @@ impl Actor {
         }
     }
 
-    /// Also for an expired certificate.
+    /// The calling node, even if its certificate has expired.
     pub(super) fn node(&self) -> Option<(NodeId, NodeRole)> {
         match self {
             Self::Peer(peer) => peer.node(),
@@ -63,11 +63,11 @@ impl Actor {
     }
 }
 
-/// Checks an actor against the permitted caller of a route. A host without a controller has no `store`, and knows only what the
-/// certificate says.
+/// Checks that an actor is allowed to call a route. A host without a controller has no `store`, and relies on the
+/// certificate alone.
 ///
 /// # Errors
-/// The reason for the denial.
+/// Returns the reason for the denial.
 pub async fn authorize(store: Option<&Store>, actor: &Actor, caller: Caller) -> Result<(), Failure> {
     if let (Some(store), Some((id, role))) = (store, actor.node())
         && let Err(denied) = check_membership(store, id, role, caller)
@@ -118,8 +118,8 @@ fn check_membership(store: &Store, id: NodeId, role: NodeRole, caller: Caller) -
     if is_controller_route && session::is_left_behind(&state, id) {
         return Err(session::left_behind());
     }
-    // A demoted host may still have its previous certificate. Without a leader this state may predate a promotion, and only Raft can
-    // deliver the newer one.
+    // A demoted host may still have its controller certificate. Without a leader, the local state may predate a
+    // promotion, and only Raft traffic can update it.
     let is_demoted =
         role == NodeRole::Controller && state.nodes.get(&id).is_some_and(|node| node.role == NodeRole::Worker);
     if is_controller_route && is_demoted && store.is_in_touch() {
@@ -128,7 +128,8 @@ fn check_membership(store: &Store, id: NodeId, role: NodeRole, caller: Caller) -
     Ok(())
 }
 
-/// The read-only Docker socket is mounted into proxies and dashboards, so it gets a list of operations that reveal no credential.
+/// The read-only Docker socket is mounted into proxies and dashboards, so it is restricted to an allowlist of
+/// operations that reveal no credentials.
 pub(super) fn authorize_read_only(actor: &Actor, route: Route) -> Result<(), Failure> {
     let is_listed = [routes::CLUSTER, routes::TASK_LOGS]
         .iter()
@@ -139,7 +140,7 @@ pub(super) fn authorize_read_only(actor: &Actor, route: Route) -> Result<(), Fai
     Err(Failure::new(ErrorCode::Forbidden, format!("{actor} may not call {} {}", route.method, route.path)))
 }
 
-/// Pure. The second check of a write, which sees the objects that it changes.
+/// Pure. Authorises the command itself. Unlike the earlier route check, this can inspect the objects being changed.
 pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), Failure> {
     let is_operator = actor.is(Caller::Operator) && *actor != Actor::DockerSocket { read_only: true };
     let is_node = |id: &NodeId| actor.is(Caller::Node) && actor.node().is_some_and(|(node, _)| node == *id);
@@ -176,7 +177,7 @@ pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), 
         Command::Reconcile { host } => is_node(&host.assignment.node) && is_node(&host.report.node),
         Command::RemoveNode { id, .. } => is_operator || is_node(id),
         Command::PutManifest { new } => is_operator || is_node(&new.node),
-        // A node acts for the clients of its registry.
+        // A node makes this request on behalf of its registry's clients.
         Command::RemoveManifest { .. } => is_operator || actor.is(Caller::Node),
         // `cluster::join` has verified the join token.
         Command::AddNode { .. } => matches!(actor, Actor::Peer(_)),

@@ -65,7 +65,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     }
 }
 
-/// For a feature that any node may have to run.
+/// Requires every node to support a feature, because any of them may have to run it.
 pub(super) fn require_on_nodes(state: &State, required: MinProtocol) -> Result<(), Failure> {
     let Some(node) = state.nodes.values().find(|node| node.description.protocol < required.version) else {
         return Ok(());
@@ -74,7 +74,7 @@ pub(super) fn require_on_nodes(state: &State, required: MinProtocol) -> Result<(
     Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` on all hosts first"))
 }
 
-/// For an operation that involves the controllers without proposing a command of its own.
+/// Requires every controller to support an operation that involves them but proposes no command.
 pub(super) fn require_on_controllers(state: &State, required: MinProtocol) -> Result<(), Failure> {
     Ok(crate::store::check_protocol(state, required)?)
 }

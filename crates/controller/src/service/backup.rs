@@ -9,7 +9,7 @@ use stack_api::{ErrorCode, routes};
 use super::{Context, Failure, hosts};
 use crate::recovery::document;
 
-/// The timeout for a host to remove its records.
+/// The timeout for a host to remove its pre-upgrade state backups.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn backup(context: &Context) -> Result<ClusterBackup, Failure> {
@@ -18,7 +18,7 @@ pub async fn backup(context: &Context) -> Result<ClusterBackup, Failure> {
     document(&context.store).await.map_err(|error| Failure::new(ErrorCode::Unavailable, error.to_string()))
 }
 
-/// Asks all hosts to remove the records that they kept from before the upgrade.
+/// Asks all hosts to remove their pre-upgrade backups of the state files.
 pub async fn confirm_upgrade(context: &Context) -> Result<Vec<ConfirmedView>, Failure> {
     let state = context.read().await?;
     let path = routes::HOST_CONFIRM_UPGRADE.path;

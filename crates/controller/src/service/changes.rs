@@ -12,7 +12,7 @@ use stack_planner::{Applied, Change, Command, Plan, Rejected, State};
 use super::stacks::same_name;
 use super::{Context, Deadline, Failure, cluster, images, preview, written};
 
-/// Creates, changes or removes one service. The other services of `spec` must be as they are stored.
+/// Creates, changes or removes one service. The other services in `spec` must match their stored versions.
 pub async fn edit(
     context: &Context,
     name: StackName,
@@ -38,7 +38,7 @@ pub async fn edit(
     commit(context, &state, edit, deadline).await
 }
 
-/// A stack in which at most one service differs from the state.
+/// A stack specification that differs from the stored one in at most one service.
 #[derive(Clone)]
 struct Edit {
     spec: StackSpec,
@@ -69,15 +69,16 @@ async fn commit(context: &Context, state: &State, mut edit: Edit, deadline: Dead
 #[derive(Debug)]
 pub struct ServiceUpdate<'a> {
     pub stack: &'a StackName,
-    /// `None`: only objects change that no service uses.
+    /// `None` if the update only changes objects that no service uses.
     pub service: Option<&'a ServiceName>,
-    /// A registry and its login. It is stored only for a valid change, and before the image is resolved.
+    /// A registry and its credentials. They are stored after the change is validated and before the image is resolved.
     pub login: Option<(&'a str, RegistryCredential)>,
     pub deadline: Deadline,
 }
 
-/// Read-modify-write of one service. `change` edits the stack and returns whether to replace the tasks even if they are unchanged.
-/// It runs again if a concurrent request changed the stack. Its own error is the inner one.
+/// Read-modify-write of one service. `change` edits the stack and returns whether to replace the tasks even if they are
+/// unchanged. It is called again if a concurrent request changed the stack. An error from `change` is returned in the
+/// inner `Result`.
 pub async fn update_service<E>(
     context: &Context,
     mut update: ServiceUpdate<'_>,

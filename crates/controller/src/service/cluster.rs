@@ -47,7 +47,7 @@ pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, 
     }
     let raft_id = body.raft_id.filter(|_| role == NodeRole::Controller);
     let state = context.store.state();
-    // Also for a member that repeats its request, which proposes nothing.
+    // Check here as well, because a repeated request from an existing member proposes no command.
     if role == NodeRole::Controller {
         admission::new_controller(&state, body.description.protocol)?;
     }

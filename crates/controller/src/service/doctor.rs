@@ -86,13 +86,13 @@ fn combine(
                 "it is down: no controller receives its heartbeats",
                 format!(
                     "check that the host is up, run `systemctl status stackd` on it, and check that it can reach \
-                     TCP port {} of the controllers",
+                     TCP port {} on the controllers",
                     stack_api::DEFAULT_PORT
                 ),
             )],
             Some(Err(reason)) => {
                 let text = format!("a controller cannot query it: {reason}");
-                let port = format!("open TCP port {} of {} for the controllers", node.address.port(), node.name);
+                let port = format!("open TCP port {} on {} to the controllers", node.address.port(), node.name);
                 vec![if all_are_heard {
                     Finding::of("node", Verdict::Failure, format!("it sends heartbeats, but {text}"), port)
                 } else {
@@ -136,8 +136,8 @@ fn of_clock(theirs: u64, ours: u64) -> Option<Finding> {
     let direction = if theirs > ours { "ahead of" } else { "behind" };
     let verdict = if apart > SKEW_FAILURE { Verdict::Failure } else { Verdict::Warning };
     #[allow(clippy::cast_precision_loss, reason = "only for display")]
-    let text = format!("its clock is {:.1} s {direction} most others", apart as f64 / 1000.0);
-    Some(Finding::of("clock", verdict, text, "run a time service on every host: systemd-timesyncd, chrony"))
+    let text = format!("its clock is {:.1} s {direction} most other hosts", apart as f64 / 1000.0);
+    Some(Finding::of("clock", verdict, text, "run an NTP client such as systemd-timesyncd or chrony on every host"))
 }
 
 fn connection(to: &Node, by_sender: &HostExamination) -> Finding {
@@ -150,14 +150,14 @@ fn connection(to: &Node, by_sender: &HostExamination) -> Finding {
                 subject,
                 Verdict::Failure,
                 format!("TCP port {port} of {name} ({}) is unreachable: {reason}", to.address.ip()),
-                format!("open TCP port {port} on {name} for all hosts of the cluster"),
+                format!("open TCP port {port} on {name} to all hosts of the cluster"),
             ),
         },
         None => Finding::of(
             subject,
             Verdict::Warning,
             format!("TCP port {port} of {name} was not checked"),
-            "run it again: a node joined or left in the meantime",
+            "run the check again: a node joined or left in the meantime",
         ),
     }
 }
@@ -170,7 +170,7 @@ fn packets(from: &Node, to: &Node, by_receiver: &HostExamination) -> Finding {
             subject,
             Verdict::Failure,
             format!("no packets from {} arrive at UDP port {port} of {} ({})", from.name, to.name, to.address.ip()),
-            format!("open UDP port {port} on {} for {} ({})", to.name, from.name, from.address.ip()),
+            format!("open UDP port {port} on {} to {} ({})", to.name, from.name, from.address.ip()),
         );
     };
     if received.largest >= received.largest_sent {
@@ -181,7 +181,7 @@ fn packets(from: &Node, to: &Node, by_receiver: &HostExamination) -> Finding {
         received.largest, received.largest_sent
     );
     let remedy = format!(
-        "set the MTU of the interfaces of {} and {} to {}, or that of each network to at most {}",
+        "set the interface MTU on {} and {} to {}, or the MTU of each network to at most {}",
         from.name,
         to.name,
         received.largest,

@@ -8,7 +8,7 @@ use stack_model::{Node, Timestamp};
 use stack_planner::volumes::{needed, services};
 use stack_planner::{State, backups, images, inventory, standby};
 
-/// Findings for tasks that wait for a host's data, failed backups, and tasks that the restored state did not know.
+/// Findings for tasks that wait for a host's data, failed backups, and tasks that are missing from the restored state.
 pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, _) in state.volumes.iter().filter(|(_, home)| home.nodes().contains(&node.id)) {
@@ -48,8 +48,10 @@ pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding
     let newer: BTreeSet<_> =
         state.newer_tasks().filter(|task| task.node == node.id).map(|task| &task.service).collect();
     findings.extend(newer.into_iter().map(|key| {
-        let text =
-            format!("a task of {key} is newer than the restored state; it keeps running, but could not be replaced");
+        let text = format!(
+            "a task of {key} is newer than the restored state; it keeps running, but cannot be replaced until \
+                 its stack is redeployed"
+        );
         Finding::of("restore", Verdict::Warning, text, format!("deploy the current files of stack {}", key.stack))
     }));
     if state.is_pending(node.id) {
@@ -59,7 +61,7 @@ pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding
     findings
 }
 
-/// Findings that belong to no host.
+/// Cluster-wide findings, which are not specific to a host.
 pub(super) fn of_cluster(state: &State, now: Timestamp) -> Vec<Finding> {
     let standbys = standby::status(state, now).into_iter().filter_map(|(name, problem)| {
         let text = format!("the standby copy of volume {name} is not up to date: {}", problem?);

@@ -58,7 +58,7 @@ pub async fn rollback(context: &Context, name: StackName, asked: RollbackRequest
     let state = context.read().await?;
     let stack = find(&state, &name)?;
     let (to, spec) = former(stack, &name, &asked)?;
-    // The rules for signed images may be newer than the version.
+    // The signing rules may have changed since that version was deployed.
     let images = spec.services.values().flat_map(|service| service.container.images()).filter_map(|image| {
         let digest = image.digest.clone()?;
         Some(ResolvedImage { reference: image.reference.clone(), digest, source: ImageSource::Deployed, warning: None })

@@ -48,7 +48,7 @@ pub(super) async fn read_json<A: DeserializeOwned>(node: &Node, response: reqwes
     serde_json::from_slice(&bytes).map_err(|error| upstream(&error))
 }
 
-/// Turns an error response of a host into its error.
+/// Converts a host's error response into a `Failure`.
 pub(super) async fn successful(node: &Node, response: reqwest::Response) -> Result<reqwest::Response, Failure> {
     let status = response.status();
     if status.is_success() {

@@ -25,7 +25,7 @@ const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, thiserror::Error)]
 #[error("image `{reference}`: {reason}")]
 pub struct ResolveImageError {
-    /// As in the stack file.
+    /// The image reference as written in the stack file.
     pub reference: String,
     /// The registry's error, or why it was unreachable. Never contains credentials.
     pub reason: String,
@@ -76,8 +76,8 @@ pub(super) fn stored_name(state: &State, reference: &Reference) -> String {
     names.iter().find(|name| state.images.repositories.contains_key(*name)).or(names.first()).cloned().unwrap_or(name)
 }
 
-/// `HOST:5000/ghcr.io/team/app` names the cluster's own mirror. Hosts share their pulls anyway, so they use the upstream name, which
-/// needs no login at the mirror and follows its tag.
+/// Rewrites references to the cluster's own mirror (`HOST:5000/ghcr.io/team/app`) to the upstream name. Hosts share
+/// their pulls anyway, and the upstream name needs no login at the mirror and tracks the upstream tag.
 fn bypass_mirror(state: &State, service: &mut ServiceSpec) {
     for image in service.container.images_mut() {
         if let Some(upstream) = images::own_path(state, &image.reference).and_then(images::with_registry) {
@@ -122,11 +122,11 @@ fn mirrored(state: &State, reference: &str) -> Option<Digest> {
 /// The source that determines what an image name resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Resolver {
-    /// The hosts have it under that name, with this digest.
+    /// The hosts have an image under that name, with this digest.
     Hosts(Digest),
-    /// Its registry, with a fallback in case that is unreachable.
+    /// The image's registry, with a fallback in case it is unreachable.
     Registry { otherwise: Option<Fallback> },
-    /// None: the registry may not be queried, and no host has it.
+    /// No source: the pull policy forbids querying the registry, and no host has the image.
     Nobody,
 }
 
@@ -141,9 +141,9 @@ enum Fallback {
     Kept(Digest),
 }
 
-/// `found` is what the hosts have under the name. By default a loaded image resolves to itself and any other through
-/// its registry; `always` uses only the registry, and `never` only the hosts. If several results are valid, the
-/// deployed one wins, so that redeploying changes nothing.
+/// Chooses how to resolve an image name. `found` lists the hosts' images with that name. By default a loaded image
+/// resolves to itself and any other through its registry; `always` uses only the registry, and `never` only the hosts.
+/// If several results are valid, the deployed one wins, so that redeploying changes nothing.
 fn authority(policy: PullPolicy, found: &[ImageView], deployed: Option<&Digest>) -> Resolver {
     let choose = |images: &mut dyn Iterator<Item = &ImageView>| {
         let mut digests: Vec<&Digest> = images.map(|image| &image.digest).collect();
@@ -218,7 +218,7 @@ pub(super) async fn pin(
     Ok(images)
 }
 
-/// Resolves the digests that one service lacks. An already pinned image is unaffected if its tag has moved.
+/// Resolves a service's images that have no digest yet. An already pinned image is unaffected if its tag has moved.
 pub(super) async fn pin_service(
     context: &Context,
     state: &State,
@@ -296,7 +296,8 @@ async fn resolve(
         (Ok(digest), _) => Ok(response(digest, ImageSource::Registry)),
         // An outage is temporary, but an expired login is not, and every deploy would silently use the old image.
         (Err(error), _) if error.login_failed && !is_kept => Err(Failure::from(error).with_hint(format!(
-            "renew the login with `stack registry login {}`; `pull_policy: never` uses the image that the hosts have",
+            "renew the login with `stack registry login {}`, or set `pull_policy: never` to use the image on the \
+             hosts",
             registry_of(reference)
         ))),
         (Err(error), Some(otherwise)) => {

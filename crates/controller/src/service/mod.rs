@@ -65,7 +65,7 @@ use self::signed::Verified;
 use crate::control::Control;
 use crate::store::Store;
 
-/// The entrance to the operations of one controller. Cheap to clone.
+/// The entry point to a controller's operations. Cheap to clone.
 #[derive(Clone)]
 pub struct ServiceLayer {
     store: Store,
@@ -85,16 +85,17 @@ impl ServiceLayer {
         Self { store, resolver, control, verified: Verified::default() }
     }
 
-    /// Reads through the result do not wait for a quorum.
+    /// Returns a handle whose reads do not wait for a quorum.
     #[must_use]
     pub fn with_stale_reads(&self) -> Self {
         Self { store: self.store.with_stale_reads(), ..self.clone() }
     }
 
-    /// Begins a request. `route` names the operation, also for an adapter that does not use its path.
+    /// Authorises a request and returns its context. `route` identifies the operation, even for an adapter that serves
+    /// it under another path.
     ///
     /// # Errors
-    /// The actor may not call the operation.
+    /// Fails if the actor may not call the operation.
     pub async fn authorize(&self, actor: Actor, route: Route, request_id: String) -> Result<Context, Failure> {
         access::authorize(Some(&self.store), &actor, route.caller).await?;
         access::authorize_read_only(&actor, route)?;
@@ -116,20 +117,20 @@ pub struct Context {
     request_id: String,
 }
 
-/// The state of the cluster, for an adapter that renders its own documents.
+/// A snapshot of the cluster state, for an adapter that builds its own responses.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
     pub state: Arc<State>,
-    /// The controller that answers.
+    /// The controller that serves the request.
     pub node: NodeId,
     pub leader: Option<NodeId>,
 }
 
 impl Context {
-    /// A linearizable read, unless the context is of [`ServiceLayer::with_stale_reads`].
+    /// A linearizable read, unless the context came from [`ServiceLayer::with_stale_reads`].
     ///
     /// # Errors
-    /// There is no quorum.
+    /// Fails if there is no quorum.
     pub async fn snapshot(&self) -> Result<Snapshot, Failure> {
         let state = self.read().await?;
         Ok(Snapshot { state, node: self.store.node(), leader: self.store.leader().map(|leader| leader.node) })
@@ -140,7 +141,8 @@ impl Context {
         Ok(self.store.state())
     }
 
-    /// The checks of [`Self::propose`], for an operation that must fail before it has other effects.
+    /// Runs the checks of [`Self::propose`] without proposing, so that an operation can fail before it has side
+    /// effects.
     fn check(&self, state: &State, command: &Command) -> Result<(), Failure> {
         access::authorize_command(&self.actor, command)?;
         validation::check(state, command)?;
@@ -154,7 +156,8 @@ impl Context {
 
     async fn propose_with_origin(&self, command: Command, origin: Option<&Origin>) -> Result<Applied, Failure> {
         self.check(&self.store.state(), &command)?;
-        // Agents retry their own idempotent requests. Ids for those would evict the ids of users from the deduplication table.
+        // Agent requests are idempotent and retried by the agent. Giving them ids would evict user requests from the
+        // deduplication table.
         if self.caller == Caller::Node && !matches!(command, Command::RemoveNode { .. }) {
             return Ok(self.store.propose(&command).await?);
         }
@@ -162,7 +165,7 @@ impl Context {
         Ok(self.store.propose_for(&command, &self.request_id, self.actor.name(), origin).await?)
     }
 
-    /// Proposes a command whose result needs no other response.
+    /// Proposes a command and returns the generic write response.
     async fn write(&self, command: Command) -> Result<Written, Failure> {
         self.propose(command).await.map(written)
     }

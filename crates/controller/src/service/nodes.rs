@@ -127,7 +127,7 @@ pub(super) fn keep_quorum(context: &Context, state: &stack_planner::State, node:
     Ok(())
 }
 
-/// Pulls with the cluster's login unless the request has one.
+/// Pulls an image, using the cluster's registry credentials unless the request includes its own.
 pub async fn pull_image(
     context: &Context,
     node: String,
@@ -140,7 +140,7 @@ pub async fn pull_image(
     proxy::to_node(context, operations::HOST_IMAGE_PULL, &node, Forwarded::json(headers, &body)?).await
 }
 
-/// A repair pulls damaged images again, so it gets the cluster's logins.
+/// Checks a host's images. A repair pulls corrupt images again, so it is given the cluster's registry credentials.
 pub async fn check_images(
     context: &Context,
     node: String,

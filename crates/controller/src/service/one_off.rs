@@ -24,7 +24,7 @@ use super::{Context, Failure};
 struct Placement<'state> {
     node: &'state Node,
     slot: Slot,
-    /// The task that it shares its network namespace with.
+    /// The task whose network namespace the container joins.
     joins: Option<TaskId>,
 }
 
@@ -71,7 +71,8 @@ fn place<'state>(
         nodes.filter(fits).min_by_key(|node| &node.name)
     };
     let node = node.or_else(any).ok_or_else(|| {
-        reject(format!("no task of {key} is running, so no host can be chosen")).with_hint("specify one: `--node NODE`")
+        reject(format!("no task of {key} is running, so there is no default host"))
+            .with_hint("specify one: `--node NODE`")
     })?;
     if !is_up(node.id) {
         return Err(reject(format!("{} is down", node.name)));

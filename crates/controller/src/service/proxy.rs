@@ -13,7 +13,7 @@ use stack_model::Node;
 use super::{Context, Failure, hosts};
 use crate::mesh::with_request_id;
 
-/// The parts of a request that go to the host.
+/// The parts of a request that are forwarded to the host.
 pub struct Forwarded {
     /// Only `Content-Type` and `Accept` are sent.
     pub headers: HeaderMap,
@@ -32,7 +32,7 @@ impl Forwarded {
     }
 }
 
-/// The response of a host, which is an `R` if it succeeds.
+/// A host's response. On success, its body is an `R`.
 pub struct Proxied<R>(pub Response, PhantomData<fn() -> R>);
 
 impl<R> IntoResponse for Proxied<R> {
@@ -43,7 +43,7 @@ impl<R> IntoResponse for Proxied<R> {
 
 impl<R> stack_routing::Responds<R> for Proxied<R> {}
 
-/// `names` fill the path of the host's route.
+/// Forwards a request to a host. `names` are the path parameters of the host's route.
 pub(super) async fn forward<Q, B, R>(
     context: &Context,
     node: &Node,
@@ -79,7 +79,7 @@ pub(super) async fn send(
     })
 }
 
-/// An operation of a host that needs nothing from the controller. `node` is its name or id.
+/// Forwards a request that needs no processing by the controller. `node` is the host's name or id.
 pub async fn to_node<Q, B, R>(
     context: &Context,
     operation: Operation<Q, B, R>,

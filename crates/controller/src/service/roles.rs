@@ -1,5 +1,5 @@
-//! Promotes and demotes nodes. The state changes first. The host learns of it from its next heartbeat, and requests a
-//! new certificate.
+//! Promotes and demotes nodes. The state changes first; the host sees its new role in the next heartbeat response, and
+//! requests a new certificate.
 
 use rand::Rng as _;
 use stack_api::ErrorCode;
@@ -43,7 +43,8 @@ pub async fn certify(context: &Context, body: RoleRequest) -> Result<RoleRespons
         return Err(left_behind());
     }
     let (role, seat) = (find_node(&state, &body.node.to_string())?.role, seat(&state, body.node));
-    // The host deletes its log after this response, but the others may need its vote until Raft has removed it.
+    // The host deletes its log after this response, but the other controllers may need its vote until it has left the
+    // Raft group.
     let members = context.store.membership().members;
     if members.iter().any(|(id, member)| member.node == body.node && Some(*id) != seat.raft_id) {
         return Err(Failure::new(

@@ -63,10 +63,10 @@ pub(super) fn only_the_leader(context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// Waits for a state that has changed for a node. `None`: the timeout has passed.
+/// Waits for a state change that affects a node. Returns `None` on timeout.
 ///
 /// # Errors
-/// The node was removed, or this controller has lost the leadership.
+/// Fails if the node was removed, or this controller is no longer the leader.
 pub(super) async fn long_poll(
     context: &Context,
     node: NodeId,

@@ -29,7 +29,7 @@ fn may_have(state: &stack_planner::State, node: NodeId, image: &Digest) -> bool 
         || state.images.manifests.contains_key(image) && serves()
 }
 
-/// The nodes that have an image because their tasks are past the pull.
+/// The nodes known to have an image, because their tasks have finished pulling it.
 fn have(state: &stack_planner::State, image: &Digest) -> BTreeSet<NodeId> {
     let has_it = |task: &&Task| matches!(task.status.phase, Phase::Starting | Phase::Running) && runs(task, image);
     state.tasks.values().filter(has_it).map(|task| task.node).collect()
@@ -64,7 +64,7 @@ pub async fn respond(context: &Context, request: ImagesRequest) -> Result<Images
                     let holders = holders.collect::<Vec<_>>().join(", ");
                     let reason = match holders.as_str() {
                         "" => "no host has it any more".to_owned(),
-                        holders => format!("{holders} should have it, but did not send it"),
+                        holders => format!("{holders} should have it, but the transfer failed"),
                     };
                     ImagesAnswer::Nowhere { reason }
                 }

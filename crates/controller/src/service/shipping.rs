@@ -17,7 +17,7 @@ use super::{Context, Failure, admission, hosts};
 /// A host may have to read all shipped files.
 pub(super) const HOST_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Pure. Files of the stack that need no upload.
+/// Pure. The stack's files that are already stored and need not be uploaded.
 fn stored(state: &ClusterState, name: &StackName, request: &MountRequest) -> Option<ShippedFiles> {
     let stack = state.stacks.get(name).filter(|stack| !stack.removing)?;
     let mut mounts = stack.spec.relative_mounts().filter(|(key, _)| **key == request.volume);
@@ -42,7 +42,7 @@ pub async fn preview(context: &Context, name: StackName, request: MountRequest) 
     let users = volumes::tasks(&state, &volume).map(|task| task.node);
     let is_up = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.readiness == Readiness::Ready);
     let with_volume: BTreeSet<NodeId> = homes.into_iter().chain(users.filter(is_up)).collect();
-    // A host that was lost before it reported a first write has data that the state does not know.
+    // A host that went down before reporting its first write may have data that is not recorded in the state.
     let lost = state.tasks.values().filter(|task| task.service.stack == name && task.status.phase == Phase::Lost);
     let lost = lost.filter(|task| task.spec.container.relative_mounts.contains_key(&request.volume));
     let asked = with_volume.iter().copied().filter(|_| request.listing.is_some());
@@ -82,8 +82,8 @@ fn volume_at<'a>(container: &'a ContainerSpec, target: &str) -> Option<&'a Strin
     }
 }
 
-/// Pure. Rejects a deploy that would detach the data of an unchanged relative mount. Returns warnings about data that
-/// an edit of the stack file detaches.
+/// Pure. Rejects a deploy that would detach the data of an unchanged relative mount. Returns warnings for data that is
+/// detached because the stack file was edited.
 pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String>, Failure> {
     let reject = |message: String, hint: &str| Err(Failure::new(ErrorCode::Unprocessable, message).with_hint(hint));
     if let Some((_, mount)) = spec.relative_mounts().find(|(_, mount)| mount.files == Shipment::Pending) {

@@ -23,7 +23,7 @@ pub struct Verified(Arc<Mutex<BTreeSet<(Digest, String)>>>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeptContent {
     pub manifest: Digest,
-    /// The manifest itself, or a blob of it.
+    /// The digest of the manifest itself or of one of its blobs.
     pub content: Digest,
 }
 

@@ -44,7 +44,8 @@ pub(super) fn same_name(name: &StackName, spec: &StackSpec) -> Result<(), Failur
     Err(Failure::new(ErrorCode::BadRequest, message))
 }
 
-/// The first steps of a deploy and of its preview. Returns the content of secrets and configs, and warnings about data.
+/// The steps shared by a deploy and its preview. Returns the content of secrets and configs, and warnings about volume
+/// data.
 async fn prepare(
     context: &Context,
     state: &State,
@@ -52,7 +53,8 @@ async fn prepare(
     body: &mut DeployRequest,
 ) -> Result<(Contents, Vec<String>), Failure> {
     same_name(name, &body.spec)?;
-    // The proposal repeats these checks. Here they fail a bad request before any registry or bucket is contacted.
+    // The proposal repeats these checks. Running them here rejects a bad request before any registry or bucket is
+    // contacted.
     let spec = Box::new(body.spec.clone());
     context.check(state, &Command::PutStack { spec, expected_revision: None, contents: Contents::new() })?;
     let data_warnings = shipping::check(state, &body.spec)?;

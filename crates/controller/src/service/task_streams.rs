@@ -150,7 +150,7 @@ pub async fn put_files(
     place.forward(context, operations::HOST_TASK_PUT_FILES, request).await
 }
 
-/// The frames of a client. The first one contains a `T`.
+/// The stream of frames from a client. The first frame contains a `T`.
 pub struct IncomingFrames<T>(RawBody, PhantomData<fn() -> T>);
 
 impl<T: DeserializeOwned> IncomingFrames<T> {
@@ -167,7 +167,7 @@ impl<T: DeserializeOwned> IncomingFrames<T> {
 pub(super) struct Begun {
     /// The payload of the first frame.
     content: Bytes,
-    /// The bytes already read after it.
+    /// The bytes already read past the first frame.
     rest: Bytes,
     following: BodyDataStream,
 }

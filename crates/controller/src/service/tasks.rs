@@ -54,7 +54,7 @@ pub async fn inspect(context: &Context, id: TaskId) -> Result<TaskView, Failure>
     Ok(views::task(&state, find(&state, id)?))
 }
 
-/// The log as its host encodes it.
+/// Returns a task's log in the host's encoding.
 pub async fn logs(
     context: &Context,
     id: TaskId,
@@ -64,7 +64,7 @@ pub async fn logs(
     proxy::forward(context, node_of(&state, id)?, (operations::HOST_TASK_LOGS, &[&id.to_string()]), request).await
 }
 
-/// The decoded log.
+/// Returns a task's log, decoded.
 pub async fn read_log(context: &Context, id: TaskId, query: &LogQuery) -> Result<TaskLog, Failure> {
     let state = context.read().await?;
     let node = node_of(&state, id)?;

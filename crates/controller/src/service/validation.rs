@@ -64,8 +64,8 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     }
 }
 
-/// Tolerates a value that a stored version of the stack already has. An earlier release accepted it, and it must not block a
-/// redeploy, a rollback, or a change of another service.
+/// Validates a stack. An invalid value is tolerated if a stored version of the stack already has it: an earlier release
+/// accepted it, and it must not block a redeploy, a rollback, or a change to another service.
 fn stack(state: &State, spec: &StackSpec) -> Result<(), Failure> {
     let mut violations = validate(spec);
     if let Some(stored) = state.stacks.get(&spec.name).filter(|stored| !violations.is_empty() && !stored.removing) {

@@ -73,7 +73,7 @@ pub async fn read(
 
 pub async fn run(context: &Context, name: String) -> Result<LastBackupView, Failure> {
     let state = context.read().await?;
-    admission::require_on_controllers(&state, MinProtocol { version: READS_BACKUPS, feature: "backups on request" })?;
+    admission::require_on_controllers(&state, MinProtocol { version: READS_BACKUPS, feature: "on-demand backups" })?;
     schedule_of(&state, &name).ok_or_else(|| no_schedule(&name))?;
     let due = context.control.back_up_now(&name).await.map_err(Failure)?;
     Ok(LastBackupView { due, problem: None, succeeded: None })

@@ -48,7 +48,7 @@ pub async fn backup(
         None => homes(&state, &name),
     };
     if nodes.is_empty() {
-        // No task has ever run with it, so ask the hosts.
+        // No task has ever used the volume, so ask the hosts which of them has it.
         nodes = holders(context, &state, &name).await?;
     }
     let node = match nodes.as_slice() {
@@ -130,7 +130,7 @@ async fn replace_data(
 ) -> Result<RestoredVolumeView, Failure> {
     let before = context.store.state();
     wait_for_ends(context, name, |node| before.is_up(node)).await?;
-    // Its revision becomes the data's generation, which must exceed that of every task that used the volume.
+    // The command's revision becomes the data's generation, which must exceed that of every task that used the volume.
     let state = context.store.state();
     let (node, homes) = (find_node(&state, &node.to_string())?, homes(&state, name));
     let settles = homes.iter().map(|node| node.id).ne([node.id]);
@@ -187,7 +187,7 @@ pub async fn begin_move(
     context.write(Command::ChangeVolume { name: name.clone(), change }).await
 }
 
-/// Whether the hosts can move a volume. Planner and hosts check the rest.
+/// Checks that the hosts support moving a volume. The planner and the hosts check the remaining conditions.
 async fn check_hosts(
     context: &Context,
     state: &stack_planner::State,
@@ -218,7 +218,7 @@ async fn check_hosts(
         ));
     }
     if target.description.protocol >= stack_model::node::SHIPS_FILES {
-        // A task may have run there before its first write to a relative mount.
+        // A task may have run on that host before its first write to a relative mount.
         let path = routes::fill(routes::HOST_VOLUME_DISCARD.path, &[name]);
         hosts::call::<()>(context, target, (http::Method::POST, &path), super::shipping::HOST_TIMEOUT).await?;
     }

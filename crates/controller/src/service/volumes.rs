@@ -101,7 +101,7 @@ pub async fn forget(context: &Context, name: String) -> Result<Written, Failure>
     context.write(Command::ForgetVolume { name }).await
 }
 
-/// The volumes of one host, or the one with this name.
+/// Lists a host's volumes, optionally filtered by name.
 pub(super) async fn ask_host(
     context: &Context,
     node: &Node,
@@ -112,7 +112,7 @@ pub(super) async fn ask_host(
     hosts::call(context, node, (http::Method::GET, &path), HOST_TIMEOUT).await
 }
 
-/// The volumes of all hosts that are up, or the one with this name.
+/// Lists the volumes of all reachable hosts, optionally filtered by name.
 async fn ask_all<'a>(
     context: &Context,
     state: &'a stack_planner::State,
@@ -250,7 +250,7 @@ pub async fn inspect(context: &Context, name: String) -> Result<VolumeDetail, Fa
     })
 }
 
-/// A volume without a service is unused if no container on the host needs it.
+/// Lists unused volumes: those that belong to no service and that no container on the host needs.
 pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure> {
     let state = context.read().await?;
     if let Some(hosts) = stack_planner::reconciliation::awaited_hosts(&state) {

@@ -11,7 +11,7 @@ use stack_model::NodeId;
 #[derive(Debug)]
 struct Announced {
     address: SocketAddr,
-    /// The address in the state at that time.
+    /// The address that the state had when this one was announced.
     instead_of: Option<SocketAddr>,
     is_used: bool,
 }

@@ -13,16 +13,17 @@ use crate::raft::machine::{ApplyEntryError, Machine, WriteSnapshot};
 /// The payload of a log entry.
 #[derive(Debug, Serialize, Deserialize)]
 struct Proposal {
-    /// Cluster time, set by the leader. An older leader keeps the time of the controller that received the request.
+    /// Cluster time, set by the leader. A leader on an older release keeps the time set by the controller that received
+    /// the request.
     time: Timestamp,
-    /// The user request that caused it.
+    /// The user request that caused this entry.
     #[serde(default)]
     request: Option<RequestId>,
     /// The deduplication id, which stays the same across retries.
     #[serde(default)]
     proposal: Option<ProposalId>,
-    /// For a deploy, the location of the stack's files. Not part of the command, because older controllers parse that
-    /// strictly.
+    /// For a deploy, the location of the stack's files. Kept outside the command, because older controllers parse
+    /// commands strictly.
     #[serde(default)]
     origin: Option<Origin>,
     /// The requester.

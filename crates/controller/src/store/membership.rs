@@ -41,7 +41,7 @@ pub enum Step {
     Remove(BTreeSet<RaftId>),
 }
 
-/// The next step from the current membership towards the controllers in the state. `ready` lists those whose agents
+/// The next membership change needed to match the controllers in the state. `ready` lists the controllers whose agents
 /// send heartbeats.
 #[must_use]
 pub fn next_step(now: &Membership, desired: &BTreeMap<RaftId, Member>, ready: &BTreeSet<RaftId>) -> Option<Step> {

@@ -99,7 +99,7 @@ pub enum ProposeError {
     /// The response was lost, so the command may or may not have been applied.
     #[error("the leader was lost before it responded: the command may or may not have been applied")]
     Unknown,
-    /// A controller could not read it.
+    /// A controller runs an older release that cannot decode the command.
     #[error("controller {name} runs an earlier release, which does not support {feature}")]
     OutdatedController { name: String, feature: &'static str },
     /// Too large to be replicated.
@@ -215,7 +215,8 @@ fn raft_config(tuning: &Tuning) -> Result<Config, openraft::ConfigError> {
     .validate()
 }
 
-/// Compacts the log when it grows too large, until Raft stops. Raft itself only counts entries, not bytes.
+/// Compacts the log whenever it grows too large, until Raft stops. Raft's own snapshot policy counts entries, not
+/// bytes.
 async fn keep_log_small(raft: Raft, log: LogStore, max_bytes: u64, look: Duration) {
     let mut interval = tokio::time::interval(look);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -385,7 +386,8 @@ impl Store {
         }
     }
 
-    /// Returns the reason once the cluster has continued without this controller. Its state is then obsolete.
+    /// Waits until this controller is excluded from the cluster, and returns the reason. The local state is then
+    /// obsolete.
     pub async fn left_behind(&self) -> Arc<str> {
         self.inner.neighbours.are_gone().await
     }
@@ -497,15 +499,15 @@ impl Store {
     }
 
     /// The checks that precede every proposal: size limits, and whether all controllers can read the command.
-    #[expect(clippy::result_large_err, reason = "the error of a proposal, returned once for a request")]
+    #[expect(clippy::result_large_err, reason = "the error of a proposal, returned at most once per request")]
     pub(crate) fn check(&self, command: &Command) -> Result<(), ProposeError> {
         let state = self.state();
         stack_planner::limits::check(&state, command)?;
         check_protocol(&state, command.min_protocol())
     }
 
-    /// Proposes a decision of the cluster itself to the leader, and returns when it is committed and applied. Requests of users and
-    /// nodes go through [`crate::service`].
+    /// Proposes an internally generated command to the leader, and returns when it is committed and applied. Requests
+    /// from users and nodes go through [`crate::service`].
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -513,7 +515,8 @@ impl Store {
         self.propose_for(command, "", None, None).await
     }
 
-    /// The same for a request, with its id and author, and for a deploy with the location of the stack's files.
+    /// Like `propose`, for an external request. Records the request id and author and, for a deploy, the location of
+    /// the stack's files.
     pub(crate) async fn propose_for(
         &self,
         command: &Command,
@@ -786,10 +789,11 @@ impl Store {
         (desired, ready)
     }
 
-    /// Takes the next step towards the controllers in the state. Returns whether there was one.
+    /// Makes the next membership change needed to match the controllers in the state. Returns whether a change was
+    /// needed.
     ///
     /// # Errors
-    /// Fails if Raft rejects the step now; it is retried later.
+    /// Fails if Raft rejects the change for now; it is retried later.
     pub async fn reconcile_membership(&self) -> Result<bool, String> {
         let (desired, ready) = self.desired_members();
         if !desired.is_empty() && !desired.contains_key(&self.inner.raft_id) {
@@ -819,7 +823,7 @@ impl Store {
             return;
         }
         if tokio::time::timeout(FINISH_CHANGE, self.finish_change_of_voters()).await.is_err() {
-            tracing::warn!("a voter change did not finish in time: the next leader will complete it");
+            tracing::warn!("a voter change timed out: the next leader will complete it");
         }
         let membership = self.membership();
         let heir = membership.voters.intersection(&membership.caught_up).find(|id| **id != self.inner.raft_id);
@@ -833,8 +837,8 @@ impl Store {
         }
     }
 
-    /// Finishes a voter change in progress. It needs a quorum of the old voters, which may be only this controller, so
-    /// leaving earlier would cost the others their quorum.
+    /// Finishes a voter change in progress. The change needs a quorum of the old voters, which may consist of this
+    /// controller alone, so stopping earlier would leave the others without quorum.
     async fn finish_change_of_voters(&self) {
         loop {
             let membership = self.membership();
@@ -865,7 +869,7 @@ impl Store {
     }
 }
 
-#[expect(clippy::result_large_err, reason = "the error of a proposal, returned once for a request")]
+#[expect(clippy::result_large_err, reason = "the error of a proposal, returned at most once per request")]
 pub(crate) fn check_protocol(state: &State, required: MinProtocol) -> Result<(), ProposeError> {
     let Some(node) = state.outdated_controller(required) else { return Ok(()) };
     Err(ProposeError::OutdatedController { name: node.name.clone(), feature: required.feature })
@@ -883,8 +887,8 @@ fn was_not_taken(error: &MeshError) -> bool {
     }
 }
 
-/// The directory for a controller's log and snapshots. Each Raft id has its own, so a new id never sees an old one's
-/// data.
+/// The directory for a controller's log and snapshots. Each Raft id has its own directory, so a new id never sees data
+/// from a previous one.
 #[must_use]
 pub fn directory_of(state_directory: &Path, raft_id: RaftId) -> PathBuf {
     state_directory.join(format!("raft-{raft_id:016x}"))

@@ -26,11 +26,11 @@ pub struct BuildRequest {
     pub pull: bool,
     /// Respond with only the image id.
     pub quiet: bool,
-    /// Resource limits for commands.
+    /// Resource limits for `RUN` commands.
     pub resources: Resources,
-    /// Images with an inline cache.
+    /// Images whose inline caches are imported.
     pub cache_from: Vec<CacheLocation>,
-    /// The name or id of a network for commands, or `container:NAME`.
+    /// The network for `RUN` commands: a name, an id, or `container:NAME`.
     pub network: Option<String>,
 }
 

@@ -53,7 +53,7 @@ pub enum CreationError {
     /// Two mutually exclusive settings.
     #[error("conflicting options: {one} and {other}")]
     Conflict { one: &'static str, other: &'static str },
-    /// A violated Docker rule whose message includes no value.
+    /// A Docker validation error with a fixed message.
     #[error("{0}")]
     Rule(&'static str),
     #[error("Range of CPUs is from 0.01 to {processors}.00, as there are only {processors} CPUs available")]
@@ -80,7 +80,7 @@ pub enum CreationError {
         value: String,
     },
     /// A referenced container or network does not exist. This is not a plain not-found error, because clients would
-    /// take that for a missing image and pull it.
+    /// mistake that for a missing image and try to pull it.
     #[error("{0}")]
     Needed(String),
     /// An error with Docker's exact wording, because clients match on it.
@@ -203,7 +203,7 @@ pub struct HostContext {
 }
 
 impl HostContext {
-    /// Only the host facts, without containers or networks.
+    /// Creates a context with only the host's properties, without containers or networks.
     pub fn of_host() -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         Self { processors: u32::try_from(cpus).unwrap_or(u32::MAX), online: Online::read(), ..Self::default() }
@@ -236,13 +236,13 @@ pub struct CreateRequest {
     older: Older,
 }
 
-/// The client's original form of fields that have several. Tools compare these with the inspect output and recreate the
-/// container if they differ.
+/// Fields that can be expressed in several equivalent ways, exactly as the client sent them. Tools compare these with
+/// the inspect output and recreate the container if they differ.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Asked {
     pub host_config: HostConfig,
-    /// Includes names without a value.
+    /// The environment variables, including names without a value.
     pub env: Vec<String>,
     /// Targets of anonymous volumes.
     pub volumes: Vec<String>,
@@ -487,7 +487,8 @@ pub fn restart_policy(asked: &bollard_stubs::models::RestartPolicy) -> Result<Re
     })
 }
 
-/// Decodes an update of an existing container into changes and warnings. Only the host facts of the world are used.
+/// Decodes a container update request into changes and warnings. Only the host's properties in `world` are used, not
+/// its containers or networks.
 pub fn decode_update(
     body: &[u8],
     config: &ContainerConfig,
@@ -506,7 +507,7 @@ pub fn decode_update(
         _ => None,
     };
     let resources = resources::changed(&host, now, world)?;
-    // Inspect reports a removed quota with the client's own value, and an unlimited pids limit as zero.
+    // Inspect reports a removed CPU quota using the value that the client sent, and an unlimited pids limit as zero.
     let mut asked = config.asked.clone().filter(|_| host.cpu_quota.is_some() || host.pids_limit.is_some());
     if let Some(asked) = &mut asked {
         if let Some(quota) = host.cpu_quota {

@@ -45,7 +45,7 @@ pub struct Login {
     pub username: String,
     /// The password or access token.
     pub password: String,
-    /// Both, as `name:password` in base64.
+    /// The user name and password, as base64-encoded `name:password`.
     pub auth: String,
     /// The registry.
     pub serveraddress: String,
@@ -80,7 +80,8 @@ fn decoded(text: &str) -> Option<Vec<u8>> {
     URL_SAFE_BASE64.decode(text.trim()).or_else(|_| STANDARD_BASE64.decode(text.trim())).ok()
 }
 
-/// Parses the `X-Registry-Auth` header. As in Docker, a malformed one is ignored, because old clients send those.
+/// Parses the `X-Registry-Auth` header. As in Docker, a malformed header is ignored, because old clients send malformed
+/// values.
 pub fn registry_auth(header: Option<&str>) -> Option<Credentials> {
     let login: Login = json::from_value(serde_json::from_slice(&decoded(header?)?).ok()?).ok()?;
     login.credentials()

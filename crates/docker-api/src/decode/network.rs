@@ -133,7 +133,7 @@ fn between(request: NetworkCreateRequest) -> Result<NewClusterNetwork, ApiError>
     for (key, value) in request.options.unwrap_or_default() {
         match key.as_str() {
             MTU => network.mtu = mtu(&value)?,
-            // Docker's clients send it without a value.
+            // Docker's clients send this option without a value.
             "encrypted" => network.encrypted = Some(value.is_empty() || flag(&value)?),
             other => without(true, &format!("the option {other} of an overlay network"))?,
         }
@@ -281,7 +281,8 @@ pub fn without_effect(request: &NetworkCreateRequest) -> Vec<String> {
     all
 }
 
-/// Applies one subnet. Additional subnets of a family are for drivers that allocate from several.
+/// Applies one IPAM pool. Additional subnets of the same address family are only used by drivers that can allocate from
+/// several subnets.
 fn apply_pool(settings: &mut NetworkSettings, pool: IpamConfig) -> Result<(), ApiError> {
     let subnet = net("subnet", pool.subnet.as_deref())?;
     let range = net("ip-range", pool.ip_range.as_deref())?;

@@ -110,7 +110,7 @@ pub fn config(own: ContainerConfig, asked: Map<String, Value>, changes: &ImportC
 fn apply(config: &mut Map<String, Value>, changes: &ImportChanges) {
     if let Some(entrypoint) = &changes.entrypoint {
         config.insert("Entrypoint".to_owned(), json!(entrypoint));
-        // The arguments belonged to the previous entrypoint.
+        // Drop the command, because its arguments were meant for the previous entrypoint.
         config.remove("Cmd");
     }
     for (key, value) in [

@@ -47,13 +47,13 @@ pub struct Subject {
     pub volume_paths: HashMap<String, String>,
     /// The name of the built-in runtime.
     pub default_runtime: &'static str,
-    /// Its files on the host.
+    /// The paths of the container's files on the host.
     pub paths: ContainerPaths,
-    /// The ids of its unfinished execs.
+    /// The ids of the container's unfinished execs.
     pub execs: Vec<String>,
-    /// The names of the containers it links to, in link order.
+    /// The names of the containers that this container links to, in link order.
     pub linked: Vec<String>,
-    /// The names under which other containers link to it: `/web/db`.
+    /// The names by which other containers link to this one, such as `/web/db`.
     pub names_by_links: Vec<String>,
 }
 
@@ -86,7 +86,7 @@ impl Subject {
         self.container.config.entrypoint.clone().unwrap_or_else(|| list(&self.image.entrypoint))
     }
 
-    /// Docker's rule: overriding the entrypoint drops the image's command.
+    /// The effective command. As in Docker, overriding the entrypoint drops the image's command.
     fn command(&self) -> Vec<String> {
         let config = &self.container.config;
         match &config.command {
@@ -113,7 +113,8 @@ impl Subject {
         all
     }
 
-    /// The environment as the client wrote it: its own variables first, including names without a value.
+    /// The environment in the order that the client specified: the container's own variables first, including names
+    /// without a value.
     fn environment_asked(&self, asked: &[String]) -> Vec<String> {
         let name = |entry: &str| entry.split('=').next().unwrap_or_default().to_owned();
         let own: HashSet<String> = asked.iter().map(|entry| name(entry)).collect();
@@ -156,7 +157,8 @@ impl Subject {
                 let aliases = |name: &str| {
                     config.networks.iter().find(|network| network.name == name).map(|network| network.aliases.clone())
                 };
-                // Hide the network that only exists to publish ports for a container that is on overlay networks only.
+                // A container that is only on overlay networks has an extra network just for publishing ports. Hide
+                // that network.
                 let was_asked = |name: &str| {
                     config.networks.iter().all(|network| !network.between_hosts)
                         || config.networks.iter().any(|network| network.name == name)
@@ -250,7 +252,7 @@ impl Subject {
         for volume in volumes(&self.container.id, config, &defaults) {
             let own = config.mounts.iter().find(|mount| mount.target == volume.target);
             let read_only = own.is_some_and(|mount| mount.read_only);
-            // The default label is shared.
+            // The default SELinux label is the shared one.
             let relabel = own.and_then(|mount| mount.relabel).unwrap_or(Relabel::Shared);
             all.push(MountPoint {
                 typ: Some(MountPointTypeEnum::VOLUME),
@@ -300,7 +302,7 @@ fn unattached() -> EndpointSettings {
     }
 }
 
-/// The endpoint id, derived from the MAC address, or from the IP address if the MAC address is the host's.
+/// The endpoint id, derived from the MAC address, or from the IP address if the endpoint shares the host's MAC address.
 pub(super) fn endpoint_id(endpoint: &Endpoint) -> String {
     if endpoint.mac.is_empty() {
         let addresses: Vec<String> = endpoint.addresses().map(|address| address.to_string()).collect();
@@ -388,7 +390,7 @@ fn ports_given(subject: &Subject) -> PortMap {
     map
 }
 
-/// The ports that `docker ps` shows without an arrow.
+/// The exposed but unpublished ports, which `docker ps` shows without a host mapping.
 fn unpublished_ports(subject: &Subject) -> Vec<PortSummary> {
     let summary = |(port, bindings): (String, Option<_>)| {
         let (number, protocol) = port.split_once('/').filter(|_| bindings.is_none())?;
@@ -525,7 +527,7 @@ pub fn inspect(subject: &Subject) -> ContainerInspectResponse {
     }
 }
 
-/// Scripts that poll `.State.Health.Status` must notice that the container has exited.
+/// The health status of an exited container. Scripts that poll `.State.Health.Status` must be able to detect the exit.
 fn health_after_exit(subject: &Subject) -> Option<DockerHealth> {
     let container = &subject.container;
     let own = container.config.healthcheck.as_ref().and_then(|check| check.test.first());

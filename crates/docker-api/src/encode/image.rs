@@ -106,8 +106,8 @@ pub fn summary(image: &Image, configuration: &Configuration) -> ImageSummary {
     }
 }
 
-/// The response for `/images/{name}/json`. Includes a field removed from newer API versions, without which
-/// docker-compose v1 cannot recreate containers. Other clients ignore it.
+/// The response for `/images/{name}/json`. It includes a field that newer API versions removed, because docker-compose
+/// v1 needs the field to recreate containers. Other clients ignore it.
 pub fn inspected(image: &Image, configuration: Configuration) -> Value {
     let mut document = serde_json::to_value(inspect(image, configuration)).unwrap_or_default();
     document["ContainerConfig"] = json!({ "Volumes": null, "Env": null, "Cmd": null, "Labels": null });
@@ -137,7 +137,7 @@ fn inspect(image: &Image, configuration: Configuration) -> ImageInspect {
     }
 }
 
-/// The response for `/images/{name}/history`, newest step first. Only that step has an id.
+/// The response for `/images/{name}/history`, newest step first. Only the newest step has an id.
 pub fn history(image: &Image, configuration: &Configuration) -> Vec<HistoryResponseItem> {
     let mut sizes = image.layer_bytes.iter().copied();
     let mut steps = configuration.history.clone();

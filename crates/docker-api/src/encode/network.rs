@@ -166,7 +166,7 @@ pub fn template(template: &NetworkTemplate) -> NetworkInspect {
     }
 }
 
-/// `names` maps container ids to names.
+/// Builds the document for a local network. `names` maps container ids to names.
 fn of_host(status: &NetworkStatus, names: &HashMap<&str, &str>) -> NetworkInspect {
     let record = &status.network;
     let settings = &record.settings;

@@ -35,13 +35,13 @@ pub struct Hardware {
     pub selinux: bool,
     /// The directories with CDI specifications.
     pub cdi_directories: Vec<String>,
-    /// The devices defined in them.
+    /// The devices defined in the CDI specifications.
     pub devices: Vec<String>,
     /// The user namespace mode.
     pub users: UserNamespaces,
 }
 
-/// The architecture by its Go name, which Docker's clients compare with images.
+/// The CPU architecture in Go notation, which Docker's clients compare with an image's architecture.
 pub fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -133,8 +133,8 @@ async fn write(writer: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Resu
     written.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// Returns when the client leaves, either with the detach keys or by closing its side, unless that only signals EOF on
-/// stdin.
+/// Forwards the client's input. Returns when the client sends the detach keys or closes its side of the connection,
+/// unless the close only signals EOF on stdin.
 async fn carry_input(
     reader: &mut (impl AsyncRead + Unpin),
     mut input: AttachedInput,

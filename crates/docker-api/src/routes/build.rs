@@ -54,7 +54,7 @@ pub async fn build(
     let context = match &asked.remote {
         Some(url) => {
             drain(body).await;
-            // This protocol has no SSH agents, so there are no notes to report.
+            // The classic build protocol does not support SSH agents, so there are no messages to report.
             daemon.builder.fetch(url, None, drop).await?
         }
         None => daemon.builder.receive(body).await?,
@@ -87,7 +87,7 @@ pub async fn build(
         let image = building.await.map_err(|_| ApiError::Interrupted)??.image;
         return Ok(documents(tokio_stream::iter(last_lines(&image, &names, quiet))));
     }
-    // A client that stops reading blocks its build.
+    // The channel is bounded, so a client that stops reading blocks its build.
     let (response, receiver) = mpsc::channel::<Value>(LINES);
     tokio::spawn(async move {
         let tell = async {

@@ -38,7 +38,7 @@ pub async fn create(
     let subjects = daemon.subjects_of(vec![container]).await?;
     let subject = subjects.first().ok_or_else(|| ApiError::NoSuchContainer { name: id.to_string() })?;
     let mut own = crate::encode::container::config(subject);
-    // A name without a value only unsets a variable in the container.
+    // An environment entry without a value only unsets the variable in the container, so omit it from the image.
     own.env.iter_mut().for_each(|variables| variables.retain(|entry| entry.contains('=')));
     let requested = changes(&parameters.all("changes"), own.env.as_deref().unwrap_or_default())?;
     let made = CommitChanges {

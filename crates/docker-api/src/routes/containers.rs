@@ -96,7 +96,7 @@ impl Daemon {
                     known.as_ref().map_or_else(|| container.image_digest.clone(), |(image, _)| image.id.to_string());
                 let image = known.as_ref().and_then(|(_, configuration)| configuration.config.clone());
                 let volume_paths = self.volume_paths(&container, image.as_ref());
-                // Its addresses are released shortly after it exits.
+                // A container's addresses are released shortly after it exits.
                 let has_exited = matches!(container.state, ContainerState::Exited(_));
                 let attachment = self
                     .engine
@@ -271,7 +271,8 @@ pub async fn kill(
     }
     daemon.engine.kill(&container.id, signal).await?;
     if signal == nix::libc::SIGKILL {
-        // Wait for the exit, which a following removal depends on. Give up if the process is stuck in the kernel.
+        // Wait for the exit, because a subsequent remove request depends on it. Give up if the process is stuck in the
+        // kernel.
         let _ = tokio::time::timeout(MAX_END, daemon.engine.wait(&container.id)).await;
     }
     Ok(StatusCode::NO_CONTENT)
@@ -374,7 +375,7 @@ pub async fn remove(
     parameters: Parameters,
 ) -> Result<StatusCode, ApiError> {
     if parameters.flag("link") {
-        // Links belong to the containers that declare them, and are removed with those.
+        // A link belongs to the container that declares it, and is removed together with that container.
         return Err(ApiError::NoSuchLink { name });
     }
     let options = RemoveOptions { force: parameters.flag("force"), volumes: parameters.flag("v") };

@@ -61,7 +61,8 @@ pub(super) fn container_name(text: &str) -> Result<String, DecodeError> {
 }
 
 impl Daemon {
-    /// Volumes are populated when their container is first mounted, but a `--volumes-from` source may never be started.
+    /// Populates the volumes of `--volumes-from` source containers. Volumes are normally populated when their container
+    /// is first mounted, but a source container may never be started.
     async fn fill_data_containers(&self, asked: &CreateRequest) {
         for text in asked.volumes_from() {
             let name = text.rsplit_once(':').map_or(text.as_str(), |(name, _)| name);
@@ -161,7 +162,7 @@ impl Daemon {
             let mut config = creation.config.clone();
             config.name = Some(name);
             let engine = self.engine.clone();
-            // Spawn a task, so that a disconnecting client cannot leave it half done.
+            // Spawn a task, so that a client disconnect cannot leave the container half-created.
             let made = tokio::spawn(async move { engine.create(None, config).await });
             match made.await.map_err(|_| ApiError::Interrupted)? {
                 Ok(id) => return Ok(id),

@@ -158,7 +158,8 @@ pub async fn start(
                 Ok(None) => {}
                 Err(error) => {
                     let text = refusal(&error);
-                    // The client requests the exit code next, whether or not it received this.
+                    // Ignore write errors: the client requests the exit code next, whether or not it received this
+                    // message.
                     let _ = writer.write_all(&frame(framing, Channel::Output, &[text.as_bytes()])).await;
                     let _ = writer.shutdown().await;
                     take_rest(reader);

@@ -130,8 +130,8 @@ pub(super) fn take_rest(mut reader: impl AsyncRead + Send + Unpin + 'static) {
     });
 }
 
-/// Delays the first write until the client has read the response head. Some clients read the head through a buffer and discard
-/// the rest of that buffer: docker-py, and with it Testcontainers and Ansible.
+/// Delays the first write until the client has read the response headers. Some clients read the headers through a
+/// buffer and discard the rest of that buffer. This affects docker-py, and therefore Testcontainers and Ansible.
 struct AfterHead {
     writer: OwnedWriteHalf,
     /// The timer for the next check and the number of checks left. `None` once the head has been read.

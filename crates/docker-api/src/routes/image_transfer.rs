@@ -103,7 +103,7 @@ fn pull_error(reference: &Reference, error: PullError) -> ApiError {
     }
 }
 
-/// Whether a name has a tag or digest. Without one it means all tags of the repository.
+/// Whether an image name includes a tag or digest. A name without either refers to all tags of the repository.
 fn names_one(text: &str) -> bool {
     text.contains('@') || text.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
@@ -284,7 +284,8 @@ pub async fn get(State(daemon): State<Daemon>, parameters: Parameters) -> Result
     save(daemon, names, &parameters).await
 }
 
-/// Rejects a platform that differs from the images' own, since a host stores only one.
+/// Rejects a requested platform that differs from the images' platform, because a host stores only one platform per
+/// image.
 pub(super) fn check_named_platform(daemon: &Daemon, names: &[String], parameters: &Parameters) -> Result<(), ApiError> {
     #[derive(serde::Deserialize)]
     struct RequestedPlatform {

@@ -110,7 +110,7 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
             }
         }
         rows.sort_by(|one, other| (other.created, &one.id).cmp(&(one.created, &other.id)));
-        // Merge an image that was both loaded from a file and pulled.
+        // Merge the rows of an image that was both loaded from a file and pulled.
         rows.dedup_by(|next, row| {
             let is_same = next.id == row.id;
             if is_same {
@@ -280,7 +280,7 @@ pub async fn remove(
                     "delete {image} (must be forced) - image is being used by stopped container {user}"
                 ));
             }
-            // Its containers still need the content, so only remove its names.
+            // Containers still use the image's content, so only untag it.
             (Some(_) | None, _) => {
                 let untagged = blocking(move || Ok(daemon.engine.images().untag(&name)?)).await?;
                 return Ok(Json(untagged.iter().map(|name| gone(Some(name), None)).collect()));

@@ -117,7 +117,7 @@ pub async fn logs(
     Ok(([(header::CONTENT_TYPE, content)], Body::from_stream(chunks)).into_response())
 }
 
-/// The response has already started, so an error is sent in the stream.
+/// Encodes an error as a stream frame, because the response headers have already been sent.
 fn error_frame(framing: Framing, error: &LogError) -> Bytes {
     let text = full_text(error);
     tracing::warn!(text, "could not read a log to its end");

@@ -217,14 +217,15 @@ pub async fn create(
         warnings.push(format!("The parent {parent} {text}"));
     }
     let engine = daemon.engine.clone();
-    // Spawn a task, so that a disconnecting client cannot leave it half done.
+    // Spawn a task, so that a client disconnect cannot leave the network half-created.
     let made = tokio::spawn(async move { engine.networks().make_network(&name, &settings).await });
     let network = made.await.map_err(|_| ApiError::Interrupted)??;
     Ok((StatusCode::CREATED, Json(NetworkCreateResponse { id: network.id, warning: warnings.join("; ") })))
 }
 
 impl Daemon {
-    /// Waits until the exited containers among these have left their networks. Returns whether there were any.
+    /// Waits until any exited containers among `ids` have been detached from their networks. Returns whether there were
+    /// any.
     async fn ended_have_left(&self, ids: impl Iterator<Item = &str>) -> bool {
         let mut any = false;
         for id in ids.filter_map(|id| id.parse::<ContainerId>().ok()) {
@@ -314,7 +315,7 @@ pub async fn prune(
         }
         match daemon.engine.networks().remove_network(&network.name).await {
             Ok(()) => removed.push(network.name),
-            // A container joined it in the meantime.
+            // A container joined the network in the meantime.
             Err(NetworkError::InUse { .. }) => {}
             Err(error) => return Err(error.into()),
         }
@@ -371,12 +372,12 @@ pub async fn disconnect(
     let found = daemon.network(&name, false, None).await?;
     let container = match daemon.container(&asked.container) {
         Ok(container) => container,
-        // A missing container is not on the network, which is all that force requires.
+        // With force, succeed for a missing container, because it is already not on the network.
         Err(ApiError::NoSuchContainer { .. }) if asked.force.unwrap_or(false) => return Ok(StatusCode::OK),
         Err(error) => return Err(error),
     };
     let network = found.document.name.unwrap_or_default();
-    // The container may be on the other network with this name.
+    // A local and an overlay network can share a name, and the container may be attached to either.
     let is_on =
         |endpoint: &NetworkEndpoint| endpoint.name == network && endpoint.between_hosts == found.between.is_some();
     let on_other = container.config.networks.iter().any(|endpoint| endpoint.name == network && !is_on(endpoint));

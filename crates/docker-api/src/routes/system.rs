@@ -98,7 +98,7 @@ pub async fn events(State(daemon): State<Daemon>, parameters: Parameters) -> Res
     past.extend(of_host.iter().flat_map(messages));
     past.sort_by_key(Message::time);
     let coming_of_host = BroadcastStream::new(coming_of_host).map_ok(|event| Arc::from(messages(&event)));
-    // If the client missed events, fail its stream so that it notices and reconnects.
+    // If the client missed events, abort its stream so that it notices and reconnects.
     let coming = futures::stream::select(coming_of_host, BroadcastStream::new(coming_of_cluster))
         .map_err(|missed| io::Error::other(format!("events were missed: {missed}")));
     let left = until.map(|until| {

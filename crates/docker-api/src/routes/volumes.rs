@@ -52,8 +52,8 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
     .await
 }
 
-/// Reports an invalid name as missing. `docker inspect` tries a name as each kind of object, and continues only after a
-/// 404.
+/// Reports an invalid volume name as not found. `docker inspect` looks up a name as each object type in turn, and
+/// continues only after a 404.
 fn as_lookup(error: VolumeError) -> VolumeError {
     match error {
         VolumeError::Name { name, .. } => VolumeError::Missing { name },
@@ -147,7 +147,8 @@ pub async fn prune(
                     freed += size;
                     removed.push(volume.name);
                 }
-                // Another request mounted or removed it in the meantime, or a service without tasks needs it.
+                // Another request mounted or removed the volume in the meantime, or it is reserved by a service that
+                // currently has no tasks.
                 Err(VolumeError::InUse { .. } | VolumeError::Missing { .. } | VolumeError::Kept { .. }) => {}
                 Err(error) => return Err(error.into()),
             }

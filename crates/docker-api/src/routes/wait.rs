@@ -74,7 +74,7 @@ async fn ended(
         }
         return match engine.wait(id).await {
             Ok(status) => status,
-            // It was removed right after exiting, but the events still have its status.
+            // The container was removed right after exiting, but its exit status is still in the events.
             Err(WaitError::Missing { .. }) => last_exit(&mut events, id).unwrap_or(last),
         };
     }
@@ -94,7 +94,7 @@ async fn ended(
             }
             Ok(_) => {}
             Err(RecvError::Closed) => return last,
-            // Events were missed, so check the current state to see whether the awaited one was among them.
+            // Events were missed, so check the container's current state in case the awaited event was among them.
             Err(RecvError::Lagged(_)) => match engine.inspect(id).map(|container| container.state) {
                 None => return last,
                 Some(ContainerState::Exited(status)) => {

@@ -29,8 +29,8 @@ impl Globals {
     }
 }
 
-/// Evaluates the platform arguments and the `ARG` instructions before the first `FROM`. `given` applies the supplied
-/// build arguments.
+/// Evaluates the platform arguments and the `ARG` instructions before the first `FROM`. `given` controls whether
+/// user-supplied build arguments are applied.
 pub(super) fn globals(
     dockerfile: &Dockerfile,
     options: &Options,

@@ -53,11 +53,11 @@ pub(super) struct Builder<'a> {
     known: BTreeMap<Digest, NodeId>,
     pub contexts: BTreeMap<String, BTreeSet<String>>,
     pub warnings: BTreeSet<Warning>,
-    /// Warning count including duplicates, because each one costs time.
+    /// The number of warnings, including duplicates, because even a duplicate takes time to process.
     found: usize,
     checks: Checks,
     left: usize,
-    /// Values of build arguments with names such as `TOKEN`.
+    /// The values of build arguments whose names suggest a secret, such as `TOKEN`.
     secrets: Vec<&'a str>,
 }
 
@@ -106,7 +106,8 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Whether more warnings are accepted for a rule. Computing suggestions is expensive.
+    /// Whether further warnings for a rule would be recorded. Lets callers skip computing suggestions, which is
+    /// expensive.
     pub(super) fn wants(&self, rule: Rule) -> bool {
         self.found < MAX_WARNINGS && self.checks.runs(rule)
     }
@@ -247,7 +248,8 @@ fn replace(text: String, secret: &str, other: impl Fn() -> String) -> String {
     if text.contains(secret) { text.replace(secret, &other()) } else { text }
 }
 
-/// Whether a variable name suggests a secret: one of its words does, and none indicates otherwise.
+/// Whether a variable name suggests a secret: it contains a word that indicates a secret, and no word that indicates
+/// otherwise.
 pub(super) fn is_secret(name: &str) -> bool {
     let has = |words: &[&str]| name.split('_').any(|part| words.iter().any(|word| part.eq_ignore_ascii_case(word)));
     has(&["apikey", "auth", "credential", "credentials", "key", "password", "pword", "passwd", "secret", "token"])

@@ -91,7 +91,7 @@ fn check_spaces(builder: &mut Builder<'_>, instruction: &Instruction) {
     }
 }
 
-/// Checks that every keyword matches the majority's case.
+/// Checks that every keyword uses the same case as the majority of keywords.
 fn check_cases(builder: &mut Builder<'_>) {
     let dockerfile = builder.dockerfile;
     let of_stage = |stage: &'_ Stage| (stage.keyword.clone(), stage.span, stage.comments.clone());

@@ -163,7 +163,7 @@ impl StagePlan<'_, '_> {
     fn check_ignored(&mut self, instruction: &Instruction, source: &str) {
         let Some(ignore) = &self.builder.options.ignore else { return };
         let path = clean(source.trim_start_matches('/'));
-        // An exception may include a file under an excluded directory.
+        // A `!` pattern may re-include a file under an excluded directory.
         let excluded = if path == "." { ignore.excludes_everything() } else { ignore.excludes(&path) };
         if excluded && !ignore.has_exceptions() {
             let message = format!("The .dockerignore file excludes '{source}'");

@@ -263,7 +263,7 @@ fn quoted(words: &[String]) -> String {
 struct Ports<'a> {
     ports: std::ops::RangeInclusive<u16>,
     protocol: &'a str,
-    /// Whether it includes a host address or port.
+    /// Whether the port specification includes a host address or host port.
     is_mapping: bool,
 }
 

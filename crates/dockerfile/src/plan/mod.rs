@@ -51,8 +51,8 @@ pub fn plan(dockerfile: &Dockerfile, options: &Options, images: &Images) -> Resu
     next(&mut Builder::new(dockerfile, options, images).map_err(whole)?)
 }
 
-/// The fully qualified names of the images that a build references by tag, as far as the Dockerfile alone shows. Empty
-/// for an invalid Dockerfile.
+/// The fully qualified names of the images that a build references by tag, as far as can be determined from the
+/// Dockerfile alone. Empty for an invalid Dockerfile.
 #[must_use]
 pub fn base_tags(text: &[u8], options: &Options) -> BTreeSet<String> {
     let planned = Dockerfile::parse(text).ok().and_then(|dockerfile| plan(&dockerfile, options, &Images::new()).ok());

@@ -42,10 +42,10 @@ pub struct Parameter {
 /// A secret or an SSH agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Needed {
-    /// The position of the first `RUN` that uses it.
+    /// The position of the first `RUN` that uses the secret or agent.
     pub span: Span,
     pub name: String,
-    /// Whether the step fails if it is missing.
+    /// Whether the step fails if the secret or agent is missing.
     pub required: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Pure. Resolves each stage's base, the stages that the target needs, and the images that they need.
+//! Pure. Resolves each stage's base, and determines the stages and images that the target needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -106,7 +106,7 @@ impl Stages {
             return Ok(Base { source: Source::Stage(above), platform, replaced: false });
         }
         if lower == "scratch" {
-            // Its files do not depend on the platform.
+            // `scratch` has no files, so it does not depend on the platform.
             let platform = self.target_platform.clone();
             return Ok(Base { source: Source::Scratch, platform, replaced: false });
         }

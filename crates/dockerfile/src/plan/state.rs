@@ -184,7 +184,7 @@ pub(super) struct StagePlan<'a, 'b> {
     done: &'b [Option<State>],
     pub index: usize,
     pub state: State,
-    /// The name for descriptions. Empty if there is only one stage.
+    /// The stage name used in step descriptions. Empty if there is only one stage.
     name: String,
     step: usize,
     steps: usize,

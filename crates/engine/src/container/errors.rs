@@ -24,7 +24,7 @@ use stack_network::overlay::{OverlayAttachError, OverlayOpenError};
 pub enum RecordError {
     #[error("could not {what} {path}")]
     Disk {
-        /// `make`, `read`, `write`, `move`, `remove`.
+        /// The failed operation: `make`, `read`, `write`, `move` or `remove`.
         what: &'static str,
         path: PathBuf,
         source: io::Error,
@@ -105,11 +105,11 @@ pub enum StartError {
     Missing { id: ContainerId },
     #[error("failed to initialize logging driver")]
     Logging { source: crate::logs::delivery::SendError },
-    /// It is already running or is being removed.
+    /// The container is already running or is being removed.
     #[error("container {id} is {state}")]
     State {
         id: ContainerId,
-        /// `running`, `being removed`.
+        /// The container's state: `running` or `being removed`.
         state: &'static str,
     },
     #[error("invalid configuration for container {id}")]
@@ -163,12 +163,12 @@ pub enum StartError {
     /// The container cannot be expressed as an OCI specification.
     #[error("container {id} cannot be run by an external runtime")]
     Runtime { id: ContainerId, source: super::oci::OciError },
-    /// A container whose namespace it joins is not running.
+    /// The container whose namespace is to be joined is not running.
     #[error("container {id} could not be started: failed to join {kind} namespace: container {other} is not running")]
     Peer {
         id: ContainerId,
         other: ContainerId,
-        /// `network`, `PID`, `IPC`.
+        /// The namespace type: `network`, `PID` or `IPC`.
         kind: &'static str,
     },
     #[error("could not set up the user namespace of container {id}")]
@@ -253,7 +253,7 @@ impl StartError {
 /// An error generating a container's OCI specification.
 #[derive(Debug, thiserror::Error)]
 pub enum DescribeError {
-    /// The built-in runtime could not start it either.
+    /// The built-in runtime could not start the container either.
     #[error(transparent)]
     Start(#[from] StartError),
     /// The specification cannot express the container.
@@ -365,7 +365,7 @@ pub enum RemoveError {
         "cannot remove container \"{name}\": container is running: stop the container before removing or force remove"
     )]
     Running { name: String },
-    /// Its restart policy is about to restart it.
+    /// The container is about to be restarted by its restart policy.
     #[error(
         "cannot remove container \"{name}\": container is restarting: stop the container before removing or force remove"
     )]
@@ -384,7 +384,7 @@ pub enum RemoveError {
 /// An error waiting for a container.
 #[derive(Debug, thiserror::Error)]
 pub enum WaitError {
-    /// It does not exist, or was removed during the wait.
+    /// The container does not exist, or was removed during the wait.
     #[error("container {id} does not exist")]
     Missing { id: ContainerId },
 }
@@ -415,7 +415,7 @@ pub enum ExecError {
     Started { id: ExecId },
     #[error("the process of exec {id} is not running")]
     ExecNotRunning { id: ExecId },
-    /// It has no terminal.
+    /// The exec has no terminal.
     #[error("exec {id} cannot be resized: {reason}")]
     Resize { id: ExecId, reason: String },
     #[error("container {id} does not exist")]
@@ -457,7 +457,7 @@ pub enum AttachError {
     Shim { id: ContainerId, source: io::Error },
 }
 
-/// Why a path is not a device, in Docker's words. The Docker CLI derives its exit code from them.
+/// Explains why a path is not a device, using Docker's error text. The Docker CLI derives its exit code from that text.
 fn no_device(cause: Option<&io::Error>) -> String {
     match cause {
         None => "not a device node".to_owned(),

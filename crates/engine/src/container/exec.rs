@@ -105,7 +105,7 @@ pub enum ExecState {
     Created,
     Starting,
     Running {
-        /// On the host.
+        /// The pid on the host.
         pid: i32,
     },
     Ended {

@@ -152,8 +152,8 @@ impl Launcher {
         filter.map(|filter| seccomp::cached(&self.confining.filters, &filter)).transpose()
     }
 
-    /// The settings that a running container's first process was started with, even if this host would now choose
-    /// others.
+    /// The settings that a running container's first process was started with, even if a new start would use different
+    /// ones.
     pub fn process_of(&self, id: &ContainerId) -> io::Result<Process> {
         let launch: Launch = serde_json::from_slice(&fs::read(self.run_directory(id).join(LAUNCH_FILE))?)?;
         Ok(launch.process)
@@ -181,7 +181,7 @@ impl Launcher {
         let run = self.run_directory(id);
         let state = self.records.directory(id);
         write_files(&run, &state, &prepared.launch, self.records.exit_file(id))
-            .map_err(failed("write its launch document"))?;
+            .map_err(failed("write its launch configuration"))?;
         if let Some(labels) = record.selinux.as_ref().filter(|_| self.confining.selinux.is_labelling()) {
             // Use the shared label, since containers that join its network mount these files too.
             for name in NETWORK_FILES {
@@ -283,7 +283,7 @@ impl Launcher {
         if let Err(error) = self.networking.overlay.detach_all(id.as_str()).await {
             failures.push(full_text(&error));
         }
-        // Release its addresses only after they are gone from this host.
+        // Release the container's addresses only after they have been removed from this host.
         if let Some(asked) = self.networking.access() {
             asked.leave(id.as_str(), None);
         }

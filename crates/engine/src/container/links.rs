@@ -9,7 +9,7 @@ use stack_oci::ImageDefaults;
 /// A linked container.
 #[derive(Debug, Clone, Copy)]
 pub struct Linked<'a> {
-    /// Its name in the linking container.
+    /// The linked container's name inside the linking container.
     pub alias: &'a str,
     pub id: &'a ContainerId,
     pub config: &'a ContainerConfig,

@@ -83,13 +83,13 @@ pub struct Container {
     pub addresses: Vec<IpAddr>,
     /// The currently published ports.
     pub ports: Vec<stack_network::PortBinding>,
-    /// How often it was started.
+    /// The number of times the container was started.
     pub starts: u64,
     /// Restarts by policy since the last manual start.
     pub restarts: u32,
     /// Its processes are frozen.
     pub paused: bool,
-    /// It has exited and is waiting to be restarted.
+    /// The container has exited and is waiting to be restarted.
     pub restarting: bool,
     /// How the run before the latest start ended. Failed starts do not count as runs.
     pub previous_run: Option<ExitStatus>,
@@ -120,7 +120,7 @@ pub enum ContainerState {
     Created,
     Starting,
     Running {
-        /// On the host.
+        /// The pid on the host.
         pid: i32,
         /// Milliseconds since the Unix epoch.
         started_at: u64,
@@ -133,7 +133,8 @@ pub enum ContainerState {
 /// How a container exited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitStatus {
-    /// The exit code: 128 plus the signal number after a signal, or 125 to 128 as in Docker if it failed to start.
+    /// The exit code: 128 plus the signal number after a signal, or 125 to 128, as in Docker, if the container failed
+    /// to start.
     pub code: i32,
     /// The signal that killed it.
     pub signal: Option<i32>,
@@ -225,8 +226,8 @@ pub enum EventKind {
 }
 
 impl ExitStatus {
-    /// Whether the program was never executed. An exit without a shim record also lacks the start time, but has code
-    /// 137.
+    /// Whether the program was never executed. An exit without a shim record also has no start time, but is
+    /// distinguished by code 137.
     #[must_use]
     pub fn is_failed_start(&self) -> bool {
         self.started_at.is_none() && (126..=128).contains(&self.code)

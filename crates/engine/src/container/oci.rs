@@ -21,24 +21,24 @@ const COMPATIBLE_VERSION: &str = "1.0.2";
 /// A setting that the OCI specification cannot express.
 #[derive(Debug, thiserror::Error)]
 pub enum OciError {
-    /// Names can only be resolved with the image mounted.
+    /// A user or group name, which can only be resolved with the image mounted.
     #[error("user or group `{name}` is not numeric: the OCI specification only takes ids, so specify it by number")]
     Name { name: String },
-    /// A volume subpath must be resolved without escaping the volume.
+    /// A volume subpath, which would have to be resolved without escaping the volume.
     #[error("the mount at {target} uses a volume subpath, which the OCI specification cannot express safely")]
     Subpath { target: String },
-    /// Its layers need idmapped mounts.
+    /// The container's layers need idmapped mounts.
     #[error(
-        "a container with a user namespace cannot be described, because its layers need idmapped mounts: disable \
-         the user namespace"
+        "a container with a user namespace cannot be expressed as an OCI specification, because its layers need \
+         idmapped mounts: disable the user namespace"
     )]
     Users,
     /// The init process is part of the shim.
-    #[error("a container with an init process cannot be described: remove `init`")]
+    #[error("a container with an init process cannot be expressed as an OCI specification: remove `init`")]
     Init,
     #[error("the block device {device} is not specified by its device numbers")]
     Device { device: String },
-    /// A runtime takes one path for all hierarchies.
+    /// An OCI runtime accepts only one cgroup path for all hierarchies.
     #[error(
         "its cgroup path differs between hierarchies: set `cgroup_parent` to an absolute path in the daemon's \
          configuration"
@@ -91,9 +91,9 @@ pub(crate) fn exec_process(process: &Process) -> Result<Value, serde_json::Error
 /// How user names are resolved.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Users {
-    /// Not at all: a name is an error.
+    /// Names are not resolved, and are an error.
     ByNumber,
-    /// By the shim, which has the image. Root is the placeholder.
+    /// Names are resolved by the shim, which has the image. Root is used as a placeholder.
     Later,
 }
 

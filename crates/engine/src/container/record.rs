@@ -43,10 +43,10 @@ pub(crate) struct Record {
     /// Restarts by policy since the last manual start.
     #[serde(default)]
     pub restarts: u32,
-    /// It was stopped manually, so its restart policy does not apply.
+    /// The container was stopped manually, so its restart policy does not apply.
     #[serde(default)]
     pub stopped: bool,
-    /// During removal: keep its anonymous volumes. Stored as the choice of marker file.
+    /// Whether a removal in progress keeps the anonymous volumes. Encoded in the name of the marker file.
     #[serde(skip)]
     pub keeps_volumes: bool,
     /// The cgroups of the latest start.
@@ -78,7 +78,7 @@ pub(crate) struct MountedImage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RecordedState {
     Created,
-    /// The shim has the current state.
+    /// The container was started. Only its shim knows the current state.
     Started,
     Exited(ExitStatus),
     Removing,

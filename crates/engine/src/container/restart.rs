@@ -11,7 +11,7 @@ use crate::config::RestartPolicy;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// The maximum backoff.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// A run of this length resets the backoff.
+/// A container that runs for this long has its backoff reset.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 
 impl RestartPolicy {
@@ -26,7 +26,7 @@ impl RestartPolicy {
         }
     }
 
-    /// Whether a container that was not running when the daemon exited starts with the daemon.
+    /// Whether a container that was not running when the daemon exited is started when the daemon starts.
     #[must_use]
     pub const fn starts_with_daemon(self, stopped: bool) -> bool {
         match self {

@@ -56,13 +56,13 @@ pub enum SpecError {
     NoCommand { image: String },
     #[error("{what} `{path}` must be an absolute path in the container, without `..`")]
     Path {
-        /// Describes the path in the message.
+        /// How the error message refers to the path.
         what: &'static str,
         path: String,
     },
     #[error("{what} `{path}` must be a relative path, without `..`")]
     Within {
-        /// Describes the path in the message.
+        /// How the error message refers to the path.
         what: &'static str,
         path: String,
     },
@@ -126,11 +126,14 @@ pub enum SpecError {
         reason: &'static str,
     },
     /// An owner that is not mapped in the user namespace.
-    #[error("the mount at {target} cannot have the option `{option}`: the container's user namespace has no such id")]
+    #[error(
+        "the mount at {target} cannot have the option `{option}`: the id is not mapped in the container's user \
+         namespace"
+    )]
     UnknownId { target: String, option: String },
     #[error("{what} contains a NUL byte")]
     Nul {
-        /// Describes the value in the message.
+        /// How the error message refers to the value.
         what: &'static str,
     },
 }

@@ -19,7 +19,7 @@ pub(crate) struct Resolved {
     /// An `O_PATH` descriptor of the file itself.
     pub held: OwnedFd,
     pub stat: PathStat,
-    /// Its name in an archive.
+    /// The file's name in an archive.
     pub archived: Vec<u8>,
 }
 

@@ -62,7 +62,7 @@ pub(crate) enum ViewSource {
 }
 
 impl ViewSource {
-    /// For messages.
+    /// The source path, for error messages.
     fn path(&self) -> PathBuf {
         match self {
             Self::Path(path) => path.clone(),
@@ -77,9 +77,9 @@ pub(crate) struct ViewPlan {
     pub id: ContainerId,
     pub overlay: OverlayDirectories,
     pub base: Base,
-    /// Parents first.
+    /// The mounts, parents first.
     pub mounts: Vec<ViewMount>,
-    /// Created if missing, since clients copy into it before the first start.
+    /// The working directory. It is created if missing, since clients copy into it before the first start.
     pub working_dir: Option<String>,
     /// The directory to mount the view on. Only this thread sees the mount.
     pub mountpoint: PathBuf,
@@ -146,7 +146,7 @@ impl View {
                 .map_err(failed("create the working directory"))?;
         }
         let mounts: Vec<_> = view.mounts.iter().zip(sources).collect();
-        // Copy before the first mount, which could hide the image's files for a volume under it.
+        // Copy before attaching the first mount, which could hide image files needed by a nested volume.
         for (mount, source) in
             mounts.iter().filter(|(mount, source)| mount.copy_up && source.is_directory && !is_running)
         {
@@ -189,7 +189,7 @@ impl Drop for View {
         for _ in 0..2 {
             if let Err(errno) = umount2(&self.mountpoint, MntFlags::MNT_DETACH) {
                 if errno != nix::errno::Errno::EINVAL {
-                    tracing::debug!(container = %self.id, %errno, "could not unmount a view; it is unmounted when its thread exits");
+                    tracing::debug!(container = %self.id, %errno, "could not unmount a container's file system; it will be unmounted when the thread exits");
                 }
                 return;
             }

@@ -1,4 +1,4 @@
-//! Adoption: a new engine finds the state of all recorded containers.
+//! Adoption: a newly started engine determines the state of all recorded containers.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -194,7 +194,7 @@ impl Supervisor<'_> {
             let slot = Arc::new(Slot::new(record, state));
             locked(&self.engine.inner.containers).insert(id.clone(), slot.record().name(), Arc::clone(&slot));
             if ended {
-                // Its last log output may not have been forwarded yet.
+                // The container's last log output may not have been forwarded yet.
                 self.engine.log_forwarding().start(&slot);
                 self.remove_if_asked(&slot);
                 settled.push((Arc::clone(&slot), before));
@@ -217,7 +217,7 @@ impl Supervisor<'_> {
             let id = &record.id;
             if let Err(error) = launcher.limit(&record, &record.config.resources) {
                 let error = full_text(&error);
-                tracing::warn!(container = %id, error, "could not apply its recorded limits");
+                tracing::warn!(container = %id, error, "could not apply its saved resource limits");
             }
             let held = launcher.commit_pause_file(id);
             if held.exists() {
@@ -261,7 +261,7 @@ async fn ask(run: &Path) -> io::Result<ShimStatus> {
     };
     match shim.ask(&Request::Describe).await? {
         Some(Response::State(State::Running { pid, started_at })) => Ok(ShimStatus::Running { shim, pid, started_at }),
-        // It exited during the query. The next attempt will find no shim.
+        // The shim exited during the query, so the next attempt will not find it.
         None => Err(io::ErrorKind::ConnectionReset.into()),
         Some(_) => Ok(ShimStatus::Ended),
     }

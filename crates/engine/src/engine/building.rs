@@ -15,7 +15,8 @@ use stack_images::{self as image, Image, ImageStore};
 
 impl Engine {
     /// Creates and pins the image of a build step from a stopped container. `mount_points` are canonical paths without
-    /// a leading slash. They and their parents are omitted if the start created them and they are empty.
+    /// a leading slash. Mountpoints and their parents are omitted from the layer if they are empty and were created by
+    /// the container start.
     ///
     /// # Errors
     /// Fails if the container does not exist, or its changes cannot be read or stored.
@@ -27,7 +28,7 @@ impl Engine {
         mount_points: Vec<PathBuf>,
     ) -> Result<Image, CommitError> {
         let slot = self.slot(id).ok_or_else(|| CommitError::Missing { id: id.clone() })?;
-        // Keeps its layer from being removed meanwhile.
+        // Keeps the container's writable layer from being removed meanwhile.
         let guard = slot.copies.share().await;
         if slot.current() == ContainerState::Removing {
             return Err(CommitError::Missing { id: id.clone() });

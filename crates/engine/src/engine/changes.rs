@@ -124,7 +124,7 @@ impl Engine {
         crash_point!("rename.recorded");
         self.networking().update_standalone_names(id, &locked(&slot.data).record.clone());
         if let Err(error) = self.networks().rename(id.as_str(), name) {
-            tracing::warn!(container = %id, error = stack_faults::full_text(&error), "its network records still have its previous name");
+            tracing::warn!(container = %id, error = stack_faults::full_text(&error), "its network records still use its previous name");
         }
         crash_point!("rename.told");
         self.emitter().emit(id, EventKind::Renamed { before });

@@ -45,7 +45,7 @@ impl Engine {
         pause: bool,
     ) -> Result<Image, CommitError> {
         let slot = self.slot(id).ok_or_else(|| CommitError::Missing { id: id.clone() })?;
-        // Keeps its layer from being removed meanwhile.
+        // Keeps the container's writable layer from being removed meanwhile.
         let _guard = slot.copies.share().await;
         if slot.current() == ContainerState::Removing {
             return Err(CommitError::Missing { id: id.clone() });

@@ -1,5 +1,5 @@
-//! Locks for copies. A writable overlay can only be mounted once, so a start or removal waits for copies, up to a
-//! timeout.
+//! Locks for file copies to and from containers. A writable overlay can only be mounted once, so a start or removal
+//! waits for copies, up to a timeout.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

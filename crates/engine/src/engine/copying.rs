@@ -193,7 +193,7 @@ impl Files<'_> {
                 ContainerState::Running { pid, .. } => match self.namespaces_of(&slot, pid).await {
                     Some((mounts, users)) => Base::Running { mounts, users: users.zip(slot.record().users) },
                     None => {
-                        // It is exiting, so its files will be available shortly.
+                        // The container is exiting, so its files will be available shortly.
                         drop(guard);
                         if !ended_within(&slot, EXIT_TIMEOUT).await {
                             let source = std::io::Error::other("its shim is not responding");
@@ -307,7 +307,8 @@ impl Files<'_> {
                 mapped: *mapped,
             });
         }
-        // A running container already has these mounted, and an archive could not replace them if they were mounts.
+        // A running container already has these paths mounted. Skip them for writes too, since an archive could not
+        // replace a mountpoint.
         let paths = if is_running || access == Access::Write { Default::default() } else { self.paths_of(id) };
         for (target, path) in
             [("/etc/hosts", paths.hosts), ("/etc/hostname", paths.hostname), ("/etc/resolv.conf", paths.resolver)]
@@ -414,7 +415,8 @@ async fn on_view<T: Send + 'static>(
     let id = job.plan.id.clone();
     let run = move || {
         let Job { plan, record, guard, cancelled: _, volumes } = job;
-        // Use a second thread: it leaves the host's mount namespace permanently, but volumes must be released there.
+        // Use a second thread: the view's thread leaves the host's mount namespace permanently, but the volumes must be
+        // released in that namespace.
         let viewing = || View::open(plan).and_then(|view| work(&view, &record));
         let outcome = std::thread::scope(|scope| scope.spawn(viewing).join()).unwrap_or(Err(CopyError::Broken));
         crash_point!("copy.ended");
@@ -437,7 +439,7 @@ async fn begun<T: Send + 'static>(
     let copy = tokio::spawn(copy);
     match received.await {
         Ok(begun) => begun,
-        // It ended before reporting its start.
+        // The copy ended before reporting its start.
         Err(_) => match copy.await {
             Ok(Err(error)) => Err(error),
             Ok(Ok(())) | Err(_) => Err(CopyError::Broken),

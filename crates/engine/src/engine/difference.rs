@@ -18,11 +18,11 @@ use crate::container::ContainerId;
 /// How a path differs from the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Difference {
-    /// It, or something under it, differs from the image.
+    /// The path, or something under it, differs from the image.
     Changed,
-    /// It is not in the image.
+    /// The path is not in the image.
     Added,
-    /// It is only in the image.
+    /// The path exists only in the image.
     Deleted,
 }
 
@@ -31,7 +31,7 @@ const MAX_DEPTH: usize = 256;
 /// Maximum number of names in memory across all directories on the current path, at about a megabyte per ten thousand.
 /// A directory that exceeds its share is read in several passes.
 const NAMES: usize = 128 << 10;
-/// The minimum share of a directory, however many names its ancestors hold.
+/// The minimum number of names that a directory may hold in memory, however many its ancestors hold.
 const MIN_NAMES: usize = 128;
 /// Mountpoints that a container's start creates. They do not count as changes.
 const MOUNTED: [&str; 11] = [
@@ -105,7 +105,7 @@ pub(super) fn differences<E>(
 pub(super) struct Ignored<'a> {
     /// The mountpoints that a container's start creates.
     pub start: bool,
-    /// [`MARKS`].
+    /// Whether to ignore [`MARKS`].
     pub marks: bool,
     /// Empty files and directories at these paths, without a leading slash, if the image has nothing there.
     pub targets: &'a [PathBuf],
@@ -120,7 +120,7 @@ impl Default for Ignored<'_> {
 struct Walk<'a, E> {
     lower: &'a [PathBuf],
     ignored: Ignored<'a>,
-    /// Ancestor directories that are only reported once something in them is.
+    /// Ancestor directories whose reporting is deferred until a change inside them is found.
     unreported: Vec<(PathBuf, Difference)>,
     /// The remaining budget of names in memory.
     free: usize,
@@ -130,9 +130,9 @@ struct Walk<'a, E> {
 /// How a container's directory relates to the image's entry at the same path.
 #[derive(Debug, Clone, Copy, Default)]
 struct Above {
-    /// It or an ancestor is opaque, hiding the image's contents.
+    /// The directory or an ancestor is opaque, hiding the image's contents.
     hides: bool,
-    /// It also replaces a directory in the image.
+    /// The directory also replaces a directory in the image.
     replaces: bool,
 }
 
@@ -155,7 +155,7 @@ impl<E> Walk<'_, E> {
         let own = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
         let mut all = vec![own.clone()];
         if is.hides && is.replaces {
-            // Entries that only the image has there were deleted.
+            // Entries that exist only in the image's directory were deleted.
             all.extend(self.lower.iter().map(|layer| layer.join(path)));
         }
         // Use half of the remaining budget, leaving the rest for subdirectories.

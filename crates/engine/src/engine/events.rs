@@ -29,7 +29,8 @@ impl Emitter<'_> {
         self.engine.inner.events.tell(EventData::Container { id: id.clone(), kind, subject: Arc::new(subject) });
     }
 
-    /// Emits the volume mount and network connect events of a starting container, or their opposites.
+    /// Emits the volume mount and network connect events for a starting container, or the unmount and disconnect events
+    /// for an exiting one.
     pub(super) fn network_changes(self, record: &Record, begins: bool) {
         let id = &record.id;
         for volume in crate::container::volumes(id, &record.config, &record.image) {

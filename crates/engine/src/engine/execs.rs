@@ -67,7 +67,7 @@ impl ExecSlot {
 
 impl Execs<'_> {
     /// Rejects commands in a container that a user has paused, since they would freeze and block the caller. A pause
-    /// for a backup or a standby copy ends by itself, so this waits for it.
+    /// for a backup or a standby copy is temporary, so this function waits for it to end.
     pub(super) async fn check_awake(self, slot: &super::Slot) -> Result<(), ExecError> {
         let (id, deadline) = (slot.record().id.clone(), Instant::now() + HOLD_TIMEOUT);
         while self.engine.volume_data().is_paused(&id) {
@@ -302,7 +302,7 @@ impl Execs<'_> {
                         tracing::warn!(%container, "an exec's helper is not responding; its exit status will be unknown");
                         exec.end(None);
                     }
-                    // Its start was interrupted and will not be resumed.
+                    // The exec's start was interrupted and will not be resumed.
                     _ => {
                         kill_shims_of("exec", &directory);
                         exec.end(exec::ended(&directory).map(|record| record.code));

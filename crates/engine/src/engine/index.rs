@@ -20,7 +20,7 @@ impl<T> Index<T> {
     /// Adds or replaces a container.
     pub fn insert(&mut self, id: ContainerId, name: String, value: T) {
         self.remove(&id);
-        // An unnamed container is known by its id. If another container has that as its name, it keeps it.
+        // An unnamed container is indexed under its id, unless another container already uses that id as its name.
         self.by_name.entry(name.clone()).or_insert_with(|| id.clone());
         self.by_id.insert(id, (name, value));
     }

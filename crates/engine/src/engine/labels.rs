@@ -35,7 +35,8 @@ impl<'a> Isolation<'a> {
         self.selinux().labels(&record.config, &peers, others, rand::random())
     }
 
-    /// Labels a starting container if it has no labels yet, or if it shares a peer's, which may have changed.
+    /// Labels a starting container if it has no labels yet, or if it shares the labels of a peer, which may have
+    /// changed.
     pub(super) fn relabel(self, slot: &Slot, record: &mut Record) -> Result<(), StartError> {
         if !self.selinux().is_labelling() || (record.selinux.is_some() && peers(&record.config).next().is_none()) {
             return Ok(());

@@ -20,7 +20,7 @@ fn subject(record: &Record) -> Subject {
         name: record.config.name.clone().unwrap_or_else(|| record.id.to_string()),
         image_id: record.image_digest.clone(),
         image_name: record.config.logging.image_name.as_ref().unwrap_or(&record.config.image).clone(),
-        // The start reports errors in either.
+        // Errors in the command or environment are reported when the container starts.
         command: arguments(&record.config, &record.image).unwrap_or_default(),
         environment: environment(&record.id, &record.config, &record.image).unwrap_or_default(),
         created_at: record.created_at,

@@ -1,5 +1,5 @@
-//! Images mounted in containers, and the layers of all images that a container uses. A container retains its mounted
-//! images like its own.
+//! Images mounted in containers, and the layers of all images that a container uses. Mounted images are protected from
+//! removal just like the container's own image.
 
 use std::collections::BTreeMap;
 use std::io;

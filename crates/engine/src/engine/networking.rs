@@ -20,16 +20,16 @@ use stack_network::{AttachError, DEFAULT_NETWORK, Failures, GrantError, NetworkE
 pub enum ConnectError {
     #[error("No such container: {id}")]
     Missing { id: ContainerId },
-    /// It is being removed.
+    /// The container is being removed.
     #[error("container {id} is marked for removal and cannot be connected or disconnected to the network")]
     Removing { id: ContainerId },
-    /// It uses the host's network.
+    /// The container uses the host's network.
     #[error("container cannot be disconnected from host network or connected to host network")]
     Host,
-    /// Its network mode is `none`.
+    /// The container's network mode is `none`.
     #[error("container cannot be connected to multiple networks with one of the networks in private (none) mode")]
     Private,
-    /// It is in another container's network.
+    /// The container shares another container's network.
     #[error(
         "container sharing network namespace with another container or host cannot be connected to any other network"
     )]
@@ -309,7 +309,7 @@ impl Networking<'_> {
         let ContainerState::Running { pid, .. } = state else { return Ok(None) };
         match File::open(format!("/proc/{pid}/ns/net")) {
             Ok(netns) => Ok(Some(netns)),
-            // It has exited, and its supervisor is about to notice.
+            // The container has exited, and its supervisor is about to detect that.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(ConnectError::System { id: id.clone(), what: "open its network namespace", source }),
         }

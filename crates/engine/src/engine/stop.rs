@@ -22,7 +22,7 @@ impl Engine {
     /// Fails if it is not running or the signal is invalid.
     pub async fn kill(&self, id: &ContainerId, signal: i32) -> Result<(), KillError> {
         let slot = self.slot(id).ok_or_else(|| KillError::Missing { id: id.clone() })?;
-        // Handling the resulting exit needs this lock, so its event follows the signal's.
+        // The exit handler needs this lock too, so the exit event is emitted after the signal event.
         let _turn = slot.turn.lock().await;
         let delivered = match self.send(&slot, signal).await {
             // There is no process between two runs, but the kill cancels the pending restart.

@@ -1,4 +1,4 @@
-//! Shared parts of containers: streams for attached clients, namespaces for other containers.
+//! Resources that containers share: streams with attached clients, and namespaces with other containers.
 
 use stack_shim::protocol::{Request, Response};
 
@@ -21,7 +21,8 @@ impl Streams<'_> {
         self.attach_by(id, Request::Attach(requested)).await
     }
 
-    /// Like [`Self::attach`], for a container's dedicated client: the container waits for it, however slowly it reads.
+    /// Like [`Self::attach`], for a container's dedicated client: the container's output blocks until the client has
+    /// read it, however slow the client is.
     pub async fn attach_with_backpressure(
         self,
         id: &ContainerId,
@@ -35,13 +36,13 @@ impl Streams<'_> {
         let running = matches!(slot.current(), ContainerState::Running { .. });
         let attachment = if running {
             match attach(&self.engine.inner.launcher.run_directory(id), request).await {
-                // It has just exited.
+                // The container has just exited.
                 Err(error) if is_absent(&error) => return Err(AttachError::NotRunning { id: id.clone() }),
                 result => result.map_err(|source| AttachError::Shim { id: id.clone(), source })?,
             }
         } else {
             let attachment = slot.waiting.add(request);
-            // It may have started since the check, after the waiting clients were connected.
+            // The container may have started since the check, after the waiting clients were connected.
             if matches!(slot.current(), ContainerState::Running { .. }) {
                 slot.waiting.connect(self.engine.inner.launcher.run_directory(id)).await;
             }
@@ -81,7 +82,8 @@ impl Streams<'_> {
         }
     }
 
-    /// The running containers whose namespaces a container joins, and its user namespace, which may be theirs.
+    /// The running containers whose namespaces a container joins, and its user namespace, which may be shared with
+    /// them.
     pub(super) fn joined(self, record: &Record) -> Result<(Joined, Option<Users>), StartError> {
         let config = &record.config;
         let peer = |other: &ContainerId, kind: &'static str| {

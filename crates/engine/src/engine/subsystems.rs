@@ -1,5 +1,5 @@
-//! The parts of the engine's API besides the container lifecycle. Each is a copyable view of the [`Engine`] and is implemented in
-//! the modules of its subject.
+//! The parts of the engine's API other than the container lifecycle. Each is a copyable view of the [`Engine`],
+//! implemented in the modules for that topic.
 
 use super::Engine;
 
@@ -57,7 +57,7 @@ pub(super) struct ImageMounts<'a> {
     pub(super) engine: &'a Engine,
 }
 
-/// Watches the shims of running containers, also those of a previous engine.
+/// Watches the shims of running containers, including those started by a previous engine.
 #[derive(Clone, Copy)]
 pub(super) struct Supervisor<'a> {
     pub(super) engine: &'a Engine,

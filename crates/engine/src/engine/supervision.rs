@@ -63,7 +63,7 @@ impl Supervisor<'_> {
         tokio::spawn(async move {
             // The response does not matter: the exit record has the status.
             if let Err(error) = shim.ask(&Request::Wait).await {
-                tracing::debug!(%error, "the connection to a shim broke");
+                tracing::debug!(%error, "the connection to a shim was lost");
             }
             let reaper = tokio::spawn(async move {
                 if let Some(mut child) = child
@@ -142,7 +142,7 @@ impl Supervisor<'_> {
             self.engine.emitter().emit_for(&id, EventKind::Exited(status), subject);
         });
         if let Err(error) = self.engine.save(&record).await {
-            // The next engine reads the shim's record instead.
+            // Not fatal: the next engine reads the shim's exit record instead.
             tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not record the exit");
         }
     }

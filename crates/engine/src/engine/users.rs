@@ -23,8 +23,8 @@ impl<'a> Isolation<'a> {
         self.engine.inner.launcher.confining.users_error.as_deref()
     }
 
-    /// Rejects settings that are incompatible with a container's user namespace. For a container that joins others,
-    /// that is only known at start.
+    /// Rejects settings that are incompatible with a container's user namespace. If the container joins other
+    /// containers' namespaces, its user namespace is only known at start.
     pub(super) fn check_users(self, config: &ContainerConfig) -> Result<(), SpecError> {
         let is_open = joins_others(config) && config.user_namespace != UserNamespaceMode::Private;
         if is_open || !is_user_namespace_requested(config, self.user_namespaces()) {

@@ -25,11 +25,11 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The consistency guarantee while a volume is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
-    /// Its containers keep running.
+    /// The volume's containers keep running.
     Live,
-    /// Its running containers are paused.
+    /// The volume's running containers are paused.
     Paused,
-    /// No container is running with it, and none can start.
+    /// No running container uses the volume, and none can start.
     Alone,
 }
 
@@ -74,7 +74,7 @@ async fn watch(bytes: Arc<AtomicU64>, cancelled: CancellationToken) {
     }
 }
 
-/// Writes everything but the end of the stream.
+/// Writes the archive in the requested format. The caller must still mark the output stream as complete.
 fn write_form<W: Write>(data: &Path, id: &str, writer: W, reading: Reading, form: Form) -> Result<W, PackError> {
     match form {
         Form::Plain => write_archive(data, id, writer, reading),
@@ -260,12 +260,12 @@ impl VolumeData<'_> {
         outcome.unwrap_or(Err(VolumeDataError::Interrupted))
     }
 
-    /// Replaces a volume's data with a plain or compressed archive, once that has been fully received. Creates the
-    /// volume if needed. A move never replaces a volume of another generation, and treats one of the same generation as
-    /// complete. Returns the volume with the old data, if that is kept.
+    /// Replaces a volume's data with a plain or compressed archive, once the archive has been fully received. Creates
+    /// the volume if needed. A move never replaces a volume of another generation, and is treated as already complete
+    /// if the volume has the same generation. Returns the volume that holds the old data, if that is kept.
     ///
     /// # Errors
-    /// Fails if a container is running with the volume or the archive is corrupt. The old data is then unchanged.
+    /// Fails if a running container uses the volume or the archive is corrupt. The old data is then unchanged.
     pub async fn restore_volume(
         self,
         name: &str,

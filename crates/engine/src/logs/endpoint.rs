@@ -44,7 +44,7 @@ impl Endpoint {
         match self {
             Self::Udp(_) | Self::UnixDatagram(_) | Self::Journal(_) => true,
             Self::Tcp(_) | Self::Tls(..) | Self::Unix(_) => false,
-            // It may be either type. Its messages are small and newline-terminated, so they suit both.
+            // The socket may be of either type. Syslog messages are small and newline-terminated, so they suit both.
             Self::LocalSyslog => true,
         }
     }

@@ -255,8 +255,8 @@ fn json_files(options: &Options, by_default: bool) -> Result<Files, String> {
         None => None,
     };
     let compress = parsed(options, "compress", values::boolean)?;
-    // An unbounded log would fill the host's disk, so unset limits get defaults. Defaults that Docker derives from
-    // other options are the same here.
+    // An unbounded log would fill the host's disk, so unset limits get defaults. Where Docker derives a default from
+    // other options, the same value is used here.
     let max_files = count.unwrap_or(if size.is_some() && !by_default { 1 } else { MAX_FILES });
     if compress == Some(true) && (max_files == 1 || (size.is_none() && count.is_some())) {
         return Err("compress cannot be true when max-file is less than 2 or max-size is not set".to_owned());

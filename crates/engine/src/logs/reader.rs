@@ -150,7 +150,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Returns to opening files by name, since the log may grow again.
+    /// Goes back to opening files by name, since the log may grow again.
     pub fn release(&mut self) {
         self.held = None;
         self.content = None;

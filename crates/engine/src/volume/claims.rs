@@ -12,9 +12,9 @@ pub(super) struct Claims(Mutex<HashMap<String, Claimed>>);
 
 #[derive(Debug, Default)]
 struct Claimed {
-    /// Readers that need the volume to stay unchanged, by number.
+    /// Readers that need the volume to stay unchanged, by reader id.
     readers: BTreeMap<u64, CancellationToken>,
-    /// The number of the next reader.
+    /// The id of the next reader.
     next: u64,
     /// The data is being replaced or moved.
     alone: bool,

@@ -20,7 +20,7 @@ use stack_images::snapshot::removal::remove_tree;
 use stack_images::tar_reader::{TarError, TarReader};
 use stack_images::unpack::{Extraction, UnpackError, UnpackLimits, Unpacked, extract};
 
-/// An operator's own data is only limited by the disk.
+/// No unpack limits: an operator's own data is limited only by the disk.
 const UNLIMITED: UnpackLimits = UnpackLimits { entries: u64::MAX, bytes: u64::MAX, length: u64::MAX };
 /// Tar pads an archive to whole records, 10 KiB by default. More zeros indicate an interrupted download into a
 /// preallocated file.
@@ -32,7 +32,7 @@ pub enum VolumeDataError {
     #[error(transparent)]
     Volume(#[from] VolumeError),
     /// The driver options mount other storage over the directory.
-    #[error("volume `{name}` mounts {device}: use that storage's own tools")]
+    #[error("volume `{name}` mounts {device}: use the tools of that storage system")]
     Elsewhere {
         name: String,
         /// The source of the mount.
@@ -59,7 +59,7 @@ pub enum VolumeDataError {
     /// Something other than padding follows the end marker.
     #[error("the archive has trailing data, and nothing was changed: it is damaged or not a tar archive")]
     TrailingData,
-    /// A restore would only empty the volume.
+    /// The archive is empty, so a restore would only wipe the volume.
     #[error("the archive has no entries, and nothing was changed")]
     Empty,
     #[error("the archive is damaged, and nothing was changed: its content does not match its digest")]
@@ -112,7 +112,7 @@ pub(crate) fn write_archive<W: Write>(data: &Path, id: &str, writer: W, reading:
     Ok(packer.finish()?.into_inner())
 }
 
-/// Unpacks a complete archive into an empty directory. Also returns the volume id that it announces.
+/// Unpacks a complete archive into an empty directory. Also returns the volume id recorded in the archive.
 fn unpack(archive: impl Read + Send, root: &Path) -> Result<(Unpacked, Option<String>), VolumeDataError> {
     let opened = File::open(root)
         .map_err(|source| VolumeDataError::Unpack(UnpackError::Io { action: "open", path: root.to_owned(), source }))?;
@@ -141,7 +141,8 @@ pub(crate) fn verify(archive: impl Read + Send) -> Result<(u64, bool), VolumeDat
 
 type Entries<'a, 'b> = TarReader<Unsealing<&'a mut (dyn Read + 'b)>>;
 
-/// Passes an archive's entries to `read`, then validates its end. Also returns the volume id that it announces.
+/// Passes an archive's entries to `read`, then validates the trailer. Also returns the volume id recorded in the
+/// archive.
 fn read_whole<T>(
     archive: impl Read + Send,
     read: impl FnOnce(&mut Entries<'_, '_>) -> Result<(u64, T), VolumeDataError>,
@@ -261,8 +262,8 @@ impl Volumes {
     pub(crate) fn set_aside(&self, name: &str) -> Result<(), VolumeDataError> {
         let aside = format!("{name:.170}.superseded-{}", Volume::new(name, &BTreeMap::new()).created_at);
         self.rename_durably(&self.root.join(name), &self.root.join(&aside), RenameFlags::RENAME_NOREPLACE)
-            .map_err(|source| VolumeDataError::Disk { action: "set the data aside", name: name.to_owned(), source })?;
-        tracing::warn!(volume = name, aside, "a standby copy has superseded a volume: its data is set aside");
+            .map_err(|source| VolumeDataError::Disk { action: "move the data aside", name: name.to_owned(), source })?;
+        tracing::warn!(volume = name, aside, "a standby copy has superseded a volume; its data was moved aside");
         self.tell(name, VolumeEvent::Removed);
         self.tell(&aside, VolumeEvent::Created);
         Ok(())
@@ -278,7 +279,8 @@ impl Volumes {
         generation: u64,
         origin: Origin,
     ) -> Result<Option<String>, VolumeDataError> {
-        let failed = |source| VolumeDataError::Disk { action: "exchange the data", name: name.to_owned(), source };
+        let failed =
+            |source| VolumeDataError::Disk { action: "swap the data directories", name: name.to_owned(), source };
         let (directory, mut new) = (self.root.join(name), arrival.directory.path().to_owned());
         let moved_id = arrival.source_id.filter(|_| origin == Origin::Move);
         if !directory.exists() {

@@ -8,7 +8,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::{RECORD, Volume, VolumeError, Volumes};
 
-/// The cluster picks up a removal within seconds, so older ones can be dropped.
+/// The maximum number of removals remembered. The cluster picks up a removal within seconds, so older ones can be
+/// dropped.
 const MAX_REMOVED: usize = 1000;
 
 #[derive(Debug, Default)]

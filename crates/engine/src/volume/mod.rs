@@ -53,13 +53,13 @@ pub struct Volume {
     pub labels: BTreeMap<String, String>,
     /// Milliseconds since the Unix epoch.
     pub created_at: u64,
-    /// The container that owns this anonymous volume and removes it with itself.
+    /// For an anonymous volume, the owning container. The volume is removed together with it.
     #[serde(default)]
     pub owner: Option<String>,
     /// Driver options, which describe what to mount over the directory.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub options: BTreeMap<String, String>,
-    /// The cluster state revision of its last restore, move or new task; 0 if none.
+    /// The cluster state revision at which the volume was last restored, moved or given to a new task; 0 if never.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub generation: u64,
     /// See [`Volume::id`]. Earlier releases stored none.
@@ -81,8 +81,8 @@ impl Volume {
         }
     }
 
-    /// 32 hexadecimal digits that distinguish it from other volumes of the same name. Preserved by a move and by an
-    /// in-place restore.
+    /// The volume's id: 32 hexadecimal digits that distinguish it from other volumes of the same name. Preserved by a
+    /// move and by an in-place restore.
     #[must_use]
     pub fn id(&self) -> String {
         let derived = || Digest::of(format!("{} {}", self.name, self.created_at).as_bytes());
@@ -119,19 +119,19 @@ pub enum VolumeError {
     Exists { name: String },
     #[error("volume `{name}` cannot be created")]
     Options { name: String, source: OptionsError },
-    /// Its backing storage could not be mounted.
+    /// The volume's backing storage could not be mounted.
     #[error("volume `{name}` could not be mounted: {what}")]
     Mount { name: String, what: String, source: io::Error },
     #[error("remove {name}: volume is in use - [{}]: remove these containers first", containers.join(", "))]
     InUse { name: String, containers: Vec<String> },
-    /// A deployed service needs it.
+    /// A deployed service needs the volume.
     #[error("remove {name}: volume is in use by a deployed service: remove the service first, or force the removal")]
     Kept { name: String },
     #[error("volume `{name}` is being read, restored or moved: try again later")]
     Busy { name: String },
     #[error("could not {what} volume `{name}`")]
     Disk {
-        /// `make`, `read`, `remove`.
+        /// The failed operation: `make`, `read` or `remove`.
         what: &'static str,
         name: String,
         source: io::Error,
@@ -261,7 +261,7 @@ impl Volumes {
             }
             let volume =
                 Volume { owner: owner.map(str::to_owned), options: options.clone(), ..Volume::new(name, labels) };
-            // Build it under a temporary name, so that a visible volume is always complete.
+            // Build the volume under a temporary name, so that a visible volume is always complete.
             let aside = tempfile::Builder::new().prefix(NEW).tempdir_in(&self.root)?;
             fs::create_dir(aside.path().join("_data"))?;
             crash_point!("volume.directory");
@@ -270,7 +270,7 @@ impl Volumes {
             crash_point!("volume.written");
             match fs::rename(aside.path(), &directory) {
                 Ok(()) => drop(aside.keep()),
-                // An older engine created volumes in place and left data without a record. Add one.
+                // An older engine created volumes in place and could leave data without a record. Add the record.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::ENOTEMPTY)) => {
                     fs::create_dir_all(&data)?;
                     fs::rename(aside.path().join(RECORD), &record)?;
@@ -458,7 +458,7 @@ impl Volumes {
         self.delete(name, users).map(|()| self.tell(name, VolumeEvent::Removed))
     }
 
-    /// Like `remove`, but adds it to [`Volumes::removed`] before emitting the event.
+    /// Like `remove`, but adds the volume to [`Volumes::removed`] before emitting the event.
     pub(crate) fn remove_on_purpose(&self, name: &str, users: Vec<String>) -> Result<(), VolumeError> {
         self.delete(name, users)?;
         self.note_removal(name);

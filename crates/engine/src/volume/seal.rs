@@ -1,6 +1,6 @@
-//! Pure. The seal of a volume archive: a final comment with the digest of everything before it. An initial comment
-//! announces the seal and names the volume, so that an archive whose end was zeroed is not mistaken for a foreign one.
-//! Tar programs ignore both.
+//! Pure. The seal of a volume archive: a trailing tar comment with the digest of everything before it. A leading
+//! comment marks the archive as sealed and records the volume id, so that an archive whose end was zeroed is not
+//! mistaken for one made by another tool. Tar programs ignore both comments.
 
 use std::io::{self, Read, Write};
 
@@ -18,7 +18,7 @@ pub(super) fn announcement(id: &str) -> String {
     format!("{ANNOUNCEMENT}{id}")
 }
 
-/// The volume id, if the comment is an announcement.
+/// The volume id, if this is the leading comment of a sealed archive.
 pub(super) fn announced(comment: &[u8]) -> Option<String> {
     let id = std::str::from_utf8(comment).ok()?.strip_prefix(ANNOUNCEMENT)?;
     (id.len() == 2 * super::ID_BYTES && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| id.to_owned())
@@ -70,7 +70,7 @@ pub(super) struct Unsealing<R> {
 pub(super) enum Seal {
     /// The content matches the digest.
     Whole,
-    /// A foreign archive without a digest.
+    /// The archive was made by another tool and has no digest.
     Absent,
     /// The content does not match the digest.
     Broken,

@@ -264,7 +264,7 @@ fn users_of_the_image_setuid_programs_memory_and_terminals() {
         let unknown = ContainerConfig { user: Some("70000".to_owned()), ..private("true") };
         let id = host.create("unknown", unknown).await;
         let error = host.engine.start(&id).await.unwrap_err();
-        assert!(error.full_text().contains("has no such id"), "{}", error.full_text());
+        assert!(error.full_text().contains("is not mapped in the container's user namespace"), "{}", error.full_text());
     });
 }
 

@@ -86,7 +86,7 @@ impl Deferred {
         };
         nix::unistd::syncfs(File::open(&self.root)?)?;
         let mut state = self.state();
-        // Otherwise the last remaining writer removes the marker.
+        // Remove the marker only if no other writes are pending. Otherwise the last writer removes it.
         if is_idle && state.writers == 0 && state.written == written {
             fs::remove_file(self.root.join(MARKER))?;
             state.is_marked = false;

@@ -1,5 +1,5 @@
-//! Blobs on disk. A blob is written to a temporary file, hashed and synced, and then renamed to its digest. So every named blob
-//! is complete, after any crash.
+//! On-disk blob storage. A blob is written to a temporary file, hashed, fsynced, and then renamed to its digest, so a
+//! crash never leaves a partial blob under its final name.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -192,7 +192,7 @@ impl BlobStore {
         self.commit_staged(writer.set_aside(), expected)
     }
 
-    /// Like `commit`, for a blob that was set aside.
+    /// Like `commit`, for a staged blob.
     pub fn commit_staged(&self, blob: StagedBlob, expected: Option<&Digest>) -> Result<Digest, ContentError> {
         File::open(&blob.file)
             .and_then(|file| file.sync_all())

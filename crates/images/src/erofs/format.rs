@@ -26,7 +26,8 @@ const ENTRY: usize = 12;
 const ATTRIBUTES_HEADER: usize = 12;
 
 pub(super) struct Superblock {
-    /// Deterministic for a given image. overlayfs uses it to identify files in lower layers.
+    /// The file system UUID, which is deterministic for a given image. overlayfs uses it to identify files in lower
+    /// layers.
     pub uuid: [u8; 16],
     /// Number of inodes.
     pub inodes: u64,
@@ -64,7 +65,7 @@ pub(super) enum Layout {
     Plain(u32),
     /// Contiguous blocks, with the tail stored inline after the inode and its xattrs.
     Inline(u32),
-    /// In chunks of `1 << bits` blocks. Their addresses follow the inode.
+    /// Data is stored in chunks of `1 << bits` blocks. The chunk addresses follow the inode.
     Chunks(u8),
 }
 

@@ -124,7 +124,7 @@ impl ImageWriter {
         Ok(())
     }
 
-    /// Writes all metadata. Returns the image size and its checksum, which covers the first block last.
+    /// Writes all metadata. Returns the image size and checksum. The first block is hashed last.
     pub fn finish(mut self, tree: &Tree, uuid: [u8; 16]) -> io::Result<(u64, u32)> {
         let plan = Plan::new(tree, self.block()?)?;
         for (id, place) in &plan.places {
@@ -206,7 +206,7 @@ struct Placement {
 
 /// The on-disk layout of all inodes.
 struct Plan {
-    /// In on-disk order.
+    /// Inode placements, in on-disk order.
     places: Vec<(Id, Placement)>,
     /// The slot of each inode, indexed by node id.
     slots: Vec<u64>,
@@ -231,7 +231,7 @@ impl Plan {
             next_block = u32::try_from(u64::from(next_block) + place.own_blocks)
                 .map_err(|_| io::Error::from_raw_os_error(libc::EFBIG))?;
             let together = (INODE + attributes + place.inlined) as u64;
-            // Inline data must not cross a block boundary, and the inode should not either.
+            // Inline data must not cross a block boundary. Avoid splitting the inode across blocks as well.
             let unbroken = if place.inlined > 0 { together } else { INODE as u64 };
             let room = BLOCK as u64 - at % BLOCK as u64;
             if unbroken > room {

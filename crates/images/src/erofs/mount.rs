@@ -26,7 +26,7 @@ pub(crate) fn mount_image(image: &Path, target: &Path, label: Option<&str>) -> i
         Err(error) => error,
     };
     let mounted = match mount_source(image, target, label, Some("directio")) {
-        // The option was added to the kernel later than file-backed mounts.
+        // Retry without the mount option, which was added to the kernel later than file-backed mounts.
         Err(Errno::EINVAL) => mount_source(image, target, label, None),
         result => result,
     };
@@ -126,7 +126,8 @@ pub(crate) fn is_mounted(directory: &Path) -> io::Result<bool> {
     Ok(fs::symlink_metadata(directory)?.dev() != fs::symlink_metadata(above)?.dev())
 }
 
-/// Whether this host can mount images for containers. Before Linux 5.19 they did not work with user namespaces.
+/// Whether this host can mount EROFS images for containers. Before Linux 5.19, EROFS mounts did not work with user
+/// namespaces.
 pub(crate) fn is_supported(directory: &Path) -> bool {
     let try_it = || -> io::Result<()> {
         let place = tempfile::TempDir::with_prefix_in("probe-", directory)?;

@@ -33,7 +33,7 @@ pub(crate) struct ImageChecksum {
 }
 
 /// Unpacks an archive into an image in the empty `file`, reading up to the end-of-archive marker. `now` is the
-/// timestamp for entries that the archive does not describe.
+/// timestamp for implicitly created entries.
 ///
 /// # Errors
 /// Fails if the archive is corrupt or malicious, or on an I/O error.
@@ -278,7 +278,7 @@ impl Unpacker {
         if self.tree.node(id).is_directory() {
             return Err(refused(&entry.path, "a hard link cannot point to a directory"));
         }
-        // A link to itself must not remove its own target.
+        // The entry is a hard link to itself. Replacing it would delete the target.
         if self.tree.child(parent, name) == Some(id) {
             return Ok(());
         }
@@ -328,7 +328,7 @@ impl Unpacker {
         self.tree.add_bytes(256);
     }
 
-    /// Resolves an entry's parent directory, creating it if the archive did not describe it.
+    /// Resolves an entry's parent directory, creating it if the archive has no entry for it.
     fn directory(&mut self, path: &[u8], entry: &[u8], links: usize) -> Result<Id, UnpackError> {
         match self.tree.find_directory(path) {
             Ok(directory) => return Ok(directory),

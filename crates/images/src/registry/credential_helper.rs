@@ -26,7 +26,7 @@ pub enum HelperError {
     },
     #[error("it timed out after {} s", HELPER_TIMEOUT.as_secs())]
     Late,
-    /// The output is not included, because it may contain a secret.
+    /// The helper's output is invalid. It is omitted from the error because it may contain a secret.
     #[error("its output is not JSON with `Username` and `Secret`")]
     HelperOutput,
 }

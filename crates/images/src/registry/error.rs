@@ -122,7 +122,7 @@ fn retry_in(pause: Duration) -> String {
     if pause.is_zero() { String::new() } else { format!(", retry in {} s", pause.as_secs()) }
 }
 
-/// Formats the registry's message as a suffix for ours.
+/// Formats the registry's message as a suffix for the error message.
 fn said(detail: &str) -> String {
     if detail.is_empty() { String::new() } else { format!(": {detail}") }
 }

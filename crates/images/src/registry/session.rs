@@ -31,7 +31,7 @@ const REDIRECT_LIMIT: usize = 6;
 const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 /// Maximum number of pages in a paginated list.
 const MAX_PAGES: usize = 1000;
-/// Maximum `Retry-After` delay that is honored.
+/// Maximum `Retry-After` delay to wait for.
 pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// The response header that carries the content digest.
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
@@ -459,7 +459,7 @@ impl<'a> Session<'a> {
                 Err(Failure::Transient(error, pause)) => (error, pause),
             };
             failures += 1;
-            // A mirror has a fallback, so spend at most one timeout on it.
+            // If a mirror fails there is another endpoint to fall back to, so wait for at most one timeout.
             let is_slow_mirror = endpoint.backoff.is_some() && started.elapsed() + pause >= config.connect_timeout;
             if failures >= config.attempts.max(1) || is_slow_mirror {
                 break error;

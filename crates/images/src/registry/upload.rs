@@ -45,7 +45,7 @@ impl Session<'_> {
         let what = format!("layer {digest} of {}", self.repository);
         match self.send(&Method::HEAD, &format!("blobs/{digest}"), None, &HeaderMap::new(), &what).await {
             Ok(_) => return Ok(Placed::Present),
-            // A user without read access may still have write access. The next request will show.
+            // A user without read access may still have write access, so try the upload anyway.
             Err(PullError::NotFound { .. } | PullError::Denied { .. }) => {}
             Err(error) => return Err(error),
         }

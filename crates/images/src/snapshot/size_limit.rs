@@ -214,7 +214,7 @@ impl ProjectQuotas {
         }
     }
 
-    /// Zero means no limit.
+    /// Sets a project's size limit. Zero means no limit.
     fn set(&self, project: u32, bytes: u64) -> io::Result<()> {
         let mut quota = libc::dqblk { dqb_bhardlimit: bytes.div_ceil(BLOCK), ..no_limit() };
         quotactl(&self.inner.directory, libc::Q_SETQUOTA, project, &mut quota)

@@ -107,7 +107,7 @@ pub struct ContainerSpec {
     /// The stop signal; defaults to the image's, or else `SIGTERM`.
     #[serde(default)]
     pub stop_signal: Option<String>,
-    /// How long to wait after the stop signal before killing it; defaults to 10 s.
+    /// How long to wait after the stop signal before killing the container; defaults to 10 s.
     #[serde(default)]
     pub stop_grace_period: Option<Milliseconds>,
     /// Hooks run in order after each container start. The task becomes ready when they finish; if one fails, the
@@ -168,16 +168,16 @@ pub struct ContainerSpec {
     /// The network namespace mode.
     #[serde(default)]
     pub network_mode: NetworkMode,
-    /// Whether it sees the host's processes.
+    /// Whether the container shares the host's PID namespace.
     #[serde(default)]
     pub pid_mode: NamespaceMode,
-    /// Whether it shares the host's IPC objects.
+    /// Whether the container shares the host's IPC namespace.
     #[serde(default)]
     pub ipc_mode: NamespaceMode,
-    /// Whether it shares the host's UTS namespace.
+    /// Whether the container shares the host's UTS namespace.
     #[serde(default, skip_serializing_if = "NamespaceMode::is_private")]
     pub uts_mode: NamespaceMode,
-    /// Whether it shares the host's cgroup namespace.
+    /// Whether the container shares the host's cgroup namespace.
     #[serde(default, skip_serializing_if = "NamespaceMode::is_private")]
     pub cgroup_mode: NamespaceMode,
     /// The user namespace mode.
@@ -207,7 +207,7 @@ impl ContainerSpec {
         }
     }
 
-    /// The digests of all images that its host needs: [`Self::images`], and those with shipped files.
+    /// The digests of all images that the container's host needs: [`Self::images`], plus the images with shipped files.
     pub fn image_digests(&self) -> impl Iterator<Item = &Digest> {
         let shipped = self.relative_mounts.values().filter_map(|mount| Some(&mount.shipped()?.image));
         self.images().filter_map(|image| image.digest.as_ref()).chain(shipped)
@@ -450,7 +450,7 @@ pub struct Healthcheck {
     /// The timeout of a probe; defaults to 30 s.
     #[serde(default)]
     pub timeout: Option<Milliseconds>,
-    /// The number of consecutive failures that make it unhealthy; defaults to 3.
+    /// The number of consecutive failures that make the container unhealthy; defaults to 3.
     #[serde(default)]
     pub retries: Option<u32>,
     /// Failures within this time after the start are not counted; defaults to 0.

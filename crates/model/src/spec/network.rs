@@ -45,10 +45,10 @@ const fn is_zero(value: &i64) -> bool {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PublishMode {
-    /// All tasks of the service on a host share it.
+    /// All tasks of the service on a host share the port.
     #[default]
     Ingress,
-    /// One task per host owns it; the planner never places a second one there.
+    /// One task per host owns the port; the planner never places a second task there.
     Host,
 }
 
@@ -100,16 +100,16 @@ pub struct NetworkSpec {
     /// Whether traffic between hosts is encrypted. `None` uses the cluster's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<bool>,
-    /// It has no IPv4 subnet. This implies an IPv6 subnet, regardless of `ipv6`.
+    /// The network has no IPv4 subnet. This implies an IPv6 subnet, regardless of `ipv6`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub without_ipv4: bool,
-    /// It has an IPv6 subnet.
+    /// The network has an IPv6 subnet.
     #[serde(default)]
     pub ipv6: bool,
     /// The MTU of the containers' interfaces in bytes. `None` derives it from the underlay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// At most one per address family. A missing one is allocated from the cluster's pool.
+    /// The subnets, at most one per address family. A missing one is allocated from the cluster's pool.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub subnets: Vec<IpNet>,

@@ -30,9 +30,9 @@ pub struct Violation {
     pub section: &'static str,
     /// The key within the section.
     pub name: String,
-    /// As a stack file spells it: `deploy.placement.constraints`.
+    /// The key as written in a stack file, such as `deploy.placement.constraints`.
     pub key: &'static str,
-    /// `None` if it may be secret.
+    /// The invalid value. `None` if it may be secret.
     pub value: Option<String>,
     pub rule: Rule,
 }
@@ -86,7 +86,7 @@ impl Validator<'_> {
         }
     }
 
-    /// For commands and variables, which may contain secrets.
+    /// Checks a value without including it in the message. Used for commands and variables, which may contain secrets.
     fn check_hidden(&mut self, key: &'static str, checked: Checked) {
         if let Err(rule) = checked {
             self.push(key, None, rule);
@@ -121,7 +121,7 @@ impl Validator<'_> {
             [("deploy.update_config", Some(service.update)), ("deploy.rollback_config", service.rollback)]
         {
             let permille = policy.map_or(0, |policy| policy.max_failure_ratio_permille);
-            let checked = require(permille <= 1000, OUT_OF_RANGE, "`max_failure_ratio` is from 0 to 1");
+            let checked = require(permille <= 1000, OUT_OF_RANGE, "`max_failure_ratio` must be between 0 and 1");
             self.check(key, f64::from(permille) / 1000.0, checked);
         }
     }
@@ -137,7 +137,7 @@ impl Validator<'_> {
             let is_valid = !name.is_empty() && !name.contains('=');
             self.check_hidden(
                 "environment",
-                require(is_valid, "has an invalid variable name", "a name is not empty and has no `=`"),
+                require(is_valid, "has an invalid variable name", "a name must not be empty or contain `=`"),
             );
         }
         self.check_each(
@@ -145,9 +145,9 @@ impl Validator<'_> {
             container.working_dir.iter().filter(|path| !path.is_empty()),
             rules::absolute_path,
         );
-        // The length of a template says nothing about that of its result.
+        // Skip templates, whose expanded length is not known yet.
         self.check_each("hostname", container.hostname.iter().filter(|name| !name.contains("{{")), |name| {
-            require(name.len() <= MAX_HOSTNAME_BYTES, "is too long", "a hostname has at most 64 characters")
+            require(name.len() <= MAX_HOSTNAME_BYTES, "is too long", "a hostname is limited to 64 characters")
         });
         self.check_each("extra_hosts", container.extra_hosts.iter().map(|(_, address)| address), rules::host_address);
         self.check_each("stop_signal", &container.stop_signal, rules::signal);
@@ -192,14 +192,14 @@ impl Validator<'_> {
             self.check(
                 "oom_score_adj",
                 score,
-                require(is_valid, OUT_OF_RANGE, "`oom_score_adj` is from -1000 to 1000"),
+                require(is_valid, OUT_OF_RANGE, "`oom_score_adj` must be between -1000 and 1000"),
             );
         }
         if let Some(value) = container.limits.swappiness {
             self.check(
                 "mem_swappiness",
                 value,
-                require(value <= 100, OUT_OF_RANGE, "`mem_swappiness` is from 0 to 100"),
+                require(value <= 100, OUT_OF_RANGE, "`mem_swappiness` must be between 0 and 100"),
             );
         }
     }
@@ -220,7 +220,7 @@ impl Validator<'_> {
                     self.no_nul("volumes", [path]);
                     self.check_each("volumes", [path], rules::absolute_path);
                     self.check_each("volumes", propagation, |mode| {
-                        let hint = "use `private`, `shared` or `slave`, with an `r` before it for submounts";
+                        let hint = "use `private`, `shared` or `slave`, or their recursive forms such as `rshared`";
                         require(rules::PROPAGATIONS.contains(&mode), "is not a propagation mode", hint)
                     });
                 }
@@ -248,19 +248,20 @@ impl Validator<'_> {
 
     fn port(&mut self, port: &PublishedPort) {
         for number in [port.target].into_iter().chain(port.published) {
-            self.check("ports", number, require(number != 0, OUT_OF_RANGE, "a port is from 1 to 65535"));
+            self.check("ports", number, require(number != 0, OUT_OF_RANGE, "a port must be between 1 and 65535"));
         }
         if let Some((first, last)) = port.published_within {
             let checked = require((1..=last).contains(&first), "is not a port range", "write the lower port first");
             self.check("ports", format_args!("{first}-{last}"), checked);
         }
         let is_supported = !port.proxy_protocol || port.protocol == Protocol::Tcp;
-        let checked = require(is_supported, "cannot use the PROXY protocol", "the header needs a TCP connection");
+        let checked = require(is_supported, "cannot use the PROXY protocol", "the PROXY protocol requires TCP");
         self.check("ports", format_args!("{}/{}", port.target, port.protocol.as_str()), checked);
     }
 
     fn volume(&mut self, volume: &VolumeSpec) {
-        // The planner treats another driver as shared storage, so a moved task would start with an empty local volume.
+        // The planner treats any other driver as shared storage, so a moved task would start with an empty local
+        // volume.
         self.check_each("driver", &volume.driver, rules::volume_driver);
         self.check_each("driver_opts", volume.driver_options.keys(), |key| {
             require(
@@ -293,9 +294,9 @@ impl Validator<'_> {
         }
         if let Some(standby) = volume.standby {
             let checked =
-                require(standby.every >= Milliseconds::from_seconds(1), OUT_OF_RANGE, "`every` is at least 1s");
+                require(standby.every >= Milliseconds::from_seconds(1), OUT_OF_RANGE, "`every` must be at least 1s");
             self.check("x-stack-standby.every", standby.every, checked);
-            let checked = require(standby.max_pause.0 > 0, OUT_OF_RANGE, "`max_pause` is at least 1ms");
+            let checked = require(standby.max_pause.0 > 0, OUT_OF_RANGE, "`max_pause` must be at least 1ms");
             self.check("x-stack-standby.max_pause", standby.max_pause, checked);
         }
     }

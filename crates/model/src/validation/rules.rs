@@ -26,9 +26,9 @@ pub const CONSTRAINT: Rule = Rule {
     hint: "write `node.labels.disk == ssd` or `node.hostname != db1`",
 };
 
-/// As in Docker.
+/// The minimum memory limit, the same as in Docker.
 pub const MIN_MEMORY_BYTES: u64 = 6 * 1024 * 1024;
-/// The lower bound is that of IPv6.
+/// The allowed MTUs. The lower bound is the IPv6 minimum.
 pub const MTU_RANGE: RangeInclusive<u32> = 1280..=65_535;
 pub const OOM_SCORE_RANGE: RangeInclusive<i32> = -1000..=1000;
 pub const PROPAGATIONS: [&str; 6] = ["private", "rprivate", "shared", "rshared", "slave", "rslave"];
@@ -57,7 +57,7 @@ pub fn signal(name: &str) -> Checked {
     )
 }
 
-/// An empty name selects the default driver.
+/// Validates a log driver name. An empty name selects the default driver.
 pub fn log_driver(name: &str) -> Checked {
     require(
         name.is_empty() || LOG_DRIVERS.contains(&name),
@@ -82,7 +82,7 @@ pub fn ulimit_name(name: &str) -> Checked {
     )
 }
 
-/// A negative limit means unlimited.
+/// Validates a resource limit. A negative limit means unlimited.
 pub fn ulimit(Ulimit { soft, hard }: Ulimit) -> Checked {
     require(
         hard < 0 || (0..=hard).contains(&soft),
@@ -91,7 +91,7 @@ pub fn ulimit(Ulimit { soft, hard }: Ulimit) -> Checked {
     )
 }
 
-/// An empty test selects that of the image.
+/// Validates a health check test. An empty test selects the image's.
 pub fn healthcheck_test(test: &[String]) -> Checked {
     match test.split_first().map(|(kind, command)| (kind.as_str(), command)) {
         None | Some(("NONE", _)) => Ok(()),
@@ -144,7 +144,7 @@ pub fn mtu(bytes: u32) -> Checked {
     require(
         MTU_RANGE.contains(&bytes),
         OUT_OF_RANGE,
-        "the MTU is from 1280 to 65535 bytes; by default, the largest that the hosts support",
+        "the MTU must be between 1280 and 65535 bytes; the default is the largest that the hosts support",
     )
 }
 

@@ -19,7 +19,7 @@ type Register = u32;
 /// The number of the first register (`NFT_REG32_00`), and the verdict register.
 const FIRST_REGISTER: u32 = 8;
 const TO_VERDICT: Option<Register> = None;
-/// Registers that nothing else uses, for client addresses.
+/// The registers reserved for client addresses.
 const LAST_REGISTERS: Register = 12;
 /// The length of an interface name.
 const NAME_LENGTH: usize = 16;
@@ -171,7 +171,7 @@ fn destination(rule: Message, family: AddressFamily, to: Register) -> Message {
     payload(rule, Layer::Network, destination, length, to)
 }
 
-/// The offset is the same for TCP, UDP and SCTP.
+/// Loads the destination port, whose offset is the same for TCP, UDP and SCTP.
 fn destination_port(rule: Message, to: Register) -> Message {
     payload(rule, Layer::Transport, 2, 2, to)
 }
@@ -203,7 +203,7 @@ fn random_number(rule: Message, count: u32, to: Register) -> Message {
     })
 }
 
-/// Loads a number below `count`.
+/// Loads a backend index below `count`.
 fn choose(rule: Message, family: AddressFamily, choice: Choice, count: u32, to: Register) -> Message {
     match choice {
         Choice::Random => random_number(rule, count, to),

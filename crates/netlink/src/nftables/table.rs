@@ -23,7 +23,7 @@ pub struct Table {
     pub family: Family,
     pub name: String,
     pub maps: Vec<Map>,
-    /// In creation order: a chain precedes those that jump to it.
+    /// The chains, in creation order: a chain precedes those that jump to it.
     pub chains: Vec<Chain>,
 }
 
@@ -120,7 +120,7 @@ pub struct Chain {
     pub name: String,
     /// `None` for a regular chain, which is only entered from other chains.
     pub hook: Option<Hook>,
-    /// In order.
+    /// The rules, in evaluation order.
     pub rules: Vec<Rule>,
 }
 
@@ -228,9 +228,9 @@ pub enum Action {
     Translate(IpAddr, u16),
     /// A `goto` to this chain, which does not return.
     Goto(String),
-    /// Goes to the chain that this map has for the destination address.
+    /// Jumps (`goto`) to the chain that this map holds for the destination address.
     LookUpDestination(AddressFamily, &'static str),
-    /// Goes to the chain that this map has for the protocol and destination port.
+    /// Jumps (`goto`) to the chain that this map holds for the protocol and destination port.
     LookUpPort(&'static str),
     /// DNAT to the address that this map has for the destination address and an index below `count`.
     TranslateAddress {
@@ -271,8 +271,7 @@ impl Table {
     }
 }
 
-/// One change to a table. Applied in the order of the variants, changes never leave an element pointing to a deleted
-/// chain.
+/// One change to a table. If changes are applied in variant order, no element ever points to a deleted chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change<'a> {
     RemoveElements(&'a Map, Vec<(&'a Key, &'a Value)>),

@@ -28,8 +28,8 @@ fn request(kind: u16, flags: u16, link: u32, net: IpNet) -> Message {
     Message::new(kind, flags, header).with(LOCAL, octets(address)).with(ADDRESS, octets(address))
 }
 
-/// Includes the subnet's broadcast address, which programs query and the kernel does not set by default. A /31 has none
-/// (RFC 3021).
+/// Builds the request that adds an address. It includes the subnet's broadcast address, which programs query and the
+/// kernel does not set by default. A /31 has none (RFC 3021).
 fn addition(flags: u16, link: u32, net: IpNet) -> Message {
     let broadcast = match net {
         IpNet::V4(net) if net.prefix_len() < 31 => Some(net.broadcast().octets()),

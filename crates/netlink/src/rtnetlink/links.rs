@@ -25,7 +25,7 @@ pub(super) mod attribute {
     pub const INFO: u16 = 18;
     pub const FAMILIES: u16 = 26;
     pub const NETNS: u16 = 28;
-    /// Within `INFO`.
+    /// An attribute nested within `INFO`.
     pub const KIND: u16 = 1;
     pub const DATA: u16 = 2;
     pub const PORT_KIND: u16 = 4;

@@ -32,7 +32,7 @@ pub enum Neighbour {
         /// The index of the link.
         link: u32,
         address: IpAddr,
-        /// Not needed for removal.
+        /// The MAC address. Not needed for removal.
         mac: Option<MacAddress>,
     },
     /// A VXLAN FDB entry, which maps a MAC address to a host.
@@ -40,7 +40,7 @@ pub enum Neighbour {
         /// The index of the VXLAN device.
         link: u32,
         mac: MacAddress,
-        /// Not needed for removal.
+        /// The remote host. Not needed for removal.
         host: Option<IpAddr>,
     },
     /// A bridge FDB entry, which maps a MAC address to a port.
@@ -65,7 +65,7 @@ impl Neighbour {
         Message::new(kind, flags, header).with_some(ADDRESS, address.map(octets)).with_some(MAC, mac)
     }
 
-    /// Returns `None` for learned entries and other types.
+    /// Parses an entry. Returns `None` for learned entries and other types.
     fn read(body: &[u8]) -> Option<Self> {
         let [family, ..]: [u8; 4] = at(body, 0)?;
         let link = u32::from_ne_bytes(at(body, 4)?);
@@ -95,7 +95,7 @@ impl Rtnetlink {
         Ok(found)
     }
 
-    /// Adds new entries and returns the result of each. A few hundred take one system call.
+    /// Adds new entries and returns the result of each. A few hundred entries fit into one system call.
     pub fn add_neighbours(&self, entries: &[Neighbour]) -> Result<Vec<Result<(), Error>>, Error> {
         let flags = flag::CREATE | flag::EXCLUSIVE;
         self.0.request_all(&entries.iter().map(|entry| entry.message(NEW, flags)).collect::<Vec<_>>())

@@ -76,11 +76,11 @@ pub enum LinkKind<'a> {
 /// How macvlan links handle traffic to their siblings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MacvlanMode {
-    /// Dropped.
+    /// Traffic to siblings is dropped.
     Private,
-    /// Sent out through the parent; the external switch may send it back.
+    /// Traffic to siblings is sent out through the parent; the external switch may send it back.
     Vepa,
-    /// Delivered directly.
+    /// Traffic to siblings is delivered directly.
     Bridge,
     /// There are no siblings.
     Passthru,
@@ -98,11 +98,11 @@ pub enum IpvlanMode {
 /// How ipvlan links handle traffic to their siblings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IpvlanReach {
-    /// Delivered directly.
+    /// Traffic to siblings is delivered directly.
     Bridge,
-    /// Dropped.
+    /// Traffic to siblings is dropped.
     Private,
-    /// Sent out through the parent.
+    /// Traffic to siblings is sent out through the parent.
     Vepa,
 }
 

@@ -136,7 +136,7 @@ impl Route {
         self.message(NEW, flag::CREATE | flags, STATIC, if is_on_link { ON_LINK } else { 0 })
     }
 
-    /// Returns `None` for a cached route exception.
+    /// Parses a route. Returns `None` for a cached route exception.
     fn read(body: &[u8]) -> Option<Self> {
         let [family, length, _, _, table, _, _, kind]: [u8; 8] = at(body, 0)?;
         let flags = u32::from_ne_bytes(at(body, 8)?);

@@ -21,7 +21,7 @@ use super::resolv_conf::ResolverFile;
 const TIMEOUT: Duration = Duration::from_millis(4500);
 /// Timeout per server while other servers remain.
 const SINGLE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long an unresponsive server is tried last.
+/// How long an unresponsive server stays at the end of the list.
 const DEMOTION: Duration = Duration::from_secs(30);
 /// How often to check the host's resolv.conf for changes.
 const FILE_INTERVAL: Duration = Duration::from_secs(1);

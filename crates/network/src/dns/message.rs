@@ -41,9 +41,9 @@ pub(crate) enum Received {
 pub(crate) struct ParsedQuery {
     /// The client's message id.
     pub id: u16,
-    /// In the client's original case.
+    /// The queried name, in the client's original case.
     pub name: Name,
-    /// In lower case, without the trailing dot. `None` if it has characters that no local name can have.
+    /// The name in lower case, without the trailing dot. `None` if it has characters that no local name can have.
     pub key: Option<String>,
     pub record_type: RecordType,
     pub class: DNSClass,
@@ -56,7 +56,7 @@ pub(crate) struct ParsedQuery {
 /// A client's EDNS parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extended {
-    /// The maximum UDP payload size it accepts, in bytes.
+    /// The maximum UDP payload size that the client accepts, in bytes.
     pub largest: u16,
     /// The client requests DNSSEC signatures.
     pub dnssec: bool,

@@ -37,7 +37,11 @@ impl NameMetrics {
         group.register("forwarded", "Queries forwarded to upstream servers", self.forwarded.clone());
         group.register("cached", "Queries answered from the cache", self.cached.clone());
         group.register("failures", "Queries that no upstream server answered", self.failures.clone());
-        group.register("refused", "Queries refused because a container had too many outstanding", self.refused.clone());
+        group.register(
+            "refused",
+            "Queries refused because a container had too many queries in flight",
+            self.refused.clone(),
+        );
         group.register("malformed", "Packets that were not valid queries", self.malformed.clone());
         group.register("truncated", "Truncated UDP responses", self.truncated.clone());
     }

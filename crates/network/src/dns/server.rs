@@ -27,7 +27,7 @@ use super::metrics::NameMetrics;
 use super::sockets::{self, RedirectError, ServeError, Sockets};
 use super::zone::LookupResult;
 
-/// Real queries are much smaller.
+/// The maximum query size. Real queries are much smaller.
 const MAX_QUERY_BYTES: usize = 4096;
 /// Idle timeout for TCP connections.
 const IDLE: Duration = Duration::from_secs(10);
@@ -109,7 +109,7 @@ struct Container {
 #[derive(Debug)]
 struct ClientRoute {
     client: Client,
-    /// `None`: the host's current nameservers, or no upstream.
+    /// `None` if the client uses the host's current nameservers or has no upstream.
     route: Option<Route>,
 }
 
@@ -175,9 +175,9 @@ impl NameServers {
         self.begin(id, netns, client, sockets, Duration::ZERO)
     }
 
-    /// Resumes serving a container after a `stackd` restart, on sockets that another process kept open. Queries queue
-    /// there until the names of its networks are published again, so that clients do not get NXDOMAIN while `stackd`
-    /// starts.
+    /// Resumes serving a container after a `stackd` restart, on sockets that another process kept open. Queries wait in
+    /// the socket buffers until the names of the container's networks are published again, so that clients do not get
+    /// NXDOMAIN while `stackd` starts.
     pub async fn resume(&self, id: &str, netns: &File, client: Client, sockets: Sockets) -> Result<(), ServeError> {
         self.begin(id, netns, client, sockets, PUBLISHED_BY)
     }

@@ -142,8 +142,8 @@ pub(crate) fn redirect(netns: &File, sockets: &Sockets) -> Result<(), RedirectEr
     Ok(forget(netns, [udp.port(), tcp.port()])?)
 }
 
-/// Deletes conntrack entries that point to other sockets. They last 30 seconds, and a query from the same source port
-/// would go to a closed socket.
+/// Deletes conntrack entries that point to previous sockets. Such entries last 30 seconds, during which a query from
+/// the same source port would go to a closed socket.
 fn forget(netns: &File, ports: [u16; 2]) -> Result<(), Error> {
     let tracking = Conntrack::open_in(netns)?;
     for connection in tracking.connections(Filter::All)? {

@@ -18,10 +18,10 @@ use stack_oci::Protocol;
 pub struct NetworkNames {
     /// The network's name. On this network, `web.NETWORK` is equivalent to `web`.
     pub network: String,
-    /// Reverse lookups of unassigned addresses in these subnets return NXDOMAIN.
+    /// The network's subnets. Reverse lookups of unassigned addresses in them return NXDOMAIN.
     pub subnets: Vec<IpNet>,
     pub endpoints: Vec<EndpointNames>,
-    /// Includes services without containers.
+    /// The network's services, including those without containers.
     pub services: Vec<ServiceNames>,
 }
 
@@ -58,14 +58,14 @@ pub struct ServiceNames {
     pub aliases: Vec<String>,
     /// The service's VIPs on the network. Its names resolve to these, or to its tasks if there are none.
     pub virtual_addresses: Vec<IpAddr>,
-    /// For SRV records.
+    /// The service's ports, used for SRV records.
     pub ports: Vec<ServicePort>,
 }
 
 /// A port that a service listens on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServicePort {
-    /// As in `_NAME._tcp.SERVICE`. `None`: addressed by number only.
+    /// The port name, as in `_NAME._tcp.SERVICE`. `None` if the port is addressed by number only.
     pub name: Option<String>,
     /// TCP, UDP or SCTP.
     pub protocol: Protocol,
@@ -145,7 +145,7 @@ pub(crate) struct Zone {
     pointers: HashMap<IpAddr, Vec<String>>,
 }
 
-/// `web`, and in the stack `shop` also `web.shop` and Swarm's `shop_web`.
+/// The names of a service: `web`, and in the stack `shop` also `web.shop` and Swarm's `shop_web`.
 fn qualified(name: &str, stack: Option<&str>) -> Vec<String> {
     let plain = name.to_lowercase();
     let mut names = Vec::with_capacity(3);
@@ -360,7 +360,7 @@ impl Published {
         self.find_on(client, network, name, Kind::Other, 0).is_some()
     }
 
-    /// `None`: the network has no such name.
+    /// Looks up a name on one network. Returns `None` if the network has no such name.
     fn find_on(&self, client: &Client, network: &str, name: &str, kind: Kind, turn: usize) -> Option<Vec<Data>> {
         let short = name.len().checked_sub(network.len() + 1).filter(|&length| {
             // The network's name may be non-ASCII or mixed case, so the offset may not be a character boundary.

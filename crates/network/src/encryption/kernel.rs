@@ -145,8 +145,8 @@ fn peers(device: &Device) -> Vec<PeerState> {
     peers
 }
 
-/// Routes tunnel addresses through this link with this source address, and nowhere else even if the link disappears.
-/// Returns whether anything changed.
+/// Routes tunnel addresses through this link with this source address. They are never routed elsewhere, even if the
+/// link disappears. Returns whether anything changed.
 pub fn route_through(host: &File, name: &str, from: Ipv6Addr) -> Result<bool, KernelError> {
     let what = || refused(|| format!("route tunnel addresses through {name}"));
     let connection = open(host)?;

@@ -1,8 +1,9 @@
-//! Tunnels for encrypted networks: WireGuard of the kernel, or a user-space process that survives this one.
+//! Tunnels for encrypted networks, using in-kernel WireGuard or a user-space process that outlives this one.
 //!
-//! Each key of the host has an interface with the address that derives from the key. An encrypted network is a VXLAN between
-//! these addresses. One route selects the interface, so a change of the sending key is a change of the route. `overlay::rules`
-//! drops packets that bypass the tunnel in either direction, so a missing tunnel loses packets and never sends them in clear.
+//! Each of the host's keys has an interface whose address is derived from the key. An encrypted network is a VXLAN
+//! between these addresses. A single route selects the interface, so switching the sending key only changes that route.
+//! `overlay::rules` drops packets that bypass the tunnel in either direction, so if a tunnel is missing, packets are
+//! lost rather than sent unencrypted.
 
 mod kernel;
 mod process;

@@ -27,7 +27,7 @@ pub enum ProcessError {
     #[error("the tunnel process for {interface} rejected the request: {reason}")]
     Refused {
         interface: String,
-        /// As reported by the process.
+        /// The error message reported by the process.
         reason: String,
     },
 }

@@ -19,12 +19,12 @@ use crate::KernelError;
 pub enum Unable {
     #[error("its kernel has neither WireGuard nor TUN devices (/dev/net/tun)")]
     NoDevice,
-    /// Tunnel addresses are IPv6.
+    /// The host has no IPv6, which tunnel addresses require.
     #[error("its kernel has no IPv6, which tunnels need for their inner addresses")]
     NoIpv6,
     #[error("its kernel has no WireGuard, and {program} is missing")]
     NoProgram {
-        /// The expected path.
+        /// The path where the binary was expected.
         program: String,
     },
     #[error("its kernel has no WireGuard, and its configuration disables the user-space fallback")]

@@ -94,8 +94,8 @@ fn try_child(netns: &File, plan: &LinkPlan, parent: u32) -> Result<(), KernelErr
     let interface = plan.interface.as_str();
     let what = || {
         format!(
-            "create the container's {interface} on its parent, which must not be a bridge port or the parent of a \
-             network with another driver"
+            "create the container's {interface} on its parent interface, which must not be a bridge port or be \
+             used by a network with another driver"
         )
     };
     add(&host, netns, plan, parent).map_err(refused(what))?;

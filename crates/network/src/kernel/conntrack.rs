@@ -74,7 +74,7 @@ pub fn flush_stale_flows(netns: Option<&File>, had: &UdpBackends, has: &UdpBacke
     delete_flows(&tracking, datagrams.iter(), what)
 }
 
-/// `None`: the protocol has no ports.
+/// Converts a conntrack entry to a flow. Returns `None` if the protocol has no ports.
 fn flow(connection: &Connection) -> Option<Flow> {
     let (asked, answering) = (&connection.asked, &connection.answering);
     Some(Flow {

@@ -11,8 +11,8 @@ use super::{KernelError, refused};
 
 /// An nftables socket for one network namespace.
 ///
-/// Closing it blocks until the kernel has freed everything that transactions removed, which takes an RCU grace period
-/// (about ten milliseconds). It is therefore closed on a background thread.
+/// Closing the socket blocks until the kernel has freed all objects removed by its transactions, which takes an RCU
+/// grace period (about ten milliseconds). It is therefore closed on a background thread.
 pub struct RulesSocket {
     nftables: Nftables,
     /// A duplicate file descriptor, set during drop. Declared after `nftables` so that it is closed last.
@@ -104,8 +104,9 @@ impl Rules {
         Ok(())
     }
 
-    /// Caches the kernel's listing of the table, unless it is already cached or any table has changed since. With the
-    /// listing, changes to this table can be told from changes to others. Without it, every change counts.
+    /// Caches the kernel's listing of the table, unless it is already cached or any table has changed since. The
+    /// listing makes it possible to distinguish changes to this table from changes to others; without it, any change is
+    /// treated as a change to this table.
     pub fn learn(&mut self, table: &Table) -> Result<(), KernelError> {
         if self.shown.is_some() {
             return Ok(());

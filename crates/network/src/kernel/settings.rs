@@ -8,8 +8,8 @@ use std::path::Path;
 use super::{KernelError, inside, refused};
 use crate::forwarding::NO_DETECTION;
 
-/// Sets the sysctls of a new bridge before it is brought up. It ignores router advertisements from containers, has IPv6
-/// only if the network does, and routes packets from 127.0.0.1 so that published ports work there.
+/// Sets the sysctls of a new bridge before it is brought up. The bridge ignores router advertisements from containers,
+/// has IPv6 only if the network does, and routes packets from 127.0.0.1 so that published ports work on loopback.
 pub fn prepare_bridge(host: &File, bridge: &str, ipv6: bool) -> io::Result<()> {
     inside(host, || {
         set(&format!("/proc/sys/net/ipv4/conf/{bridge}/route_localnet"), "1")?;
@@ -65,7 +65,7 @@ fn is(path: impl AsRef<Path>, value: &str) -> bool {
     fs::read_to_string(path).is_ok_and(|present| present.trim() == value)
 }
 
-/// Reads first, so that a read-only `/proc/sys` is fine if the value is already correct.
+/// Sets a sysctl. Reads it first, so that a read-only `/proc/sys` is fine if the value is already correct.
 fn set(path: &str, value: &str) -> io::Result<()> {
     if is(path, value) {
         return Ok(());

@@ -39,7 +39,7 @@ pub struct Containers {
 #[derive(Debug)]
 struct Container {
     netns: Arc<File>,
-    /// By network.
+    /// The container's interfaces, by network.
     endpoints: BTreeMap<String, Interface>,
     rules: Arc<tokio::sync::Mutex<Option<ServiceTable>>>,
 }
@@ -47,7 +47,7 @@ struct Container {
 #[derive(Debug)]
 struct Interface {
     endpoint: OverlayEndpoint,
-    /// The sequence number of its creation or removal. `None` while in progress.
+    /// The sequence number of the interface's creation or removal. `None` while that is in progress.
     finished: Option<u64>,
 }
 
@@ -162,7 +162,8 @@ impl Containers {
         }
     }
 
-    /// Returns the endpoint on that network, and the container if that was its last network.
+    /// Removes and returns the container's endpoint on a network. Also returns the container if that was its last
+    /// network.
     fn leave(&mut self, id: &str, network: &str) -> Option<(OverlayEndpoint, Option<Container>)> {
         let container = self.all.get_mut(id)?;
         let Interface { endpoint, .. } = container.endpoints.remove(network)?;
@@ -312,8 +313,8 @@ impl Overlay {
         let Some(network) = desired.networks.get(name) else { return Ok(()) };
         let moving = InProgress { overlay: self, end: |containers| containers.finish(id, name) };
         if was_released {
-            // The tables of the host and of its other containers still reject packets to this address. A failure is in
-            // `problems`, and is retried.
+            // The nftables tables of the host and of its other containers still reject packets to this address, so
+            // update them. A failure is recorded in `problems` and retried.
             let _ = self.reconcile_for(Trigger::Change).await;
         }
         let made = self.make_endpoint(id, netns, network, endpoint).await;

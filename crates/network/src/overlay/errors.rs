@@ -77,7 +77,7 @@ pub enum OverlayFailure {
 #[derive(Debug, thiserror::Error)]
 #[error("the overlay networks are incomplete: {}", list(failures))]
 pub struct OverlayFailures {
-    /// Each is displayed with its causes.
+    /// The failed steps. Each is displayed with its causes.
     pub failures: Vec<OverlayFailure>,
 }
 

@@ -1,9 +1,9 @@
 //! Overlay networks on one host: a desired state that is applied to the kernel.
 //!
 //! Each host has a bridge and a VXLAN device per network. The cluster state contains all addresses and their hosts, so
-//! there is no learning and no flooding: the VXLAN device answers for known addresses and drops the rest. VIPs are
-//! load-balanced in each client's namespace, so servers see the client's address. Published ports are rules on the
-//! host.
+//! there is no MAC learning and no flooding: the VXLAN device proxies ARP and NDP for known addresses and drops
+//! everything else. VIPs are load-balanced in each client's namespace, so servers see the client's address. Published
+//! ports are nftables rules on the host.
 //!
 //! `request` has the input; `state`, `rules` and `services` compute the desired state and `difference` the changes (all
 //! pure); `kernel` applies them; [`Overlay`] ties them together.

@@ -46,7 +46,7 @@ pub struct Overlay {
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// `None` until set. The kernel is not touched before then.
+    /// The desired networks. `None` until they are first set; the kernel is not touched before then.
     pub wanted: Option<Arc<Overlays>>,
     pub containers: Containers,
     /// The containers that predate this process have been registered.

@@ -49,7 +49,7 @@ pub struct Relays {
 struct Relay {
     /// The listen addresses: the host's addresses on the network.
     addresses: Vec<IpAddr>,
-    /// The same on all addresses.
+    /// The listening port, which is the same on all addresses.
     port: u16,
     backends: watch::Sender<Backends>,
     listeners: Vec<AbortHandle>,
@@ -143,7 +143,7 @@ fn redirect(ingress: &mut Ingress, relay: Option<&Relay>) {
     }
 }
 
-/// Pure.
+/// Pure. The backends of a published port.
 fn backends(ingress: &Ingress) -> Backends {
     let at_target = |addresses: &[IpAddr]| {
         addresses.iter().map(|&address| SocketAddr::new(address, ingress.target)).collect::<Vec<_>>()

@@ -33,7 +33,7 @@ impl ReleasedAddresses {
         self.0.get(network).into_iter().flatten().any(|address| addresses.contains(address))
     }
 
-    /// Drops all other networks.
+    /// Drops the entries of networks for which `is_there` is false.
     pub fn retain(&mut self, is_there: impl Fn(&str) -> bool) {
         self.0.retain(|network, lost| is_there(network) && !lost.is_empty());
     }

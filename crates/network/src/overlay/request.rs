@@ -132,7 +132,7 @@ pub struct Neighbour {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VirtualService {
-    /// The VIPs on the network. Each only maps to backends of the same family.
+    /// The service's VIPs on the network. Each maps only to backends of the same address family.
     pub addresses: Vec<IpAddr>,
     /// The tasks that may receive new connections. If empty, connections are refused immediately.
     pub backends: Vec<IpAddr>,
@@ -141,7 +141,7 @@ pub struct VirtualService {
     pub sticky: bool,
 }
 
-/// A port that is published on every host.
+/// A port published on every host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Ingress {
@@ -174,7 +174,7 @@ pub struct OverlayEndpoint {
     pub network: String,
     /// The name inside the container, such as `eth0`.
     pub interface: String,
-    /// With prefix lengths, at most one per family.
+    /// The addresses with their prefix lengths, at most one per family.
     pub addresses: Vec<IpNet>,
     /// See [`link_address`].
     pub mac: [u8; 6],

@@ -28,29 +28,30 @@ pub const PROBE_MAGIC: &[u8; 8] = b"stackdoc";
 const _: () = assert!(PROBE_MAGIC[0] & 0x08 == 0);
 
 const BRIDGES: &str = "bridges";
-/// The bridges of internal networks.
+/// The nftables set of the bridges of internal networks.
 const INTERNAL: &str = "internal";
-/// The tunnels between hosts.
+/// The nftables set of the tunnel interfaces between hosts.
 const TUNNEL_LINKS: &str = "tunnels";
 /// Pairs each bridge with itself, to match traffic within a network.
 const WITHIN: &str = "within";
-/// The other hosts, by family.
+/// The sets of the other hosts' addresses. One set per address family.
 const PEERS: [&str; 2] = ["peers4", "peers6"];
-/// Maps protocol and port to the chain for its task count, by family.
+/// Maps a published protocol and port to the load-balancing chain for that number of backends. One map per address
+/// family.
 const PUBLISHED: [&str; 2] = ["published4", "published6"];
-/// Maps protocol, port and index to a task, by family.
+/// Maps a published protocol and port, plus a backend index, to a task. One map per address family.
 const TASKS: [&str; 2] = ["tasks4", "tasks6"];
-/// The local tasks of published ports, by family.
+/// The sets of local tasks behind published ports. One set per address family.
 const LOCAL: [&str; 2] = ["local4", "local6"];
 
 /// Ports that are published only on specific host addresses.
 const RESTRICTED: &str = "restricted";
-/// The permitted address and port pairs of restricted ports, by family.
+/// The host address and port pairs on which restricted ports are reachable. One set per address family.
 const ALLOWED: [&str; 2] = ["allowed4", "allowed6"];
 
 const STICKY_CHAIN: &str = "sticky";
 
-/// The loopback network, which bridges route so that `127.0.0.1:PORT` works on the host.
+/// The loopback subnet. Bridges route it so that `127.0.0.1:PORT` works on the host.
 const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 
 /// The host's table for these networks; `None` when there is no network.

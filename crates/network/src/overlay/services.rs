@@ -16,11 +16,11 @@ use stack_oci::Protocol;
 /// about its share of the clients.
 pub const STICKY_SLOTS: u32 = 64;
 
-/// Maps a VIP to the chain for its backend count, by family.
+/// Maps a VIP to the load-balancing chain for that number of backends. One map per address family.
 const SERVICES: [&str; 2] = ["services4", "services6"];
-/// Maps a VIP and an index to a backend, by family.
+/// Maps a VIP and a backend index to a backend. One map per address family.
 const BACKENDS: [&str; 2] = ["backends4", "backends6"];
-/// VIPs without backends, by family.
+/// The sets of VIPs that have no backends. One set per address family.
 const REJECT_SETS: [&str; 2] = ["refused4", "refused6"];
 
 const STICKY_CHAIN: &str = "sticky";

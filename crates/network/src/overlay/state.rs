@@ -85,10 +85,10 @@ pub struct PortFlags {
 }
 
 impl PortFlags {
-    /// For a VXLAN device: it receives all frames that match no local port, and forwards or drops them.
+    /// The flags for a VXLAN device, which receives all frames that match no local port, and forwards or drops them.
     pub const TUNNEL: Self = Self { learning: false, unicast_flood: true, hairpin: false };
-    /// For a container: it only receives its own frames and cannot take over another's MAC address. With
-    /// bridge-nf-call-iptables, reaching its own published port needs hairpin mode.
+    /// The flags for a container, which only receives its own frames and cannot take over another container's MAC
+    /// address. With bridge-nf-call-iptables, it needs hairpin mode to reach its own published port.
     pub const CONTAINER: Self = Self { learning: false, unicast_flood: false, hairpin: true };
 }
 

@@ -12,7 +12,7 @@ use crate::rollout::desired_slots;
 use crate::state::{Service, Stack, State};
 use crate::{inventory, networks, reconciliation, schedule, volumes};
 
-/// Returns false if the node has already reported.
+/// Adopts a host's reported state. Returns false if the node has already reported.
 pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     let node = host.assignment.node;
     let Some(found) = state.reconciliation.as_ref().filter(|found| found.pending.contains(&node)) else { return false };
@@ -178,7 +178,7 @@ fn add_service(state: &mut State, host: &HostState, assigned: &AssignedTask) -> 
     Some(())
 }
 
-/// Clears the `newer` flag once a user has redefined these tasks' services, so they are reconciled like all others.
+/// Clears the `newer` flag of tasks whose service a user has since redefined, so that they are reconciled normally.
 pub(super) fn release(state: &mut State, is_meant: impl Fn(&Task) -> bool) -> bool {
     let tasks = state.newer_tasks().filter(|task| is_meant(task));
     let ids: Vec<TaskId> = tasks.map(|task| task.id).collect();

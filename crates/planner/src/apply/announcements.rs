@@ -47,7 +47,7 @@ pub(super) fn announce(before: &State, state: &mut State) {
     }
 }
 
-/// The mutable part of a task in its node's assignment. It does not change while the task is draining.
+/// The mutable task fields that appear in the node's assignment. They do not change while the task is draining.
 fn assigned(task: &Task) -> (DesiredState, Option<&RequestId>, (bool, bool, Option<&VolumeClaim>)) {
     let conditions = (task.held, task.newer, task.claim.as_ref());
     match task.draining {
@@ -56,23 +56,23 @@ fn assigned(task: &Task) -> (DesiredState, Option<&RequestId>, (bool, bool, Opti
     }
 }
 
-/// The mutable part of a task in its networks' documents.
+/// The mutable task fields that appear in network documents.
 const fn endpoint(task: &Task) -> (DesiredState, bool) {
     (task.desired, task.status.ready)
 }
 
-/// The part of a network in its hosts' assignments, other than their own addresses.
+/// The network fields that appear in host assignments, excluding each host's own addresses.
 fn frame(network: &Network) -> (u64, u32, &[ipnet::IpNet], bool, Option<bool>, Option<u32>) {
     let spec = &network.spec;
     (network.id, network.vni, &network.subnets, spec.internal, spec.encrypted, spec.mtu)
 }
 
-/// The part of a service in its networks' documents.
+/// The service fields that appear in network documents.
 fn published(service: &Service) -> (&TaskSpec, EndpointMode, bool, &[PublishedPort]) {
     (&service.task_spec, service.spec.endpoint_mode, service.spec.sticky, &service.spec.ports)
 }
 
-/// The part of a node in its networks' documents.
+/// The node fields that appear in network documents.
 fn neighbour(node: &Node) -> (IpAddr, Option<u32>, u32, Option<&NodeEncryption>, bool) {
     let description = &node.description;
     let is_ready = node.readiness == Readiness::Ready;
@@ -83,7 +83,7 @@ impl Changed {
     fn by_tasks(&mut self, before: &State, state: &State) {
         for difference in before.tasks.diff(&state.tasks) {
             match difference {
-                // Their networks are handled by the network diff.
+                // Changes to these tasks' networks are handled by the network diff.
                 DiffItem::Add(_, task) | DiffItem::Remove(_, task) => {
                     self.nodes.insert(task.node);
                 }
@@ -118,7 +118,7 @@ impl Changed {
                         self.networks.insert(name.clone());
                     }
                     if old.spec.internal != new.spec.internal {
-                        // Its services may now publish through a different network.
+                        // The network's services may now publish their ports through a different network.
                         let services = new.services.keys().filter_map(|key| state.services.get(key));
                         self.networks.extend(services.flat_map(|service| service.task_spec.networks.keys().cloned()));
                     }
@@ -155,7 +155,7 @@ impl Changed {
         }
     }
 
-    /// For [`stack_model::Assignment::kept_volumes`].
+    /// Marks the nodes whose [`stack_model::Assignment::kept_volumes`] changed.
     fn by_volumes(&mut self, before: &State, state: &State) {
         if before.controllers_support(REPORTS_VOLUMES) != state.controllers_support(REPORTS_VOLUMES) {
             self.nodes.extend(state.nodes.keys());
@@ -216,7 +216,7 @@ impl Changed {
                 DiffItem::Add(id, _) => {
                     self.nodes.insert(*id);
                 }
-                // Its networks are handled by the network diff.
+                // Changes to the node's networks are handled by the network diff.
                 DiffItem::Remove(..) => {}
                 DiffItem::Update { old: (_, old), new: (id, new) } => {
                     if inventory::is_reporting(before, *id) != inventory::is_reporting(state, *id) {

@@ -27,7 +27,8 @@ pub(super) fn add_node(
     };
     let predecessor = state.nodes.values().find(is_rebuilt).filter(|_| !state.nodes.contains_key(&id)).cloned();
     if let Some(old) = &predecessor {
-        // Its tasks wait for their volumes to be restored on the new disk instead of starting with empty ones.
+        // The node's tasks wait for their volumes to be restored on the new disk instead of starting with empty
+        // volumes.
         let names =
             state.volumes.iter().filter(|(_, home)| home.nodes().contains(&old.id)).map(|(name, _)| name.clone());
         for name in names.collect::<Vec<_>>() {
@@ -42,7 +43,7 @@ pub(super) fn add_node(
     } else if !state.nodes.contains_key(&id)
         && let Some(reconciliation) = &mut state.reconciliation
     {
-        // It may have joined after the backup.
+        // The node may have joined after the backup was taken.
         reconciliation.pending.insert(id);
     }
     let taken: BTreeSet<&str> =
@@ -116,7 +117,7 @@ pub(super) fn remove_node(state: &mut State, id: NodeId, force: bool) -> Result<
     Ok(changed(state))
 }
 
-/// The host that replaced a lost one, and got a different name because the lost one was still a member.
+/// Finds the host that replaced a lost one. It was given a different name because the lost host was still a member.
 fn replacement_for(state: &State, lost: &Node) -> Option<NodeId> {
     let lost_at = match lost.readiness {
         _ if state.is_pending(lost.id) => state.restored_at?,

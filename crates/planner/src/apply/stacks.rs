@@ -11,11 +11,11 @@ use crate::rejected::Rejected;
 use crate::state::{Service, Stack, State, Update, UpdateState};
 use crate::{history, networks, ports, reconciliation, schedule, secrets};
 
-/// The services that a new specification of their stack applies to.
+/// Which services a new stack specification is applied to.
 pub(super) enum Scope {
     /// All services.
     Stack,
-    /// At most one service. `force` replaces its tasks even if they are unchanged.
+    /// At most one service. `force` replaces the service's tasks even if they are unchanged.
     Service { service: Option<ServiceName>, force: bool },
 }
 
@@ -232,7 +232,8 @@ fn put_service(
     }
 }
 
-/// Records the rollback target: the last spec whose rollout was not interrupted. An unproven spec is never a target.
+/// Records the rollback target: the last spec whose rollout was not interrupted. A spec that is not yet known to work
+/// is never a target.
 fn remember_previous(service: &mut Service, desired: &TaskSpec) {
     let is_unproved = service.update.as_ref().is_some_and(Update::is_unproved);
     if !is_unproved || service.previous.is_none() {
@@ -386,7 +387,7 @@ pub(super) fn roll_back(state: &mut State, key: &ServiceKey, version: u64, reaso
         service.previous = None;
         service.previous_task_spec = None;
         service.update = Some(update);
-        // The previous spec has already passed its gate.
+        // The previous spec's dependencies were already met.
         service.waits = false;
     }
     networks::settle_service(state, key);

@@ -8,8 +8,8 @@ use stack_model::{Node, ServiceKey, Stamp, Timestamp};
 
 use crate::state::{Service, ServiceRecord, State, UpdateState};
 
-/// The stamp for the current entry. Unknown while an older controller is a member, because it would not record the same
-/// one.
+/// The stamp for the current entry. It is unknown while a controller runs an older release, because that controller
+/// would not record the same stamp.
 pub(crate) fn present(state: &State) -> Stamp {
     if state.controllers_support(EDITS) {
         Stamp { revision: state.revision, time: state.time }
@@ -28,7 +28,7 @@ pub(super) fn touch(state: &mut State, key: &ServiceKey) -> bool {
     true
 }
 
-/// The cost is proportional to the change.
+/// Stamps the services and nodes that changed. The cost is proportional to the size of the change.
 pub(super) fn record(before: &State, state: &mut State) {
     let stamp = present(state);
     let (services, nodes) = (state.services.clone(), state.nodes.clone());
@@ -69,7 +69,7 @@ const fn first(stamp: Stamp) -> ServiceRecord {
     ServiceRecord { created_at: stamp.time, stamp, former: None, rollout: None }
 }
 
-/// `oldest` is the creation time to use for a service without a record.
+/// Computes a service's next record. `oldest` is the creation time to use if it has no record yet.
 fn next(old: &Service, new: &Service, stamp: Stamp, oldest: Timestamp) -> Option<ServiceRecord> {
     if old.removing && !new.removing {
         return Some(first(stamp));

@@ -92,7 +92,7 @@ pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
         if has_ended {
             task.ended_at = Some(now);
         }
-        // Its container was created, so its volumes exist.
+        // The task's container was created, so its volumes exist.
         let begins = task.status.phase < Phase::Running && status.phase >= Phase::Running && status.container.is_some();
         let is_unconfirmed = task.claim.as_ref().is_some_and(|claim| !claim.confirmed);
         let before = std::mem::replace(&mut task.status, status.clone());
@@ -112,7 +112,7 @@ pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
     any
 }
 
-/// If two first tasks claim one volume, the one whose container is reported first gets to start.
+/// If two tasks each claim to be a volume's first user, the one whose container is reported first may start.
 fn confirm_or_stop(state: &mut State, id: TaskId, report: &Report) {
     let Some(task) = state.tasks.get(&id).filter(|task| task.is_active()) else { return };
     if !inventory::is_misplaced(state, task) {
@@ -221,7 +221,8 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
     }
 }
 
-/// The request that a task is stopped for: the service's, unless the task is stopped only because its node is drained.
+/// The request to attribute a task's stop to: the service's last request, unless the task stops only because its node
+/// is drained.
 fn cause_of_stop(state: &State, task: &Task) -> Option<RequestId> {
     let service = state.services.get(&task.service);
     let stays = service.is_some_and(|service| !service.removing && service.version == task.spec_version);
@@ -281,7 +282,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
     {
         return false;
     }
-    // Its data is being copied.
+    // The slot's volume is being moved.
     if moves::moving(state, service, start.slot).is_some() {
         return false;
     }

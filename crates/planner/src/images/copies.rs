@@ -13,15 +13,15 @@ use crate::state::State;
 /// The time allowed for a host to restart.
 pub const RESTART: Duration = Duration::from_secs(60);
 
-/// The manifests that no other registry has, each with its repository.
+/// The manifests that exist only in the cluster, each with its repository.
 pub fn own(state: &State) -> impl Iterator<Item = (&String, &Digest, &StoredManifest)> {
     state.images.repositories.iter().filter(|(name, _)| !is_mirrored(name)).flat_map(move |(name, repository)| {
         repository.manifests.iter().filter_map(move |digest| Some((name, digest, state.images.manifests.get(digest)?)))
     })
 }
 
-/// Describes the tagged or in-use images whose only copy is on a node. Without a node, the in-use images that have no
-/// copy.
+/// Describes the tagged or in-use images whose only copy is on `node`. If `node` is `None`, describes the in-use images
+/// that have no copy at all.
 #[must_use]
 pub fn needed_only_on(state: &State, node: Option<NodeId>) -> BTreeSet<String> {
     let name = |(name, digest, _): (&String, &Digest, &StoredManifest)| {
@@ -62,10 +62,10 @@ pub fn possible_copies(state: &State, copies: usize) -> usize {
     copies.min(able).max(1)
 }
 
-/// The new keepers of each manifest whose placement changes: `copies` hosts, or all if there are fewer.
+/// Returns the new keepers of each manifest whose placement changes: `copies` hosts, or all hosts if there are fewer.
 ///
 /// A host keeps its copy until enough others have one. A host that has just gone down may only be restarting, so its
-/// copies count for [`RESTART`]. After that, its copy is kept for its return only if there is no other.
+/// copies still count for [`RESTART`]. After that, the host stays a keeper only if no other copy exists.
 ///
 /// `stalled` lists copies that take too long, for example because of a full disk. One extra host is chosen for each.
 #[must_use]
@@ -94,7 +94,7 @@ pub fn place(
         let extra =
             stored.keepers.iter().filter(|node| lacks_copies && stalled.contains(&(digest.clone(), **node))).count();
         let desired = (copies.max(1) + extra).min(chosen.len());
-        // Prefer hosts that have it, then those fetching it, then a hash order that spreads the load.
+        // Prefer hosts that have the image, then those fetching it, then order by hash to spread the load.
         chosen.sort_by_key(|node| (!has(node), !stored.keepers.contains(node), share(digest, *node)));
         chosen.truncate(desired);
         let mut keepers: BTreeSet<NodeId> = chosen.into_iter().collect();
@@ -147,7 +147,8 @@ pub(crate) fn set_keepers(state: &mut State, copies: BTreeMap<Digest, BTreeSet<N
     any
 }
 
-/// The manifests that a host should have copies of. It drops none until a keeper has it.
+/// The manifests that a host should have copies of. A host keeps an existing copy until one of the keepers has that
+/// manifest.
 #[must_use]
 pub fn copies_of(state: &State, node: NodeId) -> BTreeMap<Digest, Arc<ManifestSummary>> {
     let is_kept = |stored: &StoredManifest| {

@@ -12,7 +12,8 @@ use stack_model::{AssignedNetwork, StackName, Task};
 use super::{FIRST_VNI, Network, VNIS, overlaps};
 use crate::state::State;
 
-/// More networks than a cluster creates between two backups.
+/// The number of VNIs skipped after a restore. It exceeds the number of networks that a cluster creates between two
+/// backups.
 const SKIPPED_VNIS: u32 = 4096;
 
 /// Skips ahead in each allocator. Numbers are allocated in order, so hosts may already be using the next ones.

@@ -249,7 +249,7 @@ fn the_volumes_of_a_task_move_together() {
     assert!(cluster.unplaced("shop/db").contains("volume `shop_log` is on"), "{}", cluster.unplaced("shop/db"));
     cluster.set_readiness(to, Readiness::Ready);
     cluster.settle_over_time();
-    assert!(cluster.unplaced("shop/db").contains("To bring them together"), "{}", cluster.unplaced("shop/db"));
+    assert!(cluster.unplaced("shop/db").contains("To put them on one host"), "{}", cluster.unplaced("shop/db"));
 }
 
 #[test]

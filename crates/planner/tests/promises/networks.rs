@@ -282,7 +282,7 @@ fn a_full_network_is_reported_as_the_scheduling_failure() {
     assert_eq!(cluster.ready("app/web"), 3);
     cluster.deploy(spec(6));
     cluster.settle();
-    assert_eq!(cluster.unplaced("app/web"), "network `app_net` has no free address: all 6 are taken");
+    assert_eq!(cluster.unplaced("app/web"), "network `app_net` has no free address: all 6 are in use");
     cluster.deploy(spec(3));
     cluster.settle_over_time();
     assert_eq!(cluster.ready("app/web"), 3);

@@ -152,7 +152,7 @@ fn reservations_are_enforced_and_the_reason_counts_the_nodes() {
 fn a_host_port_is_used_once_per_node() {
     let cluster = running(2, version(1).replicas(3).publish_on_host(80, 8080));
     assert_eq!(cluster.spread("app/web"), [1, 1]);
-    assert_eq!(cluster.unplaced("app/web"), "no node fits: 2 of 2 nodes have port 8080/tcp taken");
+    assert_eq!(cluster.unplaced("app/web"), "no node fits: 2 of 2 nodes have port 8080/tcp in use");
 }
 
 #[test]

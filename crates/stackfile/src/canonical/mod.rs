@@ -96,7 +96,7 @@ pub(crate) fn list(node: &mut Node) {
     }
 }
 
-/// What a key without a value means.
+/// How a key without a value is interpreted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Missing {
     /// An empty string, as for labels.

@@ -175,7 +175,7 @@ fn command(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                 )
                 .hint("close the quote, or write the command as a list: `[\"sh\", \"-c\", \"…\"]`"),
             );
-            // Already reported; null suppresses follow-up errors.
+            // The error was already reported. Setting the value to null suppresses follow-up errors.
             node.value = Value::Null;
         }
     }
@@ -320,7 +320,7 @@ fn devices(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
     });
 }
 
-/// The maximum number of ports that a stack's ranges may expand to: all ports of a host.
+/// The maximum number of ports that a stack's port ranges may expand to, equal to the number of ports on a host.
 const MAX_PORTS: usize = 65_536;
 
 fn too_many_ports(item: &Node, path: &Path<'_>, journal: &mut Journal) {

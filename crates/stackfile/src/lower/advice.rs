@@ -8,7 +8,7 @@ use super::read::Fields;
 use crate::code::Code;
 use crate::diagnostic::{Journal, Problem};
 
-/// Warns about volumes that a task may leave behind, and update orders that cannot be honoured.
+/// Warns about volumes that would not follow a task to another host, and about update orders that cannot be honored.
 pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
     data_on_one_host(spec, top, journal);
     let services = top.fields("services");
@@ -45,11 +45,11 @@ fn never_starts_first(service: &ServiceSpec) -> Option<&'static str> {
         .then_some("`mode: global` with `max_replicas_per_node: 1` leaves no room for a second task on a host")
 }
 
-/// A single-writer volume makes the new task wait for the old one.
+/// Returns a reason if the service uses a single-writer volume, which makes the new task wait for the old one to stop.
 fn one_writer(spec: &StackSpec, service: &ServiceSpec) -> Option<&'static str> {
     let is_alone = service.mode.slots() == Some(1);
     let has_one = |name: &String| {
-        // Shipped files have a writer only after the first write.
+        // A volume with shipped files counts as having a writer only after a container first writes to it.
         !has_shipped_files(service, name)
             && spec.volumes.get(name).is_some_and(|volume| {
                 (is_alone || volume.per_replica) && volume.driver_options.is_empty() && !volume.start_empty
@@ -77,15 +77,16 @@ fn has_shipped_files(service: &ServiceSpec, volume: &str) -> bool {
     service.container.relative_mounts.get(volume).is_some_and(|mount| mount.files != Shipment::Missing)
 }
 
-/// Warns about replicas that write to one volume, because each host has its own copy. A single replica follows its
-/// volume.
+/// Warns when several replicas write to the same volume, because each host has a separate copy. A single replica is
+/// fine, because it is scheduled on the host that has its volume.
 fn data_on_one_host(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
     let volumes = top.fields("volumes");
     let is_spread = |service: &ServiceSpec| service.mode.slots().is_some_and(|slots| slots > 1) && !is_pinned(service);
     for (name, service) in spec.services.iter().filter(|(_, service)| is_spread(service)) {
         for mount in service.container.mounts.iter().filter(|mount| !mount.read_only) {
             let MountSource::Volume { name: Some(key), .. } = &mount.source else { continue };
-            // Only the cluster knows whether a relative mount has data, so it gives this warning for them.
+            // For relative mounts, the cluster emits this warning instead, because only the cluster knows whether they
+            // contain data.
             let Some(volume) = spec.volumes.get(key).filter(|_| !service.container.relative_mounts.contains_key(key))
             else {
                 continue;

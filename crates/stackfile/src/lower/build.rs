@@ -23,7 +23,7 @@ pub struct Build {
     pub is_named: bool,
     /// Build even if a registry has the image (`pull_policy: build`).
     pub always: bool,
-    /// Why it cannot be built. Only set for named images, which can still be pulled.
+    /// The reason that the image cannot be built, if any. Only set for named images, which can still be pulled.
     pub refusal: Option<String>,
     /// The build context directory.
     pub context: String,

@@ -480,7 +480,7 @@ pub(super) fn ulimits(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<St
     limits
 }
 
-/// Log drivers that Docker supports, some as plugins, but hosts do not.
+/// Log drivers that Docker supports (some as plugins) but this engine does not.
 const UNSUPPORTED_LOG_DRIVERS: [&str; 6] = ["awslogs", "etwlogs", "gcplogs", "logentries", "loki", "splunk"];
 
 fn logging(fields: &Fields<'_>, journal: &mut Journal) -> Logging {

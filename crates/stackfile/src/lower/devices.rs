@@ -1,5 +1,5 @@
-//! Pure. Devices of a container: by path, by CDI name, and by request (`gpus`, `reservations.devices`), which also results in CDI
-//! names.
+//! Pure. A container's devices, specified by path, by CDI name, or by a device request (`gpus`,
+//! `reservations.devices`). Requests are resolved to CDI names.
 
 use stack_model::spec::DeviceMapping;
 
@@ -9,7 +9,7 @@ use crate::diagnostic::{Journal, Problem};
 use crate::short::device::is_name;
 use crate::tree::{Node, Value};
 
-/// The CDI kind that NVIDIA's tool generates on a host.
+/// The CDI device kind in the specifications that NVIDIA's tool generates.
 const NVIDIA: &str = "nvidia.com/gpu";
 /// The maximum device `count`; more than any host has.
 const MAX_DEVICE_COUNT: i64 = 1024;

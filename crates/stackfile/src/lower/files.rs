@@ -22,7 +22,7 @@ const fn section(kind: FileKind) -> &'static str {
     }
 }
 
-/// The secrets or configs that services and backups use. The others are not stored.
+/// Collects the secrets or configs that services and backups use. Unused ones are not stored.
 pub(super) fn files(
     top: &Fields<'_>,
     kind: FileKind,

@@ -193,7 +193,7 @@ pub(super) fn namespace(fields: &Fields<'_>, key: &str, journal: &mut Journal) -
                         node.quoted().trim_matches('`')
                     ),
                 )
-                .hint("run both programs in one container, or let them talk over the network"),
+                .hint("run both programs in one container, or connect them over the network"),
             );
             NamespaceMode::Private
         }
@@ -223,7 +223,8 @@ pub(super) fn uts_mode(fields: &Fields<'_>, journal: &mut Journal) -> NamespaceM
     mode
 }
 
-/// The OCI runtime. `None` selects the built-in one, as do the names that other engines use for their default.
+/// The OCI runtime. Returns `None`, meaning the built-in runtime, if the key is unset or names another engine's default
+/// runtime.
 pub(super) fn runtime(fields: &Fields<'_>, journal: &mut Journal) -> Option<String> {
     let usual = ["runc", "io.containerd.runc.v2", "stack", ""];
     fields.text("runtime", journal).filter(|name| !usual.contains(&name.as_str()))

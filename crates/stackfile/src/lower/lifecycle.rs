@@ -39,8 +39,8 @@ pub(super) fn dependencies(fields: &Fields<'_>, journal: &mut Journal) -> BTreeM
     dependencies
 }
 
-/// Handles services whose completion others wait for. As in Docker Compose, such a service is not restarted by default.
-/// One that always restarts would never complete, so it is an error.
+/// Adjusts the restart policy of services that other services wait on to complete. As in Docker Compose, such a service
+/// is not restarted by default. A policy that always restarts is an error, because the service would never complete.
 pub(super) fn settle_completion(
     services: &Fields<'_>,
     specs: &mut BTreeMap<ServiceName, ServiceSpec>,

@@ -1,4 +1,4 @@
-//! Pure. Limits and weights that only the container's host uses, not the planner.
+//! Pure. Resource limits and weights that are enforced by the container's host and ignored by the planner.
 
 use stack_model::limits::{BlockDeviceLimit, BlockDeviceWeight, BlockLimitKind, FineLimits};
 use stack_model::validation::rules;

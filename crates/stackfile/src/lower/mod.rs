@@ -106,8 +106,8 @@ pub(crate) fn lower(
     Some((spec, contents))
 }
 
-/// Reports what a controller would reject. Most rules were applied earlier, at the exact position of the value; here only the key
-/// is known.
+/// Reports a violation that a controller would reject. Most rules were already checked with the exact position of the
+/// value. At this stage only the key is known.
 fn report(violation: &Violation, top: &Fields<'_>, journal: &mut Journal) {
     let section = top.fields(violation.section);
     let item = section.fields(&violation.name);
@@ -116,7 +116,8 @@ fn report(violation: &Violation, top: &Fields<'_>, journal: &mut Journal) {
     journal.push(problem.hint(violation.rule.hint));
 }
 
-/// Turns `links: [db:store]` into aliases on the linked service's networks. Its own name already resolves there.
+/// Turns `links: [db:store]` into aliases on the linked service's networks. The service's own name already resolves on
+/// those networks.
 fn links(services: &Fields<'_>, made: &mut BTreeMap<ServiceName, ServiceSpec>) {
     let aliases = services.mapping.into_iter().flatten().flat_map(|(_, entry)| {
         let links = entry.node.get("links").and_then(Node::as_sequence).unwrap_or_default();
@@ -168,7 +169,7 @@ const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 /// Docker's driver option for encrypting an overlay network.
 const ENCRYPTED_OPTION: &str = "encrypted";
-/// The equivalent network key.
+/// The stack file key that is equivalent to [`ENCRYPTED_OPTION`].
 const ENCRYPTED_KEY: &str = "x-stack-encrypted";
 
 fn network(fields: &Fields<'_>, journal: &mut Journal) -> NetworkSpec {
@@ -288,7 +289,7 @@ const INAPPLICABLE_OPTIONS: [(&str, &str); 3] = [
     ),
 ];
 
-/// Checks any other option: it either matches the fixed behaviour or is rejected.
+/// Checks any other driver option. It is accepted only if it matches the fixed behavior of stack networks.
 fn other_option(key: &str, entry: &Entry, path: &Path<'_>, journal: &mut Journal) {
     let holding = FIXED_OPTIONS.iter().find(|(name, _)| *name == key);
     let text = entry.node.scalar_text().unwrap_or_default();
@@ -362,10 +363,7 @@ fn subnets(fields: &Fields<'_>, journal: &mut Journal) -> Vec<IpNet> {
                     &config.path.key("subnet"),
                     "a second subnet of the same address family is not supported yet",
                 )
-                .hint(
-                    "give the network one larger subnet: each member has the same offset in the IPv4 and the IPv6 \
-                     subnet",
-                ),
+                .hint("use one larger subnet instead"),
             );
             continue;
         }

@@ -224,7 +224,7 @@ fn image(fields: &Fields<'_>, journal: &mut Journal) -> Option<MountSource> {
     Some(MountSource::Image { image, subpath })
 }
 
-/// The path within a volume or image. The outer `None` means that the path escapes it.
+/// Parses a subpath within a volume or image. The outer `None` means that the path escapes the volume or image.
 #[expect(clippy::option_option, reason = "the inner `None` means that no path was given")]
 fn subpath(options: &Fields<'_>, of: &str, journal: &mut Journal) -> Option<Option<String>> {
     let subpath = options.text("subpath", journal).filter(|subpath| !subpath.is_empty());

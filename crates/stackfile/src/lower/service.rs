@@ -111,7 +111,7 @@ fn endpoint_mode(deploy: &Fields<'_>, journal: &mut Journal) -> EndpointMode {
     EndpointMode::Vip
 }
 
-/// Whether a key has the second of its two values; the first is the default.
+/// For a key with two allowed values, returns whether it is set to the second. The first is the default.
 pub(super) fn is_chosen(fields: &Fields<'_>, key: &str, values: [&str; 2], journal: &mut Journal) -> bool {
     let Some(node) = fields.node(key) else { return false };
     let chosen = values.iter().position(|value| node.as_text() == Some(*value));
@@ -553,7 +553,7 @@ fn ports(fields: &Fields<'_>, journal: &mut Journal) -> Vec<PublishedPort> {
     ports
 }
 
-/// The published host ports, each with its first owner.
+/// Tracks the published host ports and the owner that first claimed each.
 pub(super) struct TakenPorts<Owner> {
     ports: BTreeMap<(u16, Protocol), TakenAddresses<Owner>>,
 }
@@ -665,7 +665,7 @@ fn one_port(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Vec<Publ
     }
     match port::range(&text) {
         Ok((first, last)) if first == last => vec![make(Some(first))],
-        // One port from the range is allocated, the same on all hosts.
+        // One port from the range is allocated, and the same port is used on all hosts.
         Ok((first, last)) => vec![PublishedPort { published_within: Some((first, last)), ..make(None) }],
         Err(error) => {
             let reason = if published.interpolated { String::new() } else { format!(": {error}") };

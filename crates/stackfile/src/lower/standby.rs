@@ -26,7 +26,8 @@ pub(super) fn standby(volume: &Fields<'_>, journal: &mut Journal) -> Option<Stan
     Some(StandbySpec { every, max_pause })
 }
 
-/// Rejects each standby copy that could never be made. A profile may leave a volume unused, so that is a warning.
+/// Rejects standby settings that could never produce a copy. An unused volume is only a warning, because it may be
+/// unused due to a disabled profile.
 pub(super) fn check(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
     let volumes = top.fields("volumes");
     for (key, volume) in spec.volumes.iter().filter(|(_, volume)| volume.standby.is_some()) {

@@ -37,7 +37,7 @@ pub(super) fn without(text: &str) -> String {
     plain
 }
 
-/// Reports unsupported templates in a service. Other text in double braces belongs to the application.
+/// Reports unsupported templates in a service. Other text in double braces is left for the application to interpret.
 pub(super) fn check(service: &Fields<'_>, journal: &mut Journal) {
     for key in ["environment", "labels"] {
         let fields = service.fields(key);

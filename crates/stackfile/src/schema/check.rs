@@ -225,7 +225,7 @@ fn number_as_text(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Jou
 
 fn check_object(mapping: &Mapping, object: &'static Object, path: &Path<'_>, journal: &mut Journal) {
     for (key, entry) in mapping {
-        // `x-stack-` keys are ours, so a mistyped one is reported.
+        // Keys with the `x-stack-` prefix are this project's extensions, so a misspelled one is reported.
         if object.extensions && key.starts_with("x-") && !key.starts_with("x-stack-") {
             continue;
         }
@@ -242,8 +242,8 @@ fn check_object(mapping: &Mapping, object: &'static Object, path: &Path<'_>, jou
     }
 }
 
-/// As in Docker Compose, a key without a value counts as absent if it takes a mapping or a list at the top level;
-/// elsewhere it is a type error.
+/// Checks a key without a value. As in Docker Compose, a top-level key that takes a mapping or a list is then treated
+/// as absent. Anywhere else it is a type error.
 fn empty_value(field: &Field, entry: &crate::tree::Entry, path: &Path<'_>, journal: &mut Journal) {
     let lenient = matches!(field.shape, Shape::Named(_))
         || matches!(field.shape, Shape::Either(shapes) if shapes.iter().any(|shape| matches!(shape, Shape::Entries(_))));
@@ -276,7 +276,7 @@ fn unknown_key(key: &str, place: crate::diagnostic::Position, object: &Object, p
     journal.push(problem.hint(hint));
 }
 
-/// Another object type that has this key.
+/// Finds a different object type in which this key is valid.
 fn elsewhere(key: &str, here: &Object) -> Option<&'static str> {
     let candidates: [&'static Object; 2] = [&STACK, &super::SERVICE];
     let mut found = candidates.into_iter().filter(|object| !std::ptr::eq(*object, here));
@@ -446,7 +446,8 @@ pub(crate) fn build_rejection(build: &Node, path: &Path<'_>) -> Option<crate::Di
     apart.finish().into_iter().find(|found| found.severity == crate::Severity::Error)
 }
 
-/// `said` holds the notes already reported, so that each appears only once.
+/// Checks the support status of the keys under a node. Notes that were already reported are tracked, so that each
+/// appears only once.
 fn support(node: &Node, shape: &Shape, path: &Path<'_>, message: &mut BTreeSet<&'static str>, journal: &mut Journal) {
     if let Shape::Either(shapes) = shape {
         if let Some(fitting) = shapes.iter().find(|shape| same_kind(node, shape)) {
@@ -489,7 +490,7 @@ fn support(node: &Node, shape: &Shape, path: &Path<'_>, message: &mut BTreeSet<&
     each_child(node, shape, path, &mut |child, shape, path| support(child, shape, path, message, journal));
 }
 
-/// Reports only rejections below a key that already has a note, because further notes would repeat it.
+/// Below a key that already has a note, reports only rejections, because further notes would be redundant.
 fn support_refusals_below(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Journal) {
     match shape {
         Shape::Either(shapes) => {

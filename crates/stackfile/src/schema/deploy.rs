@@ -30,24 +30,26 @@ pub(crate) static DEPLOY: Object = Object {
             "endpoint_mode",
             Text,
             Applied,
-            "Address behind the service's name: `vip` (default), one virtual address; `dnsrr`, the addresses of the tasks",
+            "What the service name resolves to: a virtual IP (`vip`, default) or the task IPs (`dnsrr`, DNS round \
+             robin)",
         ),
         field(
             "x-stack-session-affinity",
             Text,
             Applied,
-            "`none` (default); `client-ip`: a client address sticks to one task while that task is ready",
+            "Session affinity: `none` (default), or `client-ip` to send a client address to the same task while \
+             that task is ready",
         ),
         field("replicas", Integer, Applied, "Number of tasks"),
         field(
             "x-stack-max-concurrent",
             Integer,
             Applied,
-            "Tasks of a `replicated-job` that run at once; all by default",
+            "Maximum number of concurrent tasks of a `replicated-job`; unlimited by default",
         ),
         field("labels", LIST_OR_MAPPING, Applied, "Labels of the service"),
-        field("rollback_config", Mapping(&ROLLBACK_CONFIG), Applied, "Rollback of a failed update"),
-        field("update_config", Mapping(&UPDATE_CONFIG), Applied, "Replacement of tasks after a change"),
+        field("rollback_config", Mapping(&ROLLBACK_CONFIG), Applied, "How to roll back a failed update"),
+        field("update_config", Mapping(&UPDATE_CONFIG), Applied, "Rolling update settings"),
         field("resources", Mapping(&RESOURCES), Applied, "Limits and reservations of each task"),
         field("restart_policy", Mapping(&RESTART_POLICY), Applied, "Restart policy for containers that exit"),
         field("placement", Mapping(&PLACEMENT), Applied, "Placement constraints and preferences"),
@@ -64,7 +66,7 @@ static ROLLBACK_CONFIG: Object = Object {
         field("failure_action", Text, Applied, "Action after a failed rollback: `pause` or `continue`"),
         field("monitor", Duration, Applied, "Time to monitor each task for failure"),
         field("max_failure_ratio", Number, Applied, "Tolerated failure ratio"),
-        field("order", ORDER, Applied, "Order of the old and the new task"),
+        field("order", ORDER, Applied, "Whether the old task stops before the new one starts"),
     ],
 };
 
@@ -80,7 +82,7 @@ static UPDATE_CONFIG: Object = Object {
         field("failure_action", Text, Applied, "Action after too many failures: `pause`, `continue` or `rollback`"),
         field("monitor", Duration, Applied, "Time to monitor each new task for failure"),
         field("max_failure_ratio", Number, Applied, "Tolerated ratio of failed tasks, from 0 to 1"),
-        field("order", ORDER, Applied, "Order of the old and the new task"),
+        field("order", ORDER, Applied, "Whether the old task stops before the new one starts"),
     ],
 };
 
@@ -112,7 +114,7 @@ static RESERVATIONS: Object = Object {
     fields: &[
         field("cpus", Number, Applied, "CPUs, such as `0.5`"),
         field("memory", Size, Applied, "Memory, such as `512m`"),
-        field("generic_resources", List(&Mapping(&GENERIC_RESOURCE)), GENERIC, "Resources declared by hosts"),
+        field("generic_resources", List(&Mapping(&GENERIC_RESOURCE)), GENERIC, "Generic resources advertised by hosts"),
         field(
             "devices",
             List(&Mapping(&DEVICE_REQUEST)),
@@ -136,7 +138,7 @@ static DISCRETE_RESOURCE: Object = Object {
     fields: &[field("kind", Text, GENERIC, "The name of the resource"), field("value", Number, GENERIC, "Amount")],
 };
 
-/// A device request. It needs one of two keys, which is checked together with the values.
+/// A device request. One of two keys is required, which is checked later together with the values.
 pub(crate) static DEVICE_REQUEST: Object = Object {
     noun: "a device request",
     required: &[],

@@ -49,7 +49,7 @@ pub(crate) enum Shape {
 /// A mapping with known keys.
 #[derive(Debug)]
 pub(crate) struct Object {
-    /// `a service`, for messages.
+    /// The noun phrase for this object in messages, such as `a service`.
     pub noun: &'static str,
     pub fields: &'static [Field],
     /// The required keys.

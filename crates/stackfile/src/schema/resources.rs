@@ -10,7 +10,7 @@ const SECRET_DRIVER: Support =
 /// The hint for volume settings that need more than a host directory.
 pub(crate) const VOLUME_OF_ITS_HOST: &str = "omit it: a volume is a directory on its host; mount other storage on the hosts and give its absolute path \
      (`/mnt/data:/data`)";
-const GATEWAY: Support = Refused("each host is the gateway of its containers, with its own address", "omit it");
+const GATEWAY: Support = Refused("each host is the gateway for its own containers", "omit it");
 const IP_RANGE: Support = Refused("the cluster assigns all addresses of an overlay network", "set only `subnet`");
 const IPAM_OPTIONS: Support = Refused("the cluster assigns the addresses", "omit it");
 
@@ -76,7 +76,7 @@ static NETWORK: Object = Object {
             Applied,
             "Encrypt traffic between hosts (WireGuard); default from `stack cluster init`",
         ),
-        field("ipam", Mapping(&IPAM), Applied, "Addresses of the network"),
+        field("ipam", Mapping(&IPAM), Applied, "IP address management (IPAM) settings"),
         field("external", EXTERNAL, Applied, "Use an existing network, from `stack network create` or another stack"),
         field("internal", Boolean, Applied, "Restrict external access to the network"),
         field(
@@ -133,7 +133,8 @@ static VOLUME: Object = Object {
             "x-stack-when-lost",
             Text,
             Applied,
-            "`wait` (default): the only task of a service waits for the host with its data; `start-empty`: it starts on another host, for caches",
+            "What happens if the host with the data is lost: the task waits for it (`wait`, default), or starts \
+             with an empty volume on another host (`start-empty`, for caches)",
         ),
         field(
             "x-stack-per-replica",
@@ -151,13 +152,8 @@ static STANDBY: Object = Object {
     required: &["every"],
     extensions: true,
     fields: &[
-        field("every", Shape::Duration, Applied, "Interval between updates of the copy; at least 1s"),
-        field(
-            "max_pause",
-            Shape::Duration,
-            Applied,
-            "Maximum time to pause containers before an update fails; default 10s",
-        ),
+        field("every", Shape::Duration, Applied, "Interval between syncs of the copy; at least 1s"),
+        field("max_pause", Shape::Duration, Applied, "Maximum time that containers are paused for a sync; default 10s"),
     ],
 };
 
@@ -171,7 +167,12 @@ static BACKUP: Object = Object {
         field("keep", Integer, Applied, "Number of backups to keep; default 7"),
         field("endpoint", Text, Applied, "S3 endpoint of the bucket; default Amazon S3"),
         field("region", Text, Applied, "Region of the bucket; default `us-east-1`"),
-        field("credentials", Text, Applied, "Key in `secrets` with `ACCESS_KEY:SECRET_KEY` for the bucket"),
+        field(
+            "credentials",
+            Text,
+            Applied,
+            "Name of the secret that holds the bucket credentials, as `ACCESS_KEY:SECRET_KEY`",
+        ),
         field("recipients", List(&Text), Applied, "age public keys (`age1…`) to encrypt the backups to"),
         field(
             "before",
@@ -185,7 +186,12 @@ static BACKUP: Object = Object {
             Applied,
             "Commands to run after the volume has been read, even after a failure",
         ),
-        field("service", Text, Applied, "Service that runs the commands; default: the only one with the volume"),
+        field(
+            "service",
+            Text,
+            Applied,
+            "Service that runs the commands; default: the only service that mounts the volume",
+        ),
     ],
 };
 
@@ -199,8 +205,8 @@ static SECRET: Object = Object {
     extensions: true,
     fields: &[
         field("name", Text, Applied, FILE_NAME),
-        field("environment", Text, Applied, "Environment variable of `stack deploy` with the content"),
-        field("file", Text, Applied, "File with the content, on the deploying machine"),
+        field("environment", Text, Applied, "Environment variable of `stack deploy` that holds the content"),
+        field("file", Text, Applied, "File on the deploying machine that holds the content"),
         field("external", EXTERNAL, Applied, FILE_EXTERNAL_NOTE),
         field("labels", LIST_OR_MAPPING, Applied, "Labels of the secret"),
         field("driver", Text, SECRET_DRIVER, "Secret driver"),
@@ -216,8 +222,8 @@ static CONFIG: Object = Object {
     fields: &[
         field("name", Text, Applied, FILE_NAME),
         field("content", Text, Applied, "Content"),
-        field("environment", Text, Applied, "Environment variable of `stack deploy` with the content"),
-        field("file", Text, Applied, "File with the content, on the deploying machine"),
+        field("environment", Text, Applied, "Environment variable of `stack deploy` that holds the content"),
+        field("file", Text, Applied, "File on the deploying machine that holds the content"),
         field("external", EXTERNAL, Applied, FILE_EXTERNAL_NOTE),
         field("labels", LIST_OR_MAPPING, Applied, "Labels of the config"),
         field("template_driver", Text, Applied, TEMPLATE),
@@ -236,7 +242,7 @@ static MODEL: Object = Object {
     ],
 };
 
-/// Why a key that only works on one host is rejected.
+/// The rejection reason for keys that require two containers to be on the same host.
 pub(crate) const ONE_HOST: &str = "it would need both containers on the same host";
 /// The support status of keys for Windows containers.
 pub(crate) const WINDOWS: Support = Refused("it applies to Windows containers", "remove it");

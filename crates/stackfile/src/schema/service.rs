@@ -100,7 +100,12 @@ pub(crate) static SERVICE: Object = Object {
             Applied,
             "Services that must run before a new version of this one starts",
         ),
-        field("deploy", Shape::Either(&[Mapping(&DEPLOY), Null]), Applied, "Settings for the cluster"),
+        field(
+            "deploy",
+            Shape::Either(&[Mapping(&DEPLOY), Null]),
+            Applied,
+            "Deployment settings: replicas, placement, updates and resources",
+        ),
         field(
             "develop",
             Shape::Either(&[Mapping(&DEVELOP), Null]),
@@ -146,7 +151,7 @@ pub(crate) static SERVICE: Object = Object {
             Applied,
             "GPUs; select suitable hosts with `deploy.placement`",
         ),
-        field("group_add", UniqueList(&Shape::TextOrNumber), Applied, "Additional groups of the user"),
+        field("group_add", UniqueList(&Shape::TextOrNumber), Applied, "Supplementary groups of the user"),
         field("healthcheck", Mapping(&HEALTHCHECK), Applied, "Health check"),
         field("hostname", Text, Applied, "Host name, also resolvable on the service's networks"),
         field("image", Text, Applied, "Image of the container"),
@@ -210,7 +215,7 @@ pub(crate) static SERVICE: Object = Object {
             Applied,
             "Commands to run in the container before the stop signal, for up to `stop_grace_period`",
         ),
-        field("privileged", Boolean, Applied, "All capabilities and devices"),
+        field("privileged", Boolean, Applied, "Run with all capabilities and access to all devices"),
         field("profiles", TEXTS, Applied, "Profiles that enable the service"),
         field("provider", Mapping(&PROVIDER), PROVIDED, "External provider"),
         field("pull_policy", Text, Applied, "When to pull the image: `missing`, `always` or `never`"),
@@ -239,7 +244,7 @@ pub(crate) static SERVICE: Object = Object {
         ),
         field("shm_size", Size, Applied, "The size of `/dev/shm`"),
         field("stdin_open", Boolean, Applied, "Keep standard input open"),
-        field("stop_grace_period", Duration, Applied, "Time between the stop signal and the kill"),
+        field("stop_grace_period", Duration, Applied, "Time between the stop signal and SIGKILL"),
         field("stop_signal", Text, Applied, "Stop signal"),
         field(
             "storage_opt",
@@ -283,7 +288,7 @@ pub(crate) static SERVICE: Object = Object {
 
 const EXTRA_HOSTS: Shape = Shape::Either(&[Entries(&Shape::Either(&[Text, List(&Text)])), UniqueList(&Text)]);
 
-/// Limits by name.
+/// The shape of `ulimits`: a mapping from limit names to values.
 const ULIMITS: Shape = Entries(&Shape::Either(&[Integer, Mapping(&ULIMIT)]));
 
 static ULIMIT: Object = Object {
@@ -345,9 +350,10 @@ static PORT: Object = Object {
             "mode",
             Text,
             Applied,
-            "`ingress`: tasks share the port on every host; `host`: one task on each host owns it",
+            "`ingress`: published on every host and load-balanced across tasks; `host`: bound directly by the task \
+             on its host",
         ),
-        field("host_ip", Text, Applied, "Address on the hosts"),
+        field("host_ip", Text, Applied, "Host address to bind to"),
         field("target", Integer, Applied, "Port of the container"),
         field("published", Shape::TextOrNumber, Applied, "Port on the hosts, or a range"),
         field("protocol", Text, Applied, "`tcp`, `udp` or `sctp`"),
@@ -501,7 +507,7 @@ static FILE_REFERENCE: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("source", Text, Applied, "Key at the top level"),
+        field("source", Text, Applied, "Name of the config or secret at the top level"),
         field(
             "target",
             Text,
@@ -568,9 +574,9 @@ static CREDENTIAL_SPEC: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("config", Text, WINDOWS, "Config with the account"),
-        field("file", Text, WINDOWS, "File with the account"),
-        field("registry", Text, WINDOWS, "Registry key with the account"),
+        field("config", Text, WINDOWS, "Config that holds the credential spec"),
+        field("file", Text, WINDOWS, "File that holds the credential spec"),
+        field("registry", Text, WINDOWS, "Windows registry key that holds the credential spec"),
     ],
 };
 
@@ -601,7 +607,7 @@ static WATCH: Object = Object {
     ],
 };
 
-/// Has the keys of a hook, but is never run.
+/// The `exec` setting of a watch rule. It has the same keys as a hook, but is never run.
 static WATCH_EXEC: Object = Object {
     noun: "a watch rule command",
     required: &[],
@@ -620,7 +626,7 @@ static BUILD_SECRET: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("source", Text, Applied, "Key at the top level"),
+        field("source", Text, Applied, "Name of the secret at the top level"),
         field("target", Text, Applied, "Path in the build"),
         field("uid", Text, Noted(BUILD_SECRET_NOTE), "User id of the owner"),
         field("gid", Text, Noted(BUILD_SECRET_NOTE), "Group id of the owner"),
@@ -647,7 +653,12 @@ static BUILD: Object = Object {
         field("additional_contexts", LIST_OR_MAPPING, Applied, "Additional contexts by name"),
         field("network", Text, Applied, "Network of the build"),
         field("provenance", Shape::Either(&[Text, Boolean]), Noted(ATTESTATION_NOTE), "Add a provenance attestation"),
-        field("sbom", Shape::Either(&[Text, Boolean]), Noted(ATTESTATION_NOTE), "Add a bill of materials"),
+        field(
+            "sbom",
+            Shape::Either(&[Text, Boolean]),
+            Noted(ATTESTATION_NOTE),
+            "Add a software bill of materials (SBOM)",
+        ),
         field("pull", Boolean, Applied, "Check for newer base images"),
         field("target", Text, Applied, "Stage to build"),
         field("shm_size", Size, Applied, "The size of `/dev/shm` in the build"),

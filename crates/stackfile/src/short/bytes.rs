@@ -2,7 +2,7 @@
 
 use stack_units::size::{self, SizeError};
 
-/// A size in bytes. The only negative one is -1, which means unlimited for some keys.
+/// Parses a size into bytes. The only negative value allowed is -1, which means unlimited for some keys.
 pub(crate) fn parse(text: &str) -> Result<i64, SizeError> {
     if text.trim() == "-1" {
         return Ok(-1);

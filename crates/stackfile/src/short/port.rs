@@ -15,7 +15,7 @@ pub(crate) enum PortError {
     Protocol(String),
 }
 
-/// One port, or a target with a range to choose from.
+/// A parsed short-form port: a single mapping, or a target port with a range of host ports to choose from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ShortPort {
     pub host_ip: Option<String>,

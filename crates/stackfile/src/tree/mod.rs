@@ -1,7 +1,7 @@
 //! Pure. A YAML document as a tree with the position of every value.
 //!
-//! Serde is not sufficient: interpolation comes before types, merging needs the tags `!reset` and `!override`, and diagnostics
-//! need positions.
+//! Serde is not sufficient, because interpolation runs before type checking, merging needs the `!reset` and `!override`
+//! tags, and diagnostics need positions.
 
 mod indent;
 pub(crate) mod read;
@@ -86,7 +86,7 @@ impl Node {
         Self::new(Value::Mapping(mapping), place)
     }
 
-    /// A string node for a part of this node, with the same span and flags.
+    /// Creates a string node for a substring of this node, with the same span and flags.
     pub fn part(&self, text: impl Into<String>) -> Self {
         let mut node = Self::text(text, self.place);
         node.interpolated = self.interpolated;
@@ -172,7 +172,7 @@ impl Node {
     }
 }
 
-/// At most 80 characters, on one line.
+/// Truncates a string to a single line of at most 80 characters.
 pub(crate) fn shortened(text: &str) -> String {
     let line = text.lines().next().unwrap_or("");
     if line.chars().count() > 80 || line.len() < text.trim_end().len() {

@@ -29,7 +29,7 @@ pub(crate) fn read(text: &str, file: u32, journal: &mut Journal) -> Option<Vec<N
                 &Path::Root,
                 format!("the file is {} bytes; the limit is {MAX_BYTES}", text.len()),
             )
-            .hint("a stack file holds definitions; put data into an image, a volume or an environment file"),
+            .hint("a stack file is only for definitions; put data into an image, a volume or an environment file"),
         );
         return None;
     }
@@ -346,7 +346,7 @@ impl<'input> Reader<'input> {
 
 fn too_deep(place: Position) -> Problem {
     Problem::new(Code::TooDeep, place, &Path::Root, format!("this is nested more than {MAX_DEPTH} levels deep"))
-        .hint("a stack file needs about ten levels")
+        .hint("a typical stack file needs about ten levels")
 }
 
 fn own_directive(tag: &Tag) -> Option<Directive> {

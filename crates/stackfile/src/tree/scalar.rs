@@ -1,5 +1,5 @@
-//! Pure. The type of an unquoted scalar, as in the reference implementation of Compose (Go, yaml.v3): the core schema of YAML 1.2
-//! with octal numbers and underscores of YAML 1.1.
+//! Pure. Resolves the type of an unquoted scalar as the Compose reference implementation does (Go, yaml.v3): the YAML
+//! 1.2 core schema, plus YAML 1.1's octal numbers and digit underscores.
 
 use super::Value;
 
@@ -75,7 +75,8 @@ fn float(text: &str) -> Option<f64> {
     digits.parse().ok()
 }
 
-/// Formats like Go's `%v`: the shortest digits that round-trip, with an exponent from 1e21 and below 1e-4.
+/// Formats a float like Go's `%v`: the shortest representation that round-trips, using an exponent for values from 1e21
+/// up or below 1e-4.
 pub(crate) fn print_float(value: f64) -> String {
     if value.is_nan() {
         return "NaN".to_owned();

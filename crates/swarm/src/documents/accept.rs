@@ -29,7 +29,7 @@ use stack_docker_api::encode::text::identifier;
 
 type Outcome<T> = Result<T, SwarmError>;
 
-/// Runs if a field differs from the current service.
+/// Runs the block if a field differs from the current service.
 macro_rules! changed {
     ($old:expr, $new:expr, $field:ident => $action:expr) => {
         if $old.$field != $new.$field {
@@ -43,7 +43,7 @@ fn span(field: &str, nanoseconds: i64) -> Outcome<Milliseconds> {
     Ok(Milliseconds(nanoseconds.div_ceil(1_000_000)))
 }
 
-/// Zero means unset.
+/// Converts a duration in nanoseconds. Zero means unset.
 fn some_span(field: &str, nanoseconds: i64) -> Outcome<Option<Milliseconds>> {
     Ok(Some(span(field, nanoseconds)?).filter(|span| span.0 > 0))
 }
@@ -61,7 +61,7 @@ fn unsupported(is_given: bool, what: &str) -> Outcome<()> {
     if is_given { Err(SwarmError::NotSupported(format!("{what} is not supported by this cluster"))) } else { Ok(()) }
 }
 
-/// Swarm writes a pinned image as `NAME:TAG@DIGEST`.
+/// Parses an image reference. Swarm writes a pinned image as `NAME:TAG@DIGEST`.
 fn image(text: &str) -> Outcome<Image> {
     let reference: Reference = text.parse().map_err(|error| SwarmError::of("Image", error))?;
     Ok(match text.rsplit_once('@').filter(|_| reference.tag().is_some()) {
@@ -92,7 +92,7 @@ pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docke
         return Err(SwarmError::Invalid("ContainerSpec: image reference must be provided".to_owned()));
     }
     let mut spec = match (present, stack.services.get(name).cloned()) {
-        // The stack still has the failed version, but the client read the running one.
+        // The stack still has the failed version, but the client based its update on the running one.
         (Some(present), Some(requested)) if is_rolled_back(present, &requested) => {
             restore_references(state, stack, &present.spec, &present.task_spec)?;
             (*present.spec).clone()
@@ -113,7 +113,7 @@ pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docke
         spec.labels.extend(given.map(|(label, value)| (label.clone(), value.clone())));
     });
     changed!(old, new, mode => spec.mode = mode(&new.mode)?);
-    // Clients send the service default even for jobs.
+    // Clients send the default restart condition for services, even for jobs.
     if spec.mode.is_job() && spec.restart.condition == RestartCondition::Any {
         spec.restart.condition = RestartCondition::OnFailure;
     }
@@ -437,7 +437,7 @@ impl ServiceUpdate<'_> {
             }
             "" | "volume" => {
                 let options = mount.volume_options.clone().unwrap_or_default();
-                // An existing or anonymous volume keeps no driver, so the validation of the stack would not see this one.
+                // No driver is stored for an existing or anonymous volume, so stack validation would miss this one.
                 let driver = options.driver_config.as_ref().map_or("", |driver| &driver.name);
                 let unsupported =
                     |rule: Rule| SwarmError::of("Mounts", format_args!("`{driver}` {} ({})", rule.problem, rule.hint));

@@ -1,8 +1,8 @@
 //! Pure. Service values that the cluster normalizes but that clients expect back exactly as sent. Otherwise tools that
 //! compare specs would see a change on every run, and `--constraint-rm`, which matches by string, would fail.
 //!
-//! They are stored in a hidden label, which controllers of earlier releases can store too. A value is returned only
-//! while its normal form is still in effect.
+//! The original values are stored in a hidden label, which controllers of earlier releases can store too. An original
+//! value is returned only while its normalized form is still in effect.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::describe;
 use super::types::{ServiceSpec, StringMap};
 
-/// Holds a JSON object of values keyed by JSON pointer.
+/// The hidden label, which holds a JSON object of values keyed by JSON pointer.
 pub const LABEL: &str = "stack.docker.as-sent";
 
 /// The normal form of the value at a pointer. Null if it is omitted, `None` if it is not normalized.

@@ -18,7 +18,7 @@ const fn action(action: Action) -> Option<&'static str> {
     match action {
         Action::Created => Some("create"),
         Action::Updated | Action::Stopped | Action::Started => Some("update"),
-        // Clients see it as removed while its tasks are still stopping.
+        // Clients see the object as removed while its tasks are still stopping.
         Action::Removing => Some("remove"),
         Action::Removed => None,
     }

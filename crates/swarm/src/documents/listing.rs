@@ -21,7 +21,7 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// `former` must have been built with the same `documents`.
+    /// Builds a listing, reusing unchanged parts of `former`, which must have been built with the same `documents`.
     pub fn new<'a, T: Serialize>(
         state: &'a Arc<State>,
         previous: Option<&Self>,

@@ -8,7 +8,7 @@ use stack_model::{ContentId, FileKind, ServiceKey, ServiceName, StackName, TaskI
 
 /// The label for the image as written in the stack file.
 pub const IMAGE: &str = "com.docker.stack.image";
-/// Hidden label for a service that clients see as having no stack. Internally it has its own.
+/// Hidden label for a service that clients see as having no stack. Internally, such a service has a stack of its own.
 pub const ALONE: &str = "stack.docker.alone";
 /// Hidden label for a secret or config that is a template.
 pub const TEMPLATE: &str = "stack.docker.template";
@@ -40,7 +40,7 @@ pub fn is_named(key: &ServiceKey, labels: &BTreeMap<String, String>, name: &str)
     }
 }
 
-/// Where a new service goes.
+/// The stack and name assigned to a new service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceLocation {
     /// Its stack and its name within that stack.

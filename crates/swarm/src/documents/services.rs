@@ -81,7 +81,7 @@ struct Status {
     completed_tasks: u32,
 }
 
-/// The version that a change to the service must specify.
+/// The version number that a client must send to update the service.
 pub fn version(service: &Service) -> u64 {
     service.record.as_ref().map_or(service.version, |record| record.stamp.revision)
 }

@@ -196,7 +196,7 @@ impl<'a> Tasks<'a> {
     pub fn document(&self, task: &'a Task) -> Document {
         let status = &task.status;
         let is_job = self.state.services.get(&task.service).is_some_and(|service| service.spec.mode.is_job());
-        // Swarm creates a failed task for each restart. Here the task is kept and reports its last failure.
+        // Swarm creates a failed task for each restart. Here the same task is kept, and reports its last failure.
         let restarts = state_of(task) == "starting" && status.restarts > 0;
         let failed = restarts || matches!(status.phase, Phase::Failed | Phase::Rejected | Phase::Lost);
         let state = state_of(task);

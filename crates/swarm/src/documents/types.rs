@@ -18,7 +18,7 @@ fn is_empty<T: Default + PartialEq>(value: &T) -> bool {
 pub struct ServiceSpec {
     /// Unique in the cluster.
     pub name: String,
-    /// Always serialized, because clients read it without checking.
+    /// The labels. Always serialized, because clients do not check whether the field is present.
     pub labels: StringMap,
     /// The template for each task.
     pub task_template: TaskSpec,
@@ -55,7 +55,7 @@ pub struct TaskSpec {
     /// When to restart an exited task.
     #[serde(skip_serializing_if = "is_empty")]
     pub restart_policy: Option<RestartPolicy>,
-    /// Where it may run.
+    /// Where the task may run.
     #[serde(skip_serializing_if = "is_empty")]
     pub placement: Option<Placement>,
     /// The attached networks.
@@ -130,9 +130,9 @@ documents! {
         isolation: String,
         /// Kernel parameters.
         sysctls: StringMap,
-        /// `CAP_NET_ADMIN`.
+        /// Capabilities to add, such as `CAP_NET_ADMIN`.
         capability_add: Vec<String>,
-        /// `CAP_NET_RAW`.
+        /// Capabilities to drop, such as `CAP_NET_RAW`.
         capability_drop: Vec<String>,
         ulimits: Vec<Ulimit>,
         /// From -1000 to 1000.
@@ -175,7 +175,7 @@ documents! {
     }
     /// A process resource limit.
     Ulimit {
-        /// `nofile`.
+        /// The limit's name, such as `nofile`.
         name: String,
         /// The enforced limit.
         soft: i64,
@@ -224,7 +224,7 @@ documents! {
     }
     /// Bind mount options.
     BindOptions {
-        /// `rprivate`.
+        /// The mount propagation, such as `rprivate`.
         propagation: String,
         /// Excludes submounts.
         non_recursive: bool,
@@ -322,7 +322,7 @@ documents! {
     }
     /// Where tasks may run.
     Placement {
-        /// `node.role == manager`.
+        /// Constraints, such as `node.role == manager`.
         constraints: Vec<String>,
         /// Spread preferences.
         preferences: Vec<Preference>,
@@ -345,7 +345,7 @@ documents! {
     }
     /// Spreads tasks evenly over the values of a label.
     Spread {
-        /// `node.labels.zone`.
+        /// The label to spread over, such as `node.labels.zone`.
         spread_descriptor: String,
     }
     /// A service's network attachment.

@@ -63,13 +63,14 @@ struct Joining {
 }
 
 impl Joining {
-    /// `None` means the configured address. Clients send `0.0.0.0:2377` by default.
+    /// The listen address, or `None` for the configured one. Clients send `0.0.0.0:2377` by default.
     fn listen(&self) -> Result<Option<SocketAddr>, SwarmError> {
         let default = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
         Ok(socket_address("ListenAddr", &self.listen_addr)?.filter(|address| *address != default))
     }
 
-    /// If only one of pools and size is given, the other has Docker's default. Docker's CLI always sends a size.
+    /// The requested address pools. If only the pools or only the subnet size is given, the other gets Docker's
+    /// default. Docker's CLI always sends a size.
     fn address_pools(&self) -> Result<Option<AddressPools>, SwarmError> {
         let subnet_size = if self.subnet_size == 0 { DOCKER_SUBNET_SIZE } else { self.subnet_size };
         if self.default_addr_pool.is_empty() {
@@ -108,7 +109,8 @@ fn check_settings(requested: &BTreeMap<String, Value>, present: &Value) -> Resul
     })
 }
 
-/// Splits an address or name from its port. Clients append Docker's default port, so that counts as no port.
+/// Splits an address or name from its port. Docker's default port is treated as unset, because clients append it
+/// automatically.
 fn host_and_port(text: &str) -> (&str, Option<u16>) {
     let split = text.rsplit_once(':').filter(|_| text.parse::<IpAddr>().is_err());
     let (host, port) = split.and_then(|(host, port)| Some((host, port.parse().ok()?))).unwrap_or((text, DOCKER_PORT));
@@ -124,7 +126,7 @@ async fn alone(swarm: &Swarm) -> Result<(), ApiError> {
     Err(SwarmError::Membership(text.to_owned()).into())
 }
 
-/// An address, or the IPv4 address of an interface. Port 0 leaves the choice to the swarm.
+/// Parses an address, or an interface name that stands for its IPv4 address. Port 0 lets the cluster choose the port.
 fn socket_address(field: &str, text: &str) -> Result<Option<SocketAddr>, SwarmError> {
     if text.is_empty() {
         return Ok(None);

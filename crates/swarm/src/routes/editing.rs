@@ -12,7 +12,7 @@ use stack_planner::State;
 use crate::documents::accept;
 use crate::{Swarm, SwarmError, cluster_error};
 
-/// Includes the resolution of images at their registries.
+/// The timeout for an edit, including resolving images at their registries.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// See [`update_service`].

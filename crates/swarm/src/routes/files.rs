@@ -73,7 +73,7 @@ struct FileRequest {
     templating: Driver,
 }
 
-/// The labels as the cluster stores them.
+/// Returns the labels in their stored form, including the hidden template label.
 fn marked(mut labels: BTreeMap<String, String>, template: bool) -> BTreeMap<String, String> {
     labels.remove(TEMPLATE);
     labels.extend(template.then(|| (TEMPLATE.to_owned(), "golang".to_owned())));

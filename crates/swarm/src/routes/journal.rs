@@ -24,7 +24,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Follows the states until their stream ends.
+    /// Records events for each state change until the stream ends.
     pub fn follow(mut states: BoxStream<'static, Arc<State>>) -> Self {
         let journal = Self { past: Arc::default(), coming: broadcast::Sender::new(LAG) };
         let writer = journal.clone();

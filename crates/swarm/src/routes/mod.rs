@@ -1,4 +1,4 @@
-//! The handlers. Except for `init`, `join` and `leave` they need a controller on this host.
+//! The route handlers. All except `init`, `join` and `leave` need a controller on this host.
 
 mod cluster;
 mod editing;
@@ -51,7 +51,7 @@ pub fn all() -> Router<Swarm> {
         .merge(files::routes(FileKind::Config))
 }
 
-/// Extracts this controller's view of the cluster. Other hosts reject the request.
+/// Extracts this controller's view of the cluster. Rejects the request on a host that is not a controller.
 pub struct Manager(pub Snapshot);
 
 impl FromRequestParts<Swarm> for Manager {

@@ -71,7 +71,7 @@ pub async fn update(
             .await
             .map_err(cluster_error)?;
     }
-    // Last, because a demotion may stop this controller.
+    // Change the role last, because a demotion may stop this controller.
     if role != node.role {
         roles::set(&*swarm.begin(&actor, routes::SET_ROLE).await?, id, SetRoleRequest { role })
             .await

@@ -109,14 +109,15 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(json!({"ID": place.key.docker_id(), "Warnings": warnings}))))
 }
 
-/// Docker's CLI sends platforms with every registry image, so rejecting them would block all deploys during an upgrade.
+/// Drops the platforms if the cluster does not support them yet. Docker's CLI sends platforms with every registry
+/// image, so rejecting them would block all deploys during an upgrade.
 fn drop_unknown_platforms(state: &ClusterState, spec: &mut ServiceSpec) -> Option<[&'static str; 1]> {
     let placement = spec.task_template.placement.as_mut().filter(|_| !state.controllers_support(SWARM_OPTIONS))?;
     let warning = "Placement.Platforms is ignored: update `stackd` on all controllers first";
     (!std::mem::take(&mut placement.platforms).is_empty()).then_some([warning])
 }
 
-/// Old clients specify networks next to the task template instead of inside it.
+/// Moves networks into the task template. Old clients specify them next to it instead.
 fn move_networks(spec: &mut ServiceSpec) {
     let networks = std::mem::take(&mut spec.networks);
     if spec.task_template.networks.is_empty() {

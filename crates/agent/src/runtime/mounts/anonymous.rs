@@ -22,7 +22,8 @@ pub(crate) fn of(engine: &Engine, container: &Container) -> Vec<ContainerVolume>
     all
 }
 
-/// Like `of`, without volumes that no program has used yet. Those must not pin a task to a host that cannot start it.
+/// Like `of`, but excludes volumes that no program has used yet. Such volumes must not pin a task to a host that cannot
+/// start it.
 pub(crate) fn in_use(engine: &Engine, container: &Container) -> Vec<ContainerVolume> {
     let has_run = match &container.state {
         ContainerState::Running { .. } | ContainerState::Removing => true,
@@ -45,7 +46,8 @@ pub(crate) fn inherit(engine: &Engine, id: &ContainerId, config: &mut ContainerC
     let slot = slot_of(&config.labels);
     let mut previous = engine.list();
     previous.retain(|container| container.labels.contains_key(TASK_LABEL) && slot_of(&container.labels) == slot);
-    // A leader of an earlier release starts the new task first. Two databases must never share their files.
+    // A leader on an earlier release starts the new task before stopping the old one, and two running databases must
+    // never share their files.
     if previous.iter().any(|container| matches!(container.state, ContainerState::Running { .. })) {
         return Ok(());
     }

@@ -27,7 +27,7 @@ pub(crate) async fn preview(
     Ok(Json(HostMountPreview { conflicts, is_written, tmpfs_with_data: tmpfs }))
 }
 
-/// Makes room for a volume that is moving here.
+/// Makes room for a volume that is being moved to this host.
 pub(crate) async fn discard(
     State(volumes): State<RelativeVolumes>,
     Path(name): Path<String>,

@@ -15,7 +15,8 @@ pub(super) struct Backing {
     /// Its name on the host.
     pub volume: String,
     pub mount: RelativeMount,
-    /// The container's user and group. They own new files, as the Compose user owns the files of a checkout.
+    /// The container's user and group. New files are owned by them, just as a checkout is owned by the user who runs
+    /// Compose.
     pub owner: (u32, u32),
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mountpoints: Vec<Mountpoint>,

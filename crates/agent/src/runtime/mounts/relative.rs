@@ -1,7 +1,8 @@
-//! The volumes of relative mounts on this host: keeps their shipped files current, and detects the first write of a container.
+//! The volumes of relative mounts on this host: keeps their shipped files up to date, and detects a container's first
+//! write.
 //!
-//! Containers of two versions share a volume during an update. It has the files of the newest running one, so it returns to the old
-//! files when a failed update is rolled back.
+//! During an update, containers of two versions share a volume. The volume has the files of the newest running
+//! container, so the old files are restored when a failed update is rolled back.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io;
@@ -24,7 +25,7 @@ use crate::reconcile::host::StepFailure;
 
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(10);
-/// The delay between scans is this multiple of their duration.
+/// The delay between scans, as a multiple of a scan's duration.
 const SCAN_PAUSE_FACTOR: u32 = 30;
 
 /// Exclusive access to the shipped files of a volume.
@@ -34,7 +35,7 @@ pub(crate) type Locked = OwnedMutexGuard<VolumeFiles>;
 struct VolumesState {
     volumes: HashMap<String, Arc<tokio::sync::Mutex<VolumeFiles>>>,
     written: HashSet<String>,
-    /// For each container, the start after whose exit its volumes were scanned.
+    /// For each container, the start count of the run after whose exit its volumes were last scanned.
     scanned_exits: HashMap<ContainerId, u64>,
 }
 
@@ -73,7 +74,7 @@ fn newest_users(containers: &[Container]) -> BTreeMap<String, (u64, Backing)> {
 }
 
 impl RelativeVolumes {
-    /// Create only one per engine, since it owns the locks.
+    /// Create only one instance per engine, since the instance owns the volume locks.
     #[must_use]
     pub fn new(engine: Engine) -> Self {
         Self { engine, known: Arc::default() }
@@ -127,7 +128,8 @@ impl RelativeVolumes {
         .await
     }
 
-    /// The ids of a container's user. An unknown name is left to the start, which reports a better error.
+    /// Resolves a container's user to ids. An unknown name is not an error here, because the container start reports it
+    /// more clearly.
     async fn owner(&self, image: Digest, user: String) -> io::Result<(u32, u32)> {
         if user.is_empty() {
             return Ok((0, 0));
@@ -217,7 +219,7 @@ impl RelativeVolumes {
                 this.engine.volumes().begin_use(&volume).map_err(other)?;
                 let in_use = newest_users(&this.engine.list()).contains_key(&volume);
                 let conflicts = files.update(&version, &unpacked, owner, in_use, mount.is_for_data())?.len();
-                tracing::info!(volume, conflicts, "updated the shipped files");
+                tracing::info!(volume, conflicts, "updated the files of a relative mount");
             }
             // The shim copies the image's files only into an empty volume.
             if mount.shipped().is_some() || !mount.writable {
@@ -243,7 +245,7 @@ impl RelativeVolumes {
         Ok(locks)
     }
 
-    /// Returns whether a first write was found.
+    /// Scans a volume for writes. Returns whether it found the first one.
     async fn scan(&self, volume: &str) -> io::Result<bool> {
         if self.known().written.contains(volume) || self.engine.volumes().inspect(volume).is_err() {
             return Ok(false);
@@ -252,8 +254,8 @@ impl RelativeVolumes {
         Ok(blocking(move || files.is_written()).await? && self.known().written.insert(volume.to_owned()))
     }
 
-    /// A container's volumes that hold data. The result for an exited container is exact, because the leader uses it to
-    /// place the successor, and programs write during shutdown.
+    /// A container's volumes that hold data. For an exited container the result is exact, because the leader uses it to
+    /// place the successor and programs may write during shutdown.
     pub(crate) async fn written(&self, container: &Container) -> BTreeSet<String> {
         let mut volumes: BTreeSet<String> =
             layout::read(&container.config).into_iter().map(|backing| backing.volume).collect();
@@ -281,7 +283,7 @@ impl RelativeVolumes {
             let users = if has_any { newest_users(&self.engine.list()) } else { BTreeMap::new() };
             for (volume, (_, backing)) in users {
                 if let Err(error) = self.follow(&backing).await {
-                    tracing::warn!(volume, %error, "cannot update the shipped files");
+                    tracing::warn!(volume, %error, "cannot update the files of a relative mount");
                 }
                 let begun = Instant::now();
                 let scanned = self.scan(&volume).await;
@@ -360,9 +362,9 @@ impl RelativeVolumes {
         self.known().scanned_exits.remove(&container.id);
         for Backing { volume, .. } in layout::read(&container.config) {
             if let Err(error) = self.discard_unwritten(&volume, false).await {
-                tracing::warn!(volume, %error, "cannot remove an unused copy of shipped files");
+                tracing::warn!(volume, %error, "cannot remove the unused files of a relative mount");
             }
-            // Its record and digests can be large.
+            // Drop the volume's cached record and digests, which can be large.
             let mut known = self.known();
             let is_idle = known.volumes.get(&volume).is_some_and(|files| Arc::strong_count(files) == 1);
             if is_idle && self.engine.volumes().inspect(&volume).is_err() {

@@ -33,7 +33,7 @@ pub(crate) enum CopyError {
     Volume(#[from] VolumeDataError),
     #[error("the changed files cannot be read within a pause of {0:?}: raise `max_pause`, or use XFS or btrfs")]
     PauseTimeout(Duration),
-    #[error("volume `{0}` is not the one that had the data")]
+    #[error("volume `{0}` has been replaced by a different volume with the same name")]
     OtherVolume(String),
     #[error("this host has no complete standby copy of volume `{0}`")]
     NoCopy(String),
@@ -45,7 +45,7 @@ impl From<CopyError> for Rejection {
     fn from(error: CopyError) -> Self {
         let code = match &error {
             CopyError::Volume(error) => return crate::error::volume_rejection(error),
-            // Another attempt would fail in the same way.
+            // A retry would fail in the same way.
             CopyError::Sync(error) if error.is_disk_full() => ErrorCode::Unprocessable,
             CopyError::Sync(_) => ErrorCode::Upstream,
             CopyError::PauseTimeout(_) | CopyError::OtherVolume(_) | CopyError::NoCopy(_) => ErrorCode::Conflict,
@@ -60,7 +60,7 @@ fn check_reserve(directory: &Path) -> io::Result<()> {
     let disk = nix::sys::statvfs::statvfs(directory)?;
     let reserve = (disk.blocks() / 10).min(MAX_RESERVE_BYTES / disk.fragment_size().max(1));
     if disk.blocks_available() < reserve || disk.files_available() < disk.files() / 10 {
-        let message = "the disk is nearly full: a copy must leave a tenth of it, or 5 GiB, free";
+        let message = "the disk is nearly full: a copy must leave 10 % or 5 GiB free";
         return Err(io::Error::new(io::ErrorKind::StorageFull, message));
     }
     Ok(())

@@ -24,7 +24,7 @@ use crate::error::Rejection;
 use crate::images::sharing::Sharing;
 use crate::volumes::locks::NamedLocks;
 
-/// The free space is checked before each read.
+/// The read size. Free disk space is checked before each read.
 const READ_BYTES: usize = 1 << 20;
 
 #[derive(Clone)]
@@ -45,7 +45,7 @@ struct Locked {
 /// Aborts a standby round before it fills the disk.
 struct Guarded<'a, R> {
     reader: R,
-    /// `None` for a move, which an operator requested explicitly.
+    /// The directory whose free space is checked. `None` for a move, since an operator requested that explicitly.
     directory: Option<&'a std::path::Path>,
 }
 
@@ -95,8 +95,8 @@ impl Receiver {
             match request.generation {
                 Some(generation) if generation == present.generation => has_arrived = true,
                 None if !is_newer => {}
-                // This also rejects a late round from a previous leader, sent by the source from before a move or
-                // promotion.
+                // This also rejects a late round from a previous leader, sent by the host that was the source before a
+                // move or promotion.
                 Some(_) | None => return Err(VolumeDataError::Taken { name: name.clone() }),
             }
         }
@@ -170,7 +170,10 @@ fn prepare(stored: &Stored<'_>, next: &StandbyRecord) -> Result<Option<StandbyRe
     }
     match stored.destination.recover() {
         Err(error) if !error.is_disk_full() => {
-            tracing::warn!(error = stack_faults::full_text(&error), "a standby copy is damaged; comparing it in full");
+            tracing::warn!(
+                error = stack_faults::full_text(&error),
+                "a standby copy is corrupt; resynchronising it in full"
+            );
             stored.destination.invalidate()?;
             Ok(stored.destination.recover().map(|()| None)?)
         }
@@ -214,13 +217,13 @@ pub(crate) async fn release(
         if stored.reported()? != copy {
             return Ok(false);
         }
-        // Without a time in the report, it may be left over from an interrupted `set_aside`.
+        // If the report has no timestamp, the copy may be left over from an interrupted `set_aside`.
         if keep_data || copy.taken_at.is_none() { stored.set_aside() } else { stored.remove() }.map(|()| true)
     });
     if released.await? { Ok(Json(())) } else { Err(Rejection::new(ErrorCode::Conflict, "the copy has changed")) }
 }
 
-/// Keeps the data that a promotion has superseded, under another name.
+/// Renames the data that a promotion has superseded, so that it is kept.
 pub(crate) async fn set_aside(
     State(engine): State<Engine>,
     Path(name): Path<String>,

@@ -28,7 +28,7 @@ use crate::error::Rejection;
 use crate::images::sharing::Asker;
 use crate::volumes::inventory::identity;
 
-/// The other host may first have to apply a journal.
+/// How long an offer stays valid. It is long because the other host may first have to apply a journal.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(600);
 /// An index is dropped this long after its next round was due.
 const INDEX_GRACE: Duration = Duration::from_secs(900);
@@ -38,7 +38,7 @@ const MAX_INDEX_AGE: Duration = Duration::from_secs(24 * 3600);
 
 struct Offer {
     copy: String,
-    /// Includes the offered identities.
+    /// The request, including the offered volume identities.
     request: OfferRoundRequest,
     until: Instant,
 }
@@ -53,9 +53,9 @@ struct CachedIndex {
 
 #[derive(Default)]
 struct Rounds {
-    /// By round.
+    /// The open offers, by round.
     offers: HashMap<u64, Offer>,
-    /// By the copy's name and host. On a miss, that host reads its copy and sends the index.
+    /// Cached indexes, by copy name and host. On a cache miss, the host reads its copy and sends the index.
     indexes: HashMap<(String, NodeId), CachedIndex>,
 }
 
@@ -80,7 +80,7 @@ pub(crate) async fn offer(
     Ok(Json(RoundOffer { volumes, base }))
 }
 
-/// Each offer is valid for one request from one host.
+/// Streams the changes of an offered round. Each offer is valid for one request from one host.
 pub(crate) async fn changes(
     State(sender): State<Sender>,
     Extension(Asker(asker)): Extension<Asker>,
@@ -93,12 +93,12 @@ pub(crate) async fn changes(
         let is_meant = |offer: &Offer| offer.copy == copy && offer.request.to == asker && offer.until > Instant::now();
         let offer = if rounds.offers.get(&round).is_some_and(is_meant) { rounds.offers.remove(&round) } else { None };
         let forbidden =
-            || Rejection::new(ErrorCode::Forbidden, format!("volume `{copy}` was not offered to host {asker}"));
+            || Rejection::new(ErrorCode::Forbidden, format!("host {asker} is not authorised to fetch volume `{copy}`"));
         (offer.ok_or_else(forbidden)?, rounds.indexes.remove(&(copy.clone(), asker)))
     };
     let (index, verified_at) = match (base, cached) {
         (Some(base), Some(cached)) if cached.round == base => (cached.index, cached.verified_at),
-        (Some(_), _) => return Err(Rejection::new(ErrorCode::Conflict, "another round intervened")),
+        (Some(_), _) => return Err(Rejection::new(ErrorCode::Conflict, "another sync round started concurrently")),
         (None, _) => {
             let (writer, index) = channel();
             let read = blocking(move |_| Ok(Index::read(&mut BufReader::new(index))?));

@@ -17,7 +17,7 @@ use crate::error::Rejection;
 /// Free space is rechecked after this many changes, of at most 256 KiB each.
 const CHANGES_PER_CHECK: u32 = 16;
 
-/// Keeps the copy from filling the disk of the service that it backs up.
+/// Keeps the copy from filling the disk that the backed-up service uses.
 struct Guarded<'a> {
     applier: Applier,
     directory: &'a Path,
@@ -55,7 +55,7 @@ pub(crate) async fn archive(engine: &Engine, name: &str, form: Form) -> Result<A
     Ok(engine.volume_data().archive_volume(name, Consistency::Paused, form).await.map_err(CopyError::from)?)
 }
 
-/// Returns `None` if a copy would not shorten the pause.
+/// Makes a local copy of the volume. Returns `None` if a copy would not shorten the pause.
 fn stage(
     engine: &Engine,
     name: String,

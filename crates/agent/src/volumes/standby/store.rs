@@ -1,4 +1,5 @@
-//! The copies on this host, in `volumes/.standby/NAME`. No container sees them. All functions block.
+//! The standby copies on this host, in `volumes/.standby/NAME`. They are not visible to containers. All functions
+//! block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -86,7 +87,7 @@ impl<'a> Stored<'a> {
                     (self.destination.data().join(&name), format!("{name:.170}.standby-{}", time.0));
                 if directory.join("_data").exists() {
                     self.volumes.adopt(&aside, &directory, &volume.labels, None, 0)?;
-                    tracing::warn!(volume = name, aside, "set aside the standby copy of a previous volume");
+                    tracing::warn!(volume = name, aside, "moved aside the standby copy of a replaced volume");
                 }
             }
         }
@@ -118,7 +119,7 @@ impl<'a> Stored<'a> {
             self.volumes.adopt(name, &directory, &volume.labels, volume.identity.id, generation)?;
             has_promoted = true;
         }
-        // On a late retry, the copy may be a new one.
+        // On a late retry, the copy may already be a new one, which must be kept.
         if has_promoted { self.remove() } else { Ok(()) }
     }
 }

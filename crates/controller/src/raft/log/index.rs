@@ -1,4 +1,5 @@
-//! Pure. The content of the log: entries with their locations, and marks.
+//! Pure. The in-memory contents of the log: entries with their on-disk locations, and the vote, purge and commit
+//! markers.
 
 use std::collections::VecDeque;
 use std::ops::Bound;
@@ -26,9 +27,9 @@ pub type Ticket = u64;
 pub struct Slot {
     pub log_id: LogId,
     pub ticket: Ticket,
-    /// `None` until it is written.
+    /// `None` until the entry is written to disk.
     pub location: Option<Location>,
-    /// `None` if it was evicted from memory.
+    /// `None` if the entry was evicted from the cache.
     pub encoded: Option<Bytes>,
 }
 

@@ -56,7 +56,7 @@ pub enum OpenLogError {
 #[derive(Debug)]
 struct Segment {
     number: u64,
-    /// The highest entry ever written to it, even if it was later truncated.
+    /// The highest entry ever written to this segment, even if the entry was later truncated.
     highest: Option<u64>,
 }
 
@@ -301,15 +301,16 @@ impl<D: Disk> Journal<D> {
         self.disk.sync_directory()
     }
 
-    /// Removes the oldest segments that hold no entry after `purged`. Their marks must be durable in a later segment,
-    /// which the records at the start of every segment guarantee.
+    /// Removes the oldest segments that hold no entry after `purged`. Their vote, purge and commit markers must be
+    /// durable in a later segment, which is guaranteed because every segment starts with a copy of them.
     pub fn remove_through(&mut self, purged: u64) -> io::Result<()> {
         while self.segments.len() > 1
             && let Some(segment) = self.segments.front()
             && segment.highest.is_none_or(|highest| highest <= purged)
         {
             self.disk.remove(segment.number)?;
-            // Sync before removing the next one: a crash can undo a removal, and must not leave a gap.
+            // Sync before removing the next segment: a crash can undo an unsynced removal, which could leave a gap in
+            // the log.
             self.disk.sync_directory()?;
             self.segments.pop_front();
         }

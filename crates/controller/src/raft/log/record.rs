@@ -31,7 +31,7 @@ const PAYLOAD_BLANK: u8 = 0;
 const PAYLOAD_NORMAL: u8 = 1;
 const PAYLOAD_MEMBERSHIP: u8 = 2;
 
-/// Term, leader, index and the kind of the payload.
+/// The size of an entry header: term, leader, index and payload kind.
 const ENTRY_HEADER: usize = 25;
 
 /// An error decoding a record.
@@ -127,7 +127,7 @@ fn from_json<T: serde::de::DeserializeOwned>(what: &'static str, bytes: &[u8]) -
 }
 
 impl Record {
-    /// The kind and the rest of the body.
+    /// Returns the record kind and the payload.
     fn parts(&self) -> Result<(u8, Bytes), DecodeRecordError> {
         Ok(match self {
             Self::Entry { encoded, .. } => (KIND_ENTRY, encoded.clone()),

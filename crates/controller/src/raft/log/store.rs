@@ -46,7 +46,8 @@ struct Shared<D> {
 
 struct Inner {
     index: Index,
-    /// Under the same lock as the index, so that the journal sees changes in the same order.
+    /// The writer's queue. It is under the same lock as the index, so that the journal receives changes in the same
+    /// order.
     work: mpsc::Sender<Work>,
 }
 
@@ -127,9 +128,9 @@ impl<D: Disk> LogStore<D> {
         Ok(Self { shared })
     }
 
-    /// Downgrades a stored vote that elected `own` to a plain vote for itself. Otherwise Raft would resume leading
-    /// after a restart, and serve reads before it knows which of its last entries are committed. Once re-elected, it
-    /// first commits an entry of its own, and with it all earlier ones.
+    /// Downgrades a stored committed vote for `own` to an uncommitted one. Otherwise Raft would resume as leader after
+    /// a restart, and serve reads before it knows which of its last entries are committed. Once re-elected, the leader
+    /// first commits a new entry, which commits all earlier ones.
     pub fn forget_leadership(&self, own: RaftId) {
         let mut inner = self.shared.lock();
         if let Some(vote) = inner.index.vote()
@@ -201,7 +202,7 @@ fn write_until_closed<D: Disk>(
 ) {
     let mut failure: Option<Arc<str>> = None;
     let mut open = true;
-    // A commit mark does not justify its own write, so it is sent with the next one.
+    // A commit marker is not worth a write of its own, so it is deferred to the next write.
     let mut committed = None;
     while open && let Ok(first) = receiver.recv() {
         let mut batch = Batch::default();
@@ -224,7 +225,7 @@ fn write_until_closed<D: Disk>(
             && failure.is_none()
         {
             let reason: Arc<str> = format!("the disk of the raft log failed: {error}").into();
-            tracing::error!(%reason, "this controller must stop: it could lose what it acknowledges");
+            tracing::error!(%reason, "this controller must stop, because it could lose acknowledged writes");
             if let Some(shared) = shared.upgrade() {
                 shared.failed.send_replace(Some(Arc::clone(&reason)));
             }

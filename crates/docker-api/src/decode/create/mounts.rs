@@ -1,4 +1,4 @@
-//! Pure. Container mounts, from the five ways in which Docker accepts them.
+//! Pure. Converts container mounts from the five formats that Docker accepts.
 
 use bollard_stubs::models::{
     ContainerCreateBody, HostConfig, Mount, MountBindOptions, MountTypeEnum, MountVolumeOptions,
@@ -43,7 +43,8 @@ pub(super) fn apply(
             && !world.root.as_os_str().is_empty()
             && world.root.starts_with(path)
         {
-            // The daemon's directory contains the mounts of all containers, whose unmounts must propagate.
+            // The daemon's data directory contains the mounts of all containers, so unmounts must propagate into this
+            // bind mount.
             *propagation = Some("rslave".to_owned());
         }
     }
@@ -198,7 +199,7 @@ fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, C
             if source.is_empty() {
                 return Err(reject("field Source must not be empty"));
             }
-            // Docker accepts any value for it, and an image mount is read-only regardless.
+            // An image mount is always read-only, so, as in Docker, `ReadOnly` may have any value.
             let subpath = nonempty(mount.image_options.clone().unwrap_or_default().subpath);
             let climbs = |path: &String| path.starts_with('/') || path.split('/').any(|part| part == "..");
             if subpath.as_ref().is_some_and(climbs) {

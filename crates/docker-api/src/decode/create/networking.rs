@@ -112,7 +112,7 @@ pub(super) fn apply(
                         .to_owned(),
                 );
             }
-            // They are published once the container joins a bridge.
+            // The ports are published once the container joins a bridge network.
             config.ports = ports;
         }
         NetworkMode::Host if published => {
@@ -123,7 +123,8 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Applies the container-wide MAC address to the first network's interface, unless that has its own.
+/// Applies the container-wide MAC address to the first network's interface, unless that interface has its own MAC
+/// address.
 pub(super) fn address(creation: &mut Creation, text: Option<String>, version: ApiVersion) -> Result<(), ApiError> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(()) };
     let mac = mac_address(&text)?;
@@ -317,7 +318,7 @@ fn networks(
         };
         match exact.or_else(begun) {
             Some(found) => Ok((found.name.clone(), found.reach)),
-            // The network may still be created. Otherwise the start fails.
+            // The network may be created later. If it is still missing at start, the start fails.
             None => Ok((name.chars().take(200).collect(), Reach::Host)),
         }
     };

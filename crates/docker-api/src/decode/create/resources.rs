@@ -208,11 +208,11 @@ fn is_for_gpus(request: &DeviceRequest) -> bool {
     request.capabilities.iter().flatten().any(suits)
 }
 
-/// The device names that NVIDIA's tool generates: an index, an id, or `all`. As in Docker, a count selects the first
-/// devices.
+/// Returns the device names in the form that NVIDIA's tool generates: an index, an id, or `all`. As in Docker, a count
+/// of N selects the first N devices.
 fn nvidia_devices(ids: &[String], count: i64) -> Result<Vec<String>, CreationError> {
     const KIND: &str = "nvidia.com/gpu";
-    /// More than any host has.
+    /// Upper bound on the device count, higher than on any real host.
     const MAX_DEVICE_COUNT: i64 = 1024;
     if count != 0 && !ids.is_empty() {
         return Err(CreationError::Rule("cannot set both Count and DeviceIDs on device request"));

@@ -39,7 +39,7 @@ fn links(subject: &Subject) -> Vec<String> {
 pub fn host_config(subject: &Subject) -> HostConfig {
     let found = found_host_config(subject);
     let Some(Asked { host_config: asked, .. }) = subject.asked() else { return found };
-    // A negative quota means no quota; the client's own number is returned.
+    // A negative quota means unlimited. Return the value that the client sent.
     let no_quota = asked.cpu_quota.filter(|quota| *quota < 0 && found.cpu_quota == Some(0));
     HostConfig {
         annotations: asked.annotations,
@@ -65,7 +65,7 @@ pub fn host_config(subject: &Subject) -> HostConfig {
         ipc_mode: asked.ipc_mode.filter(|mode| mode == "shareable").or(found.ipc_mode),
         isolation: asked.isolation,
         mounts: asked.mounts.filter(|mounts| !mounts.is_empty()),
-        // The mode is kept after disconnecting from that network.
+        // The network mode is preserved even after the container disconnects from that network.
         network_mode: asked
             .network_mode
             .filter(|mode| !["", "default"].contains(&mode.as_str()) && !mode.starts_with("container:"))

@@ -122,7 +122,7 @@ impl AppArmor {
                 // The default profile allows every exec, so it can be applied early.
                 Ok(Some(Confinement { profile: DEFAULT_PROFILE.to_owned(), moment: ConfinementMoment::Now }))
             }
-            // Another daemon may have loaded it, such as the host's when this one is nested.
+            // Another daemon may have loaded the profile, such as the outer host's daemon when this one is nested.
             (RequestedProfile::Default, Support::Absent | Support::Unmanaged { .. }) => named(config, DEFAULT_PROFILE),
             (RequestedProfile::Named(name), _) => named(config, name),
         }
@@ -156,8 +156,8 @@ fn named(config: &ContainerConfig, name: &str) -> Result<Option<Confinement>, Ap
     if !is_loaded(name)? {
         return Err(AppArmorError::NotLoaded { name: name.to_owned() });
     }
-    // A custom profile may only allow the container's program, so apply it on exec. Init does not exec but must be
-    // confined too; as in Docker, the profile must then allow it to run the program.
+    // A custom profile may only allow the container's program, so apply it on exec. The init process does not exec but
+    // must be confined too; as in Docker, the profile must then allow init to run the program.
     let moment = if config.init { ConfinementMoment::Now } else { ConfinementMoment::Program };
     Ok(Some(Confinement { profile: name.to_owned(), moment }))
 }

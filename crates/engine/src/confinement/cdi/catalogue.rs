@@ -63,11 +63,11 @@ pub struct Injection {
     pub environment: Vec<String>,
     /// Device nodes and their permissions.
     pub devices: Vec<ResolvedDevice>,
-    /// These replace other mounts with the same target.
+    /// Mounts that replace any others with the same target.
     pub mounts: Vec<Mount>,
-    /// Additional groups for its first process.
+    /// Additional groups for the container's first process.
     pub groups: Vec<u32>,
-    /// Host programs to run while it is created.
+    /// Host programs to run while the container is created.
     pub hooks: Vec<Hook>,
 }
 

@@ -71,7 +71,7 @@ pub struct Edits {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct DeviceNode {
-    /// In the container.
+    /// The path in the container.
     pub path: String,
     /// The path on the host, if different.
     pub host_path: Option<String>,
@@ -92,9 +92,9 @@ pub struct DeviceNode {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct NetDevice {
-    /// On the host.
+    /// The interface name on the host.
     pub host_interface_name: String,
-    /// In the container.
+    /// The interface name in the container.
     pub name: String,
 }
 
@@ -104,7 +104,7 @@ pub struct NetDevice {
 pub struct Hook {
     /// For example `createContainer`.
     pub hook_name: String,
-    /// Absolute, on the host.
+    /// The absolute path on the host.
     pub path: String,
     /// Includes `argv[0]`.
     #[serde(default)]

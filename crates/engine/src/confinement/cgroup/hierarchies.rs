@@ -31,8 +31,8 @@ pub struct Hierarchies {
     pub unified: Option<Unified>,
 }
 
-/// The v1 controllers in which a container gets its own cgroup. In the others, it stays in the engine's. systemd in a
-/// container needs its own cgroup in the `name=systemd` hierarchy.
+/// The v1 controllers in which a container gets its own cgroup. In the others, it stays in the engine's cgroup. systemd
+/// in a container needs its own cgroup in the `name=systemd` hierarchy.
 const USED: [&str; 9] = ["cpu", "cpuacct", "cpuset", "memory", "pids", "devices", "freezer", "blkio", "name=systemd"];
 
 fn unescape(text: &str) -> String {

@@ -120,7 +120,7 @@ pub fn make(plan: &Plan) -> Result<Vec<String>, CgroupError> {
     Ok(notes)
 }
 
-/// Detects kernels that accept a soft limit but discard it. Others round it down to whole pages.
+/// Detects kernels that accept a soft limit but discard it. Other kernels round it down to whole pages.
 fn is_discarded(path: &Path, written: &str) -> bool {
     let bytes = |text: &str| text.trim().parse::<u64>().ok();
     path.ends_with("memory.soft_limit_in_bytes")
@@ -135,7 +135,8 @@ fn make_directory(path: &Path) -> Result<(), CgroupError> {
     fs::create_dir_all(path).map_err(|source| CgroupError::Make { path: path.to_owned(), source })
 }
 
-/// Enables the available controllers for child cgroups. A missing one is reported, by file name, when a limit needs it.
+/// Enables the available controllers for child cgroups. A missing controller is reported later, by file name, when a
+/// limit needs it.
 fn delegate(directory: &Path) {
     let available = fs::read_to_string(directory.join("cgroup.controllers")).unwrap_or_default();
     for controller in CONTROLLERS.iter().filter(|name| available.split_whitespace().any(|other| other == **name)) {
@@ -143,7 +144,7 @@ fn delegate(directory: &Path) {
     }
 }
 
-/// A v1 cpuset starts empty, and nothing can run in it until it is populated.
+/// Copies the parent's cpuset values. A v1 cpuset starts empty, and nothing can run in it until it is populated.
 fn inherit_cpuset(directory: &Path) -> Result<(), CgroupError> {
     for name in ["cpuset.cpus", "cpuset.mems"] {
         let path = directory.join(name);
@@ -272,7 +273,8 @@ fn remove_tree(directory: &Path, deadline: Instant) -> io::Result<()> {
         match fs::remove_dir(directory) {
             Ok(()) => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            // The cgroup has children or processes. Exiting ones keep it busy briefly; the others are killed.
+            // The cgroup still has child cgroups or processes. Exiting processes keep it busy briefly; any others are
+            // killed.
             Err(error) if error.raw_os_error() == Some(libc::EBUSY) && Instant::now() < deadline => {
                 let children = children(directory);
                 if !children.is_empty() {
@@ -290,8 +292,8 @@ fn remove_tree(directory: &Path, deadline: Instant) -> io::Result<()> {
     }
 }
 
-/// The freezer file and its values: v1 if the host has it, otherwise v2. Never both, since one cannot thaw what the
-/// other froze.
+/// The freezer file and its values: v1 if the host has it, otherwise v2. Only one is ever used, since one freezer
+/// cannot thaw what the other froze.
 fn freezer(cgroups: &Cgroups) -> Option<(PathBuf, [&'static str; 2])> {
     let legacy = cgroups.joined.iter().map(|directory| directory.join("freezer.state"));
     let legacy = legacy.filter(|path| path.exists()).map(|path| (path, ["THAWED", "FROZEN"]));

@@ -29,7 +29,7 @@ pub struct Plan {
     pub directories: Vec<PathBuf>,
     /// The v2 cgroup that gets the device rules as a BPF program, if no v1 hierarchy enforces them.
     pub device_program: Option<(PathBuf, Vec<DeviceRule>)>,
-    /// Files, in order.
+    /// The files to write, in order.
     pub writes: Vec<Write>,
     /// The cgroups to pass to the shim.
     pub cgroups: Cgroups,
@@ -231,7 +231,7 @@ fn unified_writes(directory: &Path, resources: &Resources, writes: &mut Vec<Writ
         };
         write("io.max", format!("{} {what}={}", throttle.device, throttle.rate), false);
     }
-    // Cgroup v2 supports neither.
+    // Cgroup v2 supports neither swappiness nor disabling the OOM killer.
     if resources.swappiness.is_some() {
         write("memory.swappiness", String::new(), true);
     }

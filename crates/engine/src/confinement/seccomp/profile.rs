@@ -34,17 +34,17 @@ pub enum Action {
 /// An action for a set of system calls.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
-    /// Names that this architecture lacks are skipped.
+    /// The system call names. Those that this architecture lacks are skipped.
     pub names: Vec<String>,
     pub action: Action,
-    /// All must hold.
+    /// The conditions, all of which must hold.
     pub conditions: Vec<Condition>,
 }
 
 /// A condition on an argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// From 0 to 5.
+    /// The argument index, from 0 to 5.
     pub argument: u32,
     pub comparison: Comparison,
     pub value: u64,

@@ -59,7 +59,7 @@ impl Program {
         self.reversed.len()
     }
 
-    /// The number of instructions that a jump from the next emitted instruction skips.
+    /// The number of instructions to skip when jumping from the next emitted instruction to `to`.
     fn distance(&self, to: Position) -> usize {
         self.reversed.len() - to
     }
@@ -162,7 +162,8 @@ impl Program {
         otherwise
     }
 
-    /// Emits a binary search on the loaded call number. Each entry of `ranges` has its first number.
+    /// Emits a binary search on the loaded call number. Each entry of `ranges` starts with the first call number of its
+    /// range.
     fn search(&mut self, ranges: &[(u32, &Decision)], default: Action) -> Position {
         match ranges {
             [] => self.end(default),

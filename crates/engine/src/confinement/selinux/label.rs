@@ -12,7 +12,7 @@ use crate::config::{ContainerConfig, NamespaceMode, SelinuxOptions};
 const CATEGORIES: u32 = 1024;
 /// The number of distinct category pairs.
 const PAIRS: u32 = CATEGORIES * (CATEGORIES - 1) / 2;
-/// The file level for containers with unlabelled processes. No other container gets it.
+/// The file level for containers with unlabelled processes. It is never assigned to other containers.
 const RESERVED_LEVEL: &str = "s0:c1022,c1023";
 /// The level of files that several containers share.
 const SHARED_LEVEL: &str = "s0";
@@ -158,7 +158,7 @@ pub struct SelinuxLabels {
 }
 
 impl SelinuxLabels {
-    /// The label of files that it shares with other containers.
+    /// The label of files that the container shares with other containers.
     #[must_use]
     pub fn shared_mount(&self) -> String {
         self.mount

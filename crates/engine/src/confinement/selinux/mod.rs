@@ -72,7 +72,7 @@ pub enum SelinuxError {
     Unknown { label: String },
     #[error("could not validate the SELinux label {label} with the kernel")]
     Ask { label: String, source: io::Error },
-    /// It shares namespaces with two containers that have different labels.
+    /// The container shares namespaces with two containers that have different labels.
     #[error("--ipc and --pid containers SELinux labels aren't the same")]
     TwoPeers,
     #[error("the container whose PID or IPC namespace it shares has no valid label")]

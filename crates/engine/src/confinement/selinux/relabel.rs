@@ -48,7 +48,7 @@ const PROTECTED_DIRECTORIES: [&str; 25] = [
 /// An error relabelling files.
 #[derive(Debug, thiserror::Error)]
 pub enum RelabelError {
-    /// The host depends on the path's label.
+    /// Relabelling this path would break the host.
     #[error(
         "SELinux relabeling of {path} is not allowed: mount a subdirectory, or remove `z` and `Z` and use \
          `label=disable`"
@@ -65,7 +65,7 @@ fn is_rejected(path: &Path, home: Option<&Path>) -> bool {
 
 /// Recursively labels a file or directory, following symlinks only in `path` itself. Skips files that already have the
 /// label or do not support one. The directory is labelled last, so its label marks the work as complete; `whole`
-/// relabels the contents even then.
+/// relabels the contents even if the directory is already labelled.
 ///
 /// # Errors
 /// Fails for a system directory or on a kernel error.

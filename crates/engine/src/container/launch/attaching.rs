@@ -100,8 +100,8 @@ impl Launcher {
         })
     }
 
-    /// The overlay endpoints of a standalone container. A local network gets each family's default route if it can;
-    /// otherwise the primary overlay network does.
+    /// The overlay endpoints of a standalone container. For each address family, a local network provides the default
+    /// route if it can; otherwise the primary overlay network does.
     async fn guests(
         &self,
         record: &Record,
@@ -191,8 +191,8 @@ impl Launcher {
         Ok(addresses)
     }
 
-    /// Starts a container's DNS server on new sockets. Its shim also holds them, so that queries queue instead of being
-    /// refused while this process restarts.
+    /// Starts a container's DNS server on new sockets. The container's shim also holds the sockets, so that queries
+    /// queue instead of being refused while this process restarts.
     pub(crate) async fn serve_names(
         &self,
         id: &ContainerId,

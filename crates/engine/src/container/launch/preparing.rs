@@ -42,7 +42,7 @@ struct ContainerPaths {
     state: PathBuf,
     run: PathBuf,
     exit_file: PathBuf,
-    /// Its own, or those of the container whose network it shares.
+    /// The directory of the container's network files, or of the container whose network it shares.
     network_files: PathBuf,
 }
 
@@ -61,11 +61,11 @@ struct Provided {
     seccomp: Option<PathBuf>,
 }
 
-/// A fully planned start. Nothing of the container itself exists yet.
+/// A fully planned start. None of the container's own resources have been created yet.
 pub(crate) struct Prepared {
     pub(super) launch: Launch,
     pub(super) plan: cgroup::Plan,
-    /// With device numbers resolved.
+    /// The container's limits, with device numbers resolved.
     pub(super) resources: Resources,
     pub(super) rules: Vec<cgroup::DeviceRule>,
 }
@@ -219,7 +219,8 @@ fn decide(record: &Record, found: &HostFacts, hierarchies: &Hierarchies) -> Resu
     let seccomp = chosen_filter(config, capabilities)
         .map_err(|source| StartError::Filter { id: id.clone(), source: source.into() })?;
     let allowed: Vec<ResolvedDevice> = found.devices.iter().chain(&found.injection.devices).cloned().collect();
-    // In a user namespace, the kernel rejects device rules. It also rejects new nodes, and the outer rules still apply.
+    // In a user namespace, the kernel rejects device rules. That is safe: it also rejects new device nodes, and the
+    // outer rules still apply.
     let rules = if found.in_user_namespace {
         vec![cgroup::DeviceRule { kind: 'a', major: None, minor: None, access: "rwm".to_owned() }]
     } else {

@@ -166,7 +166,7 @@ pub fn volumes(id: &ContainerId, config: &ContainerConfig, image: &ImageDefaults
 pub struct ContainerVolume {
     pub target: String,
     pub name: String,
-    /// It belongs to the container alone.
+    /// The volume is anonymous and belongs to this container alone.
     pub anonymous: bool,
     /// The settings for creating it if it is missing.
     pub description: VolumeDescription,
@@ -225,7 +225,7 @@ pub(super) fn chosen_mounts(
                     lower: host.images.get(&mount.target).cloned().unwrap_or_default(),
                     subpath: subpath.clone(),
                 },
-                // It is unwritable anyway, but /proc/mounts and statvfs(3) should report that.
+                // The mount is unwritable anyway, but /proc/mounts and statvfs(3) should report it as read-only.
                 attributes: libc::MOUNT_ATTR_RDONLY,
                 topmost_only: false,
                 executable: false,
@@ -291,7 +291,7 @@ const PROC_OVERMOUNTS: [&str; 8] = [
     "/proc/uptime",
 ];
 
-/// Rejects mounts over /proc, through which a container's confinement is read and set.
+/// Rejects mounts over /proc, because a container's confinement is read and set through it.
 pub(super) fn outside_proc(target: &str, source: Option<&ContainerMountSource>) -> Result<(), SpecError> {
     let target = absolute("the target of a mount", target)?;
     let is_hosts_own =

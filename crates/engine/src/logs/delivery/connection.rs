@@ -105,7 +105,7 @@ async fn local_syslog() -> io::Result<Kind> {
         match datagrams_to(path) {
             Ok(socket) => return Ok(Kind::Datagram { socket, takes_files: false }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            // It may be a stream socket.
+            // The path may be a stream socket instead.
             Err(_) => {}
         }
         match UnixStream::connect(path).await {
@@ -216,7 +216,7 @@ fn is_closed(socket: BorrowedFd<'_>) -> io::Result<bool> {
 fn is_over(socket: BorrowedFd<'_>, asked: PollFlags) -> io::Result<bool> {
     let mut waited = [PollFd::new(socket, asked)];
     poll(&mut waited, PollTimeout::ZERO)?;
-    // An unknown flag can only be the one that was requested.
+    // An unrecognized flag can only be the one that was polled for.
     Ok(waited[0].revents().is_none_or(|found| found.intersects(PollFlags::POLLHUP | PollFlags::POLLERR)))
 }
 

@@ -201,7 +201,7 @@ impl Sender {
                 return Finished::Removed;
             }
             if !writing {
-                // There is no more output until it restarts.
+                // There is no more output until the container restarts.
                 self.open = None;
                 match self.delivery.writing.changed().await {
                     Ok(()) => {}
@@ -218,7 +218,8 @@ impl Sender {
         }
     }
 
-    /// Holds the names lock while the log grows, and the open files once it stops.
+    /// Protects the log files from deletion: holds the `names` lock while the log grows, and opens the files once it
+    /// stops growing.
     fn take_names(&mut self, writing: bool) {
         if writing && self.deadline.is_none() {
             if self.names.is_none() {

@@ -98,7 +98,7 @@ enum Kind {
     Syslog(syslog::Header),
     /// All fields that are the same in every entry.
     Journald(Vec<u8>),
-    /// The pairs that are the same in every record.
+    /// The key-value pairs that are the same in every record.
     Fluentd(Vec<(String, String)>),
     Gelf(gelf::Fixed),
 }
@@ -132,7 +132,7 @@ impl Encoder {
             Format::Fluentd { .. } => {
                 let mut pairs = vec![
                     ("container_id".to_owned(), subject.id.clone()),
-                    // Docker includes the slash here, and users' rules match it.
+                    // Docker includes the leading slash here, and users' filter rules depend on it.
                     ("container_name".to_owned(), format!("/{}", subject.name)),
                 ];
                 pairs.extend(attributes.of(subject, str::to_owned));
