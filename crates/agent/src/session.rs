@@ -37,7 +37,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// The number of consecutive failed heartbeats after which a warning is logged.
 const FAILURES_BEFORE_WARNING: u32 = 3;
 /// The maximum backoff while the cluster rejects this host.
-const MAX_ERROR_BODY: Duration = Duration::from_secs(60);
+const MAX_REJECTED_BACKOFF: Duration = Duration::from_secs(60);
 /// How long to omit the daemon's incarnation from requests after contacting a leader on an older release.
 const OLDER_LEADER: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -253,11 +253,11 @@ impl Session {
                             (self.config.give_way)(reason.to_owned());
                         }
                         self.admitted.send_replace(false);
-                        if reported.is_none_or(|reported| reported.elapsed() >= MAX_ERROR_BODY) {
+                        if reported.is_none_or(|reported| reported.elapsed() >= MAX_REJECTED_BACKOFF) {
                             tracing::warn!(reason, "the cluster rejects this host; its tasks keep running");
                             reported = Some(Instant::now());
                         }
-                        pause.wait_at_most(MAX_ERROR_BODY).await;
+                        pause.wait_at_most(MAX_REJECTED_BACKOFF).await;
                     }
                     None => {
                         tracing::debug!(%error, "cannot register");

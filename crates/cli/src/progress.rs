@@ -8,7 +8,7 @@ use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, Timestamp};
 /// Number of restarts without becoming ready after which a container counts as crash-looping.
 const CRASH_LOOP_RESTARTS: u32 = 3;
 /// How long to wait for an unschedulable task to be placed on a node.
-const REJECTION_TIMEOUT: Milliseconds = Milliseconds::from_seconds(3);
+const PLACEMENT_TIMEOUT: Milliseconds = Milliseconds::from_seconds(3);
 
 /// What to do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,7 +107,7 @@ impl Progress {
         match rejected {
             Some(task) => {
                 let since = *self.rejected_since.get_or_insert(now);
-                if now.since(since) >= REJECTION_TIMEOUT {
+                if now.since(since) >= PLACEMENT_TIMEOUT {
                     return Outcome::Failed {
                         reason: format!(
                             "{} cannot run on {}{}",
@@ -126,7 +126,7 @@ impl Progress {
         if !converged || restarts != self.restarts {
             self.restarts = restarts;
             self.converged_since = converged.then_some(now);
-            return Outcome::Wait(rejected.map(|_| REJECTION_TIMEOUT).or_else(|| converged.then_some(stable)));
+            return Outcome::Wait(rejected.map(|_| PLACEMENT_TIMEOUT).or_else(|| converged.then_some(stable)));
         }
         let well_for = now.since(*self.converged_since.get_or_insert(now));
         if well_for >= stable { Outcome::Done } else { Outcome::Wait(Some(Milliseconds(stable.0 - well_for.0))) }

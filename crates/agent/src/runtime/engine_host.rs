@@ -63,7 +63,7 @@ const NETWORKS_WAIT: Duration = Duration::from_secs(5);
 /// The underlay MTU to assume if the interface with the host's address is not found.
 const DEFAULT_MTU: u32 = 1500;
 /// Maximum length of a health check output excerpt, in bytes.
-const MAX_STDERR_LENGTH: usize = 300;
+const MAX_EXCERPT_BYTES: usize = 300;
 
 /// The engine of this host.
 pub struct EngineHost {
@@ -303,7 +303,7 @@ fn container_id(text: &str) -> Result<ContainerId, StepFailure> {
 /// Pure. The last non-empty line, where programs usually print their error after progress output and traces.
 fn last_line(output: &str) -> Option<String> {
     let line = output.lines().rev().map(str::trim).find(|line| !line.is_empty())?;
-    let end = line.floor_char_boundary(MAX_STDERR_LENGTH);
+    let end = line.floor_char_boundary(MAX_EXCERPT_BYTES);
     Some(line[..end].to_owned())
 }
 

@@ -44,9 +44,9 @@ const GREET_TIMEOUT: Duration = Duration::from_secs(3);
 /// After this long without a response, another known address of the member is tried.
 const SILENCE: Duration = Duration::from_secs(1);
 /// The initial backoff after a controller reports that this one is not a member. It doubles each time.
-const FIRST_REJECTION: Duration = Duration::from_millis(500);
+const INITIAL_REJECTED_BACKOFF: Duration = Duration::from_millis(500);
 /// The maximum backoff after a controller reports that this one is not a member.
-const MAX_ERROR_BODY: Duration = Duration::from_secs(60);
+const MAX_REJECTED_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Tracks member data that Raft does not, and exchanges it alongside Raft messages.
 pub trait Greeter: fmt::Debug + Send + Sync {
@@ -225,7 +225,9 @@ impl Connection {
                 return contact.problem.worked(now);
             };
             if is_exclusion(failure) {
-                let pause = contact.refused.map_or(FIRST_REJECTION, |(_, pause)| (pause * 2).min(MAX_ERROR_BODY));
+                let pause = contact
+                    .refused
+                    .map_or(INITIAL_REJECTED_BACKOFF, |(_, pause)| (pause * 2).min(MAX_REJECTED_BACKOFF));
                 contact.refused = Some((now + pause, pause));
             }
             contact.problem.failed(now)

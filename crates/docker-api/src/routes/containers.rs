@@ -256,7 +256,7 @@ pub async fn restart(
 }
 
 /// How long to wait for a killed container to exit.
-const MAX_END: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `POST /containers/{id}/kill`.
 pub async fn kill(
@@ -273,7 +273,7 @@ pub async fn kill(
     if signal == nix::libc::SIGKILL {
         // Wait for the exit, because a subsequent remove request depends on it. Give up if the process is stuck in the
         // kernel.
-        let _ = tokio::time::timeout(MAX_END, daemon.engine.wait(&container.id)).await;
+        let _ = tokio::time::timeout(KILL_TIMEOUT, daemon.engine.wait(&container.id)).await;
     }
     Ok(StatusCode::NO_CONTENT)
 }

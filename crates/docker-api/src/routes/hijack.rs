@@ -25,7 +25,7 @@ use crate::version::ApiVersion;
 const MULTIPLEXED_CONTENT_TYPE_SINCE: ApiVersion = ApiVersion { major: 1, minor: 42 };
 /// Timeout for draining a client's input after the output has ended. Closing with unread input resets the connection,
 /// and the client loses output.
-const MAX_REST: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between checks of the socket's send queue.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum number of checks.
@@ -126,7 +126,7 @@ fn halves(upgraded: Upgraded) -> (Reader, Writer) {
 pub(super) fn take_rest(mut reader: impl AsyncRead + Send + Unpin + 'static) {
     tokio::spawn(async move {
         // The client may have disconnected, or may never stop sending.
-        let _ = tokio::time::timeout(MAX_REST, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
     });
 }
 

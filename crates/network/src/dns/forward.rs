@@ -20,7 +20,7 @@ use super::resolv_conf::ResolverFile;
 /// Total timeout for all upstream servers. Must be below the five seconds that resolvers wait.
 const TIMEOUT: Duration = Duration::from_millis(4500);
 /// Timeout per server while other servers remain.
-const SINGLE_TIMEOUT: Duration = Duration::from_millis(1500);
+const PER_SERVER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long an unresponsive server stays at the end of the list.
 const DEMOTION: Duration = Duration::from_secs(30);
 /// How often to check the host's resolv.conf for changes.
@@ -189,7 +189,7 @@ impl Forwarder {
             if left.is_zero() {
                 break;
             }
-            match self.ask_one(route, *server, asked, left.min(SINGLE_TIMEOUT)).await {
+            match self.ask_one(route, *server, asked, left.min(PER_SERVER_TIMEOUT)).await {
                 Ok(reply) if is_final(reply.code) => return reply,
                 Ok(reply) => worst = Some(reply),
                 Err(error) => {
