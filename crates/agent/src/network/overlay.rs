@@ -31,6 +31,7 @@ pub struct Underlay {
 #[must_use]
 pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Overlays {
     let mut made = Overlays::default();
+    let mut published = std::collections::BTreeSet::new();
     for (name, assigned) in &networks.assigned {
         let document = networks.whole(name).map(|(_, document)| document);
         // Use the largest MTU that every member host can receive.
@@ -59,6 +60,8 @@ pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Ov
             let serving = Serving { node, ready: &networks.ready, document };
             network.services = serving.services();
             network.ingress = serving.ingress();
+            // The engine rejects all networks of the host if one port is published twice. The first entry wins.
+            network.ingress.retain(|ingress| published.insert((ingress.protocol, ingress.port)));
         }
         made.networks.insert(name.clone(), network);
     }
@@ -283,6 +286,11 @@ mod tests {
         }
         let published: Vec<u16> = network(&networks).ingress.iter().map(|ingress| ingress.target).collect();
         assert_eq!(published, [80]);
+
+        // Earlier releases stored a service that publishes one port twice.
+        let services = &mut networks.documents.get_mut("net").expect("it").services;
+        services.values_mut().for_each(|service| service.published.extend_from_within(..));
+        assert_eq!(network(&networks).ingress.len(), 1);
     }
 
     #[test]

@@ -6,8 +6,9 @@
 
 pub mod rules;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 
 use self::rules::{Checked, OUT_OF_RANGE, Rule, require};
 use crate::lifecycle::Hook;
@@ -112,6 +113,7 @@ impl Validator<'_> {
         self.mounts(&service.container);
         self.placement(&service.placement);
         service.ports.iter().for_each(|port| self.port(port));
+        self.duplicate_ports(&service.ports);
         let interfaces = service.networks.values().filter_map(|attachment| attachment.interface_name.as_ref());
         self.check_each("networks", interfaces, rules::interface_name);
         if let Some(bytes) = service.resources.memory_limit_bytes.filter(|bytes| *bytes > 0) {
@@ -257,6 +259,21 @@ impl Validator<'_> {
         let is_supported = !port.proxy_protocol || port.protocol == Protocol::Tcp;
         let checked = require(is_supported, "cannot use the PROXY protocol", "the PROXY protocol requires TCP");
         self.check("ports", format_args!("{}/{}", port.target, port.protocol.as_str()), checked);
+    }
+
+    fn duplicate_ports(&mut self, ports: &[PublishedPort]) {
+        // `None` stands for all addresses of the host.
+        let mut bound: BTreeMap<(u16, Protocol), BTreeSet<Option<IpAddr>>> = BTreeMap::new();
+        for port in ports {
+            let Some(number) = port.published else { continue };
+            let others = bound.entry((number, port.protocol)).or_default();
+            let overlaps = others.contains(&None)
+                || others.contains(&port.host_ip)
+                || (port.host_ip.is_none() && !others.is_empty());
+            others.insert(port.host_ip);
+            let checked = require(!overlaps, "is published twice", "choose another host port for one of the two");
+            self.check("ports", format_args!("{number}/{}", port.protocol.as_str()), checked);
+        }
     }
 
     fn volume(&mut self, volume: &VolumeSpec) {

@@ -551,7 +551,7 @@ fn resources(spec: &mut ServiceSpec, resources: &docker::Resources) -> Outcome<(
     let some = |value: u64| Some(value).filter(|value| *value > 0);
     spec.resources.cpu_limit_millis = some(millis("Limits.NanoCPUs", limits.nano_cpus)?);
     spec.resources.memory_limit_bytes = some(number("Limits.MemoryBytes", limits.memory_bytes)?);
-    spec.resources.pids_limit = some(number("Limits.Pids", limits.pids)?);
+    spec.resources.pids_limit = some(number("Limits.Pids", if limits.pids == -1 { 0 } else { limits.pids })?);
     spec.resources.cpu_reservation_millis = millis("Reservations.NanoCPUs", kept.nano_cpus)?;
     spec.resources.memory_reservation_bytes = number("Reservations.MemoryBytes", kept.memory_bytes)?;
     Ok(())

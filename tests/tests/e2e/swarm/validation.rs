@@ -145,6 +145,16 @@ fn all_entrances_reject_invalid_values_alike() {
         check("volumes: ['rows:/rows']", "volumes: {rows: {driver: glusterfs}}"),
         [rest("", json!({"rows": {"driver": "glusterfs"}})), swarm(mount)],
     );
+    // In Swarm's documents, ports are outside the task template.
+    let ports = json!([{"PublishedPort": 7006, "TargetPort": 80}, {"PublishedPort": 7006, "TargetPort": 81}]);
+    let template = json!({"ContainerSpec": {"Image": "busybox:test"}});
+    let service = json!({"Name": "s", "TaskTemplate": template, "EndpointSpec": {"Ports": ports}}).to_string();
+    let members = r#""ports": [{"published": 7006, "target": 80}, {"published": 7006, "target": 81}]"#;
+    expect(
+        "is published twice",
+        check("ports: ['7006:80', '7006:81']", ""),
+        [rest(members, json!({})), ask(&docker.socket, "POST", "/services/create", Some(&service))],
+    );
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert_eq!(get(&docker.socket, "/services"), json!([]));
 
