@@ -64,6 +64,20 @@ impl Literals<'_> {
         }
     }
 
+    /// The objects of the `json!` calls in the arguments of another macro.
+    fn add_nested_objects(&mut self, tokens: TokenStream) {
+        let tokens = Vec::from_iter(tokens);
+        for (index, token) in tokens.iter().enumerate() {
+            let TokenTree::Group(group) = token else { continue };
+            match tokens[..index] {
+                [.., TokenTree::Ident(ref name), TokenTree::Punct(_)] if name == "json" => {
+                    self.add_objects(group.stream())
+                }
+                _ => self.add_nested_objects(group.stream()),
+            }
+        }
+    }
+
     fn expecting_name(&mut self, expression: &syn::Expr) {
         let before = std::mem::replace(&mut self.expects_name, true);
         self.visit_expr(expression);
@@ -113,6 +127,7 @@ impl Visit<'_> for Literals<'_> {
         match call.path.segments.last().map(|segment| segment.ident.to_string()).as_deref() {
             Some("include_bytes" | "include_str") => return,
             Some("json") => self.add_objects(call.tokens.clone()),
+            Some("payloads") => self.add_nested_objects(call.tokens.clone()),
             _ => {}
         }
         strings(call.tokens.clone()).iter().for_each(|text| self.add_name(text));
