@@ -5,10 +5,14 @@ use std::process::Command;
 
 use stack_testkit::namespaced::{programs, text};
 
-/// Gives the cluster a name and a directory of its own, and removes it also after a failure.
+/// Gives the cluster a name and a directory of its own, and removes it also after a failure. `make demo` links the example
+/// statically and a test build does not, so its images also get the shared libraries.
 const PRELUDE: &str = r#"
 stack() {
     if [ "$1" = dev ]; then command stack "$@" --name "tut$$" --state-dir "$PWD/cluster"; else command stack "$@"; fi
+}
+tar() {
+    command tar "$@" -h -C / $(ldd target/debug/visits-web | grep -o '/[^ ]*' | cut -c 2-)
 }
 trap '[ ! -e cluster ] || stack dev down' EXIT
 "#;

@@ -116,7 +116,7 @@ volumes: {{rows: }}
     cluster.dev(&["kill", &home]);
     cluster.wait("the reason", || {
         let reported = cluster.stack_ok(&["ps", "shop"]);
-        let is_told = reported.contains(&format!("volume `shop_rows` is on {home}, which is down"));
+        let is_told = reported.contains(&format!("volume `shop_rows` is on {home}, which has been down"));
         if is_told { Ok(()) } else { Err(reported) }
     });
     assert_eq!(nodes(&cluster, "shop/db"), [""; 0]);

@@ -172,7 +172,7 @@ fn hosts_change_their_roles_and_keep_their_tasks() {
     let [one, two, three] = ["node1", "node2", "node3"].map(|host| Docker::on(&cluster, host));
     let watchers = || [&one, &two, &three].map(|host| host.ok("ps -q -f name=shop_watcher"));
     let (before, is_manager) = (watchers(), "info -f {{.Swarm.ControlAvailable}}");
-    one.refuses("node demote node1", "majority");
+    one.refuses("node demote node1", "quorum");
     one.ok("node promote node2");
     cluster.stack_ok(&["node", "promote", "node3"]);
     cluster.wait("three votes", || {

@@ -177,6 +177,6 @@ fn the_swarm_api_stores_a_registry_login_and_names_its_caller() {
     let logins = json!([{"registry": "127.0.0.1:1", "username": "deployer"}]);
     assert_eq!(request(&own, "GET", "/v1/registries", ""), (200, logins));
     let stack = cluster.json(&["ls"])[0]["name"].as_str().expect("a stack").to_owned();
-    assert_eq!(cluster.json(&["history", &stack])[0]["author"], "docker");
+    assert_eq!(cluster.json(&["history", &stack])[0]["by"], "docker");
     cluster.down();
 }
