@@ -189,7 +189,7 @@ mod tests {
         let mut all = vec![backup("rows-20261224T030000Z-aa.tar.zst.age"), backup("rows-20261223T030000Z-aa.tar.zst")];
         assert_eq!(newest(&all, "rows").ok(), all.first());
         all.push(backup("rows-20261225T030000Z-bb.tar.zst"));
-        assert!(newest(&all, "rows").unwrap_err().message.contains("2 series"));
+        assert!(newest(&all, "rows").unwrap_err().message.contains("2 different series"));
         assert!(newest(&[], "rows").is_err());
     }
 }

@@ -209,7 +209,7 @@ async fn foreign_expired_and_missing_certificates_are_refused_and_logged() {
     let too_much = vec![b'x'; 5 << 20];
     let response = nobody.post(url("/v1/join")).body(too_much).send().await.unwrap();
     assert_eq!(response.status(), 413);
-    log.says(&["refused", "a certificate is required", "/v1/cluster/tokens"]).await;
+    log.says(&["refused", "a client certificate is required", "/v1/cluster/tokens"]).await;
 
     let document: serde_json::Value = nobody.get(url("/v1/openapi.json")).send().await.unwrap().json().await.unwrap();
     assert_eq!(document["openapi"].as_str().map(|version| &version[..2]), Some("3."));

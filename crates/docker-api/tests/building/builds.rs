@@ -195,7 +195,7 @@ fn a_file_from_a_url_is_fetched_and_verified() {
         assert!(project.built(&served, &[]).await.matches("Using cache").count() == 3);
         project.write("Dockerfile", &format!("FROM box:1\nADD --checksum={digest} http://{address}/file.txt /f/\n"));
         let (fine, output) = project.build(&served, &[]).await;
-        assert!(!fine && output.contains(&format!("and not {digest}")), "{output}");
+        assert!(!fine && output.contains(&format!("expected {digest}")), "{output}");
         server.abort();
     });
 }

@@ -127,7 +127,7 @@ fn repositories_are_added_and_are_build_contexts() {
             (format!("{address}/app.git#none"), "no branch or tag `none`"),
             (format!("{address}/none.git"), "status 404"),
             (format!("{address}/app.git#main:none"), "no directory `none`"),
-            (format!("--checksum={first} {address}/app.git"), &*format!("and not {first}")),
+            (format!("--checksum={first} {address}/app.git"), &*format!("expected {first}")),
             ("git@localhost:app.git".to_owned(), "localhost needs an SSH key"),
         ] {
             project.write("Dockerfile", &format!("FROM box:1\nADD {source} /a\n"));

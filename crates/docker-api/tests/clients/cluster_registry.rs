@@ -15,7 +15,7 @@ fn docker_pushes_to_the_registry_of_the_cluster() {
             let address = cluster.address.to_string();
             let name = format!("{address}/team/app:1");
             run(&served, &["tag", "made:1", &name]).await;
-            assert!(fails(&served, &["push", &name]).await.contains("refuses"));
+            assert!(fails(&served, &["push", &name]).await.contains("denied access"));
             let login = ["login", "-u", "writer", "--password-stdin", &address];
             assert!(!docker_with(&served, &login, b"wrong").await.0);
             let (fine, output, error) = docker_with(&served, &login, b"secret").await;
