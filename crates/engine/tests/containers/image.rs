@@ -114,7 +114,7 @@ fn the_engine_works_in_a_user_namespace() {
     let mut child = Command::new("unshare")
         .args(["--user", "sh", "-c", "echo; read _; exec unshare --mount \"$@\"", "sh"])
         .arg(std::env::current_exe().unwrap())
-        .args(["an_imported_image", "files_of_an_image"])
+        .args(["an_imported_image", "image_layers_behave_like_one_file_system"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
