@@ -121,13 +121,13 @@ pub(super) async fn ask<A: DeserializeOwned>(
     client: &Client,
     route: Route,
     mut request: DeployRequest,
-    patience: Timeouts,
+    timeouts: Timeouts,
 ) -> Result<A, Failure> {
     let name = request.spec.name.clone();
     let path = [name.as_str()];
     let wait = wait_message(&request.spec);
     loop {
-        let timeout = patience.left().max(MIN_DEPLOY_TIMEOUT);
+        let timeout = timeouts.left().max(MIN_DEPLOY_TIMEOUT);
         let response = client.call(route, &path, None::<&()>, Some(&request), timeout);
         match report_if_slow(response, &wait).await {
             Err(ClientError::Refused(body)) if request.origin.is_some() && is_unknown(&body, "origin") => {
@@ -315,7 +315,7 @@ pub async fn scale(
     detach: bool,
     timeout: Duration,
 ) -> Result<ExitCode, Failure> {
-    let patience = Timeouts::new(timeout);
+    let timeouts = Timeouts::new(timeout);
     let client = session.client()?;
     let requested = requested.iter().map(|text| scaled(text)).collect::<Result<Vec<_>, Failure>>()?;
     let known = NameResolver::of(&client).await?;
@@ -330,24 +330,24 @@ pub async fn scale(
     let asked: BTreeSet<ServiceKey> = replicas.keys().cloned().collect();
     let stacks: BTreeSet<String> = replicas.keys().map(|key| key.stack.to_string()).collect();
     let written: Written =
-        client.call(routes::SCALE, &[], None::<&()>, Some(&ScaleRequest { replicas }), patience.quick()).await?;
+        client.call(routes::SCALE, &[], None::<&()>, Some(&ScaleRequest { replicas }), timeouts.quick()).await?;
     if !written.changed {
         output::progress("nothing to change");
     }
     if !detach {
         for stack in stacks {
-            wait_until_running(&client, &stack, Some(&asked), Milliseconds(0), patience).await?;
+            wait_until_running(&client, &stack, Some(&asked), Milliseconds(0), timeouts).await?;
         }
     }
     Ok(ExitCode::Done)
 }
 
 pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Duration) -> Result<ExitCode, Failure> {
-    let patience = Timeouts::new(timeout);
+    let timeouts = Timeouts::new(timeout);
     let client = session.client()?;
     // Older controllers cannot list volumes.
-    let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], patience.quick()).await.unwrap_or_default();
-    if let Err(error) = client.invoke::<Written>(routes::REMOVE_STACK, &[stack], patience.quick()).await {
+    let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], timeouts.quick()).await.unwrap_or_default();
+    if let Err(error) = client.invoke::<Written>(routes::REMOVE_STACK, &[stack], timeouts.quick()).await {
         return Err(suggest_stack(&client, error.into(), stack).await);
     }
     let is_of_it = |volume: &&VolumeView| volume.services.iter().any(|service| service.stack.as_str() == stack);
@@ -359,7 +359,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     if detach {
         return Ok(ExitCode::Done);
     }
-    let mut follower = Follower { client: &client, stack, revision: 0, timeout: patience };
+    let mut follower = Follower { client: &client, stack, revision: 0, timeout: timeouts };
     let mut progress = Progress::default();
     while let Some(status) = follower.next(None).await? {
         let Some(view) = &status.stack else {
@@ -375,7 +375,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     }
     Err(Failure::new(
         ExitCode::NotConverged,
-        format!("stack {stack} still exists after {}", Milliseconds::from(patience.whole)),
+        format!("stack {stack} still exists after {}", Milliseconds::from(timeouts.whole)),
     )
     .with_hint("the removal continues in the background; `stack ps` shows the remaining tasks"))
 }

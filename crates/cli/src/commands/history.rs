@@ -43,7 +43,7 @@ pub async fn rollback(
     detach: bool,
     timeout: Duration,
 ) -> Result<ExitCode, Failure> {
-    let patience = Timeouts::new(timeout);
+    let timeouts = Timeouts::new(timeout);
     let client = session.client()?;
     let meant = NameResolver::of(&client).await?.find(name)?;
     let service = match &meant {
@@ -64,12 +64,12 @@ pub async fn rollback(
     let stack = meant.stack().as_str();
     let request = RollbackRequest { to, service: service.as_ref().map(|key| key.service.clone()) };
     let done: RollbackResponse =
-        client.call(routes::ROLLBACK, &[stack], None::<&()>, Some(&request), patience.quick()).await?;
+        client.call(routes::ROLLBACK, &[stack], None::<&()>, Some(&request), timeouts.quick()).await?;
     let what = service.as_ref().map_or_else(|| format!("stack {stack}"), |key| format!("service {key}"));
     output::progress(&format!("{what} is rolled back to revision {}", done.to));
     if !detach {
         let asked: Option<BTreeSet<_>> = service.map(|key| [key].into());
-        wait_until_running(&client, stack, asked.as_ref(), Milliseconds(0), patience).await?;
+        wait_until_running(&client, stack, asked.as_ref(), Milliseconds(0), timeouts).await?;
     }
     Ok(ExitCode::Done)
 }

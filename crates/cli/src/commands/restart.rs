@@ -20,7 +20,7 @@ pub async fn restart(
     detach: bool,
     timeout: Duration,
 ) -> Result<ExitCode, Failure> {
-    let patience = Timeouts::new(timeout);
+    let timeouts = Timeouts::new(timeout);
     let client = session.client()?;
     let known = NameResolver::of(&client).await?;
     let (mut services, mut tasks) = (BTreeSet::new(), BTreeSet::new());
@@ -38,14 +38,14 @@ pub async fn restart(
     tasks.retain(|(_, service)| !services.contains(service));
     asked.extend(tasks.iter().map(|(_, service)| service.clone()));
     let request = RestartRequest { services, before: None, tasks: tasks.into_iter().map(|(task, _)| task).collect() };
-    let written: Written = client.call(routes::RESTART, &[], None::<&()>, Some(&request), patience.quick()).await?;
+    let written: Written = client.call(routes::RESTART, &[], None::<&()>, Some(&request), timeouts.quick()).await?;
     if !written.changed {
         output::progress("there is nothing to restart");
     }
     if !detach {
         let stacks: BTreeSet<&StackName> = asked.iter().map(|key| &key.stack).collect();
         for stack in stacks {
-            wait_until_running(&client, stack.as_str(), Some(&asked), Milliseconds(0), patience).await?;
+            wait_until_running(&client, stack.as_str(), Some(&asked), Milliseconds(0), timeouts).await?;
         }
     }
     Ok(ExitCode::Done)

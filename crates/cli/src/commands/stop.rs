@@ -36,32 +36,32 @@ fn stacks(services: &BTreeSet<ServiceKey>) -> BTreeSet<&StackName> {
 }
 
 pub async fn stop(session: &Session, names: &[String], detach: bool, timeout: Duration) -> Result<ExitCode, Failure> {
-    let patience = Timeouts::new(timeout);
+    let timeouts = Timeouts::new(timeout);
     let client = session.client()?;
     let request = ServicesRequest { services: services(&client, names).await? };
-    let written: Written = client.call(routes::STOP, &[], None::<&()>, Some(&request), patience.quick()).await?;
+    let written: Written = client.call(routes::STOP, &[], None::<&()>, Some(&request), timeouts.quick()).await?;
     if !written.changed {
         output::progress("nothing is running");
     }
     if !detach {
         for stack in stacks(&request.services) {
-            wait_until_stopped(&client, stack.as_str(), &request.services, patience).await?;
+            wait_until_stopped(&client, stack.as_str(), &request.services, timeouts).await?;
         }
     }
     Ok(ExitCode::Done)
 }
 
 pub async fn start(session: &Session, names: &[String], detach: bool, timeout: Duration) -> Result<ExitCode, Failure> {
-    let patience = Timeouts::new(timeout);
+    let timeouts = Timeouts::new(timeout);
     let client = session.client()?;
     let request = ServicesRequest { services: services(&client, names).await? };
-    let written: Written = client.call(routes::START, &[], None::<&()>, Some(&request), patience.quick()).await?;
+    let written: Written = client.call(routes::START, &[], None::<&()>, Some(&request), timeouts.quick()).await?;
     if !written.changed {
         output::progress("nothing is stopped");
     }
     if !detach {
         for stack in stacks(&request.services) {
-            wait_until_running(&client, stack.as_str(), Some(&request.services), Milliseconds(0), patience).await?;
+            wait_until_running(&client, stack.as_str(), Some(&request.services), Milliseconds(0), timeouts).await?;
         }
     }
     Ok(ExitCode::Done)
