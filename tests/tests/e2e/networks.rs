@@ -347,8 +347,16 @@ fn stackd_restart_does_not_disrupt_traffic() {
         for host in &hosts {
             scope.spawn(move || ask(stop, failed, asked, "from outside", SocketAddr::new(host.address.into(), 8080)));
         }
-        for name in ["node1", "node2", "node2"] {
+        for (name, until_replaced) in [("node1", false), ("node2", false), ("node2", true)] {
             cluster.dev(&["kill", name, "--daemon"]);
+            if until_replaced {
+                // The returning host stops a task that its own load balancer still uses.
+                cluster.wait("both replicas on node1", || {
+                    let tasks = cluster.tasks("net/web");
+                    let ready = tasks.iter().filter(|task| task["node"] == "node1" && task["ready"] == true).count();
+                    if ready == 2 { Ok(()) } else { Err(ready) }
+                });
+            }
             let before = asked.load(Ordering::Relaxed);
             // DNS queries wait, but load balancing and published ports keep working without the daemon.
             cluster.wait("requests without a daemon", || {

@@ -37,6 +37,8 @@ const START_WITHOUT_CONTROLLER: Duration = Duration::from_secs(5);
 const CONTACT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum interval between passes, in case an external change caused no wake-up.
 const MAX_PASS_INTERVAL: Duration = Duration::from_secs(10);
+/// How long requests in progress get to finish after a task that the leader did not drain has left load balancing.
+const UNASSIGNED_DRAIN_DELAY: Duration = Duration::from_secs(1);
 
 const PANICKED: &str = "a bug in stackd interrupted this step; see its log. The step will be retried";
 
@@ -176,7 +178,8 @@ impl<H: Host> Reconciler<H> {
         let have_image: BTreeSet<TaskId> = pulled.keys().copied().collect();
         let circumstances = PlanInputs { memory: ledger.memory(), busy, pulled: &have_image, start_not_before, now };
         let decided = pass(want, &have, circumstances);
-        let spans: Vec<Span> = decided.steps.iter().map(|step| span_of(step, want)).collect();
+        let contexts: Vec<(Span, bool)> =
+            decided.steps.iter().map(|step| (span_of(step, want), want.tasks.contains_key(&step.task()))).collect();
         self.metrics.tasks(want.tasks.len(), have.containers.len());
         let is_news = decided.memory != *ledger.memory() || !ledger.is_saved();
         drop(ledger);
@@ -194,10 +197,16 @@ impl<H: Host> Reconciler<H> {
             }
             is_news
         });
-        for (step, span) in decided.steps.into_iter().zip(spans) {
+        for (step, (span, is_assigned)) in decided.steps.into_iter().zip(contexts) {
             busy.insert(step.task());
-            let host = Arc::clone(&self.host);
+            let (host, networks) = (Arc::clone(&self.host), self.networks.clone());
             running.spawn(async move {
+                if let Step::Stop { task, .. } = step {
+                    networks.wait_until_not_backend(task).await;
+                    if !is_assigned {
+                        tokio::time::sleep(UNASSIGNED_DRAIN_DELAY).await;
+                    }
+                }
                 let begun = Instant::now();
                 let outcome = AssertUnwindSafe(host.execute(&step).instrument(span.clone())).catch_unwind().await;
                 // A panic must not prevent the task from being retried.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use stack_model::{AssignedNetwork, NetworkDocument, NodeId, TaskId};
+use stack_model::{AssignedNetwork, EndpointState, NetworkDocument, NodeId, TaskId};
 use stack_network::encryption::OwnKey;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -18,6 +18,8 @@ use crate::reconcile::host::{Host, StepFailure};
 
 /// The interval for repairing external changes and retrying failures.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
+/// The maximum time that a stop waits for its task to be removed from load balancing.
+const BACKEND_REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The desired state of the host's networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +60,15 @@ impl HostNetworks {
         let document = self.documents.get(name)?;
         (assigned.id == document.id).then_some((assigned, document))
     }
+
+    /// The local tasks that receive new connections from this host.
+    fn local_backends(&self) -> BTreeSet<TaskId> {
+        let is_backend = |task: &TaskId| {
+            let mut endpoints = self.documents.values().filter_map(|document| document.endpoints.get(task));
+            endpoints.any(|endpoint| endpoint.state != EndpointState::Draining)
+        };
+        self.ready.iter().copied().filter(is_backend).collect()
+    }
 }
 
 /// The applied state of the host's networks.
@@ -78,13 +89,19 @@ pub struct InForce {
 pub struct Networks {
     wanted: watch::Sender<HostNetworks>,
     in_force: watch::Sender<InForce>,
+    /// The local tasks that the kernel may send new connections to. `None` while the previous daemon's rules apply.
+    backends: watch::Sender<Option<BTreeSet<TaskId>>>,
 }
 
 impl Networks {
     /// Starts from the persisted state.
     #[must_use]
     pub fn new(known: HostNetworks) -> Self {
-        Self { wanted: watch::Sender::new(known), in_force: watch::Sender::new(InForce::default()) }
+        Self {
+            wanted: watch::Sender::new(known),
+            in_force: watch::Sender::new(InForce::default()),
+            backends: watch::Sender::new(None),
+        }
     }
 
     /// The current desired state.
@@ -170,6 +187,16 @@ impl Networks {
         })
     }
 
+    /// Waits until this host sends no new connections to a task that is no longer ready. The leader drains a task only
+    /// on hosts that are up, so a host that was down still has to do that itself.
+    pub async fn wait_until_not_backend(&self, task: TaskId) {
+        let mut backends = self.backends.subscribe();
+        let removed = backends.wait_for(|backends| backends.as_ref().is_some_and(|tasks| !tasks.contains(&task)));
+        if tokio::time::timeout(BACKEND_REMOVAL_TIMEOUT, removed).await.is_err() {
+            tracing::warn!(%task, "timed out removing a task from load balancing; stopping it anyway");
+        }
+    }
+
     /// Reconciles the host's networks until `stop`.
     pub async fn run<H: Host>(&self, host: Arc<H>, stop: CancellationToken) {
         let mut desired = self.wanted.subscribe();
@@ -180,10 +207,14 @@ impl Networks {
         }
         loop {
             let target = desired.borrow_and_update().clone();
+            let backends = target.local_backends();
+            self.backends.send_modify(|current| current.iter_mut().for_each(|tasks| tasks.extend(&backends)));
             let outcome = tokio::select! {
                 () = stop.cancelled() => return,
                 outcome = host.apply_networks(&target) => outcome,
             };
+            // Also after a failure: a broken network must not delay every stop.
+            self.backends.send_replace(Some(backends));
             self.take_outcome(&target, outcome);
             tokio::select! {
                 () = stop.cancelled() => return,
