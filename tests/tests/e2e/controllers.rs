@@ -231,13 +231,14 @@ fn no_command_fails_while_a_controller_restarts_with_longer_timeouts() {
     let until = std::time::Instant::now() + TIMEOUT;
     let is_over = || has_restarted() || std::time::Instant::now() > until;
     std::thread::scope(|scope| {
-        // A daemon that is suspended most of the time responds like a distant one, without needing netem.
+        // A daemon that is suspended most of the time responds like a distant one, without needing netem. It runs
+        // long enough to respond on a slow machine, and the period is no divisor of the interval between measurements.
         scope.spawn(|| {
             while !is_over() {
                 kill(slow, Signal::SIGSTOP).expect("stopped");
-                std::thread::sleep(std::time::Duration::from_millis(900));
+                std::thread::sleep(std::time::Duration::from_millis(620));
                 kill(slow, Signal::SIGCONT).expect("continued");
-                std::thread::sleep(std::time::Duration::from_millis(20));
+                std::thread::sleep(std::time::Duration::from_millis(80));
             }
         });
         scope.spawn(|| {

@@ -29,6 +29,8 @@ const MAX_HANDSHAKES: usize = 1024;
 const MAX_ANONYMOUS: usize = 64;
 /// The maximum lifetime of a connection without a valid certificate.
 const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(60);
+/// The maximum number of concurrent HTTP/2 streams on one connection.
+const MAX_STREAMS: u32 = 1024;
 /// The grace period for open connections when the listener shuts down.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
@@ -48,9 +50,15 @@ where
         .timer(hyper_util::rt::TokioTimer::new())
         .keep_alive_interval(Some(Duration::from_secs(5)))
         .keep_alive_timeout(Duration::from_secs(10))
-        .max_concurrent_streams(1024);
+        .max_concurrent_streams(MAX_STREAMS);
     if known {
-        builder.http2().initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
+        builder
+            .http2()
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            // Raft cancels each request that times out. With the default of 20, a host that stalls for two seconds
+            // would treat its leader as a rapid reset attack and close the connection.
+            .max_pending_accept_reset_streams(MAX_STREAMS as usize);
     } else {
         builder.http2().adaptive_window(true);
     }
