@@ -73,7 +73,7 @@ impl Twin {
     pub fn set(&self, address: Option<SocketAddr>) {
         let before = std::mem::replace(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), address);
         if let (None, Some(address)) = (before, address) {
-            tracing::warn!(%address, "another host is a clone of this host's disk, and the cluster rejects it");
+            tracing::warn!(%address, "another host was cloned from this host's disk, and the cluster rejects it");
         }
     }
 }
@@ -129,7 +129,7 @@ pub struct Session {
 impl Session {
     /// Creates a session without starting it.
     #[must_use]
-    #[expect(clippy::too_many_arguments, reason = "the host's components, each needed once")]
+    #[expect(clippy::too_many_arguments, reason = "each argument is a separate dependency")]
     pub fn new(
         config: SessionConfig,
         ledger: SharedLedger,

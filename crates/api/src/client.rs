@@ -146,14 +146,14 @@ pub fn tls_config(identity: &Identity) -> Result<rustls::ClientConfig, ClientErr
     let reject = |reason: String| ClientError::Identity { reason };
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(identity.ca_certificate.as_bytes()) {
-        let certificate = certificate.map_err(|error| reject(format!("the CA certificate: {error}")))?;
-        roots.add(certificate).map_err(|error| reject(format!("the CA certificate: {error}")))?;
+        let certificate = certificate.map_err(|error| reject(format!("invalid CA certificate: {error}")))?;
+        roots.add(certificate).map_err(|error| reject(format!("invalid CA certificate: {error}")))?;
     }
     let chain = CertificateDer::pem_slice_iter(identity.certificate.as_bytes())
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| reject(format!("the certificate: {error}")))?;
+        .map_err(|error| reject(format!("invalid certificate: {error}")))?;
     let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes())
-        .map_err(|error| reject(format!("the private key: {error}")))?;
+        .map_err(|error| reject(format!("invalid private key: {error}")))?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])

@@ -173,7 +173,7 @@ impl Sink for Applier {
             (Change::Close(metadata), Some(file)) => self.describe(file.as_fd(), &metadata),
             (Change::End(_), None) if self.directories.is_empty() => {
                 if let count @ 1.. = std::mem::take(&mut self.unsupported_attributes) {
-                    tracing::warn!(count, "the file system of a copy does not support some extended attributes");
+                    tracing::warn!(count, "the destination file system does not support some extended attributes");
                 }
                 Ok(())
             }

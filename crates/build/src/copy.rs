@@ -90,7 +90,7 @@ pub async fn copy(
     if target.name.is_some() && count > 1 {
         let path = &step.destination;
         let text =
-            format!("line {line}: {path} receives only the last of {count} files; use `{path}/` for a directory");
+            format!("line {line}: {path} is overwritten by each of {count} files; use `{path}/` for a directory");
         job.warn(index, &text).await;
     }
     if let (Some(fresh), [Source { place, shape }]) = (target.fresh.take(), sources)

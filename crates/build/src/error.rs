@@ -40,8 +40,8 @@ pub enum BuildError {
     },
     /// A step ran out of disk space.
     #[error(
-        "line {line}: free disk space is below the {} MiB that builds must leave; remove files or images, or run \
-         `docker builder prune`",
+        "line {line}: less than the required {} MiB of disk space is free; remove files or images, or run `docker \
+         builder prune`",
         free_bytes >> 20
     )]
     DiskFull {

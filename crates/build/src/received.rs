@@ -53,7 +53,7 @@ pub enum ReceiveError {
     /// The client disconnected.
     #[error("the connection was interrupted")]
     Broken(#[source] io::Error),
-    #[error("this host no longer has all files of the build; build again")]
+    #[error("some uploaded build files are no longer on this host; run the build again")]
     Gone,
     #[error("cannot {action}")]
     Io {

@@ -96,7 +96,7 @@ impl FrontendRequest {
 /// Creates the build client for these source locations.
 pub async fn client(shared: &Shared, job: &Arc<Job>, places: SourceLocations) -> Result<Arc<Remote>, Status> {
     let session = shared.sessions.get(&job.session).await;
-    let session = session.ok_or_else(|| Status::failed_precondition("the client has no session for its files"))?;
+    let session = session.ok_or_else(|| Status::failed_precondition("the client has no file transfer session"))?;
     Ok(Arc::new(Remote::new(shared.builder.clone(), session, Arc::clone(job), places)))
 }
 

@@ -137,7 +137,9 @@ impl Remote {
                         self.log("context", notes).await;
                         return fetched.map(Arc::new);
                     }
-                    let what = format!("the build context {url}: fetch it, and build its directory");
+                    let what = format!(
+                        "remote build context {url} is not supported: download it and build from the directory"
+                    );
                     return Err(BuildError::NotSupported { line: 0, what });
                 };
                 let mut request = Request::new(futures::stream::empty::<UploadBytes>());

@@ -160,7 +160,7 @@ pub async fn write(session: &Session, store: &str, digest: &Digest, mut from: Fi
                 return Ok(());
             }
         }
-        Err(Status::aborted("it did not store the blob"))
+        Err(Status::aborted("the client did not store the blob"))
     };
     let received = match receive.await {
         Err(status) if status.code() == Code::AlreadyExists => Ok(()),

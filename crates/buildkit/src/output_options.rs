@@ -127,7 +127,9 @@ impl OutputOptions {
             }
             "annotation-index" if has_index => _ = self.index_annotations.insert(name.to_owned(), value.to_owned()),
             "annotation-index" => {
-                return Ok(Some("a single platform without attestations has no index; annotate the manifest"));
+                return Ok(Some(
+                    "a single-platform image without attestations has no index; annotate the manifest instead",
+                ));
             }
             _ => return Ok(Some("use the level `manifest` or `index`")),
         }

@@ -111,7 +111,8 @@ fn find_programs(from: Option<PathBuf>) -> Result<(PathBuf, &'static str), Failu
     };
     let missing: Vec<&str> = PROGRAMS.into_iter().filter(|name| !directory.join(name).is_file()).collect();
     if !missing.is_empty() {
-        let message = format!("{} has no {}, which every host needs", directory.display(), missing.join(", "));
+        let message =
+            format!("{} does not contain {}, which every host needs", directory.display(), missing.join(", "));
         return Err(Failure::new(ExitCode::Failed, message).with_hint(
             "pass their directory with --from: the `bin` directory of a release, or `target/release` after `make \
              build`",
@@ -121,7 +122,7 @@ fn find_programs(from: Option<PathBuf>) -> Result<(PathBuf, &'static str), Failu
     match architecture_of(&daemon) {
         Ok(Some(architecture)) => Ok((directory, architecture)),
         Ok(None) => {
-            Err(Failure::new(ExitCode::Failed, format!("{} is not a binary that a host can run", daemon.display())))
+            Err(Failure::new(ExitCode::Failed, format!("{} is not a valid binary for the hosts", daemon.display())))
         }
         Err(error) => Err(Failure::new(ExitCode::Failed, format!("cannot read {}: {error}", daemon.display()))),
     }
@@ -184,7 +185,7 @@ pub fn set_up(target: &Target, from: Option<PathBuf>, task: &Task) -> Result<Str
     if let Err(error) = sent {
         return Err(failure(format!("could not send the binaries: {error}")));
     }
-    String::from_utf8(output.stdout).map_err(|_| failure("its output is not valid UTF-8".to_owned()))
+    String::from_utf8(output.stdout).map_err(|_| failure("the remote output is not valid UTF-8".to_owned()))
 }
 
 #[cfg(test)]

@@ -195,7 +195,7 @@ pub fn tell(diagnostics: &[Diagnostic]) {
 pub fn refused(diagnostics: &[Diagnostic]) -> Failure {
     let errors = diagnostics.iter().filter(|diagnostic| diagnostic.severity == Severity::Error).count();
     let noun = if errors == 1 { "error" } else { "errors" };
-    Failure::new(ExitCode::StackFile, format!("{errors} {noun} in the stack file; nothing was changed"))
+    Failure::new(ExitCode::StackFile, format!("{errors} {noun} in the stack file"))
 }
 
 /// The nearest default file in or above a directory, plus its override file.

@@ -166,7 +166,7 @@ impl Controller {
         let control = self.control.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(control) = control else { return };
         if let Err(error) = control.await {
-            tracing::error!(%error, "the leader's tasks did not shut down cleanly");
+            tracing::error!(%error, "the leader's background tasks did not shut down cleanly");
         }
         self.store.hand_over().await;
         self.store.shutdown().await;

@@ -70,7 +70,7 @@ impl Resolve for Resolver {
         Box::pin(async move {
             match found {
                 Some(address) => Ok(Box::new(std::iter::once(address)) as Box<dyn Iterator<Item = SocketAddr> + Send>),
-                None => Err("the name does not belong to a host of the cluster".into()),
+                None => Err("the name does not belong to a cluster host".into()),
             }
         })
     }

@@ -89,7 +89,7 @@ impl Default for Metrics {
             "Time taken by one run of the planner",
             metrics.plan_seconds.clone(),
         );
-        let help = "The time of a volume's last complete backup; 0 if there is none";
+        let help = "Timestamp of a volume's last successful backup; 0 if there is none";
         registry.register("backup_last_success_timestamp_seconds", help, metrics.backup_success.clone());
         let help = "1 if the last backup of a volume failed, or the next one is overdue or impossible";
         registry.register("backup_problem", help, metrics.backup_problem.clone());

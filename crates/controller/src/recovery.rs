@@ -24,12 +24,12 @@ use crate::tuning::Tuning;
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// The host is a worker.
-    #[error("this host is a worker: only a controller has the state of the cluster")]
+    #[error("this host is a worker: only controllers store the cluster state")]
     Worker,
     /// The controller never received the state.
-    #[error("this controller has not received the state of the cluster: recover on another one, or restore a backup")]
+    #[error("this controller has not received the cluster state: recover on another controller, or restore a backup")]
     Empty,
-    #[error("cannot read or write the state of this controller")]
+    #[error("cannot read or write this controller's state")]
     State(#[from] SalvageError),
     #[error("cannot write the identity of this host")]
     Credentials(#[from] CredentialsError),
@@ -124,8 +124,8 @@ pub async fn restore(
     add_first(state_directory, identity, host, tuning, None).await
 }
 
-/// Rejoins a host whose cluster was recovered or restored without it. It remains the same node, with its tasks and
-/// volumes; a previous controller starts without a state. Returns `None` if the token is for another cluster.
+/// Rejoins a host whose cluster was recovered or restored without it. The host keeps its node id, tasks and
+/// volumes; if it was a controller, its Raft state is discarded. Returns `None` if the token is for another cluster.
 ///
 /// # Errors
 /// On failure the host is unchanged.

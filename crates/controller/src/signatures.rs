@@ -12,8 +12,8 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 /// An invalid or unsupported public key.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "it is not a PEM public key (ECDSA on P-256 or P-384, Ed25519, RSA), such as `cosign generate-key-pair` writes \
-     to cosign.pub"
+    "not a PEM public key (ECDSA P-256 or P-384, Ed25519 or RSA), such as the cosign.pub file from `cosign \
+     generate-key-pair`"
 )]
 pub struct KeyError;
 

@@ -91,7 +91,7 @@ pub enum ApiError {
     ImageConfiguration { name: String, source: serde_json::Error },
     #[error("Renaming a container with the same name as its current name")]
     SameName,
-    #[error("cannot remove the link {name}: remove the container that has it")]
+    #[error("cannot remove the link {name}: remove the container that defines it")]
     NoSuchLink { name: String },
     #[error(transparent)]
     Pause(#[from] PauseError),

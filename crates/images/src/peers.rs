@@ -106,7 +106,7 @@ impl<'a> Sources<'a> {
 
     /// Fails if the registry must not be contacted.
     fn allows_registry(&self, digest: &Digest) -> Result<(), PullError> {
-        if self.is_offline { Err(nowhere(digest, "no host has it".to_owned())) } else { Ok(()) }
+        if self.is_offline { Err(nowhere(digest, "no host has a copy".to_owned())) } else { Ok(()) }
     }
 
     /// The image that peers may read during this pull.
@@ -339,7 +339,7 @@ impl ImageStore {
         while passed.len() < MAX_HOSTS {
             let peer = match peers.source(&requested, &passed).await {
                 Source::Peer(peer) => peer,
-                Source::Registry => return Err(nowhere(blob, "no host is known to have it".to_owned())),
+                Source::Registry => return Err(nowhere(blob, "no host is known to have a copy".to_owned())),
                 Source::Nowhere(reason) => return Err(nowhere(blob, reason)),
             };
             let (writer, reader) = channel();
@@ -365,7 +365,7 @@ impl ImageStore {
             }
             passed.push(peer);
         }
-        Err(nowhere(blob, "no host sent it".to_owned()))
+        Err(nowhere(blob, "no host sent the blob".to_owned()))
     }
 
     /// Serves a blob to a peer from an offset, even while the blob is still downloading. Returns `None` if this host

@@ -15,7 +15,7 @@ pub enum SelectError {
     #[error("there is no image `{text}` on this host")]
     Missing { text: String },
     /// The prefix matches several ids.
-    #[error("`{text}` matches several image ids: {}; give more digits", candidates.join(", "))]
+    #[error("`{text}` matches several image ids: {}; use a longer prefix", candidates.join(", "))]
     Ambiguous {
         text: String,
         /// Up to eight matching ids.

@@ -14,7 +14,7 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    /// Whether no change is recorded.
+    /// Whether this is the default value, which objects have that were stored before stamps existed.
     #[must_use]
     pub const fn is_unknown(&self) -> bool {
         self.revision == 0

@@ -58,7 +58,7 @@ impl Networks {
             None => RulesSocket::open(None)?,
         };
         let generation = socket.generation();
-        let generation = generation.map_err(refused(|| "report whether nftables tables have changed".to_owned()))?;
+        let generation = generation.map_err(refused(|| "check whether nftables tables have changed".to_owned()))?;
         seen.socket = Some(socket);
         if seen.generation == Some(generation) {
             return Ok(false);

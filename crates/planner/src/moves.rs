@@ -441,7 +441,7 @@ fn begin(state: &mut State, name: &str, to: NodeId, transfer: Transfer) -> Resul
             return rejected(format!("it is already moving to {}", node_name(state, moving.to)));
         }
         let generation = moving.generation;
-        return change(state, name, VolumeChange::Abandon { generation, reason: "it was called back".to_owned() });
+        return change(state, name, VolumeChange::Abandon { generation, reason: "the move was cancelled".to_owned() });
     }
     if let Some(hosts) = crate::reconciliation::awaited_hosts(state) {
         return rejected(format!("newer data may be on {hosts}"));

@@ -365,7 +365,7 @@ fn put(
         if let Some((other, network)) =
             others().find(|(_, other)| other.subnets.iter().any(|net| overlaps(net, &given)))
         {
-            let whose = format!("that of network `{other}` ({})", texts(&network.subnets));
+            let whose = format!("the subnet of network `{other}` ({})", texts(&network.subnets));
             return Err(Rejected::SubnetTaken { network: name.to_owned(), subnet: given, whose });
         }
         if let Some((node, route)) = route_of_a_host(state, &given) {
@@ -477,7 +477,7 @@ fn fix_addresses(state: &State, networks: &mut OrdMap<String, Network>, stack: &
             }
             if schedule::can_start_first(service) {
                 return Err(reject(
-                    "`update_config.order: start-first` would need it for two tasks at once".to_owned(),
+                    "`update_config.order: start-first` would assign it to two tasks at once".to_owned(),
                 ));
             }
             let twice = desired.iter().any(|((other, _), taken)| *other == name && *taken == number);

@@ -27,7 +27,8 @@ pub enum Rejected {
     NotInitialized,
     /// The stack was changed concurrently.
     #[error(
-        "stack `{stack}` is at revision {present}, not at {expected} as expected: check its current state, then deploy again"
+        "stack `{stack}` is at revision {present}, but {expected} was expected: check its current state, then \
+         deploy again"
     )]
     Conflict {
         stack: StackName,
@@ -121,7 +122,7 @@ pub enum Rejected {
     )]
     NoExternalNetwork { network: String },
     /// A network with that name has another owner.
-    #[error("network `{network}` belongs to {owner}: give this one another `name`, or share it with `external: true`")]
+    #[error("network `{network}` belongs to {owner}: set a different `name`, or share it with `external: true`")]
     NetworkTaken { network: String, owner: String },
     /// A network cannot be changed or removed while tasks are attached.
     #[error("network `{network}` is in use by tasks ({tasks}): remove them before you change its subnets or remove it")]
@@ -143,7 +144,7 @@ pub enum Rejected {
     #[error("network `{network}`: subnet {subnet} is too small for a host and a task: choose a larger one")]
     SubnetTooSmall { network: String, subnet: IpNet },
     /// The cluster's address pool is exhausted.
-    #[error("network `{network}`: no free subnet is left in the cluster's pool: give it one under `ipam`")]
+    #[error("network `{network}`: the cluster's address pool has no free subnet: set one under `ipam`")]
     NoFreeSubnet { network: String },
     /// A service's static address cannot be used.
     #[error("service `{service}`: address {address} cannot be used: {reason}")]
@@ -212,8 +213,8 @@ impl Rejected {
     pub const fn hint(&self) -> Option<&'static str> {
         match self {
             Self::OtherProject { .. } => Some(
-                "give this stack a different name with `--name` or `name:` in the file, or replace the existing \
-                 one with `--prune`",
+                "choose a different stack name with `--name` or `name:` in the file, or replace the existing stack \
+                 with `--prune`",
             ),
             _ => None,
         }

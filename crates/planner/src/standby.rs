@@ -198,7 +198,7 @@ impl Group {
         state.volumes.get(&self.name).and_then(|home| home.standby_problem.clone()).or_else(|| {
             let age = now.since(self.copy_on(state, target)?.taken_at?);
             let limit = Milliseconds(self.spec.every.0.saturating_mul(3).saturating_add(GRACE.0));
-            (age > limit).then(|| format!("it is {age} old, but should be updated every {}", self.spec.every))
+            (age > limit).then(|| format!("the copy is {age} old, but should be updated every {}", self.spec.every))
         })
     }
 }
@@ -287,7 +287,7 @@ pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> 
             .map(|target| format!(" `stack volume move {name} --to {target}` moves it without data loss."))
             .unwrap_or_default();
         return rejected(format!(
-            "{up} is up and has all of its data.{remedy} A lost host is marked down after a few seconds"
+            "{up} is up and has the current data.{remedy} A lost host is marked down after a few seconds"
         ));
     }
     let candidates = copies(state, name).filter(|found| node.is_none_or(|node| found.node == node));

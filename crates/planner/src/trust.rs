@@ -40,16 +40,16 @@ pub fn check_pattern(pattern: &str) -> Result<(), String> {
     // `*` can stand for a part of a name, of a port, or for several components.
     let is_possible = |filler: &&str| repository.replace('*', filler).parse::<Reference>().is_ok();
     if !["a", "1", "/a", "1/a"].iter().any(is_possible) {
-        return Err(format!("`{pattern}` matches no image: write a repository as in a stack file, such as `team/*`"));
+        return Err(format!("`{pattern}` cannot match any image: use a repository pattern such as `team/*`"));
     }
     if !matches!(&pattern[repository.len()..], "" | ":*" | "@*") {
         return Err(format!(
-            "`{pattern}` has a tag or digest, but a rule covers whole repositories: write `{repository}`"
+            "`{pattern}` has a tag or digest, but a rule covers whole repositories: use `{repository}`"
         ));
     }
     if !pattern.contains(['/', '*']) && repository.contains('.') {
         return Err(format!(
-            "`{pattern}` looks like a registry: write `{pattern}/*`, or `library/{pattern}` for an image"
+            "`{pattern}` looks like a registry: use `{pattern}/*`, or `library/{pattern}` for an image"
         ));
     }
     Ok(())

@@ -161,7 +161,9 @@ fn spawn(request: &ExecRequest, streams: Streams) -> Result<Spawned, Failure> {
     let _ = waitpid(Pid::from_raw(enterer), None);
     match (pid, rejection) {
         (Some(pid), None) => Ok(Spawned { pid, terminal }),
-        (None, None) => Err(failure(FailureKind::Kernel, entering(), "the process entering it was killed")),
+        (None, None) => {
+            Err(failure(FailureKind::Kernel, entering(), "the process was killed while entering the container"))
+        }
         (pid, Some(rejection)) => {
             if let Some(pid) = pid {
                 let _ = kill(pid, Signal::SIGKILL);

@@ -36,7 +36,7 @@ impl Peers {
     pub fn get(&self, peer: Peer) -> Result<BorrowedFd<'_>, Failure> {
         let found = self.0.iter().find(|(other, _)| *other == peer).map(|(_, process)| process.as_fd());
         found.ok_or_else(|| {
-            failure(FailureKind::Setting, "find the other container", "none of its namespaces is joined")
+            failure(FailureKind::Setting, "find the other container", "no namespace to join was specified")
         })
     }
 

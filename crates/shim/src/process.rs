@@ -47,7 +47,7 @@ pub fn set_limits(process: &Process) -> Result<(), Failure> {
         syscalls::set_limit(limit.resource, limit.soft, limit.hard).map_err(|error| {
             let reason = if error.raw_os_error() == Some(libc::EPERM) {
                 "the engine lacks CAP_SYS_RESOURCE, so it cannot raise a limit above its own: lower the limit or \
-                 give the engine that capability"
+                 grant the capability"
                     .to_owned()
             } else {
                 error.to_string()

@@ -102,7 +102,11 @@ enum Waiting {
 impl Program for Waiting {
     fn start(&mut self) -> Result<Option<(Pid, HeldStreams)>, Failure> {
         let vanished = || {
-            failure(FailureKind::Kernel, "start the container's first process", "it was killed before its program ran")
+            failure(
+                FailureKind::Kernel,
+                "start the container's first process",
+                "the process was killed before it could run the command",
+            )
         };
         let child = match self {
             Self::Here(child) => child.take().ok_or_else(vanished)?,

@@ -34,7 +34,7 @@ pub struct BackupMetrics {
 
 impl BackupMetrics {
     pub fn register(&self, registry: &mut Registry) {
-        let help = "The scheduled time of the last complete cluster backup; 0 if there is none";
+        let help = "Scheduled time of the last successful cluster backup; 0 if there is none";
         registry.register("stack_cluster_backup_last_success_timestamp_seconds", help, self.last_success.clone());
         registry.register(
             "stack_cluster_backup_problem",

@@ -227,8 +227,8 @@ pub enum ConfigurationError {
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: Box<toml::de::Error> },
     #[error(
-        "{}: `images.collect_above_percent` is {above} and `images.collect_down_to_percent` is {down_to}: expected \
-         at most 100 (which disables collection), and the second not above the first",
+        "{}: `images.collect_above_percent` is {above} and `images.collect_down_to_percent` is {down_to}: both \
+         must be at most 100 (which disables collection), and the second must not exceed the first",
         path.display()
     )]
     Percent { path: PathBuf, above: u8, down_to: u8 },

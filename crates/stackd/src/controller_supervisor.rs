@@ -158,8 +158,8 @@ impl Daemon {
                 if let Some(reason) = &reason {
                     tracing::error!(
                         reason,
-                        "the controller of this host stopped: it will restart once its disk accepts writes. \
-                         Containers and the agent keep running"
+                        "this host's controller stopped: it will restart once its disk accepts writes. Containers \
+                         and the agent keep running"
                     );
                     self.serve_member(&served, None);
                 } else {
@@ -197,14 +197,14 @@ impl Daemon {
             };
             match started {
                 Ok(controller) => {
-                    tracing::info!("the controller of this host is running again");
+                    tracing::info!("this host's controller is running again");
                     self.set_controller(Some(Arc::clone(&controller)), None).await;
                     self.serve_member(&served, Some(&controller));
                     running = Some(controller);
                 }
                 Err(reason) => {
                     if failure.as_ref() != Some(&reason) {
-                        tracing::error!(reason, "could not start the controller of this host; retrying");
+                        tracing::error!(reason, "could not start this host's controller; retrying");
                     }
                     self.set_controller(None, Some(reason.clone())).await;
                     failure = Some(reason);

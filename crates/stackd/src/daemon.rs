@@ -477,7 +477,7 @@ impl Daemon {
             },
         };
         if let Some(reason) = &controller_failure {
-            tracing::error!(reason, "could not start the controller of this host; retrying");
+            tracing::error!(reason, "could not start this host's controller; retrying");
         }
         self.serve_member(&served, controller.as_ref());
         let (router, twin) = (self.drain.wrap(served.network.router()), served.twin.clone());
@@ -510,7 +510,7 @@ impl Daemon {
         Ok(())
     }
 
-    #[expect(clippy::too_many_arguments, reason = "each component of a member is passed once")]
+    #[expect(clippy::too_many_arguments, reason = "each argument is a separate dependency")]
     async fn start_agent(
         &self,
         identity: &NodeIdentity,

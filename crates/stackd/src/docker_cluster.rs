@@ -72,7 +72,7 @@ impl Host for SwarmHost {
             let daemon = self.daemon()?;
             let in_flight = Box::new(daemon.drain.admit().await);
             let controller =
-                daemon.controller().await.ok_or_else(|| unavailable("the controller of this host is not running"))?;
+                daemon.controller().await.ok_or_else(|| unavailable("this host's controller is not running"))?;
             Ok(ServiceHandle { service: controller.service().clone(), in_flight })
         }
         .boxed()

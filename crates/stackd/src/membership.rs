@@ -82,7 +82,7 @@ async fn why_no_controller(daemon: &Daemon) -> Failure {
         Registration::Settled => {}
     }
     if let Some(reason) = daemon.controller_failure().await {
-        return Failure::new(ErrorCode::NotController, format!("the controller of this host is not running: {reason}"))
+        return Failure::new(ErrorCode::NotController, format!("this host's controller is not running: {reason}"))
             .with_hint(
                 "it restarts automatically once that is fixed; other controllers serve requests in the meantime",
             );

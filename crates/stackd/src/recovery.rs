@@ -50,7 +50,7 @@ async fn controller(daemon: &Daemon) -> Result<Arc<Controller>, Failure> {
     }
     let message = match (daemon.identity().await, daemon.controller_failure().await) {
         (None, _) => "this host is not in a cluster".to_owned(),
-        (Some(_), Some(reason)) => format!("the controller of this host is not running: {reason}"),
+        (Some(_), Some(reason)) => format!("this host's controller is not running: {reason}"),
         (Some(_), None) => "this host has no controller".to_owned(),
     };
     Err(Failure::new(ErrorCode::Conflict, message)
@@ -222,7 +222,7 @@ async fn remove_tasks(daemon: &Daemon) {
     for container in task_containers(daemon) {
         let options = RemoveOptions { force: true, volumes: false };
         if let Err(error) = daemon.engine.remove(&container.id, options).await {
-            tracing::warn!(container = %container.id, error = %chain(&error), "could not remove the container of a previous task");
+            tracing::warn!(container = %container.id, error = %chain(&error), "could not remove a leftover task container");
         }
     }
 }

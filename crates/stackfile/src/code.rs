@@ -85,7 +85,7 @@ codes! {
     /// An unset variable.
     UnsetVariable = "E0251", Warning, "A variable without a default is not set, so it is replaced with an empty string, as in Docker \
          Compose.\n\nSet the variable, give it a default (`${NAME:-default}`), require it (`${NAME:?message}`), or \
-         write `$$` for a literal dollar sign.";
+         use `$$` for a literal dollar sign.";
 
     /// A key that does not exist here.
     UnknownKey = "E0301", Error, "The Compose Specification does not define this key here. It is rejected rather than ignored, because a \
@@ -126,8 +126,7 @@ codes! {
     BadAddress = "E0315", Error, "An IPv4 or IPv6 address is expected, such as `192.0.2.7` or `2001:db8::7`.";
     /// A command line that cannot be split.
     BadCommandLine = "E0316", Error, "A command given as a string is split into words as in a shell, and this one has an unterminated quote or \
-         a trailing backslash.\n\nClose the quote, or write the command as a list: `[\"sh\", \"-c\", \"echo \
-         hi\"]`.";
+         a trailing backslash.\n\nClose the quote, or use the command as a list: `[\"sh\", \"-c\", \"echo hi\"]`.";
     /// An invalid device.
     BadDevice = "E0318", Error, "A device is written `HOST-PATH`, `HOST-PATH:CONTAINER-PATH` or `HOST-PATH:CONTAINER-PATH:PERMISSIONS`; \
          permissions are any of `r`, `w` and `m`. A CDI device is written `VENDOR/CLASS=NAME`, or is requested \
@@ -226,7 +225,7 @@ codes! {
     DataOnOneHost = "E0909", Warning, "A named volume is a directory on one host. Replicas on different hosts do not see each other's data, and \
          a replica that starts on another host finds an empty volume.\n\n`x-stack-per-replica: true` gives each \
          replica its own volume, which it always returns to. A volume's `driver_opts` can mount shared storage. \
-         `deploy.placement.constraints` can keep all replicas on one host. For a cache, write `x-stack-when-lost: \
+         `deploy.placement.constraints` can keep all replicas on one host. For a cache, use `x-stack-when-lost: \
          start-empty`.";
     /// `start-first` where the old and new task can never run together.
     NeverStartsFirst = "E0910", Warning, "With `start-first`, the new task of an update should start before the old one stops, but no host can run \

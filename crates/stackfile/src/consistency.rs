@@ -71,7 +71,7 @@ fn check_single_source(entry: &Entry, noun: &str, path: &Path<'_>, journal: &mut
                 path,
                 format!("the {noun} has no source: one of `{}` is required", origins.join("`, `")),
             )
-            .hint(format!("add `file:` with the file that holds the {noun}, or `external: true`")),
+            .hint(format!("add `file:` with the path of the {noun}, or `external: true`")),
         );
     }
     if let [_, second, ..] = given.as_slice()
@@ -193,7 +193,7 @@ fn references(service: &Mapping, known: &Definitions<'_>, path: &Path<'_>, journ
                     &path.key("source"),
                     format!("{} is a path, but the `type` is `volume`", source.quoted()),
                 )
-                .hint("write `type: bind`"),
+                .hint("use `type: bind`"),
             );
         } else {
             undefined(source, "volume", name, &known.volumes, &path.key("source"), journal);
@@ -254,7 +254,7 @@ fn dependencies(service: &Mapping, known: &Definitions<'_>, path: &Path<'_>, jou
                     &path,
                     format!("the service {shown} is required, but none of its profiles is enabled"),
                 )
-                .hint("enable one of its profiles, or write `required: false` in `depends_on`"),
+                .hint("enable one of its profiles, or use `required: false` in `depends_on`"),
             );
             continue;
         }
@@ -292,7 +292,7 @@ fn mounts(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
                         Code::Conflict,
                         item.place,
                         &list.index(index),
-                        format!("something else is already mounted at {shown}"),
+                        format!("another mount already uses {shown}"),
                     )
                     .hint(format!("see line {}; remove one of the two", first.line)),
                 );
@@ -328,9 +328,9 @@ fn ulimits(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
                         Code::MissingKey,
                         entry.key_place,
                         &limits.key(name),
-                        format!("a limit given as a mapping needs the key `{key}`"),
+                        format!("a ulimit in mapping form needs the key `{key}`"),
                     )
-                    .hint("add it, or write one number for both"),
+                    .hint("add it, or use a single number for both limits"),
                 );
             }
         }

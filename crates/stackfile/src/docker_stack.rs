@@ -31,7 +31,7 @@ pub fn docker_stack(files: &[SourceFile<'_>]) -> Vec<Diagnostic> {
                     &path,
                     format!("`docker stack` does not accept version `{version}`"),
                 )
-                .hint(format!("write `version: \"3.{LATEST_MINOR}\"`, or remove the line: it is ignored here")),
+                .hint(format!("use `version: \"3.{LATEST_MINOR}\"`, or remove the line: it is ignored here")),
             );
         } else if let Some((other, name)) = &first
             && *other != version

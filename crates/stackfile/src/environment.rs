@@ -86,7 +86,7 @@ impl Reading<'_> {
                             &path.key("format"),
                             format!("{} is not a valid environment file format", node.quoted()),
                         )
-                        .hint("omit it, or write `raw`"),
+                        .hint("omit it, or use `raw`"),
                     );
                     continue;
                 }
@@ -172,7 +172,7 @@ fn unreadable(node: &Node, noun: &str, error: &FileError, path: &Path<'_>, journ
     );
     journal.push(match (error, noun) {
         (FileError::NotFound, "environment file") => {
-            problem.hint("write `- {path: FILE, required: false}` if it may be missing")
+            problem.hint("use `- {path: FILE, required: false}` if it may be missing")
         }
         _ => problem,
     });

@@ -74,7 +74,7 @@ fn report_unset(name: &str, place: Position, path: &Path<'_>, journal: &mut Jour
                 path,
                 format!("the variable `{name}` is not set, so it expands to an empty string"),
             )
-            .hint("write `$$` for a dollar sign that is part of the value"),
+            .hint("use `$$` for a dollar sign that is part of the value"),
         );
     } else {
         journal.push(
@@ -84,7 +84,7 @@ fn report_unset(name: &str, place: Position, path: &Path<'_>, journal: &mut Jour
                 path,
                 format!("the variable `{name}` is not set, so it expands to an empty string"),
             )
-            .hint(format!("set it in the environment or in `.env`, or give it a default: `${{{name}:-…}}`")),
+            .hint(format!("set it in the environment or in `.env`, or provide a default: `${{{name}:-…}}`")),
         );
     }
 }
@@ -92,7 +92,7 @@ fn report_unset(name: &str, place: Position, path: &Path<'_>, journal: &mut Jour
 fn report(error: &TemplateError, place: Position, path: &Path<'_>, journal: &mut Journal) {
     journal.push(match error {
         TemplateError::Invalid { .. } => Problem::new(Code::BadTemplate, place, path, error.to_string())
-            .hint("write `${NAME}` or `${NAME:-default}`; a literal dollar sign is `$$`"),
+            .hint("use `${NAME}` or `${NAME:-default}`; a literal dollar sign is `$$`"),
         TemplateError::Required { name, .. } => Problem::new(Code::RequiredVariable, place, path, error.to_string())
             .hint(format!("set `{name}` in the environment, or in the `.env` file next to the stack file")),
         TemplateError::TooDeep | TemplateError::TooLong => {

@@ -94,7 +94,10 @@ fn parse_into(source: Source<'_>, environment: &Environment, journal: &mut Journ
         let hint = if names.is_empty() {
             "add one under `services:`".to_owned()
         } else {
-            format!("all services have a profile: enable some with `--profile`; available are {}", names.join(", "))
+            format!(
+                "all services have a profile: enable one with `--profile`; available profiles: {}",
+                names.join(", ")
+            )
         };
         journal.push(Problem::new(Code::NoServices, place, &Path::Root, "there is no service to deploy").hint(hint));
     }

@@ -213,7 +213,7 @@ impl Loader<'_> {
                     &path.key("extends"),
                     format!("the services of this stack expand to more than {MAX_COPIES} values"),
                 )
-                .hint("keep services small if many others extend them"),
+                .hint("reduce the size of services that many others extend"),
             );
             return;
         }
@@ -373,7 +373,7 @@ impl Loader<'_> {
             let Some(first) = files.first().cloned() else {
                 self.journal.push(
                     Problem::new(Code::MissingKey, include.place, &path, "an include needs the key `path`")
-                        .hint("write `- other.yml` or `- path: other.yml`"),
+                        .hint("use `- other.yml` or `- path: other.yml`"),
                 );
                 continue;
             };

@@ -56,7 +56,7 @@ pub(crate) fn stack_name(
         if name.is_empty() {
             journal.push(
                 Problem::new(Code::StackName, Position::default(), &path, "the stack has no name")
-                    .hint("add `name:` to the stack file, or give a name on the command line"),
+                    .hint("add `name:` to the stack file, or pass a name on the command line"),
             );
             return None;
         }

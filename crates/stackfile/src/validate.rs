@@ -50,7 +50,7 @@ fn external(mapping: &Mapping, section: &str, noun: &str, path: &Path<'_>, journ
                 Code::Conflict,
                 entry.key_place,
                 &path.key(key),
-                format!("`{key}` cannot be given for a {noun} that is `external`"),
+                format!("`{key}` cannot be set for an `external` {noun}"),
             )
             .hint(format!("an external {noun} is created outside the stack; remove one of the two")),
         );
@@ -102,7 +102,7 @@ fn ports(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
                     &path.key("host_ip"),
                     format!("{} is not an IP address", address.quoted()),
                 )
-                .hint("write an address that the hosts have, such as `127.0.0.1`"),
+                .hint("use an address of the hosts, such as `127.0.0.1`"),
             );
         }
     }
@@ -134,7 +134,7 @@ fn device_requests(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
                         &path.key("count"),
                         format!("{} is not a valid device count", count.quoted()),
                     )
-                    .hint("write a number, or `all`"),
+                    .hint("use a number, or `all`"),
                 );
             }
             if count.is_some()

@@ -38,7 +38,7 @@ pub async fn serve(listener: UnixListener, tun: Tun, mtu: watch::Sender<u16>) ->
         match tunnel.talk(stream).await {
             Ok(true) => return Ok(()),
             Ok(false) => {}
-            Err(error) => tracing::warn!(%error, "could not talk to stackd"),
+            Err(error) => tracing::warn!(%error, "could not communicate with stackd"),
         }
     }
 }

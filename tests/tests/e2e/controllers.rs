@@ -120,8 +120,7 @@ fn full_disk_stops_only_the_controller_and_it_rejoins_when_space_is_freed() {
     cluster.wait("refusal that says why", || {
         let output = ask(&["node", "ls"]);
         let message = text(&output);
-        if message.contains("the controller of this host is not running") && message.contains("No space left on device")
-        {
+        if message.contains("this host's controller is not running") && message.contains("No space left on device") {
             Ok(())
         } else {
             Err(message)

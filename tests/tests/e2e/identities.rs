@@ -259,7 +259,7 @@ fn host_with_a_cloned_disk_is_rejected_and_reported() {
     cluster.wait("refusal that says why", || {
         let mut command = cluster.command(&["node", "ls"]);
         let message = text(&command.env("STACK_SOCKET", &socket).output().expect("stack runs"));
-        if message.contains("the cluster rejects this host") && message.contains("a clone of its disk") {
+        if message.contains("the cluster rejects this host") && message.contains("cloned from its disk") {
             Ok(())
         } else {
             Err(message)
@@ -268,7 +268,7 @@ fn host_with_a_cloned_disk_is_rejected_and_reported() {
     cluster.wait("finding", || {
         let output = cluster.stack(&["doctor"]);
         let message = text(&output);
-        if message.contains("is a clone of this host's disk") { Ok(()) } else { Err(message) }
+        if message.contains("was cloned from this host's disk") { Ok(()) } else { Err(message) }
     });
     // Its tasks run elsewhere, without duplicates.
     let tasks = cluster.wait_ready("shop/web", 4);

@@ -101,12 +101,12 @@ fn shipped_files_are_updated_around_the_data_of_the_container() {
     assert_eq!(project.sh("web", read), "2xxxx 999");
 
     fs::remove_file(project.0.scratch().join("b.sh")).unwrap();
-    assert!(text(&project.0.stack(&["deploy"])).contains("an empty directory in place of the file /app/b.sh"));
+    assert!(text(&project.0.stack(&["deploy"])).contains("an empty directory instead of the file /app/b.sh"));
     project.stack_file("services: {web: {<<: *base, volumes: ['./db:/db']}}\nvolumes: {db: }");
     let rejected = project.0.stack(&["deploy"]);
     assert!(!rejected.status.success() && text(&rejected).contains("is in volume shop_db"), "{}", text(&rejected));
     project.stack_file("services: {web: {<<: *base, volumes: ['./renamed:/db']}}");
-    assert!(project.run("plan").contains("DATA WARNING: `web` no longer sees its data at /db"));
+    assert!(project.run("plan").contains("DATA WARNING: `web` no longer mounts its data at /db"));
     project.0.down();
 }
 
@@ -220,7 +220,7 @@ fn the_volume_of_an_image_survives_restarts_and_updates() {
     assert_eq!(deploy(2), 0);
     assert_eq!(project.sh("db", "cat /data/row /cache/row /app/modules/a; echo $V"), "xxm2");
     project.stack_file("services: {db: {build: db, volumes: ['rows:/data']}}\nvolumes: {rows: }");
-    assert!(project.run("plan").contains("no longer sees the data of its anonymous volume at /data"));
+    assert!(project.run("plan").contains("no longer mounts its anonymous volume at /data"));
     let volumes = project.0.host_directory(&project.node("db")).join("state/volumes");
     project.0.stack_ok(&["rm", "shop"]);
     project.0.wait("their removal", || fs::read_dir(&volumes).unwrap().next().map_or(Ok(()), Err));

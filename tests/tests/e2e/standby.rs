@@ -49,7 +49,11 @@ pub fn wait_for_standby(cluster: &NamespacedCluster, name: &str, time: Timestamp
 pub fn promote(cluster: &NamespacedCluster, name: &str) -> String {
     cluster.wait("the promotion", || {
         let output = cluster.stack(&["volume", "promote", name]);
-        assert!(output.status.success() || text(&output).contains("is up and has all"), "{}", text(&output));
+        assert!(
+            output.status.success() || text(&output).contains("is up and has the current data"),
+            "{}",
+            text(&output)
+        );
         if output.status.success() { Ok(text(&output)) } else { Err(text(&output)) }
     })
 }

@@ -108,7 +108,7 @@ volumes: {{rows: }}
     ]);
     assert_eq!(volumes, expected);
     let drained = text(&cluster.stack(&["node", "drain", &home]));
-    assert!(drained.contains("shop/db stays on the node: no other host has its volume shop_rows"), "{drained}");
+    assert!(drained.contains("shop/db stays on the node: its volume shop_rows exists only there"), "{drained}");
     cluster.stack_ok(&["node", "activate", &home]);
     assert_eq!(nodes(&cluster, "shop/db"), [home.as_str()]);
     let rejected = cluster.stack(&["volume", "forget", "shop_rows"]);

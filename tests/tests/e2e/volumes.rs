@@ -195,7 +195,7 @@ fn a_backup_brings_the_task_of_a_lost_host_back() {
     let whole = std::fs::read(&file).expect("the archive");
     std::fs::write(&cut, &whole[..whole.len() / 2]).expect("written");
     let rejected = cluster.stack(&["volume", "restore", "shop_rows", cut.to_str().expect("UTF-8")]);
-    assert!(text(&rejected).contains("nothing was changed"), "{}", text(&rejected));
+    assert!(text(&rejected).contains("the volume is unchanged"), "{}", text(&rejected));
     let row = |host: &str| std::fs::read_to_string(data(&cluster, host, "shop_rows").join("row"));
     assert_eq!(row(&home).expect("the row"), "lost");
     cluster.stack_ok(&["volume", "restore", "shop_rows", path]);

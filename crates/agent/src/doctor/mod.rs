@@ -248,8 +248,8 @@ fn disable_fragmentation(socket: &UdpSocket, is_ipv6: bool) -> io::Result<()> {
 }
 
 fn check_clone(address: SocketAddr) -> Finding {
-    let text = format!("the host at {address} is a clone of this host's disk, and the cluster rejects it");
-    let remedy = "shut it down, or give it its own identity: docs/operations.md, \"Copied disks\"";
+    let text = format!("the host at {address} was cloned from this host's disk, and the cluster rejects it");
+    let remedy = "shut it down, or reset its identity: see docs/operations.md, \"Copied disks\"";
     Finding::of("identity", Verdict::Failure, text, remedy)
 }
 
@@ -264,11 +264,11 @@ fn check_engine(engine: &Engine) -> Vec<Finding> {
     }
     let missing = stack_engine::cgroup::missing_limits(engine.hierarchies());
     findings.push(if missing.is_empty() {
-        Finding::fine("control groups", "memory, CPU and process limits can be set")
+        Finding::fine("cgroups", "memory, CPU and process limits can be set")
     } else {
         let text = format!("limits cannot be set for: {}", missing.join(", "));
         let remedy = "enable these controllers on the kernel command line (`cgroup_enable=…`) or in systemd";
-        Finding::of("control groups", Verdict::Warning, text, remedy)
+        Finding::of("cgroups", Verdict::Warning, text, remedy)
     });
     findings
 }
@@ -280,9 +280,10 @@ fn check_tunnels(
 ) -> Vec<Finding> {
     let mut findings = vec![match implementation {
         Ok(Implementation::Kernel) => Finding::fine("encryption", "using the kernel's WireGuard"),
-        Ok(Implementation::UserSpace) => {
-            Finding::fine("encryption", "in user space, since the kernel has no WireGuard; this is slower")
-        }
+        Ok(Implementation::UserSpace) => Finding::fine(
+            "encryption",
+            "using user-space WireGuard, which is slower, because the kernel has no WireGuard module",
+        ),
         Err(unable) => Finding::of(
             "encryption",
             Verdict::Warning,

@@ -34,8 +34,8 @@ pub(crate) async fn begin<T: DeserializeOwned>(body: Body) -> Result<(T, Incomin
     let mut incoming = FrameReader::new(body.into_data_stream());
     match incoming.next().await {
         Ok(Some(Frame::Begin(content))) => {
-            let desired = serde_json::from_slice(&content)
-                .map_err(|error| reject(format!("the first frame is not valid: {error}")))?;
+            let desired =
+                serde_json::from_slice(&content).map_err(|error| reject(format!("invalid first frame: {error}")))?;
             Ok((desired, incoming))
         }
         Ok(_) => Err(reject("the first frame is not a request".to_owned())),

@@ -93,8 +93,8 @@ impl Loaded {
         &self.sharing
     }
 
-    /// Reports new names to the cluster. An existing name keeps its image unless this host's was freshly loaded.
-    /// `built` is a new image and its build's identity.
+    /// Registers this host's image names with the cluster. A name that the cluster already has is overwritten only if
+    /// the image was just loaded. After a build, `built` holds the image digest and the digest of the build's inputs.
     async fn tell(&self, fresh: Fresh, built: Option<(&Digest, &Digest)>) -> Result<(), String> {
         let _turn = self.turn.lock().await;
         let mut reported = self.told.lock().unwrap_or_else(PoisonError::into_inner).clone();

@@ -265,7 +265,7 @@ fn load(directory: &Path) -> io::Result<Keys> {
             }
             // The old keys can be discarded, because only this host needs them.
             _ => {
-                tracing::error!(path = %path.display(), "the network encryption keys are damaged; replacing them")
+                tracing::error!(path = %path.display(), "the network encryption keys are corrupt; replacing them")
             }
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -170,7 +170,7 @@ impl Ledger {
         let outcome = self.write_unsaved();
         match &outcome {
             Ok(()) if self.complained => {
-                tracing::info!("retried and saved the assignment and the agent state");
+                tracing::info!("saved the assignment and the agent state after a retry");
                 self.complained = false;
             }
             Err(error) if !self.complained => {
@@ -235,7 +235,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LedgerError> {
             Ok(document) => Ok(Some(document)),
             Err(error) => {
                 let aside = path.with_extension("json.damaged");
-                tracing::error!(path = %path.display(), aside = %aside.display(), %error, "an agent state file is damaged; continuing without it");
+                tracing::error!(path = %path.display(), aside = %aside.display(), %error, "an agent state file is corrupt; continuing without it");
                 std::fs::rename(path, &aside).map_err(|source| LedgerError::File {
                     action: "set aside",
                     path: path.to_owned(),

@@ -40,7 +40,9 @@ pub fn report(want: &Assignment, have: &Observed, circumstances: PlanInputs<'_>)
 /// The reason and remedies for a task that is blocked by a missing volume.
 pub(crate) fn missing_volume(name: &str) -> String {
     format!(
-        "volume `{name}` is missing on this host, or is not the one that had the data. Promote its standby copy if it has one (stack volume promote {name}), restore a backup (stack backup restore {name}), or give the data up (stack volume forget {name})"
+        "volume `{name}` is missing on this host, or was replaced by another volume. Promote its standby copy if \
+         it has one (stack volume promote {name}), restore a backup (stack backup restore {name}), or discard the \
+         data (stack volume forget {name})"
     )
 }
 

@@ -217,7 +217,7 @@ async fn pull_image(
         if let (PullPolicy::Never, PullError::NoHost { reason, .. }) = (policy, &error) {
             return StepFailure {
                 message: format!(
-                    "image {}: it is not on this host, and its pull policy is `never`: load it ({reason})",
+                    "image {}: not found on this host, and its pull policy is `never`: load it ({reason})",
                     image.reference
                 ),
                 // Retryable: a user may still load the image.

@@ -207,10 +207,10 @@ impl Collector for Usage {
             })
             .collect();
         drop(known);
-        let (name, help) = ("stack_task_cpu_seconds", "CPU time of a task");
+        let (name, help) = ("stack_task_cpu_seconds", "CPU time used by a task");
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
         for (labels, found) in &tasks {
-            #[expect(clippy::cast_precision_loss, reason = "the type represents a century of microseconds exactly")]
+            #[expect(clippy::cast_precision_loss, reason = "an f64 holds a century of microseconds exactly")]
             let seconds = (found.cpu_nanoseconds / 1000) as f64 / 1e6;
             ConstCounter::new(seconds).encode(family.encode_family(labels)?)?;
         }
@@ -220,7 +220,7 @@ impl Collector for Usage {
                 ConstCounter::new(number(found)).encode(family.encode_family(labels)?)?;
             }
         }
-        let (name, help) = ("stack_task_memory_bytes", "Memory of a task, excluding reclaimable page cache");
+        let (name, help) = ("stack_task_memory_bytes", "Memory used by a task, excluding reclaimable page cache");
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (labels, found) in &tasks {
             let bytes = i64::try_from(found.memory_bytes).unwrap_or(i64::MAX);

@@ -85,7 +85,7 @@ impl Imported {
         client: &dyn Client,
         layers: &[StepLayer],
     ) -> Result<stack_images::content::Lease, String> {
-        let mut problem = "no cache has the layers".to_owned();
+        let mut problem = "the layers are not in any cache".to_owned();
         for (place, steps) in &self.caches {
             let has = |layer: &StepLayer| {
                 steps.values().any(|known| known.layers.as_ref().is_some_and(|own| own.contains(layer)))

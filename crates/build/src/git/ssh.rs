@@ -43,7 +43,7 @@ pub enum SshError {
     Agent(#[source] russh::keys::Error),
     #[error("the client's SSH agent has no keys: add one with `ssh-add`")]
     NoKeys,
-    #[error("{server} rejected every key of the SSH agent for user `{user}`; `ssh-add -l` lists the agent's {keys}")]
+    #[error("{server} rejected all SSH agent keys for user `{user}`; `ssh-add -l` lists the agent's {keys}")]
     Refused { server: String, user: String, keys: usize },
     #[error("cannot reach the SSH server {0}")]
     Unreachable(String, #[source] io::Error),

@@ -90,7 +90,7 @@ pub fn newest<'a>(backups: &'a [StoredBackupView], of: &str) -> Result<&'a Store
                 ExitCode::Usage,
                 format!("the backups of {of} belong to {} different series", several.len()),
             );
-            Err(failure.with_hint(format!("specify one. The newest of each series: {newest}")))
+            Err(failure.with_hint(format!("specify a series; the latest backups are: {newest}")))
         }
     }
 }
@@ -106,7 +106,7 @@ async fn open(session: &Session, choice: &BackupChoice) -> Result<(String, ByteS
     };
     let parts = BackupName::parse(&name).filter(|parts| parts.volume.is_some()).ok_or_else(|| {
         Failure::new(ExitCode::Usage, format!("`{name}` is not the name of a volume backup"))
-            .with_hint("`stack backup ls` shows the names; `stack volume restore` takes any archive")
+            .with_hint("`stack backup ls` lists the backups; use `stack volume restore` for other archives")
     })?;
     let identity = choice.identity_file.as_deref().map(|path| key(path, Key::identities)).transpose()?;
     if parts.is_encrypted && identity.is_none() {

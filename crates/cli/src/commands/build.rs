@@ -26,13 +26,13 @@ pub async fn build(session: &Session, mut arguments: BuildArguments) -> Result<E
     let mut builds = read.builds;
     if let Some(unknown) = requested.iter().find(|name| builds.iter().all(|build| build.service.as_str() != *name)) {
         let reason = match read.request.spec.services.keys().any(|service| service.as_str() == unknown) {
-            true => "has no `build`",
+            true => "has no `build` section",
             false => "is not in the stack file",
         };
         return Err(Failure::new(ExitCode::NotFound, format!("the service `{unknown}` {reason}")));
     }
     if builds.is_empty() {
-        return Err(Failure::new(ExitCode::NotFound, "no service of the stack file has `build`"));
+        return Err(Failure::new(ExitCode::NotFound, "no service in the stack file has a `build` section"));
     }
     for build in &mut builds {
         build.no_cache |= arguments.no_cache;

@@ -66,7 +66,9 @@ impl<'a> Host<'a> {
         let Some(node) = best(nodes, spec.name.as_str(), &platforms) else {
             let requested: BTreeSet<&str> = platforms.iter().copied().flatten().map(String::as_str).collect();
             let text = format!("no host can build for {}", requested.into_iter().collect::<Vec<_>>().join(", "));
-            return Err(Failure::new(ExitCode::Failed, text).with_hint("a host builds images for its own platform"));
+            return Err(
+                Failure::new(ExitCode::Failed, text).with_hint("a host can only build images for its own platform")
+            );
         };
         let image =
             |(name, service): (&ServiceName, &ServiceSpec)| (name.clone(), service.container.image.reference.clone());
@@ -318,7 +320,7 @@ impl<'a> Host<'a> {
             let response = client.upload(routes::NODE_BUILD_CONTEXT, &[&id], None::<&()>, lines).await;
             let BuildContextView { context, missing } = response.map_err(older)?;
             output::progress(&format!(
-                "{service}: building on {}, which lacks {} of {} files",
+                "{service}: building on {}; uploading {} of {} files",
                 node.name,
                 missing.len(),
                 list.count

@@ -41,10 +41,9 @@ pub fn sorted(mut left: Vec<Build>, bases: impl Fn(&Build) -> BTreeSet<String>) 
         let is_left = |source: &NamedSource| matches!(source, NamedSource::Service(needed) if left.iter().any(|other| other.service == *needed));
         let Some(next) = left.iter().position(|build| !build.contexts.values().any(is_left)) else {
             let services: Vec<&str> = left.iter().map(|build| build.service.as_str()).collect();
-            let text = format!("the builds of {} need each other's images", services.join(", "));
-            return Err(
-                Failure::new(ExitCode::Failed, text).with_hint("change one `FROM`, or the `image` that it names")
-            );
+            let text = format!("the builds of {} depend on each other's images", services.join(", "));
+            return Err(Failure::new(ExitCode::Failed, text)
+                .with_hint("change a `FROM` line, or the `image` that it refers to"));
         };
         sorted.push(left.remove(next));
     }

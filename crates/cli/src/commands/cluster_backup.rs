@@ -97,7 +97,7 @@ pub async fn backup(
     destination.finish().map_err(|error| volume_data::failed("write", file, &error))?;
     output::progress(&format!("backup of {what}: {}", output::bytes(size)));
     let lacks = if images { "no volumes" } else { "no volumes and, without `--images`, no images" };
-    output::hint(&format!("it contains {lacks}: use `stack volume backup` to back up volumes"));
+    output::hint(&format!("the backup contains {lacks}: use `stack volume backup` to back up volumes"));
     Ok(())
 }
 
@@ -163,7 +163,7 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
     let (client, made) = (session.local()?, output::ago(opened.backup.created_at, output::now()));
     let request = RestoreRequest { advertise, backup: opened.backup };
     let member = client.call(routes::RESTORE, &[], None::<&()>, Some(&request), STATE_TIMEOUT).await?;
-    output::progress(&format!("restored the state from {made} ago"));
+    output::progress(&format!("restored the cluster state from {made} ago"));
     if opened.blobs.is_some() {
         let restored = restore_images(&client, Opened { backup: request.backup, ..opened }).await;
         restored
@@ -184,7 +184,10 @@ pub async fn recover(session: &Session, yes: bool) -> Result<(), Failure> {
         return Err(Failure::new(ExitCode::Failed, "the controllers have quorum: there is nothing to recover"));
     }
     let age = output::ago(view.last_change, output::now());
-    output::progress(&format!("this host has the state from {age} ago, with {} stacks", view.stacks));
+    output::progress(&format!(
+        "this host's copy of the cluster state is from {age} ago and has {} stacks",
+        view.stacks
+    ));
     let rows = view.lost.iter().map(|lost| {
         vec![lost.name.clone(), lost.address.to_string(), if lost.answers { "answers" } else { "silent" }.to_owned()]
     });

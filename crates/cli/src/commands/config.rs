@@ -96,7 +96,7 @@ fn hashes(understood: &Canonical, services: &str) -> Result<String, Failure> {
     if let Some(unknown) = requested.iter().find(|name| **name != "*" && hashes.iter().all(|(known, _)| known != *name))
     {
         return Err(Failure::new(ExitCode::NotFound, format!("there is no service `{unknown}` in the stack file"))
-            .with_hint("`stack config --services` shows them; one with `profiles:` needs `--profile`"));
+            .with_hint("`stack config --services` lists the services; those with `profiles:` need `--profile`"));
     }
     let chosen = hashes.iter().filter(|(name, _)| requested.contains(name) || requested.contains(&"*"));
     Ok(chosen.map(|(name, hash)| format!("{name} {hash}")).collect::<Vec<_>>().join("\n"))

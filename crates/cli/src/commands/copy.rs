@@ -70,7 +70,7 @@ pub async fn copy(session: &Session, arguments: CopyArguments) -> Result<ExitCod
     };
     let (task, path, is_from) = match (side(&arguments.source), side(&arguments.destination)) {
         (Side::Task(..), Side::Task(..)) => return Err(usage("copying between tasks is not supported")),
-        (Side::Local(_), Side::Local(_)) => return Err(usage("neither side names a task")),
+        (Side::Local(_), Side::Local(_)) => return Err(usage("neither argument refers to a task")),
         (Side::Task(task, path), Side::Local(_)) => (task, path, true),
         (Side::Local(_), Side::Task(task, path)) => (task, path, false),
     };
@@ -117,7 +117,7 @@ impl Remote {
         if to == "-" {
             if io::stdout().is_terminal() {
                 let failure = Failure::new(ExitCode::Usage, "refusing to write an archive to a terminal");
-                return Err(failure.with_hint("redirect the output, or name a file"));
+                return Err(failure.with_hint("redirect the output, or specify a file"));
             }
             let archive = self.archive(path.to_owned()).await?;
             return receive(archive, |mut archive| io::copy(&mut archive, &mut io::stdout().lock()).map(drop)).await;
@@ -158,7 +158,7 @@ impl Remote {
         let writing = if from == "-" {
             if io::stdin().is_terminal() {
                 let failure = Failure::new(ExitCode::Usage, "refusing to read an archive from a terminal");
-                return Err(failure.with_hint("name a file, or redirect the input"));
+                return Err(failure.with_hint("specify a file, or redirect the input"));
             }
             std::thread::spawn(move || pieces.fill(|to| io::copy(&mut io::stdin().lock(), to).map(drop)))
         } else {

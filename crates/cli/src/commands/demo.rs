@@ -160,7 +160,7 @@ impl Stage {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        Err(Failure::new(ExitCode::NotConverged, format!("after {} s {what}", TIMEOUT.as_secs())))
+        Err(Failure::new(ExitCode::NotConverged, format!("timed out after {} s: {what}", TIMEOUT.as_secs())))
     }
 
     async fn visit_all(&self) -> Result<(), Failure> {
@@ -228,7 +228,7 @@ impl Stage {
         let tasks = self.tasks().await?;
         let victim = tasks.iter().find_map(|task| Some((task, task.pid.filter(|_| task.service == "visits/web")?)));
         let Some((victim, pid)) = victim else {
-            return Err(Failure::new(ExitCode::Failed, "no task of visits/web has a process"));
+            return Err(Failure::new(ExitCode::Failed, "no visits/web task is running"));
         };
         output::data(&format!(
             "killing process {pid} of {} on {}",

@@ -288,16 +288,13 @@ async fn show_last_lines(client: &Client, task: &TaskView) {
     match read_lines(client, task, &query).await {
         Ok(lines) if lines.is_empty() => output::progress(&format!("{name} on {} produced no output", task.node_name)),
         Ok(lines) => {
-            output::progress(&format!("the last lines of {name} on {}:", task.node_name));
+            output::progress(&format!("last log lines of {name} on {}:", task.node_name));
             for line in lines {
                 output::progress(&format!("  {}", line.line));
             }
         }
         Err(failure) => {
-            output::progress(&format!(
-                "the output of {name} on {} cannot be read: {}",
-                task.node_name, failure.message
-            ));
+            output::progress(&format!("cannot read the logs of {name} on {}: {}", task.node_name, failure.message));
         }
     }
 }
@@ -354,7 +351,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     let kept: Vec<String> = volumes.iter().filter(is_of_it).map(|volume| volume.name.clone()).collect();
     if !kept.is_empty() {
         output::progress(&format!("volumes kept: {}", kept.join(" ")));
-        output::hint("`stack volume rm NAME` removes one with its data");
+        output::hint("`stack volume rm NAME` deletes a volume and its data");
     }
     if detach {
         return Ok(ExitCode::Done);

@@ -83,7 +83,7 @@ fn read(path: &Path, kind: FileKind) -> Result<Content, Failure> {
     read.map_err(|error| Failure::new(ExitCode::Usage, format!("cannot read {}: {error}", path.display())))?;
     if bytes.len() > Content::MAX_BYTES {
         let message = format!("the {kind} is larger than {} bytes", Content::MAX_BYTES);
-        return Err(Failure::new(ExitCode::Usage, message).with_hint("put a large file into an image or on a volume"));
+        return Err(Failure::new(ExitCode::Usage, message).with_hint("put large files in an image or a volume"));
     }
     Ok(Content(bytes))
 }

@@ -274,7 +274,7 @@ pub async fn suggest_stack(client: &Client, failure: Failure, written: &str) -> 
     if let Some((stack, _service)) = written.split_once('/')
         && stacks.iter().any(|view| view.name.as_str() == stack)
     {
-        return Failure::new(ExitCode::Usage, format!("`{written}` is not a stack but part of `{stack}`"))
+        return Failure::new(ExitCode::Usage, format!("`{written}` is not a stack; it belongs to stack `{stack}`"))
             .with_hint(format!("`stack scale {written}=0` stops the tasks of a service"));
     }
     suggest(failure, written, stacks.iter().map(|view| view.name.as_str()))

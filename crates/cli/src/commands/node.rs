@@ -76,7 +76,10 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
         NodeCommand::Pause { node } => {
             let request = UpdateNodeRequest { availability: Some(Availability::Pause), ..Default::default() };
             let node = update(&client, &node, &request).await?;
-            output::progress(&format!("{} keeps its tasks and accepts no new ones", node.name));
+            output::progress(&format!(
+                "{} is paused: existing tasks keep running, and no new tasks are scheduled",
+                node.name
+            ));
         }
         NodeCommand::Promote { node } => set_role(&client, &node, NodeRole::Controller).await?,
         NodeCommand::Demote { node } => set_role(&client, &node, NodeRole::Worker).await?,
@@ -94,7 +97,7 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
                 ));
             }
             for image in removed.lost_images {
-                output::data_warning(&format!("no other host has {image}"));
+                output::data_warning(&format!("no other host has a copy of {image}"));
             }
         }
         NodeCommand::Add { host, role, advertise, from } => {

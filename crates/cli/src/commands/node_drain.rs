@@ -34,10 +34,10 @@ pub async fn finish_drain(client: &Client, node: &str, move_volumes: bool, wait:
     let staying = binding(client, node).await;
     for volume in &staying {
         for service in volume.bound.get(node).into_iter().flatten() {
-            output::progress(&format!("{service} stays on the node: no other host has its volume {}", volume.name));
+            output::progress(&format!("{service} stays on the node: its volume {} exists only there", volume.name));
         }
         if !volume.bound.contains_key(node) {
-            output::progress(&format!("volume {} stays on the node, and no other host has it", volume.name));
+            output::progress(&format!("volume {} exists only on this node and is not moved", volume.name));
         }
     }
     if !staying.is_empty() {
@@ -64,10 +64,10 @@ pub async fn finish_drain(client: &Client, node: &str, move_volumes: bool, wait:
                 return Ok(ExitCode::Done);
             }
             (0, _) => {
-                let message = format!("volumes pin {} tasks to {node}", bound.len());
+                let message = format!("{} tasks cannot leave {node} because of their volumes", bound.len());
                 return Err(Failure::new(ExitCode::NotConverged, message));
             }
-            (count, _) => output::status(&format!("{node}: {count} tasks are leaving")),
+            (count, _) => output::status(&format!("{node}: waiting for {count} tasks to stop")),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -96,8 +96,10 @@ async fn wait_for_images(client: &Client, node: &str) -> Result<(), Failure> {
                 return Ok(());
             }
             count if Instant::now() >= until => {
-                let failure =
-                    Failure::new(ExitCode::NotConverged, format!("{count} images of {node} have no other copy yet"));
+                let failure = Failure::new(
+                    ExitCode::NotConverged,
+                    format!("{count} images on {node} have not been replicated yet"),
+                );
                 return Err(failure
                     .with_hint("`stack doctor` reports full disks; `stack image ls` shows the hosts of each image"));
             }

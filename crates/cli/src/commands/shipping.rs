@@ -66,11 +66,11 @@ fn shown(source: &str, entry: &str) -> String {
 /// Pure.
 fn conflict_text(source: &str, node: &str, Conflict { path, kind }: &Conflict) -> String {
     let reason = match kind {
-        ConflictKind::Modified => format!("a container on {node} has changed it"),
+        ConflictKind::Modified => format!("a container on {node} has modified it"),
         ConflictKind::Created => format!("a container on {node} has created a file at the same path"),
         ConflictKind::Database => format!("it holds a database on {node}"),
-        ConflictKind::Emptied => format!("it is empty locally, and its files on {node} may be data"),
-        ConflictKind::Type => format!("it has data on {node}, and changed between file and directory"),
+        ConflictKind::Emptied => format!("it is empty locally, and its files on {node} may be application data"),
+        ConflictKind::Type => format!("it changed between file and directory, and has data on {node}"),
     };
     format!("conflict: {} is not updated, because {reason}", shown(source, path))
 }
@@ -93,7 +93,9 @@ impl Mounts {
             let preview = match client.call(routes::PREVIEW_MOUNT, &stack, None::<&()>, Some(&request), SLOW).await {
                 Err(ClientError::Refused(body)) if body.code == ErrorCode::NotFound => {
                     let message = format!("the cluster runs an older release, which cannot ship `{}`", path.source);
-                    return Err(Failure::new(ExitCode::Failed, message).with_hint("update `stackd` on all hosts first"));
+                    return Err(
+                        Failure::new(ExitCode::Failed, message).with_hint("upgrade `stackd` on all hosts first")
+                    );
                 }
                 response => response?,
             };
@@ -126,8 +128,8 @@ impl Mounts {
         for (source, MountHost { node, preview, has_stranded_data, problem }) in self.hosts() {
             if *has_stranded_data {
                 lines.push(format!(
-                    "{node} has data for {source} from before the node was lost, which no task uses. `stack volume \
-                     backup --node {node}` saves it, `stack volume rm --node {node}` removes it"
+                    "{node} still has unused data for {source} from before the node was lost. Save it with `stack \
+                     volume backup --node {node}`, or delete it with `stack volume rm --node {node}`"
                 ));
             }
             lines.extend(

@@ -44,7 +44,7 @@ impl Destination {
             let output = io::stdout();
             if output.is_terminal() {
                 let failure = Failure::new(ExitCode::Usage, "refusing to write a backup to a terminal");
-                return Err(failure.with_hint("name a file, or redirect the output"));
+                return Err(failure.with_hint("specify a file, or redirect the output"));
             }
             return Ok(Self::Output(output));
         }
@@ -108,8 +108,8 @@ pub async fn backup(client: &Client, name: &str, path: &Path, query: &BackupQuer
             let hint = if query.live {
                 "see the log of the volume's host for the reason"
             } else {
-                "either a host went down, or a paused container was started, or the transfer stalled for 30 s \
-                 while containers were paused; `--live` avoids the pause"
+                "possible causes: a host went down, a paused container was started, or the transfer stalled for 30 \
+                 s while containers were paused; `--live` avoids the pause"
             };
             Failure::new(ExitCode::Failed, message).with_hint(hint)
         })?;
@@ -127,7 +127,7 @@ pub async fn restore(client: &Client, name: &str, path: &Path, query: &VolumeNod
     let is_input = path == Path::new("-");
     if is_input && io::stdin().is_terminal() {
         let failure = Failure::new(ExitCode::Usage, "refusing to read an archive from a terminal");
-        return Err(failure.with_hint("name a file, or redirect the input"));
+        return Err(failure.with_hint("specify a file, or redirect the input"));
     }
     let input = || io::stdin().as_fd().try_clone_to_owned().map(File::from);
     let opened = if is_input { input() } else { File::open(path) };

@@ -31,7 +31,7 @@ fn loss(promoted: &PromotedView) -> String {
     let from = utc(promoted.taken_at);
     match (&promoted.former_node, promoted.down_since) {
         (Some(node), Some(down)) => format!(
-            "writes after {from} may be lost: {} of writes before {node} was declared down, plus any since then",
+            "writes after {from} may be lost: the {} before {node} was declared down, and any later ones",
             down.since(promoted.taken_at)
         ),
         _ => format!("writes after {from} may be lost"),
@@ -85,7 +85,7 @@ mod tests {
         let (previous_node, down_since) = (Some("a".to_owned()), Some(Timestamp(95_000)));
         assert_eq!(
             loss(&PromotedView { volumes: Vec::new(), node, taken_at, former_node: previous_node, down_since }),
-            "writes after 1970-01-01 00:01:00 UTC may be lost: 35s of writes before a was declared down, plus any since then"
+            "writes after 1970-01-01 00:01:00 UTC may be lost: the 35s before a was declared down, and any later ones"
         );
     }
 }

@@ -91,10 +91,13 @@ pub enum OptionsError {
     Name { name: String },
     #[error("cannot create a cluster of {nodes} hosts: expected 1 to {MAX_HOSTS}")]
     Nodes { nodes: u8 },
-    #[error("{controllers} controllers of {nodes} hosts: expected 1, 3 or 5, and not more than there are hosts")]
+    #[error(
+        "cannot use {controllers} controllers with {nodes} hosts: expected 1, 3 or 5, and at most the number of hosts"
+    )]
     Controllers { controllers: u8, nodes: u8 },
     /// The path is too long for Unix sockets.
-    #[error("the directory {} is longer than {MAX_DIRECTORY} bytes, so sockets in it could not be opened; choose a shorter one with --state-dir", directory.display())]
+    #[error("the path {} exceeds {MAX_DIRECTORY} bytes, which is too long for Unix sockets; choose a shorter one with \
+         --state-dir", directory.display())]
     Directory {
         /// The given or default directory.
         directory: PathBuf,

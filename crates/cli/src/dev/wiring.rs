@@ -82,7 +82,7 @@ pub fn make_bridge(cluster: &Cluster) -> Result<(), WiringError> {
     let index = index_of(&connection, name)?;
     connection
         .add_address(index, in_subnet(cluster.gateway()))
-        .map_err(failed(|| format!("give the bridge {name} the address {}", cluster.gateway())))?;
+        .map_err(failed(|| format!("assign the bridge {name} the address {}", cluster.gateway())))?;
     connection.change_link(index, &[LinkChange::Up]).map_err(failed(|| format!("bring up the bridge {name}")))
 }
 

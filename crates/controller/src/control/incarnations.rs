@@ -33,7 +33,7 @@ pub struct Incarnations {
 
 /// Another host already represents the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("another active host at {holder} has the same identity: this host is a clone of its disk")]
+#[error("another active host at {holder} has the same node identity: this host was cloned from its disk")]
 pub struct Twin {
     /// The address of the other host.
     pub holder: SocketAddr,

@@ -263,7 +263,7 @@ impl Control {
                             // The commit may enable further changes, so plan again immediately.
                             continue;
                         }
-                        tracing::debug!("all changes of the plan were outdated");
+                        tracing::debug!("the plan was stale; no changes were applied");
                         wait = Some(RETRY);
                     }
                     Err(_told) => wait = Some(RETRY),

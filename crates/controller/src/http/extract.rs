@@ -122,15 +122,15 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
                     format!("the request exceeds this route's limit of {limit} bytes"),
                 )
                 .with_hint(
-                    "labels, variables, secrets and configs count towards the limit: put large data into an image \
-                     or a volume",
+                    "labels, variables, secrets and configs count towards the limit: put large data in an image or \
+                     a volume",
                 ),
                 (StatusCode::PAYLOAD_TOO_LARGE, None) => Failure::new(ErrorCode::TooLarge, rejection.body_text()),
                 _ => Failure::new(ErrorCode::BadRequest, rejection.body_text()),
             })?;
         serde_json::from_slice(&bytes)
             .map(Self)
-            .map_err(|error| Failure::new(ErrorCode::BadRequest, format!("the request's body is not valid: {error}")))
+            .map_err(|error| Failure::new(ErrorCode::BadRequest, format!("invalid request body: {error}")))
     }
 }
 

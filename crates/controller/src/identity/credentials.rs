@@ -80,10 +80,10 @@ pub enum CredentialsError {
     #[error("{what} cannot be read")]
     Pem { what: &'static str },
     /// The certificate has no valid subject.
-    #[error("the node's own certificate cannot be used")]
+    #[error("cannot use the node's certificate")]
     Peer(#[from] PeerError),
     /// The certificate belongs to another peer.
-    #[error("the node's own certificate is for {found}")]
+    #[error("the node's certificate was issued for {found}")]
     Foreign { found: Peer },
     #[error("the certificate and key cannot be used for TLS")]
     Tls(#[from] rustls::Error),
@@ -117,7 +117,7 @@ impl NodeIdentity {
     /// The certificate's validity period (start and end), in seconds since the Unix epoch.
     pub fn validity(&self) -> Result<(i64, i64), CredentialsError> {
         let der = CertificateDer::from_pem_slice(self.certificate.as_bytes())
-            .map_err(|_unreadable| CredentialsError::Pem { what: "the node's own certificate" })?;
+            .map_err(|_unreadable| CredentialsError::Pem { what: "the node's certificate" })?;
         let (_, certificate) = X509Certificate::from_der(&der).map_err(|_unreadable| PeerError::Unreadable)?;
         let validity = certificate.validity();
         Ok((validity.not_before.timestamp(), validity.not_after.timestamp()))
@@ -178,7 +178,7 @@ pub fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 
 fn certified(identity: &NodeIdentity) -> Result<Arc<CertifiedKey>, CredentialsError> {
     let certificate = CertificateDer::from_pem_slice(identity.certificate.as_bytes())
-        .map_err(|_unreadable| CredentialsError::Pem { what: "the node's own certificate" })?;
+        .map_err(|_unreadable| CredentialsError::Pem { what: "the node's certificate" })?;
     let expected = Peer::Node { id: identity.node, role: identity.role };
     let found = Peer::from_certificate(&certificate)?;
     if found != expected {

@@ -303,7 +303,7 @@ async fn ask(
     }
     let answer: JoinResponse = serde_json::from_slice(&bytes).map_err(|error| unclear(error.to_string()))?;
     let ca = CertificateDer::from_pem_slice(answer.ca_certificate.as_bytes())
-        .map_err(|error| unclear(format!("its CA certificate: {error}")))?;
+        .map_err(|error| unclear(format!("invalid CA certificate: {error}")))?;
     if ca_digest(&ca) != *token.authority() {
         return Err(JoinError::WrongCluster { controller });
     }

@@ -150,7 +150,7 @@ impl Connection {
     ) -> Result<Bytes, RPCError<Types>> {
         if self.is_rejected() {
             return Err(RPCError::Unreachable(Unreachable::from_string(
-                "it reports that this controller is not a member",
+                "the peer reports that this controller is not a member",
             )));
         }
         let address = self.network.greeter.address_of(&self.member);

@@ -20,12 +20,12 @@ const FIRST_TERM: u64 = 1;
 /// Why the state of a stopped controller cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SalvageError {
-    #[error("cannot open the raft log")]
+    #[error("cannot open the Raft log")]
     Log(#[from] OpenLogError),
     #[error(transparent)]
     Machine(#[from] OpenMachineError),
     /// An entry cannot be read or applied.
-    #[error("cannot apply the entries of the raft log")]
+    #[error("cannot apply the entries of the Raft log")]
     Entries(#[from] io::Error),
 }
 

@@ -83,24 +83,27 @@ pub async fn authorize(store: Option<&Store>, actor: &Actor, caller: Caller) -> 
         Caller::Anyone => "anyone",
         Caller::Operator => "operators",
         Caller::Local => "the local socket",
-        Caller::Node | Caller::Renewing => "nodes, on their own behalf",
-        Caller::Member => "hosts of the cluster",
+        Caller::Node | Caller::Renewing => "nodes, for their own resources",
+        Caller::Member => "cluster hosts",
         Caller::Controller => "controllers",
     };
     Err(match actor {
         Actor::Peer(Peer::Anonymous) => Failure::new(
             ErrorCode::Unauthenticated,
-            format!("this route is for {permitted}: a client certificate is required"),
+            format!("this route is restricted to {permitted}: a client certificate is required"),
         )
-        .with_hint("`stack context` creates one for an operator"),
+        .with_hint("create an operator certificate with `stack context`"),
         Actor::Peer(Peer::Ended(holder)) => {
             let hint = match **holder {
-                Peer::Operator { .. } => "`stack context export` on a controller issues a new one",
-                _ => "its daemon renews it automatically",
+                Peer::Operator { .. } => "run `stack context export` on a controller to issue a new certificate",
+                _ => "the host's daemon renews the certificate automatically",
             };
             Failure::new(ErrorCode::Unauthenticated, format!("the certificate of {holder} has expired")).with_hint(hint)
         }
-        _ => Failure::new(ErrorCode::Forbidden, format!("this route is for {permitted}, not for {actor}")),
+        _ => Failure::new(
+            ErrorCode::Forbidden,
+            format!("this route is restricted to {permitted}; the caller is {actor}"),
+        ),
     })
 }
 

@@ -24,8 +24,8 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         Command::SetRole { id, raft_id } => {
             let Some(node) = state.nodes.get(id) else { return Ok(()) };
             if node.description.protocol < CHANGES_ROLES {
-                let message = format!("{} runs an earlier release, which cannot change its role", node.name);
-                return Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` on it first"));
+                let message = format!("{} runs an older release, which cannot change its role", node.name);
+                return Err(Failure::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` on it first"));
             }
             raft_id.map_or(Ok(()), |_| new_controller(state, node.description.protocol))
         }
@@ -70,8 +70,8 @@ pub(super) fn require_on_nodes(state: &State, required: MinProtocol) -> Result<(
     let Some(node) = state.nodes.values().find(|node| node.description.protocol < required.version) else {
         return Ok(());
     };
-    let message = format!("{} runs an earlier release, which does not support {}", node.name, required.feature);
-    Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` on all hosts first"))
+    let message = format!("{} runs an older release, which does not support {}", node.name, required.feature);
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` on all hosts first"))
 }
 
 /// Requires every controller to support an operation that involves them but proposes no command.
@@ -85,11 +85,11 @@ pub(super) fn new_controller(state: &State, protocol: u32) -> Result<(), Failure
     let has_pools = state.identity.as_ref().is_some_and(|identity| identity.address_pools.is_some());
     let has_platforms = state.services.values().any(|service| !service.spec.placement.platforms.is_empty());
     let message = if protocol < REPORTS_VOLUMES && has_inventories {
-        "this host runs an earlier release than all controllers, and cannot read their log"
+        "this host runs an older release than all controllers, and cannot read their log"
     } else if protocol < SWARM_OPTIONS && (has_pools || has_platforms) {
-        "this host runs an earlier release, which cannot read the cluster's address pools or platforms"
+        "this host runs an older release, which cannot read the cluster's address pools or platforms"
     } else {
         return Ok(());
     };
-    Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` on it first"))
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` on it first"))
 }

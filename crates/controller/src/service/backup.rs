@@ -14,7 +14,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn backup(context: &Context) -> Result<ClusterBackup, Failure> {
     let state = context.read().await?;
-    tracing::info!(by = %context.actor, revision = state.revision, "reading a backup of the cluster's state");
+    tracing::info!(by = %context.actor, revision = state.revision, "exporting a cluster state backup");
     document(&context.store).await.map_err(|error| Failure::new(ErrorCode::Unavailable, error.to_string()))
 }
 

@@ -30,7 +30,8 @@ pub async fn edit(
         state.stacks.get(&name).filter(|stack| !stack.removing).into_iter().flat_map(|stack| &stack.spec.services);
     let is_other = |(name, _): &(&ServiceName, &ServiceSpec)| Some(*name) != service.as_ref();
     if !before.filter(is_other).eq(spec.services.iter().filter(is_other)) {
-        let failure = Failure::new(ErrorCode::BadRequest, "`spec` changes services other than `service`");
+        let failure =
+            Failure::new(ErrorCode::BadRequest, "`spec` changes services other than the one named in `service`");
         return Err(failure.with_hint("deploy the whole stack with PUT"));
     }
     let edit = Edit { spec, service, force };

@@ -39,7 +39,7 @@ pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, 
         (false, true) => NodeRole::Worker,
         (false, false) => {
             return Err(Failure::new(ErrorCode::Forbidden, "the join token is invalid, or has been rotated")
-                .with_hint("`stack cluster token` on a controller shows the current one"));
+                .with_hint("run `stack cluster token` on a controller to get the current token"));
         }
     };
     if role == NodeRole::Controller && body.raft_id.is_none_or(|raft_id| raft_id == 0) {

@@ -125,7 +125,7 @@ pub async fn set_trust(context: &Context, name: String, body: SetTrustRequest) -
 pub async fn remove_trust(context: &Context, name: String) -> Result<Written, Failure> {
     context.store.read_barrier().await?;
     if !context.store.state().images.trust.contains_key(&name) {
-        return Err(Failure::new(ErrorCode::NotFound, format!("there is no rule `{name}` for signed images")));
+        return Err(Failure::new(ErrorCode::NotFound, format!("there is no image signature rule `{name}`")));
     }
     context.write(Command::SetTrust { name, rule: None }).await
 }

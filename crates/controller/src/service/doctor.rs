@@ -83,7 +83,7 @@ fn combine(
             None => vec![Finding::of(
                 "node",
                 Verdict::Failure,
-                "it is down: no controller receives its heartbeats",
+                "the node is down: no controller receives its heartbeats",
                 format!(
                     "check that the host is up, run `systemctl status stackd` on it, and check that it can reach \
                      TCP port {} on the controllers",
@@ -91,10 +91,10 @@ fn combine(
                 ),
             )],
             Some(Err(reason)) => {
-                let text = format!("a controller cannot query it: {reason}");
+                let text = format!("a controller cannot reach the node: {reason}");
                 let port = format!("open TCP port {} on {} to the controllers", node.address.port(), node.name);
                 vec![if all_are_heard {
-                    Finding::of("node", Verdict::Failure, format!("it sends heartbeats, but {text}"), port)
+                    Finding::of("node", Verdict::Failure, format!("the node sends heartbeats, but {text}"), port)
                 } else {
                     Finding::of("node", Verdict::Failure, text, format!("check that the host is up; {port}"))
                 }]

@@ -42,7 +42,12 @@ pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding
             findings.push(Finding::of("backup", Verdict::Failure, text, retry));
         } else if let Some(due) = found.overdue(now) {
             let text = format!("the backup of volume {name} for {} is overdue", stamp(due));
-            findings.push(Finding::of("backup", Verdict::Warning, text, format!("it may still be running; {retry}")));
+            findings.push(Finding::of(
+                "backup",
+                Verdict::Warning,
+                text,
+                format!("the backup may still be running; {retry}"),
+            ));
         }
     }
     let newer: BTreeSet<_> =
@@ -56,7 +61,7 @@ pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding
     }));
     if state.is_pending(node.id) {
         let remedy = format!("run `stack cluster join` on it, or `stack node rm --force {}` if it is lost", node.name);
-        findings.push(Finding::of("restore", Verdict::Failure, "it has not reported since the restore", remedy));
+        findings.push(Finding::of("restore", Verdict::Failure, "the node has not reported since the restore", remedy));
     }
     findings
 }
@@ -73,11 +78,12 @@ pub(super) fn of_cluster(state: &State, now: Timestamp) -> Vec<Finding> {
         ))
     });
     let impossible = backups::impossible(state).map(|(name, reason)| {
-        let text = format!("volume {name} gets no backups: {reason}");
+        let text = format!("volume {name} is not backed up: {reason}");
         Finding::of("backup", Verdict::Failure, text, "remove its `x-stack-backup`, and back it up another way")
     });
     let lost = images::needed_only_on(state, None).into_iter().map(|image| {
-        let remedy = "build or push it again, or `stack cluster restore --images-only` with a backup that has it";
+        let remedy = "build or push the image again, or run `stack cluster restore --images-only` with a backup that \
+             contains it";
         Finding::of("images", Verdict::Warning, format!("no host has a copy of {image}"), remedy)
     });
     let has_ended = |key: &&_| state.is_placeholder(key) && !state.tasks_of(key).any(stack_model::Task::is_active);

@@ -112,7 +112,7 @@ impl From<ProposeError> for Failure {
                 Self::new(ErrorCode::Unavailable, message).with_hint("check the current state before you retry")
             }
             ProposeError::OutdatedController { .. } => {
-                Self::new(ErrorCode::Conflict, message).with_hint("update `stackd` on all controllers first")
+                Self::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` on all controllers first")
             }
             ProposeError::TooLarge { .. } => Self::new(ErrorCode::TooLarge, message),
             ProposeError::Encoding(_) => Self::new(ErrorCode::Internal, message),

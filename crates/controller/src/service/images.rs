@@ -93,8 +93,8 @@ fn hides_registry(state: &State, reference: &str) -> Option<String> {
     let is_foreign = reference.starts_with(&format!("{registry}/")) && images::own_path(state, reference).is_none();
     (is_foreign && !is_built).then(|| {
         format!(
-            "it was loaded or pushed into the cluster, so {registry} is not queried. Run `stack image pull \
-             {reference}` to use the registry again, or set `pull_policy: never` to confirm the cluster's copy"
+            "the image was loaded or pushed into the cluster, so {registry} is not queried. Run `stack image pull \
+             {reference}` to use the registry again, or set `pull_policy: never` to keep using the cluster's copy"
         )
     })
 }
@@ -285,7 +285,7 @@ async fn resolve(
         Resolver::Nobody => {
             return Err(ResolveImageError {
                 reference: reference.to_owned(),
-                reason: format!("none of {asked} hosts has it loaded, but its pull policy is `never`"),
+                reason: format!("the image is not loaded on any of the {asked} hosts, and its pull policy is `never`"),
                 login_failed: false,
             }
             .into());

@@ -40,9 +40,9 @@ pub async fn inspect(context: &Context, name: String) -> Result<NetworkView, Fai
 }
 
 async fn ask_host(context: &Context, node: Option<&Node>) -> Result<HostNetworksView, String> {
-    let node = node.ok_or_else(|| "it is no longer a member".to_owned())?;
+    let node = node.ok_or_else(|| "the node is no longer a member".to_owned())?;
     if node.readiness != Readiness::Ready {
-        return Err("it is down".to_owned());
+        return Err("the node is down".to_owned());
     }
     let route = (http::Method::GET, routes::HOST_NETWORKS.path);
     hosts::call(context, node, route, HOST_TIMEOUT).await.map_err(|failure| failure.0.message)

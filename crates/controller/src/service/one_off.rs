@@ -54,11 +54,11 @@ fn place<'state>(
         let found = find_node(state, &home.to_string())?;
         if let Some(other) = node.filter(|node| node.id != home) {
             let message = format!("the data of volume `{volume}` is on {}, not on {}", found.name, other.name);
-            return Err(reject(message).with_hint("without `--node` the command runs where the data is"));
+            return Err(reject(message).with_hint("omit `--node` to run the command on the host that has the data"));
         }
         if state.volumes.get(volume.as_ref()).is_some_and(|home| home.moving.is_some()) {
             return Err(
-                reject(format!("volume `{volume}` is moving to another host")).with_hint("try again when it has moved")
+                reject(format!("volume `{volume}` is moving to another host")).with_hint("try again after the move")
             );
         }
         node = Some(found);

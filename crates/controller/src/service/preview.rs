@@ -80,8 +80,10 @@ impl Moves {
             let named =
                 |node: NodeId| state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
             let (slot, new, previous) = (start.slot, named(start.node), named(previous));
-            let note =
-                format!("task {slot} of {} starts on {new}; its files in {path} are on {previous}", start.service);
+            let note = format!(
+                "task {slot} of {} will start on {new}, but its files in {path} are on {previous}",
+                start.service
+            );
             self.notes.entry(start.service.clone()).or_default().push(note);
         }
     }

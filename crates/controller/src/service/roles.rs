@@ -47,10 +47,7 @@ pub async fn certify(context: &Context, body: RoleRequest) -> Result<RoleRespons
     // Raft group.
     let members = context.store.membership().members;
     if members.iter().any(|(id, member)| member.node == body.node && Some(*id) != seat.raft_id) {
-        return Err(Failure::new(
-            ErrorCode::Conflict,
-            "the controller of this host is still a member of the Raft group",
-        ));
+        return Err(Failure::new(ErrorCode::Conflict, "this host's controller is still a Raft member"));
     }
     let issued = cluster::issue(context, &body.certificate_request, &Subject::Node { id: body.node, role })?;
     Ok(RoleResponse { role, seat, certificate: issued.certificate })

@@ -32,7 +32,7 @@ pub(super) fn is_left_behind(state: &State, node: NodeId) -> bool {
 }
 
 pub(super) fn left_behind() -> Failure {
-    Failure::new(ErrorCode::Conflict, "the cluster was recovered without the controller of this host")
+    Failure::new(ErrorCode::Conflict, "the cluster was recovered without this host's controller")
         .with_hint("run `stack cluster join` on this host to rejoin; its containers, volumes and images are kept")
 }
 
@@ -44,7 +44,7 @@ fn only_one_host(context: &Context, node: NodeId, life: Option<&Life>) -> Result
     }
     let Some(life) = life else { return Ok(None) };
     context.control.speaks(node, life).map_err(|twin| {
-        let hint = "shut this host down, or give it its own identity: docs/operations.md, \"Copied disks\"";
+        let hint = "shut this host down, or reset its identity: see docs/operations.md, \"Copied disks\"";
         Failure::new(ErrorCode::Conflict, twin.to_string()).with_hint(hint)
     })
 }
@@ -59,7 +59,7 @@ pub(super) fn only_the_leader(context: &Context) -> Result<(), Failure> {
             body.leader = Some(leader.address.to_string());
             Err(Failure(body))
         }
-        None => Err(Failure::new(ErrorCode::Unavailable, "the controllers have no leader now")),
+        None => Err(Failure::new(ErrorCode::Unavailable, "the cluster currently has no leader")),
     }
 }
 

@@ -63,7 +63,7 @@ pub async fn respond(context: &Context, request: ImagesRequest) -> Result<Images
                     let holders = has.iter().filter_map(|node| state.nodes.get(node)).map(|node| node.name.as_str());
                     let holders = holders.collect::<Vec<_>>().join(", ");
                     let reason = match holders.as_str() {
-                        "" => "no host has it any more".to_owned(),
+                        "" => "no host has a copy anymore".to_owned(),
                         holders => format!("{holders} should have it, but the transfer failed"),
                     };
                     ImagesAnswer::Nowhere { reason }

@@ -64,7 +64,7 @@ pub async fn preview(context: &Context, name: StackName, request: MountRequest) 
         async move {
             let response = match node.readiness {
                 Readiness::Ready => hosts::call_with(context, node, route, Some(&body), HOST_TIMEOUT).await,
-                Readiness::Down => Err(Failure::new(ErrorCode::Unavailable, "it is down")),
+                Readiness::Down => Err(Failure::new(ErrorCode::Unavailable, "the node is down")),
             };
             let problem = response.as_ref().err().map(|failure| failure.0.message.clone());
             let preview =
@@ -119,7 +119,7 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
             if let Some(RelativeMount { source, files: Shipment::Missing, .. }) = mount {
                 return reject(
                     format!(
-                        "`{source}` does not exist, so `{name}` would get an empty directory in place of the file {}",
+                        "`{source}` does not exist, so `{name}` would get an empty directory instead of the file {}",
                         config.target
                     ),
                     "create the file, or remove the mount",
@@ -141,12 +141,12 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
                 |config: &stack_model::FileReference| std::path::Path::new(&config.target).starts_with(target);
             if has_tmpfs(after, target) && after.configs.iter().any(is_below) {
                 return reject(
-                    format!("`{name}` would get a tmpfs at {target} in place of its data in volume {volume}"),
-                    "this version of the stack was created by an earlier release of `stack`: deploy its files with \
+                    format!("`{name}` would get a tmpfs at {target} instead of its data in volume {volume}"),
+                    "this version of the stack was created by an older release of `stack`: deploy its files with \
                      the current release",
                 );
             }
-            warnings.push(format!("`{name}` no longer sees its data at {target}. The data stays in volume {volume}"));
+            warnings.push(format!("`{name}` no longer mounts its data at {target}. The data stays in volume {volume}"));
         }
     }
     Ok(warnings)
@@ -160,7 +160,8 @@ fn covered(state: &ClusterState, key: &ServiceKey, desired: &ContainerSpec) -> V
     let others = desired.mounts.iter().filter(|mount| !matches!(mount.source, MountSource::Volume { name: None, .. }));
     let warning = |path: &str| {
         format!(
-            "`{}` no longer sees the data of its anonymous volume at {path}. Copy it with `stack cp` before this deploy, or after an immediate `stack rollback`",
+            "`{}` no longer mounts its anonymous volume at {path}. Copy the data with `stack cp` before this \
+             deploy, or after an immediate `stack rollback`",
             key.service
         )
     };

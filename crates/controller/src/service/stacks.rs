@@ -40,7 +40,7 @@ pub(super) fn same_name(name: &StackName, spec: &StackSpec) -> Result<(), Failur
     if spec.name == *name {
         return Ok(());
     }
-    let message = format!("the path names the stack `{name}`, but the body names `{}`", spec.name);
+    let message = format!("the stack name in the path (`{name}`) does not match the one in the body (`{}`)", spec.name);
     Err(Failure::new(ErrorCode::BadRequest, message))
 }
 

@@ -24,7 +24,7 @@ pub(super) fn view(
         problem: match status.get(name) {
             _ if promoting => home.standby_problem.clone(),
             Some(problem) => problem.clone(),
-            None => Some("no deployed stack syncs it any more".to_owned()),
+            None => Some("no deployed stack keeps it in sync anymore".to_owned()),
         },
         promoting,
     })

@@ -36,8 +36,8 @@ pub(super) fn opens_tasks(node: &Node) -> Result<(), Failure> {
     if node.description.protocol >= OPENS_TASKS {
         return Ok(());
     }
-    let message = format!("{} runs an earlier release, which does not support access to its tasks", node.name);
-    Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` there first"))
+    let message = format!("{} runs an older release, which does not support access to its tasks", node.name);
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` there first"))
 }
 
 /// A task and its host.
@@ -204,8 +204,7 @@ async fn begin<T: DeserializeOwned>(body: RawBody) -> Result<(T, Begun), Failure
     };
     let late = |_elapsed| reject(format!("the first frame did not arrive within {} s", FIRST_FRAME_TIMEOUT.as_secs()));
     let content = tokio::time::timeout(FIRST_FRAME_TIMEOUT, reading).await.map_err(late)??;
-    let desired =
-        serde_json::from_slice(&content).map_err(|error| reject(format!("the first frame is not valid: {error}")))?;
+    let desired = serde_json::from_slice(&content).map_err(|error| reject(format!("invalid first frame: {error}")))?;
     Ok((desired, Begun { content, rest: frames.into_rest(), following }))
 }
 

@@ -20,9 +20,9 @@ pub async fn all(context: &Context) -> Result<Vec<NodeUsage>, Failure> {
     let is_old = context.store.allows_stale_reads();
     let responses = state.nodes.values().map(async |node| {
         let response = if node.description.protocol < OPENS_TASKS {
-            Err("it runs an earlier release".to_owned())
+            Err("it runs an older release".to_owned())
         } else if !is_old && node.readiness != Readiness::Ready {
-            Err("it is down".to_owned())
+            Err("the node is down".to_owned())
         } else {
             hosts::call(context, node, (Method::GET, routes::HOST_USAGE.path), HOST_TIMEOUT)
                 .await

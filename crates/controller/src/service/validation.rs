@@ -102,7 +102,7 @@ pub(super) fn content_size(kind: FileKind, name: &str, content: &Content) -> Res
         return Ok(());
     }
     let message = format!("the {kind} `{name}` has {} bytes; the limit is {}", content.0.len(), Content::MAX_BYTES);
-    Err(Failure::new(ErrorCode::TooLarge, message).with_hint("put a large file into an image or on a volume"))
+    Err(Failure::new(ErrorCode::TooLarge, message).with_hint("put large files in an image or a volume"))
 }
 
 fn bad_request(message: String) -> Failure {

@@ -43,13 +43,14 @@ async fn target(context: &Context, name: &str, node: Option<&str>) -> Result<(No
     let node = match node {
         Some(node) => find_node(&state, node)?,
         None => host(context, &state, name, spec).ok_or_else(|| {
-            let message = format!("the backups of `{name}` are in {} on its host, and no such host is up", spec.to);
+            let message =
+                format!("the backups of `{name}` are stored in {} on the volume's host, which is not up", spec.to);
             Failure::new(ErrorCode::Conflict, message).with_hint("specify a copy of that directory with `--from`")
         })?,
     };
     if node.description.protocol < READS_BACKUPS {
-        let message = format!("{} runs an earlier release, and cannot read backups", node.name);
-        return Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` there, or use `--from`"));
+        let message = format!("{} runs an older release, and cannot read backups", node.name);
+        return Err(Failure::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` there, or use `--from`"));
     }
     let key = credentials(&state, &stack.spec, spec, &Contents::new());
     Ok((node.clone(), BackupTargetRequest { spec: spec.clone(), key }))

@@ -199,7 +199,7 @@ async fn check_hosts(
     let [source] = homes.as_slice() else { return Ok(()) };
     for node in [*source, target] {
         if node.description.protocol < MOVES_VOLUMES {
-            return rejected(format!("{} runs an earlier release: update `stackd` there first", node.name));
+            return rejected(format!("{} runs an older release: upgrade `stackd` there first", node.name));
         }
     }
     if source.readiness != Readiness::Ready || target.readiness != Readiness::Ready {
@@ -208,7 +208,7 @@ async fn check_hosts(
     let found = ask_host(context, source, Some(name)).await?;
     let Some(volume) = found.first() else { return rejected(format!("{} has no such volume", source.name)) };
     if let Some(device) = volume.options.get("device") {
-        return rejected(format!("it mounts {device}: use the tools of that storage"));
+        return rejected(format!("it is backed by {device}: use that storage system's tools"));
     }
     let needs_it = |user: &&VolumeUserView| user.task.is_none() && user.needs_volume();
     if let Some(user) = volume.containers.iter().find(needs_it) {

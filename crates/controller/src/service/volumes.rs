@@ -210,7 +210,7 @@ pub async fn inspect(context: &Context, name: String) -> Result<VolumeDetail, Fa
         let (volume, problem) = match response {
             Some(Ok(volumes)) => (volumes.first().cloned(), None),
             Some(Err(failure)) => (None, Some(failure.0.message.clone())),
-            None => (None, Some("it is down".to_owned())),
+            None => (None, Some("the node is down".to_owned())),
         };
         if volume.is_some() || (problem.is_some() && homes.contains(&node.id)) {
             hosts.push(VolumeHostView { node: node.name.clone(), volume, problem });

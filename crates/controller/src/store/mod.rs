@@ -72,7 +72,7 @@ const FINISH_CHANGE: Duration = Duration::from_secs(10);
 /// Why the store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenStoreError {
-    #[error("cannot open the raft log in {}", directory.display())]
+    #[error("cannot open the Raft log in {}", directory.display())]
     Log {
         directory: PathBuf,
         #[source]
@@ -83,7 +83,7 @@ pub enum OpenStoreError {
     #[error("the configured intervals are inconsistent")]
     Config(#[from] openraft::ConfigError),
     /// Raft failed to start from the stored state.
-    #[error("raft failed to start")]
+    #[error("Raft failed to start")]
     Raft(#[source] Box<Fatal<Types>>),
 }
 
@@ -94,13 +94,13 @@ pub enum ProposeError {
     #[error(transparent)]
     Rejected(#[from] Rejected),
     /// There is no reachable leader. The command was not applied.
-    #[error("the controllers have no leader now: there is no quorum")]
+    #[error("the cluster has no leader: there is no quorum")]
     NoLeader,
     /// The response was lost, so the command may or may not have been applied.
     #[error("the leader was lost before it responded: the command may or may not have been applied")]
     Unknown,
     /// A controller runs an older release that cannot decode the command.
-    #[error("controller {name} runs an earlier release, which does not support {feature}")]
+    #[error("controller {name} runs an older release, which does not support {feature}")]
     OutdatedController { name: String, feature: &'static str },
     /// Too large to be replicated.
     #[error("the command is {size} bytes; the limit is {MAX_COMMAND}")]
@@ -109,7 +109,7 @@ pub enum ProposeError {
         size: usize,
     },
     /// The command cannot be encoded, or its result cannot be decoded.
-    #[error("the command or its result is not valid")]
+    #[error("invalid command or result")]
     Encoding(#[from] serde_json::Error),
     /// This controller has stopped. The command was not applied.
     #[error("this controller has stopped: {reason}")]
@@ -120,7 +120,7 @@ pub enum ProposeError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// There is no reachable leader.
-    #[error("the controllers have no leader now: there is no quorum")]
+    #[error("the cluster has no leader: there is no quorum")]
     NoLeader,
     /// This controller did not catch up in time.
     #[error("this controller lags behind the leader")]
@@ -230,7 +230,7 @@ async fn keep_log_small(raft: Raft, log: LogStore, max_bytes: u64, look: Duratio
             Ok(size) if size <= max_bytes => continue,
             Ok(_large) => {}
             Err(error) => {
-                tracing::warn!(%error, "could not determine the size of the raft log");
+                tracing::warn!(%error, "could not determine the size of the Raft log");
                 continue;
             }
         }
@@ -241,7 +241,7 @@ async fn keep_log_small(raft: Raft, log: LogStore, max_bytes: u64, look: Duratio
                 raft.trigger().purge_log(snapshot).await?;
             }
             if applied > snapshot {
-                tracing::debug!(?applied, "the raft log is large: taking a snapshot");
+                tracing::debug!(?applied, "the Raft log is large: taking a snapshot");
                 raft.trigger().snapshot().await?;
             }
             Ok::<_, Fatal<Types>>(())
@@ -366,7 +366,7 @@ impl Store {
     /// Stops Raft and releases the disk.
     pub async fn shutdown(&self) {
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::error!(%error, "raft did not shut down cleanly");
+            tracing::error!(%error, "Raft did not shut down cleanly");
         }
         self.inner.log.close().await;
     }
@@ -491,7 +491,7 @@ impl Store {
             .wait_until(|metrics| (metrics.state == ServerState::Leader) != leads || metrics.running_state.is_err())
             .await
             .map(|_metrics| ())
-            .map_err(|_ended| ReadError::Stopped { reason: "raft has stopped".to_owned() })?;
+            .map_err(|_ended| ReadError::Stopped { reason: "Raft has stopped".to_owned() })?;
         match &self.inner.raft.metrics().borrow_watched().running_state {
             Ok(()) => Ok(()),
             Err(fatal) => Err(ReadError::Stopped { reason: fatal.to_string() }),
@@ -499,7 +499,7 @@ impl Store {
     }
 
     /// The checks that precede every proposal: size limits, and whether all controllers can read the command.
-    #[expect(clippy::result_large_err, reason = "the error of a proposal, returned at most once per request")]
+    #[expect(clippy::result_large_err, reason = "a proposal error, returned at most once per request")]
     pub(crate) fn check(&self, command: &Command) -> Result<(), ProposeError> {
         let state = self.state();
         stack_planner::limits::check(&state, command)?;
@@ -741,7 +741,7 @@ impl Store {
                 Ok(()) => Ok(()),
                 Err(fatal) => Err(ReadError::Stopped { reason: fatal.to_string() }),
             },
-            Ok(Err(_ended)) => Err(ReadError::Stopped { reason: "raft has stopped".to_owned() }),
+            Ok(Err(_ended)) => Err(ReadError::Stopped { reason: "Raft has stopped".to_owned() }),
             Err(_elapsed) => Err(ReadError::Lags),
         }
     }
@@ -847,7 +847,7 @@ impl Store {
             }
             let change = ChangeMembers::ReplaceAllVoters(membership.voters);
             if let Err(error) = self.inner.raft.change_membership(change, true).await {
-                tracing::debug!(%error, "the voter change cannot be finished yet");
+                tracing::debug!(%error, "the voter change cannot be completed yet");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
@@ -869,7 +869,7 @@ impl Store {
     }
 }
 
-#[expect(clippy::result_large_err, reason = "the error of a proposal, returned at most once per request")]
+#[expect(clippy::result_large_err, reason = "a proposal error, returned at most once per request")]
 pub(crate) fn check_protocol(state: &State, required: MinProtocol) -> Result<(), ProposeError> {
     let Some(node) = state.outdated_controller(required) else { return Ok(()) };
     Err(ProposeError::OutdatedController { name: node.name.clone(), feature: required.feature })

@@ -540,7 +540,7 @@ async fn a_clone_is_rejected_by_every_controller() {
         kept.unwrap();
         assert_eq!(incarnation::claim(&identity, &first).await, Claim::Admitted);
         let Claim::Refused(reason) = incarnation::claim(&identity, &copy).await else { panic!("a copy is let in") };
-        assert!(reason.contains("127.0.0.1:1") && reason.contains("a clone of its disk"), "{reason}");
+        assert!(reason.contains("127.0.0.1:1") && reason.contains("cloned from its disk"), "{reason}");
     }
     let nobody = NodeIdentity { controllers: vec![at(9)], ..worker.identity.clone() };
     assert_eq!(incarnation::claim(&nobody, &copy).await, Claim::Unanswered);

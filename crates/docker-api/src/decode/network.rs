@@ -135,23 +135,23 @@ fn between(request: NetworkCreateRequest) -> Result<NewClusterNetwork, ApiError>
             MTU => network.mtu = mtu(&value)?,
             // Docker's clients send this option without a value.
             "encrypted" => network.encrypted = Some(value.is_empty() || flag(&value)?),
-            other => without(true, &format!("the option {other} of an overlay network"))?,
+            other => without(true, &format!("the overlay network option {other}"))?,
         }
     }
     let addresses = request.ipam.unwrap_or_default();
     without(addresses.driver.is_some_and(|driver| !["", "default"].contains(&driver.as_str())), "an IPAM driver")?;
     for pool in addresses.config.unwrap_or_default() {
         let given = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
-        without(given(&pool.ip_range), "an ip-range of an overlay network")?;
+        without(given(&pool.ip_range), "an ip-range on an overlay network")?;
         // Each host has its own address on the network, which is the gateway for its containers.
-        without(given(&pool.gateway), "a gateway of an overlay network")?;
+        without(given(&pool.gateway), "a gateway on an overlay network")?;
         let auxiliary = pool.auxiliary_addresses.is_some_and(|all| !all.is_empty());
-        without(auxiliary, "an auxiliary address of an overlay network")?;
+        without(auxiliary, "an auxiliary address on an overlay network")?;
         network.subnets.extend(net("subnet", pool.subnet.as_deref())?);
     }
     for (is_ipv6, family) in [(false, "IPv4"), (true, "IPv6")] {
         let count = network.subnets.iter().filter(|net| matches!(net, IpNet::V6(_)) == is_ipv6).count();
-        without(count > 1, &format!("more than one {family} subnet of an overlay network"))?;
+        without(count > 1, &format!("more than one {family} subnet on an overlay network"))?;
     }
     Ok(network)
 }
@@ -172,7 +172,7 @@ fn check_shared_name(name: &str) -> Result<(), ApiError> {
     let plain = |character: char| character.is_ascii_alphanumeric() || matches!(character, '-' | '_' | '.');
     if name.len() > 128 || !name.chars().all(plain) || name.starts_with(['-', '_', '.']) {
         return Err(invalid(
-            "name of an overlay network",
+            "overlay network name",
             name,
             "expected 1 to 128 letters, digits, `_`, `.` and `-`, starting with a letter or digit",
         )
@@ -481,11 +481,15 @@ mod tests {
         for (wrong, status, text) in [
             (serde_json::json!({"Name": "host", "Driver": "overlay"}), 403, "predefined host network"),
             (serde_json::json!({"Name": "a", "Driver": "overlay", "Scope": "local"}), 400, "scope `swarm`"),
-            (serde_json::json!({"Name": "a", "Driver": "overlay", "Options": {"x": ""}}), 501, "the option x of"),
+            (
+                serde_json::json!({"Name": "a", "Driver": "overlay", "Options": {"x": ""}}),
+                501,
+                "the overlay network option x",
+            ),
             (
                 serde_json::json!({"Name": "a", "Driver": "overlay", "IPAM": {"Config": [{"Gateway": "10.1.0.1"}]}}),
                 501,
-                "a gateway of an overlay network",
+                "a gateway on an overlay network",
             ),
         ] {
             let rejection = overlay(wrong).unwrap_err();

@@ -87,9 +87,7 @@ pub async fn events(State(daemon): State<Daemon>, parameters: Parameters) -> Res
     let until = until.filter(|until| *until > 0);
     if since.zip(until).is_some_and(|(since, until)| since > until) {
         let value = parameters.text("since").unwrap_or_default().chars().take(80).collect();
-        return Err(
-            DecodeError::Parameter { name: "since", value, expected: "a time that is not after `until`" }.into()
-        );
+        return Err(DecodeError::Parameter { name: "since", value, expected: "a time no later than `until`" }.into());
     }
     // Setting either bound also requests past events.
     let since = since.unwrap_or(if until.is_some() { 0 } else { u64::MAX });

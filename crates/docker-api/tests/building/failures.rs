@@ -39,7 +39,7 @@ fn failure_reports_its_reason() {
         }
         assert!(served.engine.images().get("never").is_err());
         let (_, text) = served.post_json("/build?version=2&session=none", &serde_json::json!({})).await;
-        assert!(text.contains("the client has no session"), "{text}");
+        assert!(text.contains("the client has no file transfer session"), "{text}");
     });
 }
 

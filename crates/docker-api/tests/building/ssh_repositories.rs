@@ -102,7 +102,7 @@ fn repositories_are_fetched_over_ssh() {
         for (source, keys, arguments, part) in [
             (&short, &all[..], &["."][..], "use `docker build --ssh default`"),
             (&short, &[], with, "has no keys"),
-            (&short, &all[..1], with, "localhost rejected every key of the SSH agent for user `root`"),
+            (&short, &all[..1], with, "localhost rejected all SSH agent keys for user `root`"),
             (&format!("{short}x"), &all, with, "does not appear to be a git repository"),
             (&format!("{short}#none"), &all, with, "no branch or tag `none`"),
             (&long, &all, with, "known_hosts on the build host lists a different one"),

@@ -13,7 +13,7 @@ use crate::platform::ParsePlatformError;
 use crate::suggest::meant;
 
 fn remedy(suggestion: Option<&String>) -> String {
-    let other = "; set the build argument, or give it a default before the first `FROM`";
+    let other = "; set the build argument, or declare a default before the first `FROM`";
     if suggestion.is_some() { meant(suggestion) } else { other.to_owned() }
 }
 

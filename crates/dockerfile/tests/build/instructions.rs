@@ -352,13 +352,13 @@ fn from_and_whole_files() {
         ),
         (
             "FROM --platform=$A a",
-            "`--platform=$A` is empty; set the build argument, or give it a default before the first `FROM`",
+            "`--platform=$A` is empty; set the build argument, or declare a default before the first `FROM`",
         ),
         ("ARG IMAGE=a\nFROM $IMGAE", "`$IMGAE` is empty, so there is no base image; did you mean `IMAGE`?"),
         ("FROM --platform=$BULIDPLATFORM a", "`--platform=$BULIDPLATFORM` is empty; did you mean `BUILDPLATFORM`?"),
         (
             "FROM $A",
-            "`$A` is empty, so there is no base image; set the build argument, or give it a default before the first `FROM`",
+            "`$A` is empty, so there is no base image; set the build argument, or declare a default before the first `FROM`",
         ),
         (
             "FROM a:$A",

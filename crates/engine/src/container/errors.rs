@@ -188,7 +188,10 @@ pub enum UsersError {
         /// The failed operation and the kernel's error.
         reason: String,
     },
-    #[error("it joins namespaces of container {other}, which has no user namespace: give that container one too")]
+    #[error(
+        "it joins the namespaces of container {other}, which has no user namespace: enable user namespaces for \
+         that container too"
+    )]
     JoinsHost { other: ContainerId },
     #[error(
         "it joins namespaces of container {other}, which has a user namespace: start that container with \

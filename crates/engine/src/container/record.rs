@@ -280,8 +280,7 @@ impl Record {
     /// The exit status of a container whose shim did not respond within this time.
     pub fn unresponsive_exit(now: u64, timeout: Duration) -> ExitStatus {
         let error = format!(
-            "its shim did not respond for {} s after the daemon restarted, so the container was unmanageable and \
-             was killed",
+            "its shim did not respond for {} s after the daemon restarted, so the container was killed",
             timeout.as_secs()
         );
         ExitStatus { error: Some(error), ..Self::unknown_exit(now) }
@@ -296,8 +295,7 @@ impl Record {
             started_at: None,
             finished_at: now,
             error: Some(
-                "its shim exited without a record, so the exit code is unknown: it was killed, or the host went down"
-                    .to_owned(),
+                "its shim exited without recording an exit code: it was killed, or the host went down".to_owned(),
             ),
         }
     }

@@ -54,7 +54,7 @@ pub const DEFAULT_READ_ONLY_PATHS: [&str; 5] =
 pub enum SpecError {
     #[error("neither the image {image} nor the container specifies a command: set `command` or `entrypoint`")]
     NoCommand { image: String },
-    #[error("{what} `{path}` must be an absolute path in the container, without `..`")]
+    #[error("{what} `{path}` must be an absolute path without `..`")]
     Path {
         /// How the error message refers to the path.
         what: &'static str,
@@ -524,7 +524,7 @@ pub fn check(id: &ContainerId, config: &ContainerConfig, image: &ImageDefaults) 
         return Err(SpecError::CdiName { name: name.chars().take(200).collect() });
     }
     for device in &config.devices {
-        absolute("the path of a device", &device.target)?;
+        absolute("the device path", &device.target)?;
         let known = device.permissions.chars().all(|character| matches!(character, 'r' | 'w' | 'm'));
         if !known || device.permissions.is_empty() {
             return Err(SpecError::DevicePermissions {
@@ -540,7 +540,7 @@ pub fn check(id: &ContainerId, config: &ContainerConfig, image: &ImageDefaults) 
         outside_proc(&mount.target, Some(&mount.source))?;
         match &mount.source {
             ContainerMountSource::Bind { path, propagation: text, .. } => {
-                absolute("the source of a mount", &path.to_string_lossy())?;
+                absolute("the mount source", &path.to_string_lossy())?;
                 propagation(&mount.target, text.as_deref())?;
             }
             ContainerMountSource::Tmpfs { options, .. } => {
@@ -548,7 +548,7 @@ pub fn check(id: &ContainerId, config: &ContainerConfig, image: &ImageDefaults) 
             }
             ContainerMountSource::Image { subpath, .. } => {
                 if let Some(subpath) = subpath {
-                    within("the subpath of an image", subpath)?;
+                    within("the image subpath", subpath)?;
                 }
             }
             ContainerMountSource::Volume { .. } => {}

@@ -313,7 +313,7 @@ fn attach(
         };
         let target_is_directory = fstat(&target)?.st_mode & libc::S_IFMT == libc::S_IFDIR;
         if target_is_directory != source.is_directory {
-            return Err(io::Error::other("one is a directory and the other is not"));
+            return Err(io::Error::other("one path is a directory and the other is not"));
         }
         let attributes = if mount.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 };
         mount_setattr(source.tree.as_fd(), attributes, libc::MS_SLAVE, mount.recursive)?;

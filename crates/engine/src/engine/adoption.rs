@@ -222,9 +222,9 @@ impl Supervisor<'_> {
             let held = launcher.commit_pause_file(id);
             if held.exists() {
                 match cgroup::freeze(&record.cgroups, false).and_then(|()| std::fs::remove_file(&held)) {
-                    Ok(()) => tracing::info!(container = %id, "resumed: it was paused for a commit"),
+                    Ok(()) => tracing::info!(container = %id, "resumed a container that was paused for a commit"),
                     Err(error) => {
-                        tracing::warn!(container = %id, %error, "it is still paused for a commit that was interrupted")
+                        tracing::warn!(container = %id, %error, "the container is still paused after an interrupted commit")
                     }
                 }
             }

@@ -31,7 +31,9 @@ fn subject(record: &Record) -> Subject {
 
 fn plan(record: &Record) -> Option<Plan> {
     decide(&record.config.logging)
-        .inspect_err(|reason| tracing::warn!(container = %record.id, reason, "its log options are no longer valid"))
+        .inspect_err(
+            |reason| tracing::warn!(container = %record.id, reason, "the container's log options are no longer valid"),
+        )
         .ok()
 }
 

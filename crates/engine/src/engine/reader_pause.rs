@@ -53,7 +53,7 @@ impl VolumeData<'_> {
         }
         holds.remove(id);
         if let Err(error) = self.engine.unpause(id).await {
-            tracing::debug!(container = %id, %error, "it was resumed by another request");
+            tracing::debug!(container = %id, %error, "the container was resumed by another request");
         }
         self.forget_paused(id);
     }

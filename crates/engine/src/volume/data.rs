@@ -32,7 +32,7 @@ pub enum VolumeDataError {
     #[error(transparent)]
     Volume(#[from] VolumeError),
     /// The driver options mount other storage over the directory.
-    #[error("volume `{name}` mounts {device}: use the tools of that storage system")]
+    #[error("volume `{name}` is backed by {device}: use that storage system's tools")]
     Elsewhere {
         name: String,
         /// The source of the mount.
@@ -50,21 +50,21 @@ pub enum VolumeDataError {
     /// A paused container was resumed by another request.
     #[error("a container was resumed, started or stopped while its volume was being read")]
     Resumed,
-    #[error("the archive cannot be read, and nothing was changed")]
+    #[error("cannot read the archive; the volume is unchanged")]
     Archive(#[source] TarError),
-    #[error("the archive cannot be decompressed, and nothing was changed")]
+    #[error("cannot decompress the archive; the volume is unchanged")]
     Compression(#[source] io::Error),
-    #[error("the archive has no end marker, and nothing was changed: it is truncated or not a tar archive")]
+    #[error("the archive has no end marker, so it is truncated or not a tar archive; the volume is unchanged")]
     CutOff,
     /// Something other than padding follows the end marker.
-    #[error("the archive has trailing data, and nothing was changed: it is damaged or not a tar archive")]
+    #[error("the archive has trailing data, so it is corrupt or not a tar archive; the volume is unchanged")]
     TrailingData,
     /// The archive is empty, so a restore would only wipe the volume.
-    #[error("the archive has no entries, and nothing was changed")]
+    #[error("the archive has no entries; the volume is unchanged")]
     Empty,
-    #[error("the archive is damaged, and nothing was changed: its content does not match its digest")]
+    #[error("the archive is corrupt: its content does not match its digest; the volume is unchanged")]
     Damaged,
-    #[error("the archive could not be unpacked, and nothing was changed")]
+    #[error("cannot unpack the archive; the volume is unchanged")]
     Unpack(#[source] UnpackError),
     #[error("could not {action} for volume `{name}`")]
     Disk {

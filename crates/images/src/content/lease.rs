@@ -13,7 +13,7 @@ pub struct Leases {
 }
 
 /// Protects digests from garbage collection until dropped.
-#[must_use = "garbage collection may remove its content"]
+#[must_use = "without the lease, garbage collection may remove the content"]
 pub struct Lease {
     leases: Leases,
     digests: BTreeSet<Digest>,

@@ -173,7 +173,7 @@ impl PullError {
             Self::Unauthorized { .. } | Self::Denied { .. } => {
                 Some("check the username, the password and the user's permissions")
             }
-            Self::Helper { .. } => Some("run it on that host as `echo REGISTRY | PROGRAM get`"),
+            Self::Helper { .. } => Some("test the helper on that host with `echo REGISTRY | PROGRAM get`"),
             Self::RateLimited { .. } => Some("wait, or log in: registries have higher limits for authenticated users"),
             Self::Unreachable { .. } => Some(
                 "check the address, DNS and firewall; a registry without TLS must be configured as insecure, and a \

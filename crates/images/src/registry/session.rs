@@ -448,7 +448,7 @@ impl<'a> Session<'a> {
         if endpoint.backoff.as_ref().is_some_and(MirrorBackoff::is_active) {
             return Err(PullError::Unreachable {
                 registry: endpoint.shown.clone(),
-                source: "it failed recently".into(),
+                source: "the mirror failed recently".into(),
             });
         }
         let (config, started, mut failures) = (&self.registries.config, Instant::now(), 0);

@@ -253,7 +253,7 @@ impl Validator<'_> {
             self.check("ports", number, require(number != 0, OUT_OF_RANGE, "a port must be between 1 and 65535"));
         }
         if let Some((first, last)) = port.published_within {
-            let checked = require((1..=last).contains(&first), "is not a port range", "write the lower port first");
+            let checked = require((1..=last).contains(&first), "is not a port range", "put the lower port first");
             self.check("ports", format_args!("{first}-{last}"), checked);
         }
         let is_supported = !port.proxy_protocol || port.protocol == Protocol::Tcp;
@@ -292,7 +292,7 @@ impl Validator<'_> {
                 require(
                     pattern.parse::<Schedule>().is_ok(),
                     "is not a cron expression",
-                    "write five fields, such as `0 3 * * *`",
+                    "use five fields, such as `0 3 * * *`",
                 )
             });
             self.check(
@@ -305,7 +305,7 @@ impl Validator<'_> {
                 require(
                     is_valid,
                     "is neither an absolute path nor a bucket",
-                    "write `/srv/backups` or `s3://BUCKET/PREFIX`",
+                    "use `/srv/backups` or `s3://BUCKET/PREFIX`",
                 )
             });
         }

@@ -21,10 +21,8 @@ pub(super) const fn require(holds: bool, problem: &'static str, hint: &'static s
     if holds { Ok(()) } else { Err(Rule { problem, hint }) }
 }
 
-pub const CONSTRAINT: Rule = Rule {
-    problem: "is not a placement constraint",
-    hint: "write `node.labels.disk == ssd` or `node.hostname != db1`",
-};
+pub const CONSTRAINT: Rule =
+    Rule { problem: "is not a placement constraint", hint: "use `node.labels.disk == ssd` or `node.hostname != db1`" };
 
 /// The minimum memory limit, the same as in Docker.
 pub const MIN_MEMORY_BYTES: u64 = 6 * 1024 * 1024;
@@ -40,20 +38,20 @@ pub fn node_attribute(name: &str) -> Checked {
     require(
         crate::constraint::is_attribute(name),
         "is not a node attribute",
-        "write `node.labels.zone`, with a label that the nodes have",
+        "use a node label, such as `node.labels.zone`",
     )
 }
 
 pub fn capability(name: &str) -> Checked {
     let is_known = linux::is_all_capabilities(name) || linux::capability_number(name).is_some();
-    require(is_known, "is not a capability", "write `ALL` or the name of a capability, such as `NET_ADMIN`")
+    require(is_known, "is not a capability", "use `ALL` or the name of a capability, such as `NET_ADMIN`")
 }
 
 pub fn signal(name: &str) -> Checked {
     require(
         linux::signal_number(name).is_some(),
         "is not a signal",
-        "write a name such as `SIGTERM`, or a number from 1 to 64",
+        "use a name such as `SIGTERM`, or a number from 1 to 64",
     )
 }
 
@@ -78,7 +76,7 @@ pub fn ulimit_name(name: &str) -> Checked {
     require(
         linux::ULIMITS.contains(&name),
         "is not a ulimit",
-        "write a name from getrlimit(2) in lower case, such as `nofile`",
+        "use a name from getrlimit(2) in lower case, such as `nofile`",
     )
 }
 
@@ -96,11 +94,11 @@ pub fn healthcheck_test(test: &[String]) -> Checked {
     match test.split_first().map(|(kind, command)| (kind.as_str(), command)) {
         None | Some(("NONE", _)) => Ok(()),
         Some(("CMD" | "CMD-SHELL", command)) => {
-            require(!command.is_empty(), "has no command", "write `test: [CMD, curl, -f, http://localhost]`")
+            require(!command.is_empty(), "has no command", "use `test: [CMD, curl, -f, http://localhost]`")
         }
         Some(_) => Err(Rule {
             problem: "does not begin with `CMD`, `CMD-SHELL` or `NONE`",
-            hint: "put `CMD` before the arguments, or write the test as one string",
+            hint: "put `CMD` before the arguments, or use the test as one string",
         }),
     }
 }
@@ -115,7 +113,7 @@ fn has_parent_component(path: &str) -> bool {
 
 pub fn mount_target(path: &str) -> Checked {
     absolute_path(path)?;
-    require(!has_parent_component(path), "contains `..`", "write the path without `..`")?;
+    require(!has_parent_component(path), "contains `..`", "remove `..` from the path")?;
     require(path != "/", "is the root directory of the container", "mount it at a directory, such as `/data`")
 }
 
@@ -123,20 +121,20 @@ pub fn subpath(path: &str) -> Checked {
     require(
         !path.starts_with('/') && !has_parent_component(path),
         "is outside the mounted directory",
-        "write a relative path without `..`",
+        "use a relative path without `..`",
     )
 }
 
 pub fn host_address(address: &str) -> Checked {
     let is_valid = address == "host-gateway" || address.parse::<IpAddr>().is_ok();
-    require(is_valid, "is not an IP address", "write an IPv4 or IPv6 address, or `host-gateway`")
+    require(is_valid, "is not an IP address", "use an IPv4 or IPv6 address, or `host-gateway`")
 }
 
 pub fn memory_limit(bytes: u64) -> Checked {
     require(
         bytes >= MIN_MEMORY_BYTES,
         "is below the minimum of 6 MiB",
-        "a number without a unit is bytes: write `64m` for 64 MiB",
+        "a number without a unit means bytes: use `64m` for 64 MiB",
     )
 }
 
@@ -154,12 +152,12 @@ pub fn cpuset(text: &str) -> Checked {
         Some((first, last)) => number(first).zip(number(last)).is_some_and(|(first, last)| first <= last),
         None => number(part).is_some(),
     });
-    require(is_valid, "is not a set of CPUs", "write numbers and ranges, such as `0-2,5`")
+    require(is_valid, "is not a valid CPU list", "use numbers and ranges, such as `0-2,5`")
 }
 
 pub fn device_permissions(text: &str) -> Checked {
     let is_valid = !text.is_empty() && text.chars().all(|letter| matches!(letter, 'r' | 'w' | 'm'));
-    require(is_valid, "is not a set of device permissions", "write any of `r`, `w` and `m`")
+    require(is_valid, "is not a set of device permissions", "use any of `r`, `w` and `m`")
 }
 
 pub fn device_cgroup_rule(text: &str) -> Checked {
@@ -174,7 +172,8 @@ pub fn device_cgroup_rule(text: &str) -> Checked {
     require(
         is_valid,
         "is not a device cgroup rule",
-        "write `c 10:200 rwm`: `a`, `b` or `c`, the two numbers or `*`, and any of `r`, `w` and `m`",
+        "use the format `c 10:200 rwm`: a type (`a`, `b` or `c`), major and minor numbers or `*`, and any of `r`, \
+         `w` and `m`",
     )
 }
 
@@ -183,6 +182,6 @@ pub fn interface_name(name: &str) -> Checked {
     require(
         name.len() <= 15 && name.bytes().all(is_allowed) && !matches!(name, "lo" | "." | ".." | "all" | "default"),
         "is not a valid interface name",
-        "write at most 15 letters, digits, `-`, `_` and `.`, such as `eth5`; `lo` is reserved",
+        "use at most 15 letters, digits, `-`, `_` and `.`, such as `eth5`; `lo` is reserved",
     )
 }

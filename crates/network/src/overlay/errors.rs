@@ -22,7 +22,7 @@ pub enum OverlaySetError {
     /// The new value is invalid; the previous one stays in effect.
     #[error(transparent)]
     Value(#[from] OverlayError),
-    /// The new value was accepted, but some steps failed. They are retried on each reconciliation.
+    /// The desired networks are valid, but applying them failed in part. Each reconciliation retries the rest.
     #[error(transparent)]
     Failures(#[from] OverlayFailures),
 }
@@ -30,7 +30,7 @@ pub enum OverlaySetError {
 /// An error attaching a container to an overlay network. Partial work is rolled back.
 #[derive(Debug, thiserror::Error)]
 pub enum OverlayAttachError {
-    #[error("container {id} cannot join the overlay network `{network}`: this host has not joined it (yet)")]
+    #[error("container {id} cannot join the overlay network `{network}`: this host has not joined it yet")]
     UnknownNetwork { id: String, network: String },
     #[error("container {id} is already on the overlay network `{network}`; detach it first")]
     AlreadyAttached { id: String, network: String },
@@ -60,8 +60,7 @@ pub enum OverlayAttachError {
 pub enum OverlayFailure {
     /// The network's subnet is already routed, so the network is not created.
     #[error(
-        "overlay network `{network}`: its subnet {subnet} overlaps route {route} of this host; give the \
-         network another subnet"
+        "overlay network `{network}`: its subnet {subnet} overlaps route {route} on this host; choose another subnet"
     )]
     SubnetTaken { network: String, subnet: IpNet, route: IpNet },
     #[error(transparent)]

@@ -66,7 +66,7 @@ fn follow_known_tasks(state: &mut State, host: &HostState) {
         let Some(task) = state.tasks.get_mut(&id) else { continue };
         task.held &= !is_ahead || assigned.is_some_and(|assigned| assigned.held);
         if has_ended {
-            task.status.message = Some("it ended after the backup of the cluster".to_owned());
+            task.status.message = Some("the task exited after the cluster backup was taken".to_owned());
         }
     }
 }

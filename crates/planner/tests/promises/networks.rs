@@ -246,7 +246,7 @@ fn an_explicit_subnet_is_accepted_unless_it_overlaps_another() {
     assert_eq!(cluster.state.networks["app_net"].subnets[0].to_string(), "192.168.40.0/24");
     assert_eq!(
         refused(&mut cluster, given("other", "192.168.40.128/25")),
-        "network `other_net`: subnet 192.168.40.128/25 overlaps that of network `app_net` (192.168.40.0/24): choose another"
+        "network `other_net`: subnet 192.168.40.128/25 overlaps the subnet of network `app_net` (192.168.40.0/24): choose another"
     );
     assert_eq!(
         refused(&mut cluster, given("other", "10.9.9.9/32")),
@@ -354,7 +354,7 @@ fn a_network_of_another_stack_is_not_taken_over() {
     let mut cluster = running(1, spec("one"));
     assert_eq!(
         refused(&mut cluster, spec("two")),
-        "network `common` belongs to stack `one`: give this one another `name`, or share it with `external: true`"
+        "network `common` belongs to stack `one`: set a different `name`, or share it with `external: true`"
     );
 }
 

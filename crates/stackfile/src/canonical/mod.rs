@@ -53,7 +53,7 @@ fn resource(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                         &path.key("external"),
                         "`external.name` and `name` differ",
                     )
-                    .hint("write `external: true`, and put the name only under `name`"),
+                    .hint("use `external: true`, and set the name with the `name` key"),
                 ),
                 Some(_) => {}
             }

@@ -167,13 +167,8 @@ fn command(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
         }
         Err(error) => {
             journal.push(
-                Problem::new(
-                    Code::BadCommandLine,
-                    node.place,
-                    path,
-                    format!("this command line cannot be split: {error}"),
-                )
-                .hint("close the quote, or write the command as a list: `[\"sh\", \"-c\", \"…\"]`"),
+                Problem::new(Code::BadCommandLine, node.place, path, format!("cannot parse this command: {error}"))
+                    .hint("close the quote, or use the command as a list: `[\"sh\", \"-c\", \"…\"]`"),
             );
             // The error was already reported. Setting the value to null suppresses follow-up errors.
             node.value = Value::Null;
@@ -307,7 +302,7 @@ fn devices(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                         &path,
                         format!("{} is not a valid device: it has too many colons", item.quoted()),
                     )
-                    .hint("write `/dev/host:/dev/container:rwm`"),
+                    .hint("use `/dev/host:/dev/container:rwm`"),
                 );
                 return;
             }
@@ -326,7 +321,7 @@ const MAX_PORTS: usize = 65_536;
 fn too_many_ports(item: &Node, path: &Path<'_>, journal: &mut Journal) {
     journal.push(
         Problem::new(Code::TooLarge, item.place, path, format!("this stack publishes more than {MAX_PORTS} ports"))
-            .hint("publish fewer ports, or give the service `network_mode: host`"),
+            .hint("publish fewer ports, or set `network_mode: host` on the service"),
     );
 }
 
@@ -389,10 +384,7 @@ fn ports(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                         &path,
                         format!("{} is not a valid port{reason}", item.quoted()),
                     )
-                    .hint(
-                        "write `CONTAINER`, `HOST:CONTAINER` or `ADDRESS:HOST:CONTAINER`, and append `/udp` \
-                             for UDP",
-                    ),
+                    .hint("use `CONTAINER`, `HOST:CONTAINER` or `ADDRESS:HOST:CONTAINER`, and append `/udp` for UDP"),
                 );
             }
         }
@@ -440,7 +432,7 @@ fn volumes(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                         &path,
                         format!("{} is not a valid volume: {error}", item.quoted()),
                     )
-                    .hint("write `NAME:/path/in/container` or `/path/on/host:/path/in/container:ro`"),
+                    .hint("use `NAME:/path/in/container` or `/path/on/host:/path/in/container:ro`"),
                 );
                 return;
             }
@@ -574,7 +566,7 @@ fn extra_hosts(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                             &path.index(index),
                             format!("{} is not a valid host entry", item.quoted()),
                         )
-                        .hint("write `NAME=ADDRESS`, such as `\"db=192.0.2.7\"`"),
+                        .hint("use `NAME=ADDRESS`, such as `\"db=192.0.2.7\"`"),
                     ),
                 }
             }

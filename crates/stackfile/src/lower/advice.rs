@@ -28,8 +28,7 @@ pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) 
                 format!("`order: start-first` is not possible: {reason}"),
             )
             .hint(
-                "the old task is stopped once the new one is prepared; write `order: stop-first` to make that \
-                 explicit",
+                "the old task is stopped once the new one is prepared; use `order: stop-first` to make that explicit",
             ),
         );
     }
@@ -94,9 +93,12 @@ fn data_on_one_host(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
             if volume.driver_options.is_empty() && !volume.start_empty && !volume.per_replica {
                 let message =
                     format!("the replicas of `{name}` do not share volume `{key}`: each host has its own data");
-                journal.push(Problem::new(Code::DataOnOneHost, volumes.key_place(key), &volumes.path.key(key), message).hint(
-                    "give each replica its own volume (`x-stack-per-replica: true`), mount shared storage with `driver_opts`, or mark a cache with `x-stack-when-lost: start-empty`",
-                ));
+                journal.push(
+                    Problem::new(Code::DataOnOneHost, volumes.key_place(key), &volumes.path.key(key), message).hint(
+                        "use one volume per replica (`x-stack-per-replica: true`), mount shared storage with \
+                     `driver_opts`, or mark a cache with `x-stack-when-lost: start-empty`",
+                    ),
+                );
             }
         }
     }

@@ -41,7 +41,7 @@ pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) 
             journal,
         );
         let (reason, hint) = if volume.driver_options.contains_key("device") {
-            ("its data is on external storage", "use the tools of that storage")
+            ("its data is on external storage", "use that storage system's backup tools")
         } else if services.peek().is_none() {
             ("no service of this stack mounts it", "define the schedule in the stack whose service mounts it")
         } else if services.all(|service| service.mode.slots().is_none()) {
@@ -50,7 +50,7 @@ pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) 
             continue;
         };
         let fields = volumes.fields(key);
-        let message = format!("volume `{key}` gets no backups: {reason}");
+        let message = format!("volume `{key}` is not backed up: {reason}");
         journal.push(Problem::new(Code::NoBackups, fields.key_place(KEY), &fields.path.key(KEY), message).hint(hint));
     }
 }
@@ -119,17 +119,17 @@ pub(super) fn backup(volume: &Fields<'_>, journal: &mut Journal) -> Option<Backu
     let is_public_key = |key: &String| key.len() == AGE_KEY_LENGTH && key.starts_with("age1");
     if !spec.recipients.iter().all(is_public_key) || (spec.recipients.is_empty() && fields.node("recipients").is_some())
     {
-        let hint = "`age-keygen -y KEY_FILE` prints one; the secret key does not belong in a stack file";
+        let hint = "`age-keygen -y KEY_FILE` prints the public key; never put the secret key in a stack file";
         reject("recipients", Code::BadValue, "expected age public keys, which start with `age1`".to_owned(), hint);
     }
     let has_scheme =
         |url: &String| ["http://", "https://"].iter().any(|scheme| url.to_ascii_lowercase().starts_with(scheme));
     if spec.to.starts_with("s3://") && !spec.endpoint.as_ref().is_none_or(has_scheme) {
-        reject("endpoint", Code::BadValue, "the endpoint is not a URL".to_owned(), "write `https://HOST`");
+        reject("endpoint", Code::BadValue, "the endpoint is not a URL".to_owned(), "use `https://HOST`");
     }
     match spec.to.strip_prefix("s3://") {
         Some(rest) if rest.split('/').next().is_none_or(str::is_empty) => {
-            reject("to", Code::BadValue, "the bucket has no name".to_owned(), "write `s3://BUCKET/PREFIX`");
+            reject("to", Code::BadValue, "the bucket has no name".to_owned(), "use `s3://BUCKET/PREFIX`");
         }
         Some(_) if spec.credentials.is_none() => reject(
             "to",
@@ -140,8 +140,8 @@ pub(super) fn backup(volume: &Fields<'_>, journal: &mut Journal) -> Option<Backu
         None if !spec.to.starts_with('/') => reject(
             "to",
             Code::NotAbsolute,
-            "the directory for backups is not an absolute path".to_owned(),
-            "write a host directory, such as `/srv/backups`, or `s3://BUCKET/PREFIX`",
+            "the backup directory is not an absolute path".to_owned(),
+            "use a host directory, such as `/srv/backups`, or `s3://BUCKET/PREFIX`",
         ),
         _ => {}
     }

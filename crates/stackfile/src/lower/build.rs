@@ -244,7 +244,7 @@ fn tags(fields: &Fields<'_>, journal: &mut Journal) -> Vec<String> {
                     &list.index(index),
                     format!("{} is not a valid image name: {reason}", node.quoted()),
                 )
-                .hint("write `team/app:1.2`"),
+                .hint("use `team/app:1.2`"),
             ),
         }
     }
@@ -273,8 +273,7 @@ fn contexts(fields: &Fields<'_>, context: &Context<'_>, journal: &mut Journal) -
             let Ok(service) = service.parse() else {
                 let path = named.path.key(name);
                 let problem = format!("{} does not name a service", entry.node.quoted());
-                journal
-                    .push(Problem::new(Code::BadValue, entry.node.place, &path, problem).hint("write `service:NAME`"));
+                journal.push(Problem::new(Code::BadValue, entry.node.place, &path, problem).hint("use `service:NAME`"));
                 continue;
             };
             NamedSource::Service(service)
@@ -323,7 +322,7 @@ fn secrets(
                 crate::tree::shortened(&source)
             );
             let problem = Problem::new(Code::Refused, node.place, &reference.path, text);
-            journal.push(problem.hint("give the secret a `file` or `environment`"));
+            journal.push(problem.hint("define the secret with `file` or `environment`"));
             continue;
         }
         let id =

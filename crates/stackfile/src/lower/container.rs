@@ -123,7 +123,7 @@ fn storage_size(fields: &Fields<'_>, journal: &mut Journal) -> Option<u64> {
     {
         journal.push(
             Problem::new(Code::BadValue, node.place, &options.path.key("size"), "a size of 0 leaves no space to write")
-                .hint("write a size such as `10G`, or `read_only: true` for a container that writes nothing"),
+                .hint("use a size such as `10G`, or `read_only: true` for a container that writes nothing"),
         );
         return None;
     }
@@ -143,7 +143,7 @@ pub(super) fn image(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Op
                 &path,
                 format!("{} is not a valid image name: {reason}", node.quoted()),
             )
-            .hint("write `nginx:1.27` or `registry.example:5000/team/app:1.2`"),
+            .hint("use `nginx:1.27` or `registry.example:5000/team/app:1.2`"),
         );
         return None;
     }
@@ -235,7 +235,7 @@ pub(super) fn environment(fields: &Fields<'_>, journal: &mut Journal) -> (BTreeM
                     &environment.path.key(name),
                     "the variable name is empty, contains an invalid character, or has surrounding spaces",
                 )
-                .hint("write `NAME: value`, or `- NAME=value` in a list"),
+                .hint("use `NAME: value`, or `- NAME=value` in a list"),
             );
             continue;
         }
@@ -304,7 +304,7 @@ pub(super) fn extra_hosts(fields: &Fields<'_>, journal: &mut Journal) -> Vec<(St
                     &list.index(index),
                     format!("{} has no address", node.quoted()),
                 )
-                .hint("write `NAME=ADDRESS`, such as `\"db=192.0.2.7\"`"),
+                .hint("use `NAME=ADDRESS`, such as `\"db=192.0.2.7\"`"),
             );
         } else if rules::host_address(address).is_ok() {
             hosts.push((name.to_owned(), address.to_owned()));
@@ -316,7 +316,7 @@ pub(super) fn extra_hosts(fields: &Fields<'_>, journal: &mut Journal) -> Vec<(St
                     &list.index(index),
                     format!("the address of {} is not an IP address", node.quoted()),
                 )
-                .hint("write an IPv4 or IPv6 address, or `host-gateway`"),
+                .hint("use an IPv4 or IPv6 address, or `host-gateway`"),
             );
         }
     }
@@ -395,8 +395,7 @@ fn healthcheck(fields: &Fields<'_>, journal: &mut Journal) -> Option<Healthcheck
                 .hint("put the whole command in one item, or use `CMD` with a list of words"),
             ),
             (Some("NONE"), _) => journal.push(
-                Problem::new(Code::BadValue, node.place, &path, "`NONE` takes no arguments")
-                    .hint("write `test: [NONE]`"),
+                Problem::new(Code::BadValue, node.place, &path, "`NONE` takes no arguments").hint("use `test: [NONE]`"),
             ),
             (Some(_), _) => {
                 if let Err(rule) = rules::healthcheck_test(&test) {
@@ -465,7 +464,7 @@ pub(super) fn ulimits(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<St
                         &path,
                         format!("{} is not a valid limit", entry.node.quoted()),
                     )
-                    .hint("write a non-negative number, or -1 for no limit"),
+                    .hint("use a non-negative number, or -1 for no limit"),
                 );
             }
             continue;

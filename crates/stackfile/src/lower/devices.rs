@@ -33,7 +33,7 @@ pub(super) fn devices(fields: &Fields<'_>, journal: &mut Journal) -> (Vec<Device
                         &device.path,
                         "the CDI spec on the hosts determines the path and permissions of a named device",
                     )
-                    .hint(format!("write only `{source}`")),
+                    .hint(format!("specify only `{source}`")),
                 );
             } else if !names.contains(&source) {
                 names.push(source);
@@ -43,7 +43,7 @@ pub(super) fn devices(fields: &Fields<'_>, journal: &mut Journal) -> (Vec<Device
         if !source.starts_with('/') || !target.starts_with('/') {
             journal.push(
                 Problem::new(Code::NotAbsolute, node.place, &device.path, "device paths must be absolute")
-                    .hint("write `/dev/NAME`, or a CDI device name: `vendor.com/class=name`"),
+                    .hint("use `/dev/NAME`, or a CDI device name: `vendor.com/class=name`"),
             );
             continue;
         }
@@ -56,7 +56,7 @@ pub(super) fn devices(fields: &Fields<'_>, journal: &mut Journal) -> (Vec<Device
                     &device.path,
                     "device permissions must be a combination of `r`, `w` and `m`",
                 )
-                .hint("write `rwm` for all of them"),
+                .hint("use `rwm` for all of them"),
             );
             continue;
         }
@@ -98,7 +98,7 @@ fn requested(fields: &Fields<'_>, key: &str, uses_capabilities: bool, journal: &
             "" | "nvidia" if uses_capabilities && lacks_gpu(&request) => wrong(
                 "capabilities",
                 &|_| "only devices with the capability `gpu` are supported, and it is not requested".to_owned(),
-                "write `capabilities: [gpu]`, or name other devices under the driver `cdi` or the key `devices`",
+                "use `capabilities: [gpu]`, or name other devices under the driver `cdi` or the key `devices`",
             ),
             "" | "nvidia" if request.node("device_ids").is_some() => {
                 names.extend(identified(&request, NVIDIA, journal))
@@ -111,7 +111,7 @@ fn requested(fields: &Fields<'_>, key: &str, uses_capabilities: bool, journal: &
                 Some(Value::Integer(_)) => wrong(
                     "count",
                     &|count| format!("{count} is not a valid device count"),
-                    "write a number from 1 to 1024, or `all`",
+                    "use a number from 1 to 1024, or `all`",
                 ),
                 // Not a number; already reported.
                 Some(_) => {}
@@ -119,7 +119,7 @@ fn requested(fields: &Fields<'_>, key: &str, uses_capabilities: bool, journal: &
             _ => wrong(
                 "driver",
                 &|driver| format!("the device driver {driver} is not supported"),
-                "write `nvidia`, or `cdi` with the names of the devices under `device_ids`: `vendor.com/class=name`",
+                "use `nvidia`, or `cdi` with the names of the devices under `device_ids`: `vendor.com/class=name`",
             ),
         }
     }
@@ -146,11 +146,11 @@ fn identified(request: &Fields<'_>, kind: &str, journal: &mut Journal) -> Vec<St
         let (what, hint) = match kind {
             "" => (
                 "is not a valid name for the driver `cdi`",
-                "write the vendor, the class and the device: `vendor.com/class=name`",
+                "specify the vendor, class and device: `vendor.com/class=name`",
             ),
             _ => (
                 "is neither a device index nor a device id",
-                "write a number such as `0`, or an identifier such as `GPU-3faa8a4d`",
+                "use a number such as `0`, or an identifier such as `GPU-3faa8a4d`",
             ),
         };
         let what = format!("{} {what}", node.quoted());

@@ -61,7 +61,7 @@ pub(super) fn files(
                     &file.path,
                     format!("the stack's secrets and configs total {all} bytes; the limit is {MAX_STACK}"),
                 )
-                .hint("put large files into an image or on a volume"),
+                .hint("put large files in an image or a volume"),
             );
             break;
         }
@@ -148,7 +148,7 @@ fn small(bytes: Vec<u8>, node: &Node, path: &Path<'_>, kind: FileKind, journal: 
             path,
             format!("the {kind} is larger than {} bytes", Content::MAX_BYTES),
         )
-        .hint("put a large file into an image or on a volume"),
+        .hint("put large files in an image or a volume"),
     );
     None
 }
@@ -184,7 +184,7 @@ pub(super) fn references(service: &Fields<'_>, kind: FileKind, journal: &mut Jou
                     &fields.path.key("target"),
                     format!("`{}` is already mounted at this path", crate::tree::shortened(&other.source)),
                 )
-                .hint("give one of the two a different `target`"),
+                .hint("change the `target` of one of them"),
             );
             continue;
         }
@@ -207,9 +207,9 @@ fn target(fields: &Fields<'_>, kind: FileKind, source: &str, journal: &mut Journ
     };
     let node = fields.node("target").or_else(|| fields.node("source"))?;
     let problem = if target.ends_with('/') {
-        Some(("is a directory", "write the path of a file"))
+        Some(("is a directory", "specify a file path"))
     } else if target.split('/').any(|part| part == "..") {
-        Some(("escapes its directory", "write the path without `..`"))
+        Some(("escapes its directory", "remove `..` from the path"))
     } else {
         None
     };
@@ -237,7 +237,7 @@ fn number(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Option<u32> 
                 &fields.path.key(key),
                 format!("{} is not a numeric user or group id", node.quoted()),
             )
-            .hint("write a number, such as `\"1000\"`: names are defined in the image and cannot be resolved here"),
+            .hint("use a numeric id, such as `\"1000\"`: names are defined in the image and cannot be resolved here"),
         );
     }
     number

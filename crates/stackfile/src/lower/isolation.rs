@@ -95,7 +95,8 @@ pub(super) fn security(fields: &Fields<'_>, context: &Context<'_>, journal: &mut
                     format!("{} is not a valid SELinux label option", node.quoted()),
                 )
                 .hint(
-                    "write `label=disable`, or `label=` with `user:`, `role:`, `type:`, `level:` or `filetype:` and a value, such as `label=type:container_init_t`",
+                    "use `label=disable`, or `label=` with `user:`, `role:`, `type:`, `level:` or `filetype:` and \
+                     a value, such as `label=type:container_init_t`",
                 ),
             ),
             ("systempaths" | "writable-cgroups" | "credentialspec", _) => journal.push(
@@ -269,7 +270,7 @@ pub(super) fn fixed(fields: &Fields<'_>, journal: &mut Journal) {
         let fine = fine.first().copied().unwrap_or_default();
         journal.push(
             Problem::new(Code::Refused, node.place, &fields.path.key(key), problem)
-                .hint(format!("remove it, or write `{key}: {fine}`, which is the default")),
+                .hint(format!("remove it, or use `{key}: {fine}`, which is the default")),
         );
     }
 }

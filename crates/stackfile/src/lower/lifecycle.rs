@@ -79,7 +79,7 @@ pub(super) fn settle_completion(
                          whenever it exits"
                     ),
                 )
-                .hint("write `restart: \"no\"` or `restart: on-failure`, or omit the key"),
+                .hint("use `restart: \"no\"` or `restart: on-failure`, or omit the key"),
             );
         }
     }

@@ -117,7 +117,7 @@ fn device_limits(block: &Fields<'_>, journal: &mut Journal) -> Vec<BlockDeviceLi
                         &fields.path.key("rate"),
                         "a rate of 0 would block all I/O",
                     )
-                    .hint("write a rate above 0, or omit the device for no limit"),
+                    .hint("use a rate above 0, or omit the device for no limit"),
                 );
             } else if let Some(path) = path {
                 limits.push(BlockDeviceLimit { path, kind, rate });
@@ -153,7 +153,7 @@ fn device(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Option<Str
             written,
             "the device path must be absolute",
         )
-        .hint("write `/dev/NAME`, as it appears on the hosts"),
+        .hint("use `/dev/NAME`, as it appears on the hosts"),
     );
     None
 }

@@ -178,10 +178,10 @@ fn network(fields: &Fields<'_>, journal: &mut Journal) -> NetworkSpec {
         Some(driver) => {
             let hint = match did_you_mean(driver, ["overlay", "bridge"]) {
                 Some(meant) => format!("did you mean `{meant}`?"),
-                None if driver == "host" || driver == "none" => format!("give the service `network_mode: {driver}`"),
+                None if driver == "host" || driver == "none" => format!("set `network_mode: {driver}` on the service"),
                 None if driver == "macvlan" || driver == "ipvlan" => {
-                    "omit it: a stack network spans all hosts that run its tasks; a network on a host interface is \
-                     local to that host and is created there with `docker network create`"
+                    "omit it: stack networks span all hosts; create networks on a host interface with `docker \
+                     network create` on that host"
                         .to_owned()
                 }
                 None => "omit it: a stack network spans all hosts that run its tasks".to_owned(),
@@ -454,7 +454,7 @@ fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String
                 key,
                 Code::MissingKey,
                 format!("these options require `{key}`"),
-                "write, for example, `{type: nfs, device: \":/srv/data\", o: \"addr=192.0.2.7\"}`".to_owned(),
+                "example: `{type: nfs, device: \":/srv/data\", o: \"addr=192.0.2.7\"}`".to_owned(),
             );
         }
     }
@@ -463,7 +463,7 @@ fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String
             "device",
             Code::NotAbsolute,
             "the device of a bind mount must be an absolute path".to_owned(),
-            "write a path that exists on every host".to_owned(),
+            "use a path that exists on every host".to_owned(),
         );
     }
     options

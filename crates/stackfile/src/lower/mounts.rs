@@ -90,7 +90,7 @@ fn mount(fields: &Fields<'_>, node: &Node, context: &Context<'_>, journal: &mut 
                 "cluster" => (
                     Code::Refused,
                     "is not supported: hosts have no CSI drivers",
-                    "mount the storage on the hosts and give its absolute path with `type: bind`",
+                    "mount the storage on the hosts and bind-mount its absolute path with `type: bind`",
                 ),
                 _ => (
                     Code::NotAllowed,
@@ -115,7 +115,7 @@ fn mount(fields: &Fields<'_>, node: &Node, context: &Context<'_>, journal: &mut 
                     &fields.path.key(options),
                     format!("`{options}` options do not apply to a mount whose `type` is `{kind}`"),
                 )
-                .hint(format!("remove it, or write `type: {options}`")),
+                .hint(format!("remove it, or use `type: {options}`")),
             );
         }
     }
@@ -238,7 +238,7 @@ fn subpath(options: &Fields<'_>, of: &str, journal: &mut Journal) -> Option<Opti
                 &options.path.key("subpath"),
                 format!("the subpath {} escapes the {of}", node.quoted()),
             )
-            .hint("write a relative path without `..`"),
+            .hint("use a relative path without `..`"),
         );
         return None;
     }
@@ -256,7 +256,7 @@ pub(super) fn mode(node: &Node, path: &Path<'_>, journal: &mut Journal) -> Optio
     if value.is_none() {
         journal.push(
             Problem::new(Code::BadValue, node.place, path, format!("{} is not a file mode", node.quoted()))
-                .hint("write octal permissions, such as `0755`"),
+                .hint("use octal permissions, such as `0755`"),
         );
     }
     value
@@ -273,7 +273,7 @@ fn short_tmpfs(text: &str, node: &Node, path: &Path<'_>, journal: &mut Journal) 
                 path,
                 format!("{} does not start with an absolute path", node.quoted()),
             )
-            .hint("write `/run` or `/run:size=64m`"),
+            .hint("use `/run` or `/run:size=64m`"),
         );
         return None;
     }

@@ -129,7 +129,7 @@ impl<'a> Fields<'a> {
                             &path,
                             format!("{} is not a size: {error}", node.quoted()),
                         )
-                        .hint("write a number and a unit: `512k`, `64m`, `1.5g`"),
+                        .hint("use a number and a unit: `512k`, `64m`, `1.5g`"),
                     );
                     return None;
                 }
@@ -162,7 +162,7 @@ impl<'a> Fields<'a> {
                         &path,
                         format!("{} is not a duration: {error}", node.quoted()),
                     )
-                    .hint("write numbers with units: `10s`, `1m30s`, `250ms`"),
+                    .hint("use numbers with units: `10s`, `1m30s`, `250ms`"),
                 );
                 None
             }
@@ -238,6 +238,6 @@ fn wrong(node: &Node, path: &Path<'_>, expected: &str, journal: &mut Journal) {
         Code::WrongType,
         node.place,
         path,
-        format!("`{path}` takes {expected}, but this is {}", node.described()),
+        format!("`{path}` must be {expected}, but is {}", node.described()),
     ));
 }

@@ -210,7 +210,7 @@ fn job(
     if let Some(node) = holder.given(key) {
         let text = format!("a job must finish, but {} would restart it forever", node.quoted());
         let problem = Problem::new(Code::Conflict, node.place, &holder.path.key(key), text);
-        journal.push(problem.hint(format!("write `on-failure`, or `{once}` for a single attempt")));
+        journal.push(problem.hint(format!("use `on-failure`, or `{once}` for a single attempt")));
     }
 }
 
@@ -244,7 +244,7 @@ fn placement(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -
                     &service.path.key("platform"),
                     format!("{} is not a supported platform", node.quoted()),
                 )
-                .hint("write `linux/amd64` or `linux/arm64`"),
+                .hint("use `linux/amd64` or `linux/arm64`"),
             ),
         }
     }
@@ -398,7 +398,7 @@ fn cpus(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Option<u64> {
             &fields.path.key(key),
             format!("{} CPUs is out of range", node.quoted()),
         )
-        .hint("write a number from 0 to 100000, such as `0.5`"),
+        .hint("use a number from 0 to 100000, such as `0.5`"),
     );
     None
 }
@@ -445,9 +445,9 @@ fn restart(service: &Fields<'_>, deploy: &Fields<'_>, journal: &mut Journal) -> 
                             Code::BadValue,
                             node.place,
                             &path,
-                            format!("{} does not end with a number of attempts", node.quoted()),
+                            format!("{} does not end with a valid number of attempts", node.quoted()),
                         )
-                        .hint("write `on-failure:5`"),
+                        .hint("use `on-failure:5`"),
                     ),
                 }
             }
@@ -515,7 +515,7 @@ fn policy(fields: &Fields<'_>, actions: &[&str], journal: &mut Journal) -> Updat
                     &fields.path.key("max_failure_ratio"),
                     format!("{} is not a valid ratio", node.quoted()),
                 )
-                .hint("write a number from 0 to 1, such as `0.3`"),
+                .hint("use a number from 0 to 1, such as `0.3`"),
             );
         }
     }
@@ -621,7 +621,7 @@ fn one_port(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Vec<Publ
                         &fields.path.key("host_ip"),
                         format!("{} is not an IP address", node.quoted()),
                     )
-                    .hint("write an address that the hosts have, such as `127.0.0.1`"),
+                    .hint("use an address of the hosts, such as `127.0.0.1`"),
                 );
                 None
             }
@@ -676,7 +676,7 @@ fn one_port(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Vec<Publ
                     &fields.path.key("published"),
                     format!("{} is not a valid port{reason}", published.quoted()),
                 )
-                .hint("write a number from 1 to 65535"),
+                .hint("use a number from 1 to 65535"),
             );
             Vec::new()
         }
@@ -732,7 +732,7 @@ fn interface_name(
                 &attachment.path.key(key),
                 format!("the interface on the network `{other}` is already named {}", node.quoted()),
             )
-            .hint("give each interface a unique name"),
+            .hint("use a unique name for each interface"),
         );
         return None;
     }

@@ -39,7 +39,7 @@ pub(super) fn check(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
         let (reason, hint) = if replicas.is_empty() {
             ("no service of this stack mounts it", "set it in the stack whose service mounts the volume")
         } else if volume.driver_options.contains_key("device") {
-            ("its data is on external storage", "use the tools of that storage")
+            ("its data is on external storage", "use that storage system's backup tools")
         } else if volume.start_empty {
             ("it starts empty on another host", "remove `x-stack-when-lost`")
         } else if replicas.contains(&None) {

@@ -69,7 +69,7 @@ fn check(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Journal) {
                             path,
                             format!("{} is read as the boolean `{value}`", node.quoted()),
                         )
-                        .hint(format!("write `{value}`")),
+                        .hint(format!("use `{value}`")),
                     );
                 }
                 Some(_) => {}
@@ -87,7 +87,7 @@ fn check(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Journal) {
                             path,
                             format!("{} is not a size: {error}", node.quoted()),
                         )
-                        .hint("write a number and a unit: `512k`, `64m`, `1.5g`"),
+                        .hint("use a number and a unit: `512k`, `64m`, `1.5g`"),
                     );
                 }
             }
@@ -104,7 +104,7 @@ fn check(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Journal) {
                             path,
                             format!("{} is not a duration: {error}", node.quoted()),
                         )
-                        .hint("write numbers with units: `10s`, `1m30s`, `250ms`"),
+                        .hint("use numbers with units: `10s`, `1m30s`, `250ms`"),
                     );
                 }
             }
@@ -323,7 +323,7 @@ fn wrong_type_at(
         Code::WrongType,
         place,
         path,
-        format!("`{path}` takes {}, but this is {}", shape.expected(), node.described()),
+        format!("`{path}` must be {}, but is {}", shape.expected(), node.described()),
     );
     let scalar = node.scalar_text();
     let wants_text = matches!(shape, Shape::Text | Shape::Choice(_))
@@ -332,15 +332,15 @@ fn wrong_type_at(
         || matches!(shape, Shape::Either(shapes) if shapes.iter().any(|shape| matches!(shape, Shape::List(_) | Shape::UniqueList(_))));
     let wants_mapping = matches!(shape, Shape::Object(_) | Shape::Entries(_) | Shape::Named(_));
     journal.push(match (&node.value, scalar) {
-        (Value::Null, _) => problem.hint("give it a value, or remove the key"),
+        (Value::Null, _) => problem.hint("set a value, or remove the key"),
         (_, Some(text)) if wants_text && !node.interpolated => {
             let written = node.written.as_deref().unwrap_or(&text).to_owned();
             problem.hint(format!("put it in quotes: `\"{}\"`", crate::tree::shortened(&written)))
         }
-        (_, Some(_)) if wants_list => problem.hint("write it as a list: one item per line, each after `- `"),
-        (_, Some(_)) if wants_mapping => problem.hint("write `key: value` lines below it"),
-        (Value::Text(_), _) if matches!(shape, Shape::Integer | Shape::Number) => problem.hint("write a number"),
-        (Value::Sequence(_), _) if wants_mapping => problem.hint("write `key: value` lines without the leading dashes"),
+        (_, Some(_)) if wants_list => problem.hint("use a list: one item per line, each starting with `- `"),
+        (_, Some(_)) if wants_mapping => problem.hint("add `key: value` lines below it"),
+        (Value::Text(_), _) if matches!(shape, Shape::Integer | Shape::Number) => problem.hint("use a number"),
+        (Value::Sequence(_), _) if wants_mapping => problem.hint("use `key: value` lines without the leading dashes"),
         (_, Some(_)) if matches!(shape, Shape::Duration) => problem.hint("a duration needs a unit: `10s`, `1m30s`"),
         _ => problem,
     });

@@ -47,10 +47,10 @@ pub(crate) static DEPLOY: Object = Object {
             Applied,
             "Maximum number of concurrent tasks of a `replicated-job`; unlimited by default",
         ),
-        field("labels", LIST_OR_MAPPING, Applied, "Labels of the service"),
+        field("labels", LIST_OR_MAPPING, Applied, "Service labels"),
         field("rollback_config", Mapping(&ROLLBACK_CONFIG), Applied, "How to roll back a failed update"),
         field("update_config", Mapping(&UPDATE_CONFIG), Applied, "Rolling update settings"),
-        field("resources", Mapping(&RESOURCES), Applied, "Limits and reservations of each task"),
+        field("resources", Mapping(&RESOURCES), Applied, "Resource limits and reservations per task"),
         field("restart_policy", Mapping(&RESTART_POLICY), Applied, "Restart policy for containers that exit"),
         field("placement", Mapping(&PLACEMENT), Applied, "Placement constraints and preferences"),
     ],
@@ -91,8 +91,8 @@ static RESOURCES: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("limits", Mapping(&LIMITS), Applied, "Resource limits of each task"),
-        field("reservations", Mapping(&RESERVATIONS), Applied, "Guaranteed resources of each task"),
+        field("limits", Mapping(&LIMITS), Applied, "Resource limits per task"),
+        field("reservations", Mapping(&RESERVATIONS), Applied, "Resource reservations per task"),
     ],
 };
 
@@ -101,9 +101,9 @@ static LIMITS: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("cpus", Number, Applied, "CPUs, such as `0.5`"),
+        field("cpus", Number, Applied, "Number of CPUs, such as `0.5`"),
         field("memory", Size, Applied, "Memory, such as `512m`"),
-        field("pids", Integer, Applied, "Processes and threads"),
+        field("pids", Integer, Applied, "Maximum number of processes and threads"),
     ],
 };
 
@@ -112,7 +112,7 @@ static RESERVATIONS: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("cpus", Number, Applied, "CPUs, such as `0.5`"),
+        field("cpus", Number, Applied, "Number of CPUs, such as `0.5`"),
         field("memory", Size, Applied, "Memory, such as `512m`"),
         field("generic_resources", List(&Mapping(&GENERIC_RESOURCE)), GENERIC, "Generic resources advertised by hosts"),
         field(
@@ -135,7 +135,7 @@ static DISCRETE_RESOURCE: Object = Object {
     noun: "`discrete_resource_spec`",
     required: &[],
     extensions: true,
-    fields: &[field("kind", Text, GENERIC, "The name of the resource"), field("value", Number, GENERIC, "Amount")],
+    fields: &[field("kind", Text, GENERIC, "Resource name"), field("value", Number, GENERIC, "Amount")],
 };
 
 /// A device request. One of two keys is required, which is checked later together with the values.
@@ -146,7 +146,7 @@ pub(crate) static DEVICE_REQUEST: Object = Object {
     fields: &[
         field("capabilities", TEXTS, Applied, "Required capabilities: `gpu`"),
         field("count", Shape::TextOrNumber, Applied, "Number of devices, or `all`"),
-        field("device_ids", TEXTS, Applied, "Ids of the devices"),
+        field("device_ids", TEXTS, Applied, "Device ids"),
         field("driver", Text, Applied, "`nvidia`, or `cdi` for any device by its full name"),
         field("options", LIST_OR_MAPPING, DEVICE_OPTIONS, "Driver options"),
     ],
@@ -169,7 +169,7 @@ static PLACEMENT: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("constraints", List(&Text), Applied, "Required properties of a host: `node.labels.disk == ssd`"),
+        field("constraints", List(&Text), Applied, "Placement constraints, such as `node.labels.disk == ssd`"),
         field("preferences", List(&Mapping(&PREFERENCE)), Applied, "How to spread tasks across hosts"),
         field("max_replicas_per_node", Integer, Applied, "Maximum number of tasks on a host"),
     ],

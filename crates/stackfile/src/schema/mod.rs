@@ -1,5 +1,5 @@
-//! Pure. Every key of the Compose Specification: type, support status and description. The type check, rejections,
-//! suggestions, the documentation page and the JSON Schema derive from these tables.
+//! Pure. Tables with the type, support status and description of every key in the Compose Specification. They drive
+//! validation and "did you mean" hints, and generate the reference page and the JSON Schema.
 
 pub(crate) mod check;
 mod deploy;

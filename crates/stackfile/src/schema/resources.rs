@@ -8,7 +8,7 @@ use super::{DRIVER_OPTIONS, LIST_OR_MAPPING, Object, TEXT_OR_LIST, field};
 const SECRET_DRIVER: Support =
     Refused("the cluster stores its secrets itself", "use `file`, `environment` or `external: true`");
 /// The hint for volume settings that need more than a host directory.
-pub(crate) const VOLUME_OF_ITS_HOST: &str = "omit it: a volume is a directory on its host; mount other storage on the hosts and give its absolute path \
+pub(crate) const VOLUME_OF_ITS_HOST: &str = "omit it: volumes are local directories; mount other storage on the hosts and bind-mount its absolute path \
      (`/mnt/data:/data`)";
 const GATEWAY: Support = Refused("each host is the gateway for its own containers", "omit it");
 const IP_RANGE: Support = Refused("the cluster assigns all addresses of an overlay network", "set only `subnet`");
@@ -21,19 +21,14 @@ pub(crate) static STACK: Object = Object {
     extensions: true,
     fields: &[
         field("version", Text, Applied, "Obsolete, ignored"),
-        field("name", Text, Applied, "The name of the stack"),
+        field("name", Text, Applied, "Stack name"),
         field("include", List(&Shape::Either(&[Text, Mapping(&INCLUDE)])), Applied, "Additional stack files"),
-        field("services", Named(&Shape::Either(&[Mapping(&SERVICE), Null])), Applied, "The services of the stack"),
+        field("services", Named(&Shape::Either(&[Mapping(&SERVICE), Null])), Applied, "Service definitions"),
         field("models", Named(&Mapping(&MODEL)), MODELS, "Language models for services"),
-        field(
-            "networks",
-            Named(&Shape::Either(&[Mapping(&NETWORK), Null])),
-            Applied,
-            "Networks, each connecting the tasks on all hosts",
-        ),
+        field("networks", Named(&Shape::Either(&[Mapping(&NETWORK), Null])), Applied, "Overlay networks"),
         field("volumes", Named(&Shape::Either(&[Mapping(&VOLUME), Null])), Applied, "Named volumes"),
-        field("secrets", Named(&Mapping(&SECRET)), Applied, "Secrets that services use"),
-        field("configs", Named(&Mapping(&CONFIG)), Applied, "Configuration files that services use"),
+        field("secrets", Named(&Mapping(&SECRET)), Applied, "Secrets for services"),
+        field("configs", Named(&Mapping(&CONFIG)), Applied, "Configuration files for services"),
     ],
 };
 
@@ -54,7 +49,7 @@ static EXTERNAL_NAME: Object = Object {
     noun: "`external`",
     required: &[],
     extensions: true,
-    fields: &[field("name", Text, Applied, "Obsolete: write `name` next to `external: true`")],
+    fields: &[field("name", Text, Applied, "Obsolete: use `name` next to `external: true`")],
 };
 
 static NETWORK: Object = Object {
@@ -87,7 +82,7 @@ static NETWORK: Object = Object {
         ),
         field("enable_ipv6", Boolean, Applied, "IPv6 addresses"),
         field("attachable", Boolean, Applied, "Allow standalone containers to attach, as with `docker run --network`"),
-        field("labels", LIST_OR_MAPPING, Applied, "Labels of the network"),
+        field("labels", LIST_OR_MAPPING, Applied, "Network labels"),
     ],
 };
 
@@ -103,12 +98,12 @@ static IPAM: Object = Object {
 };
 
 static IPAM_CONFIG: Object = Object {
-    noun: "a range of addresses",
+    noun: "an IPAM config entry",
     required: &[],
     extensions: true,
     fields: &[
         field("subnet", Text, Applied, "Subnet, such as `10.5.0.0/16`"),
-        field("ip_range", Text, IP_RANGE, "Range for containers"),
+        field("ip_range", Text, IP_RANGE, "IP range to allocate container addresses from"),
         field("gateway", Text, GATEWAY, "Gateway"),
         field("aux_addresses", Entries(&Text), IP_RANGE, "Reserved addresses"),
     ],
@@ -128,7 +123,7 @@ static VOLUME: Object = Object {
             "Mount options `type`, `device` and `o`, as in Docker's `local` driver",
         ),
         field("external", EXTERNAL, Applied, "Use an existing volume; tasks fail on hosts without it"),
-        field("labels", LIST_OR_MAPPING, Applied, "Labels of the volume"),
+        field("labels", LIST_OR_MAPPING, Applied, "Volume labels"),
         field(
             "x-stack-when-lost",
             Text,
@@ -196,7 +191,7 @@ static BACKUP: Object = Object {
 };
 
 const FILE_NAME: &str = "Name in the cluster; default STACK_KEY";
-const FILE_EXTERNAL_NOTE: &str = "Use an existing one";
+const FILE_EXTERNAL_NOTE: &str = "Use an existing secret or config";
 const TEMPLATE: &str = "`golang`: expand templates such as `{{.Node.Hostname}}` for each task";
 
 static SECRET: Object = Object {
@@ -205,10 +200,10 @@ static SECRET: Object = Object {
     extensions: true,
     fields: &[
         field("name", Text, Applied, FILE_NAME),
-        field("environment", Text, Applied, "Environment variable of `stack deploy` that holds the content"),
-        field("file", Text, Applied, "File on the deploying machine that holds the content"),
+        field("environment", Text, Applied, "Environment variable to read the content from when `stack deploy` runs"),
+        field("file", Text, Applied, "Local file to read the content from"),
         field("external", EXTERNAL, Applied, FILE_EXTERNAL_NOTE),
-        field("labels", LIST_OR_MAPPING, Applied, "Labels of the secret"),
+        field("labels", LIST_OR_MAPPING, Applied, "Secret labels"),
         field("driver", Text, SECRET_DRIVER, "Secret driver"),
         field("driver_opts", DRIVER_OPTIONS, SECRET_DRIVER, "Driver options"),
         field("template_driver", Text, Applied, TEMPLATE),
@@ -222,10 +217,10 @@ static CONFIG: Object = Object {
     fields: &[
         field("name", Text, Applied, FILE_NAME),
         field("content", Text, Applied, "Content"),
-        field("environment", Text, Applied, "Environment variable of `stack deploy` that holds the content"),
-        field("file", Text, Applied, "File on the deploying machine that holds the content"),
+        field("environment", Text, Applied, "Environment variable to read the content from when `stack deploy` runs"),
+        field("file", Text, Applied, "Local file to read the content from"),
         field("external", EXTERNAL, Applied, FILE_EXTERNAL_NOTE),
-        field("labels", LIST_OR_MAPPING, Applied, "Labels of the config"),
+        field("labels", LIST_OR_MAPPING, Applied, "Config labels"),
         field("template_driver", Text, Applied, TEMPLATE),
     ],
 };
@@ -235,7 +230,7 @@ static MODEL: Object = Object {
     required: &["model"],
     extensions: true,
     fields: &[
-        field("name", Text, MODELS, "Name of the model"),
+        field("name", Text, MODELS, "Model name"),
         field("model", Text, MODELS, "Model to run"),
         field("context_size", Integer, MODELS, "Context size"),
         field("runtime_flags", List(&Text), MODELS, "Flags for the model server"),

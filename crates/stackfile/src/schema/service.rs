@@ -25,7 +25,7 @@ const MAC_ADDRESS: Support = Refused(
     "remove it; a service with one task can have a fixed `ipv4_address`",
 );
 const ENDPOINT_OPTIONS: Support =
-    Refused("they belong to Docker's network drivers", "use `interface_name` and `sysctls`");
+    Refused("driver options apply only to Docker's network drivers", "use `interface_name` and `sysctls`");
 const DEVELOP_NOTE: &str = "it affects only `docker compose watch`";
 const BLKIO_WEIGHT_NOTE: Support =
     Noted("weights take effect only on hosts with the BFQ scheduler, or with `io.cost` on cgroup v2");
@@ -45,11 +45,11 @@ pub(crate) static SERVICE: Object = Object {
         field(
             "attach",
             Boolean,
-            Noted("it affects only `docker compose up`; `stack logs` has the output of every container"),
-            "Show its output in `docker compose up`",
+            Noted("it affects only `docker compose up`; `stack logs` shows the output of every container"),
+            "Show the service's output in `docker compose up`",
         ),
         field("blkio_config", Mapping(&BLKIO), Applied, "Block I/O limits"),
-        field("build", Shape::Either(&[Text, Mapping(&BUILD)]), Applied, "Build instructions for its image"),
+        field("build", Shape::Either(&[Text, Mapping(&BUILD)]), Applied, "Build configuration for the image"),
         field("cap_add", TEXTS, Applied, "Additional capabilities"),
         field("cap_drop", TEXTS, Applied, "Capabilities to remove"),
         field("cgroup", Text, Applied, "Cgroup namespace: `private` or `host`"),
@@ -64,7 +64,7 @@ pub(crate) static SERVICE: Object = Object {
             "configs",
             List(&Shape::Either(&[Text, Mapping(&FILE_REFERENCE)])),
             Applied,
-            "Configuration files in the container",
+            "Configs to mount in the container",
         ),
         field(
             "container_name",
@@ -72,28 +72,33 @@ pub(crate) static SERVICE: Object = Object {
             Noted(
                 "it becomes an alias on the service's networks, because a service may have several containers; `stack ps` shows their names",
             ),
-            "Name of the container",
+            "Container name",
         ),
         field("cpu_count", Integer, WINDOWS, "Number of CPUs (Windows)"),
         field("cpu_percent", Number, WINDOWS, "Percentage of CPU (Windows)"),
-        field("cpu_period", Shape::TextOrNumber, Applied, "The period of `cpu_quota` in microseconds"),
-        field("cpu_quota", Number, Applied, "Microseconds of CPU time per period"),
+        field("cpu_period", Shape::TextOrNumber, Applied, "CFS period for `cpu_quota`, in microseconds"),
+        field("cpu_quota", Number, Applied, "CFS quota: microseconds of CPU time per period"),
         field(
             "cpu_rt_period",
             Shape::TextOrNumber,
-            Refused("real-time containers can block a host", "use `cpus`"),
+            Refused("real-time containers can starve a host", "use `cpus`"),
             "Real-time scheduling period",
         ),
         field(
             "cpu_rt_runtime",
             Shape::TextOrNumber,
-            Refused("real-time containers can block a host", "use `cpus`"),
+            Refused("real-time containers can starve a host", "use `cpus`"),
             "Real-time scheduling runtime",
         ),
         field("cpu_shares", Number, Applied, "Relative CPU weight"),
         field("cpus", Number, Applied, "Maximum number of CPUs, such as `0.5`"),
         field("cpuset", Text, Applied, "Allowed CPUs, such as `0-2,5`"),
-        field("credential_spec", Mapping(&CREDENTIAL_SPEC), WINDOWS, "A managed account (Windows)"),
+        field(
+            "credential_spec",
+            Mapping(&CREDENTIAL_SPEC),
+            WINDOWS,
+            "Credential spec for a managed service account (Windows)",
+        ),
         field(
             "depends_on",
             Shape::Either(&[TEXTS, Named(&Mapping(&DEPENDENCY))]),
@@ -110,14 +115,14 @@ pub(crate) static SERVICE: Object = Object {
             "develop",
             Shape::Either(&[Mapping(&DEVELOP), Null]),
             Noted(DEVELOP_NOTE),
-            "Synchronisation of files during development",
+            "File synchronisation for development",
         ),
         field("device_cgroup_rules", TEXTS, Applied, "Rules for device access, such as `c 10:* rwm`"),
         field(
             "devices",
             List(&Shape::Either(&[Text, Mapping(&DEVICE)])),
             Applied,
-            "Devices of the host: `/dev/NAME`, or `vendor.com/class=name` (CDI)",
+            "Host devices to expose: `/dev/NAME`, or `vendor.com/class=name` (CDI)",
         ),
         field("dns", TEXT_OR_LIST, Applied, "DNS servers to use instead of the host's"),
         field("dns_opt", TEXTS, Applied, "Resolver options"),
@@ -151,31 +156,31 @@ pub(crate) static SERVICE: Object = Object {
             Applied,
             "GPUs; select suitable hosts with `deploy.placement`",
         ),
-        field("group_add", UniqueList(&Shape::TextOrNumber), Applied, "Supplementary groups of the user"),
+        field("group_add", UniqueList(&Shape::TextOrNumber), Applied, "Additional groups for the container's user"),
         field("healthcheck", Mapping(&HEALTHCHECK), Applied, "Health check"),
         field("hostname", Text, Applied, "Host name, also resolvable on the service's networks"),
-        field("image", Text, Applied, "Image of the container"),
+        field("image", Text, Applied, "Container image"),
         field("init", Boolean, Applied, "Run an init process that reaps orphans"),
         field("ipc", Text, Applied, "IPC namespace: `private` or `host`"),
         field("isolation", Text, Applied, "Isolation: `default`"),
-        field("label_file", TEXT_OR_LIST, Applied, "Files with labels of the container"),
-        field("labels", LIST_OR_MAPPING, Applied, "Labels of the container"),
+        field("label_file", TEXT_OR_LIST, Applied, "Files with container labels"),
+        field("labels", LIST_OR_MAPPING, Applied, "Container labels"),
         field(
             "links",
             TEXTS,
             Applied,
-            "Dependencies with aliases (`db:store`), valid for all services on their networks",
+            "Links to other services (`db:store`); aliases resolve for all services on their networks",
         ),
         field("logging", Mapping(&LOGGING), Applied, "Log driver and options"),
         field("mac_address", Text, MAC_ADDRESS, "MAC address"),
         field("mem_limit", Size, Applied, "Memory limit"),
-        field("mem_reservation", Size, Applied, "Guaranteed memory"),
+        field("mem_reservation", Size, Applied, "Memory reservation"),
         field("mem_swappiness", Integer, Noted("it takes effect only with cgroup v1"), "Swappiness, from 0 to 100"),
         field(
             "memswap_limit",
             Size,
             Applied,
-            "Limit of memory and swap together; -1 means unlimited, the value of `mem_limit` means no swap",
+            "Memory plus swap limit; -1 means unlimited, and a value equal to `mem_limit` disables swap",
         ),
         field(
             "models",
@@ -183,23 +188,28 @@ pub(crate) static SERVICE: Object = Object {
             MODELS,
             "Language models",
         ),
-        field("network_mode", Text, Applied, "`host`, `none`, or the networks of the service"),
+        field(
+            "network_mode",
+            Text,
+            Applied,
+            "Network mode: `host` or `none`; by default the service's networks are used",
+        ),
         field(
             "networks",
             Shape::Either(&[TEXTS, Named(&Shape::Either(&[Mapping(&NETWORK_REFERENCE), Null]))]),
             Applied,
-            "Networks of the service",
+            "Networks to attach the service to",
         ),
         field(
             "oom_kill_disable",
             Boolean,
-            Refused("such a container can block the whole host", "use `mem_limit` and `oom_score_adj`"),
+            Refused("disabling the OOM killer can hang the whole host", "use `mem_limit` and `oom_score_adj`"),
             "Disable the OOM killer",
         ),
         field("oom_score_adj", Integer, Applied, "OOM score adjustment, from -1000 to 1000"),
-        field("pid", Shape::Either(&[Text, Null]), Applied, "PID namespace: its own, or `host`"),
-        field("pids_limit", Integer, Applied, "Limit of processes and threads; -1 means unlimited"),
-        field("platform", Text, Applied, "Required platform of the host, such as `linux/amd64`"),
+        field("pid", Shape::Either(&[Text, Null]), Applied, "PID namespace: private by default, or `host`"),
+        field("pids_limit", Integer, Applied, "Maximum number of processes and threads; -1 means unlimited"),
+        field("platform", Text, Applied, "Required host platform, such as `linux/amd64`"),
         field("ports", UniqueList(&Shape::Either(&[Shape::TextOrNumber, Mapping(&PORT)])), Applied, "Published ports"),
         field(
             "post_start",
@@ -223,7 +233,7 @@ pub(crate) static SERVICE: Object = Object {
             "pull_refresh_after",
             Text,
             Refused("tasks keep the image that they were deployed with", "deploy again with `pull_policy: always`"),
-            "Interval for checking the image",
+            "Interval between checks for a new image",
         ),
         field("read_only", Boolean, Applied, "Read-only root file system"),
         field("restart", Text, Applied, "Restart policy: `no`, `always`, `on-failure[:N]`, `unless-stopped`"),
@@ -231,10 +241,15 @@ pub(crate) static SERVICE: Object = Object {
             "runtime",
             Text,
             Applied,
-            "Runtime: `runc` for the engine's own, or a name from `runtimes` in `stackd.toml`",
+            "OCI runtime: `runc` for the built-in one, or a name from `runtimes` in `stackd.toml`",
         ),
         field("scale", Integer, Applied, "Number of tasks; same as `deploy.replicas`"),
-        field("secrets", List(&Shape::Either(&[Text, Mapping(&FILE_REFERENCE)])), Applied, "Secrets in the container"),
+        field(
+            "secrets",
+            List(&Shape::Either(&[Text, Mapping(&FILE_REFERENCE)])),
+            Applied,
+            "Secrets to mount in the container",
+        ),
         field(
             "security_opt",
             TEXTS,
@@ -242,7 +257,7 @@ pub(crate) static SERVICE: Object = Object {
             "`no-new-privileges`, `seccomp=unconfined`, `seccomp=FILE`, `apparmor=unconfined`, `apparmor=NAME`, \
              `label=disable` and other SELinux label options, `systempaths=unconfined`",
         ),
-        field("shm_size", Size, Applied, "The size of `/dev/shm`"),
+        field("shm_size", Size, Applied, "Size of `/dev/shm`"),
         field("stdin_open", Boolean, Applied, "Keep standard input open"),
         field("stop_grace_period", Duration, Applied, "Time between the stop signal and SIGKILL"),
         field("stop_signal", Text, Applied, "Stop signal"),
@@ -255,7 +270,7 @@ pub(crate) static SERVICE: Object = Object {
         field("sysctls", LIST_OR_MAPPING, Applied, "Kernel parameters"),
         field("tmpfs", TEXT_OR_LIST, Applied, "tmpfs mounts"),
         field("tty", Boolean, Applied, "Allocate a TTY"),
-        field("ulimits", ULIMITS, Applied, "Resource limits of its processes"),
+        field("ulimits", ULIMITS, Applied, "Process resource limits (ulimits)"),
         field(
             "use_api_socket",
             Boolean,
@@ -267,8 +282,8 @@ pub(crate) static SERVICE: Object = Object {
         ),
         field("user", Text, Applied, "User name or id"),
         field("userns_mode", Text, Applied, "User namespace: `private` or `host`; default from `stackd.toml`"),
-        field("uts", Text, Applied, "UTS namespace: its own, or `host`"),
-        field("volumes", UniqueList(&Shape::Either(&[Text, Mapping(&MOUNT)])), Applied, "Mounted file systems"),
+        field("uts", Text, Applied, "UTS namespace: private by default, or `host`"),
+        field("volumes", UniqueList(&Shape::Either(&[Text, Mapping(&MOUNT)])), Applied, "Volumes and other mounts"),
         field(
             "volumes_from",
             TEXTS,
@@ -303,8 +318,8 @@ static EXTENDS: Object = Object {
     required: &["service"],
     extensions: false,
     fields: &[
-        field("service", Text, Applied, "Name of the other service"),
-        field("file", Text, Applied, "File of the other service, if different"),
+        field("service", Text, Applied, "Service to extend"),
+        field("file", Text, Applied, "File that defines the service to extend; default: this file"),
     ],
 };
 
@@ -334,7 +349,7 @@ static ENV_FILE: Object = Object {
     required: &["path"],
     extensions: false,
     fields: &[
-        field("path", Text, Applied, "The file"),
+        field("path", Text, Applied, "Path to the file"),
         field("format", Text, Applied, "`raw`: no quotes and no variables"),
         field("required", Boolean, Applied, "`false`: the file is optional"),
     ],
@@ -354,8 +369,8 @@ static PORT: Object = Object {
              on its host",
         ),
         field("host_ip", Text, Applied, "Host address to bind to"),
-        field("target", Integer, Applied, "Port of the container"),
-        field("published", Shape::TextOrNumber, Applied, "Port on the hosts, or a range"),
+        field("target", Integer, Applied, "Container port"),
+        field("published", Shape::TextOrNumber, Applied, "Host port or port range"),
         field("protocol", Text, Applied, "`tcp`, `udp` or `sctp`"),
         field("app_protocol", Text, Applied, "Application protocol, for documentation"),
         field(
@@ -378,7 +393,7 @@ static MOUNT: Object = Object {
             Applied,
             "`volume`, `bind`, `tmpfs` or `image`",
         ),
-        field("source", Text, Applied, "Name of the volume, path on the host, or image"),
+        field("source", Text, Applied, "Volume name, host path or image name"),
         field("target", Text, Applied, "Path in the container"),
         field("read_only", Boolean, Applied, "Mount read-only"),
         field("consistency", Text, Applied, "For macOS; ignored"),
@@ -416,9 +431,9 @@ static VOLUME_OPTIONS: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("labels", LIST_OR_MAPPING, Applied, "Labels of a new volume"),
+        field("labels", LIST_OR_MAPPING, Applied, "Labels applied when the volume is created"),
         field("nocopy", Boolean, Applied, "Do not copy the image's files to a new volume"),
-        field("subpath", Text, Applied, "Directory in the volume"),
+        field("subpath", Text, Applied, "Subdirectory of the volume to mount"),
     ],
 };
 
@@ -427,8 +442,8 @@ static TMPFS: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("size", Size, Applied, "Size of the file system"),
-        field("mode", Shape::TextOrNumber, Applied, "Permissions of its root directory, octal"),
+        field("size", Size, Applied, "Size of the tmpfs"),
+        field("mode", Shape::TextOrNumber, Applied, "Octal file mode of the tmpfs root"),
     ],
 };
 
@@ -436,7 +451,7 @@ static IMAGE_OPTIONS: Object = Object {
     noun: "`image`",
     required: &[],
     extensions: true,
-    fields: &[field("subpath", Text, Applied, "Path in the image")],
+    fields: &[field("subpath", Text, Applied, "Path in the image to mount")],
 };
 
 static DEVICE: Object = Object {
@@ -457,14 +472,14 @@ static HEALTHCHECK: Object = Object {
     fields: &[
         field("disable", Boolean, Applied, "Disable the image's health check"),
         field("interval", Duration, Applied, "Interval between checks"),
-        field("retries", Integer, Applied, "Consecutive failures until it is unhealthy"),
+        field("retries", Integer, Applied, "Consecutive failures before the container is unhealthy"),
         field(
             "test",
             Shape::Either(&[Text, List(&Text)]),
             Applied,
             "Command: `[CMD, …]`, `[CMD-SHELL, …]`, `[NONE]` or a shell command",
         ),
-        field("timeout", Duration, Applied, "Timeout of a check"),
+        field("timeout", Duration, Applied, "Timeout for each check"),
         field("start_period", Duration, Applied, "Initial period during which failures are not counted"),
         field("start_interval", Duration, Applied, "Interval between checks during the start period"),
     ],
@@ -480,7 +495,7 @@ static LOGGING: Object = Object {
             "options",
             Entries(&Shape::Either(&[Shape::TextOrNumber, Null])),
             Applied,
-            "Options of the driver; see docs/logging.md",
+            "Log driver options; see docs/logging.md",
         ),
     ],
 };
@@ -491,7 +506,7 @@ static NETWORK_REFERENCE: Object = Object {
     extensions: true,
     fields: &[
         field("aliases", TEXTS, Applied, "Aliases on this network"),
-        field("interface_name", Text, Applied, "Name of the interface"),
+        field("interface_name", Text, Applied, "Interface name"),
         field("ipv4_address", Text, Applied, "Fixed IPv4 address, for a service with one task"),
         field("ipv6_address", Text, Applied, "Fixed IPv6 address, for a service with one task"),
         field("link_local_ips", TEXTS, LINK_LOCAL, "Link-local addresses"),
@@ -507,15 +522,15 @@ static FILE_REFERENCE: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("source", Text, Applied, "Name of the config or secret at the top level"),
+        field("source", Text, Applied, "Name of the top-level config or secret"),
         field(
             "target",
             Text,
             Applied,
             "Path in the container; a secret's relative path is resolved under `/run/secrets`",
         ),
-        field("uid", Text, Applied, "User id of the owner"),
-        field("gid", Text, Applied, "Group id of the owner"),
+        field("uid", Text, Applied, "Owner's user id"),
+        field("gid", Text, Applied, "Owner's group id"),
         field("mode", Shape::TextOrNumber, Applied, "Permissions, octal; default `0444`"),
     ],
 };
@@ -554,7 +569,7 @@ static PROVIDER: Object = Object {
     required: &["type"],
     extensions: true,
     fields: &[
-        field("type", Text, PROVIDED, "Type of the provider"),
+        field("type", Text, PROVIDED, "Provider type"),
         field("options", Entries(&Shape::Either(&[Shape::Scalar, List(&Shape::Scalar)])), PROVIDED, "Provider options"),
     ],
 };
@@ -584,7 +599,7 @@ static DEVELOP: Object = Object {
     noun: "`develop`",
     required: &[],
     extensions: true,
-    fields: &[field("watch", List(&Mapping(&WATCH)), Noted(DEVELOP_NOTE), "Rules for changed files")],
+    fields: &[field("watch", List(&Mapping(&WATCH)), Noted(DEVELOP_NOTE), "Watch rules for changed files")],
 };
 
 static WATCH: Object = Object {
@@ -601,9 +616,9 @@ static WATCH: Object = Object {
             Noted(DEVELOP_NOTE),
             "Action",
         ),
-        field("target", Text, Noted(DEVELOP_NOTE), "Destination of copied files"),
-        field("exec", Mapping(&WATCH_EXEC), Noted(DEVELOP_NOTE), "Command after copying"),
-        field("initial_sync", Boolean, Noted(DEVELOP_NOTE), "Copy files at the start"),
+        field("target", Text, Noted(DEVELOP_NOTE), "Path in the container to sync files to"),
+        field("exec", Mapping(&WATCH_EXEC), Noted(DEVELOP_NOTE), "Command to run after a sync"),
+        field("initial_sync", Boolean, Noted(DEVELOP_NOTE), "Sync files when watching starts"),
     ],
 };
 
@@ -626,10 +641,10 @@ static BUILD_SECRET: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("source", Text, Applied, "Name of the secret at the top level"),
+        field("source", Text, Applied, "Name of the top-level secret"),
         field("target", Text, Applied, "Path in the build"),
-        field("uid", Text, Noted(BUILD_SECRET_NOTE), "User id of the owner"),
-        field("gid", Text, Noted(BUILD_SECRET_NOTE), "Group id of the owner"),
+        field("uid", Text, Noted(BUILD_SECRET_NOTE), "Owner's user id"),
+        field("gid", Text, Noted(BUILD_SECRET_NOTE), "Owner's group id"),
         field("mode", Shape::TextOrNumber, Noted(BUILD_SECRET_NOTE), "Permissions, octal"),
     ],
 };
@@ -639,19 +654,19 @@ static BUILD: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("context", Text, Applied, "Directory or address of the build context"),
-        field("dockerfile", Text, Applied, "Path of the Dockerfile"),
-        field("dockerfile_inline", Text, Applied, "Content of the Dockerfile"),
-        field("entitlements", List(&Text), BUILD_PRIVILEGES, "Privileges of the build"),
+        field("context", Text, Applied, "Build context: a directory or URL"),
+        field("dockerfile", Text, Applied, "Path to the Dockerfile"),
+        field("dockerfile_inline", Text, Applied, "Inline Dockerfile content"),
+        field("entitlements", List(&Text), BUILD_PRIVILEGES, "Extra privileges (entitlements) for the build"),
         field("args", LIST_OR_MAPPING, Applied, "Build arguments"),
         field("ssh", Shape::Either(&[LIST_OR_MAPPING, Text]), Applied, "SSH agents and keys for the build"),
-        field("labels", LIST_OR_MAPPING, Applied, "Labels of the image"),
-        field("cache_from", List(&Text), Applied, "Sources of cached layers"),
-        field("cache_to", List(&Text), Applied, "Destinations of cached layers"),
+        field("labels", LIST_OR_MAPPING, Applied, "Image labels"),
+        field("cache_from", List(&Text), Applied, "Build cache sources"),
+        field("cache_to", List(&Text), Applied, "Build cache export destinations"),
         field("no_cache", Boolean, Applied, "Ignore the cache"),
         field("no_cache_filter", TEXT_OR_LIST, Applied, "Stages that ignore the cache"),
         field("additional_contexts", LIST_OR_MAPPING, Applied, "Additional contexts by name"),
-        field("network", Text, Applied, "Network of the build"),
+        field("network", Text, Applied, "Network mode for `RUN` steps"),
         field("provenance", Shape::Either(&[Text, Boolean]), Noted(ATTESTATION_NOTE), "Add a provenance attestation"),
         field(
             "sbom",
@@ -661,12 +676,17 @@ static BUILD: Object = Object {
         ),
         field("pull", Boolean, Applied, "Check for newer base images"),
         field("target", Text, Applied, "Stage to build"),
-        field("shm_size", Size, Applied, "The size of `/dev/shm` in the build"),
+        field("shm_size", Size, Applied, "Size of `/dev/shm` during the build"),
         field("extra_hosts", EXTRA_HOSTS, Applied, "Entries for `/etc/hosts` in the build"),
-        field("isolation", Text, WINDOWS, "Isolation of the build"),
-        field("privileged", Boolean, BUILD_PRIVILEGES, "All capabilities for the build"),
-        field("secrets", List(&Shape::Either(&[Text, Mapping(&BUILD_SECRET)])), Applied, "Secrets of the build"),
-        field("tags", List(&Text), Applied, "Additional names of the image"),
+        field("isolation", Text, WINDOWS, "Isolation technology for the build"),
+        field("privileged", Boolean, BUILD_PRIVILEGES, "Run the build in privileged mode"),
+        field(
+            "secrets",
+            List(&Shape::Either(&[Text, Mapping(&BUILD_SECRET)])),
+            Applied,
+            "Secrets available to the build",
+        ),
+        field("tags", List(&Text), Applied, "Additional image tags"),
         field("ulimits", ULIMITS, Applied, "Ulimits for the build"),
         field("platforms", List(&Text), Applied, "Target platforms"),
     ],
@@ -677,10 +697,10 @@ static BLKIO: Object = Object {
     required: &[],
     extensions: false,
     fields: &[
-        field("device_read_bps", List(&Mapping(&BLKIO_LIMIT)), Applied, "Bytes read per second"),
-        field("device_read_iops", List(&Mapping(&BLKIO_LIMIT)), Applied, "Reads per second"),
-        field("device_write_bps", List(&Mapping(&BLKIO_LIMIT)), Applied, "Bytes written per second"),
-        field("device_write_iops", List(&Mapping(&BLKIO_LIMIT)), Applied, "Writes per second"),
+        field("device_read_bps", List(&Mapping(&BLKIO_LIMIT)), Applied, "Read limit in bytes per second"),
+        field("device_read_iops", List(&Mapping(&BLKIO_LIMIT)), Applied, "Read limit in operations per second"),
+        field("device_write_bps", List(&Mapping(&BLKIO_LIMIT)), Applied, "Write limit in bytes per second"),
+        field("device_write_iops", List(&Mapping(&BLKIO_LIMIT)), Applied, "Write limit in operations per second"),
         field("weight", Integer, BLKIO_WEIGHT_NOTE, "Block I/O weight, from 10 to 1000"),
         field("weight_device", List(&Mapping(&BLKIO_WEIGHT)), BLKIO_WEIGHT_NOTE, "Weights for individual devices"),
     ],
@@ -699,6 +719,6 @@ static BLKIO_WEIGHT: Object = Object {
     extensions: false,
     fields: &[
         field("path", Text, Applied, "Device path"),
-        field("weight", Integer, Applied, "The weight, from 10 to 1000"),
+        field("weight", Integer, Applied, "Weight, from 10 to 1000"),
     ],
 };

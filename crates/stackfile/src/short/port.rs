@@ -5,7 +5,7 @@
 pub(crate) enum PortError {
     #[error("the container's port is missing")]
     NoTarget,
-    #[error("`{0}` is not a port from 1 to 65535 or a range of them")]
+    #[error("`{0}` is not a valid port (1 to 65535) or port range")]
     Number(String),
     #[error("the host port range and the container port range differ in length")]
     RangeLengths,

@@ -5,7 +5,7 @@
 pub(crate) enum VolumeError {
     #[error("it is empty")]
     Empty,
-    #[error("there is nothing between two colons")]
+    #[error("a field between two colons is empty")]
     EmptySection,
     #[error("it has too many colons")]
     TooManyColons,

@@ -29,7 +29,7 @@ pub(crate) fn read(text: &str, file: u32, journal: &mut Journal) -> Option<Vec<N
                 &Path::Root,
                 format!("the file is {} bytes; the limit is {MAX_BYTES}", text.len()),
             )
-            .hint("a stack file is only for definitions; put data into an image, a volume or an environment file"),
+            .hint("keep only definitions in a stack file; put data in an image, a volume or an environment file"),
         );
         return None;
     }
@@ -225,7 +225,7 @@ impl<'input> Reader<'input> {
         };
         Err(Box::new(
             Problem::new(Code::TooLarge, place, &Path::Root, message)
-                .hint("nested aliases grow exponentially; write the repeated part once"),
+                .hint("nested aliases grow exponentially; reduce the nesting"),
         ))
     }
 
@@ -293,7 +293,7 @@ impl<'input> Reader<'input> {
             Value::Null => {}
             _ => journal.push(
                 Problem::new(Code::BadMergeKey, place, &Path::Root, "`<<` merges mappings, but this is not a mapping")
-                    .hint("write `<<: *name`, or `<<: [*first, *second]`, where each name is the anchor of a mapping"),
+                    .hint("use `<<: *name`, or `<<: [*first, *second]`, where each name is the anchor of a mapping"),
             ),
         }
     }

@@ -501,7 +501,7 @@ impl ServiceUpdate<'_> {
                 Some((key, _)) => key.clone(),
                 None if file.stack.is_some() => {
                     let message = format!(
-                        "{kind} {} belongs to another stack: create one that is shared by all stacks",
+                        "{kind} {} belongs to another stack: to share it, create it outside of any stack",
                         file.name
                     );
                     return Err(SwarmError::Conflict(message));

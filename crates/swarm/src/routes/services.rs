@@ -113,7 +113,7 @@ pub async fn create(
 /// image, so rejecting them would block all deploys during an upgrade.
 fn drop_unknown_platforms(state: &ClusterState, spec: &mut ServiceSpec) -> Option<[&'static str; 1]> {
     let placement = spec.task_template.placement.as_mut().filter(|_| !state.controllers_support(SWARM_OPTIONS))?;
-    let warning = "Placement.Platforms is ignored: update `stackd` on all controllers first";
+    let warning = "Placement.Platforms is ignored: upgrade `stackd` on all controllers first";
     (!std::mem::take(&mut placement.platforms).is_empty()).then_some([warning])
 }
 

@@ -55,7 +55,7 @@ fn other(error: impl std::error::Error + 'static) -> io::Error {
 }
 
 fn failure(source: &str) -> impl Fn(io::Error) -> StepFailure {
-    move |error| StepFailure { message: format!("the files of `{source}`: {error}"), may_heal: true }
+    move |error| StepFailure { message: format!("cannot provide the files for `{source}`: {error}"), may_heal: true }
 }
 
 const fn is_running(container: &Container) -> bool {
@@ -109,7 +109,7 @@ impl RelativeVolumes {
         if self.engine.images().get(image.as_str()).is_err() {
             let reference: Reference = format!("{REPOSITORY}@{image}").parse().map_err(other)?;
             let pulled = self.engine.images().pull_for_task(&reference, None, Reach::Cluster, &|_progress| {}).await;
-            let remedy = "`stack deploy` uploads them again";
+            let remedy = "run `stack deploy` to upload them again";
             pulled.map_err(|error| io::Error::other(format!("{}; {remedy}", full_text(&error))))?;
         }
         Ok(())
@@ -122,7 +122,8 @@ impl RelativeVolumes {
             let lease = images.lease(&digest).map_err(other)?;
             let layers = images.get(digest.as_str()).map_err(other)?.layers;
             images.mount_layers(&layers).map_err(other)?;
-            let layer = layers.first().ok_or_else(|| io::Error::other("their image has no layer"))?;
+            let layer =
+                layers.first().ok_or_else(|| io::Error::other("the image that holds the files has no layer"))?;
             Ok((Unpacked::open(layer)?, lease))
         })
         .await

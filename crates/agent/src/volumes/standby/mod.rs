@@ -60,7 +60,7 @@ fn check_reserve(directory: &Path) -> io::Result<()> {
     let disk = nix::sys::statvfs::statvfs(directory)?;
     let reserve = (disk.blocks() / 10).min(MAX_RESERVE_BYTES / disk.fragment_size().max(1));
     if disk.blocks_available() < reserve || disk.files_available() < disk.files() / 10 {
-        let message = "the disk is nearly full: a copy must leave 10 % or 5 GiB free";
+        let message = "the disk is nearly full: at least 10 % or 5 GiB must remain free after the copy";
         return Err(io::Error::new(io::ErrorKind::StorageFull, message));
     }
     Ok(())

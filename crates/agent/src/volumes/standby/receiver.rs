@@ -220,7 +220,11 @@ pub(crate) async fn release(
         // If the report has no timestamp, the copy may be left over from an interrupted `set_aside`.
         if keep_data || copy.taken_at.is_none() { stored.set_aside() } else { stored.remove() }.map(|()| true)
     });
-    if released.await? { Ok(Json(())) } else { Err(Rejection::new(ErrorCode::Conflict, "the copy has changed")) }
+    if released.await? {
+        Ok(Json(()))
+    } else {
+        Err(Rejection::new(ErrorCode::Conflict, "the standby copy changed concurrently"))
+    }
 }
 
 /// Renames the data that a promotion has superseded, so that it is kept.

@@ -23,7 +23,7 @@ const EXTENT_BYTES: u64 = 1024 * 1024;
 #[derive(Debug, thiserror::Error)]
 pub enum OpenLogError {
     /// An I/O error.
-    #[error("cannot {action} of the raft log")]
+    #[error("cannot {action} of the Raft log")]
     Disk {
         action: String,
         #[source]
@@ -31,12 +31,12 @@ pub enum OpenLogError {
     },
     /// Acknowledged data is unreadable.
     #[error(
-        "the raft log is corrupt: segment {segment:020}.log, offset {offset}: {reason}. Restore this controller's \
+        "the Raft log is corrupt: segment {segment:020}.log, offset {offset}: {reason}. Restore this controller's \
          state directory from a backup, or remove the node from the cluster and join it again"
     )]
     Damaged { segment: u64, offset: usize, reason: &'static str },
     /// An intact record that this version cannot decode.
-    #[error("the raft log cannot be read: segment {segment:020}.log, offset {offset}")]
+    #[error("the Raft log cannot be read: segment {segment:020}.log, offset {offset}")]
     Record {
         segment: u64,
         offset: usize,
@@ -44,7 +44,7 @@ pub enum OpenLogError {
         source: DecodeRecordError,
     },
     /// The entries are not consecutive.
-    #[error("the raft log has a gap: segment {segment:020}.log, offset {offset}")]
+    #[error("the Raft log has a gap: segment {segment:020}.log, offset {offset}")]
     Hole {
         segment: u64,
         offset: usize,
@@ -222,7 +222,7 @@ impl<D: Disk> Journal<D> {
                 segment = number,
                 offset,
                 bytes = rest.len(),
-                "truncated a torn record at the end of the raft log"
+                "truncated a torn record at the end of the Raft log"
             );
             let zeros = vec![0; rest.len()];
             self.disk.write_at(number, offset as u64, &zeros).map_err(refused("truncate the torn tail"))?;

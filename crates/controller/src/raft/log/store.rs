@@ -162,7 +162,7 @@ impl<D: Disk> LogStore<D> {
         if let Some(writer) = writer {
             let joined = tokio::task::spawn_blocking(move || writer.join()).await;
             if !matches!(joined, Ok(Ok(()))) {
-                tracing::error!("the raft log writer panicked");
+                tracing::error!("the Raft log writer panicked");
             }
         }
     }
@@ -191,7 +191,7 @@ impl<D: Disk> LogStore<D> {
 }
 
 fn closed() -> io::Error {
-    io::Error::other("the raft log is closed")
+    io::Error::other("the Raft log is closed")
 }
 
 /// The writer loop: takes all queued work, writes it, syncs once, and notifies all waiters.
@@ -224,7 +224,7 @@ fn write_until_closed<D: Disk>(
         if let Err(error) = &result
             && failure.is_none()
         {
-            let reason: Arc<str> = format!("the disk of the raft log failed: {error}").into();
+            let reason: Arc<str> = format!("disk error in the Raft log: {error}").into();
             tracing::error!(%reason, "this controller must stop, because it could lose acknowledged writes");
             if let Some(shared) = shared.upgrade() {
                 shared.failed.send_replace(Some(Arc::clone(&reason)));
@@ -323,7 +323,7 @@ fn load<D: Disk>(disk: &D, slots: Vec<Slot>) -> io::Result<Vec<Entry>> {
                 Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     format!(
-                        "the raft log holds entry {} where entry {} was written",
+                        "the Raft log holds entry {} where entry {} was written",
                         entry.log_id.index, slot.log_id.index
                     ),
                 ))

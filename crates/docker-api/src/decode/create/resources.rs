@@ -131,7 +131,7 @@ pub(super) fn changed(host: &HostConfig, now: &Resources, world: &HostContext) -
         if now.cpu_limit_millis.is_some() {
             return Err(CreationError::Conflict {
                 one: "CPU quota and period",
-                other: "the previously set NanoCPUs: change that instead",
+                other: "the previously set NanoCPUs: update NanoCPUs instead",
             });
         }
         made.cpu_quota_us = asked.cpu_quota_us.or(now.cpu_quota_us);

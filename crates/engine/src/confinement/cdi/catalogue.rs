@@ -254,7 +254,7 @@ fn bind(mount: &DescribedMount) -> Result<Mount, String> {
     let target = plain(&mount.container_path)?;
     let reject = |what: String| format!("mounts `{target}`: {what}");
     if target == "/" || target == "/proc" || target.starts_with("/proc/") {
-        return Err(reject("nothing can be mounted there".to_owned()));
+        return Err(reject("this is not a valid mount point".to_owned()));
     }
     if !["", "bind", "rbind", "none"].contains(&mount.kind.as_deref().unwrap_or_default()) {
         let kind = mount.kind.as_deref().unwrap_or_default();
@@ -404,7 +404,7 @@ mod tests {
                 "deviceNodes `/dev/p`: this engine cannot create a node of type `p`",
             ),
             ("{deviceNodes: [{path: /dev/../x}]}", "the path /dev/../x must not contain `..`"),
-            ("{mounts: [{hostPath: /a, containerPath: /proc/x}]}", "mounts `/proc/x`: nothing can be mounted there"),
+            ("{mounts: [{hostPath: /a, containerPath: /proc/x}]}", "mounts `/proc/x`: this is not a valid mount point"),
             ("{mounts: [{hostPath: /a, containerPath: /a, type: tmpfs}]}", "mounts `/a`: file system type `tmpfs`"),
             ("{mounts: [{hostPath: a, containerPath: /a}]}", "mounts `/a`: hostPath `a` must be absolute"),
             (

@@ -169,15 +169,15 @@ impl Edits {
         if !self.net_devices.is_empty() {
             ("1.1.0", "netDevices")
         } else if rdt.is_some_and(|rdt| !rdt.schemata.is_empty() || rdt.monitoring) {
-            ("1.1.0", "schemata and enableMonitoring of intelRdt")
+            ("1.1.0", "intelRdt.schemata and intelRdt.enableMonitoring")
         } else if rdt.is_some() {
             ("0.7.0", "intelRdt")
         } else if !self.additional_gids.is_empty() {
             ("0.7.0", "additionalGids")
         } else if self.device_nodes.iter().any(|node| node.host_path.is_some()) {
-            ("0.5.0", "hostPath of a device node")
+            ("0.5.0", "deviceNodes.hostPath")
         } else if self.mounts.iter().any(|mount| mount.kind.is_some()) {
-            ("0.4.0", "type of a mount")
+            ("0.4.0", "mounts.type")
         } else {
             ("0.1.0", "")
         }
@@ -270,7 +270,7 @@ fn check(document: &Document) -> Result<(), String> {
         !document.annotations.is_empty() || document.devices.iter().any(|device| !device.annotations.is_empty());
     let mut needs = vec![document.edits.needs()];
     if class_has_dot {
-        needs.push(("0.6.0", "a dot in the class of its kind"));
+        needs.push(("0.6.0", "a dot in the class name"));
     }
     if annotated {
         needs.push(("0.6.0", "annotations"));

@@ -191,7 +191,7 @@ pub(super) fn chosen_mounts(
 ) -> Result<Vec<Mount>, SpecError> {
     let mut all = Vec::new();
     for mount in &config.mounts {
-        let target = absolute("the target of a mount", &mount.target)?;
+        let target = absolute("the mount target", &mount.target)?;
         let attributes = if mount.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 };
         let made = match &mount.source {
             ContainerMountSource::Bind { path, propagation: text, non_recursive, writable_below, mapped, .. } => {
@@ -254,7 +254,7 @@ pub(super) fn chosen_mounts(
         .skip(config.mounts.iter().filter(|mount| matches!(mount.source, ContainerMountSource::Volume { .. })).count())
     {
         all.push(Mount {
-            target: absolute("a volume of the image", &volume.target)?,
+            target: absolute("an image volume", &volume.target)?,
             source: MountSource::Bind {
                 path: host.volumes.get(&volume.target).cloned().unwrap_or_default(),
                 subpath: None,
@@ -293,7 +293,7 @@ const PROC_OVERMOUNTS: [&str; 8] = [
 
 /// Rejects mounts over /proc, because a container's confinement is read and set through it.
 pub(super) fn outside_proc(target: &str, source: Option<&ContainerMountSource>) -> Result<(), SpecError> {
-    let target = absolute("the target of a mount", target)?;
+    let target = absolute("the mount target", target)?;
     let is_hosts_own =
         matches!(source, Some(ContainerMountSource::Bind { path, .. }) if path == std::path::Path::new("/proc"));
     let is_shown = PROC_OVERMOUNTS.contains(&target.as_str()) && source.is_some();
