@@ -107,6 +107,24 @@ pub fn signal_number(text: &str) -> Option<i32> {
     (1..).zip(SIGNALS).find(|(_, known)| *known == name).map(|(number, _)| number)
 }
 
+/// The namespace that a sysctl belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SysctlNamespace {
+    Network,
+    Ipc,
+}
+
+/// `None` if the sysctl is global, so that setting it in a container would affect the host.
+#[must_use]
+pub fn sysctl_namespace(name: &str) -> Option<SysctlNamespace> {
+    const IPC: [&str; 8] = ["msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax", "shmmni", "shm_rmid_forced"];
+    if name.starts_with("net.") {
+        return Some(SysctlNamespace::Network);
+    }
+    let is_ipc = name.starts_with("fs.mqueue.") || name.strip_prefix("kernel.").is_some_and(|rest| IPC.contains(&rest));
+    is_ipc.then_some(SysctlNamespace::Ipc)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -267,7 +267,8 @@ fn container_mount(
     let source = match &mount.source {
         MountSource::Bind { path, create_host_path, propagation, non_recursive, writable_below, relabel: _ } => {
             ContainerMountSource::Bind {
-                path: fill(path).into(),
+                // Resolved lexically, as Docker does.
+                path: stack_units::path::clean(&fill(path)).into(),
                 create_host_path: *create_host_path,
                 propagation: propagation.clone(),
                 non_recursive: *non_recursive,

@@ -128,9 +128,12 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
                 (StatusCode::PAYLOAD_TOO_LARGE, None) => Failure::new(ErrorCode::TooLarge, rejection.body_text()),
                 _ => Failure::new(ErrorCode::BadRequest, rejection.body_text()),
             })?;
-        serde_json::from_slice(&bytes)
-            .map(Self)
-            .map_err(|error| Failure::new(ErrorCode::BadRequest, format!("invalid request body: {error}")))
+        // Tracking the path is slower, so only a body that is already known to be invalid is parsed that way.
+        serde_json::from_slice(&bytes).map(Self).map_err(|error| {
+            let tracked = serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(&bytes));
+            let reason = tracked.err().map_or_else(|| error.to_string(), |error| error.to_string());
+            Failure::new(ErrorCode::BadRequest, format!("invalid request body: {reason}"))
+        })
     }
 }
 

@@ -3,7 +3,8 @@
 
 use stack_api::ErrorCode;
 use stack_model::node::{CHANGES_ROLES, REPORTS_VOLUMES, SWARM_OPTIONS};
-use stack_model::{Availability, NodeRole};
+use stack_model::spec::Protocol;
+use stack_model::{Availability, NodeRole, StackSpec};
 use stack_planner::protocol::{self, MinProtocol};
 use stack_planner::{Command, State, reconciliation};
 
@@ -14,6 +15,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         Command::PutStack { spec, .. } | Command::EditStack { spec, .. } => {
             require_on_nodes(state, protocol::for_nodes(spec))?;
             shipping::check(state, spec)?;
+            check_cluster_ports(state, spec)?;
             volumes::keep_per_replica_data(state, spec)
         }
         Command::UpdateNode { id, availability: Some(Availability::Drain), .. } => {
@@ -63,6 +65,25 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::Commit { .. }
         | Command::SetRegistryCredential { .. } => Ok(()),
     }
+}
+
+/// A published port takes precedence over a listening socket, so publishing a node's own port would cut it off from the
+/// cluster.
+fn check_cluster_ports(state: &State, spec: &StackSpec) -> Result<(), Failure> {
+    for (name, service) in &spec.services {
+        for port in service.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
+            let host_ip = port.host_ip.filter(|address| !address.is_unspecified());
+            let conflict = state.nodes.values().find(|node| {
+                port.published == Some(node.address.port()) && host_ip.is_none_or(|ip| ip == node.address.ip())
+            });
+            if let Some(node) = conflict {
+                let number = node.address.port();
+                let message = format!("service `{name}`: port {number}/tcp is the cluster's own port on {}", node.name);
+                return Err(Failure::new(ErrorCode::Conflict, message).with_hint("publish another host port"));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Requires every node to support a feature, because any of them may have to run it.

@@ -21,6 +21,7 @@ use crate::selinux::SelinuxLabels;
 pub use mounts::{ContainerVolume, volumes};
 use mounts::{bind, chosen_mounts, label_files, mapped, outside_proc, propagation, system_mounts, tmpfs_options};
 use stack_oci::ImageDefaults;
+use stack_oci::linux::SysctlNamespace;
 use stack_oci::linux::{ULIMITS, signal_number};
 
 /// Docker's `PATH` for a container whose image sets none.
@@ -300,32 +301,21 @@ fn limits(config: &ContainerConfig) -> Result<Vec<Limit>, SpecError> {
 
 /// Validates the sysctls. Only those in the container's own namespaces are allowed, since others would affect the host.
 fn sysctls(config: &ContainerConfig, users: Option<IdRange>) -> Result<BTreeMap<String, String>, SpecError> {
-    let ipc = [
-        "kernel.msgmax",
-        "kernel.msgmnb",
-        "kernel.msgmni",
-        "kernel.sem",
-        "kernel.shmall",
-        "kernel.shmmax",
-        "kernel.shmmni",
-        "kernel.shm_rmid_forced",
-    ];
     let own_network = matches!(config.network_mode, NetworkMode::Networks | NetworkMode::None);
     for (name, value) in &config.sysctls {
         let reject = |reason| Err(SpecError::Sysctl { name: name.clone(), reason });
         if name.contains(['/', '\0']) || name.split('.').any(str::is_empty) || value.contains('\0') {
             return reject("must use dots as separators");
         }
-        if name.starts_with("net.") {
-            if config.network_mode == NetworkMode::Host {
+        match stack_oci::linux::sysctl_namespace(name) {
+            Some(SysctlNamespace::Network) if config.network_mode == NetworkMode::Host => {
                 return reject("would affect the host, whose network namespace this container shares");
             }
-        } else if ipc.contains(&name.as_str()) || name.starts_with("fs.mqueue.") {
-            if config.ipc_mode == NamespaceMode::Host {
+            Some(SysctlNamespace::Ipc) if config.ipc_mode == NamespaceMode::Host => {
                 return reject("would affect the host, whose IPC namespace this container shares");
             }
-        } else {
-            return reject("is not namespaced");
+            Some(_) => {}
+            None => return reject("is not namespaced"),
         }
     }
     let mut all = config.sysctls.clone();

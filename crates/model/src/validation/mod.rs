@@ -180,6 +180,7 @@ impl Validator<'_> {
     fn isolation(&mut self, container: &ContainerSpec) {
         self.check_each("cap_add", &container.cap_add, rules::capability);
         self.check_each("cap_drop", &container.cap_drop, rules::capability);
+        self.check_each("sysctls", container.sysctls.keys(), rules::sysctl);
         self.check_each("device_cgroup_rules", &container.device_cgroup_rules, rules::device_cgroup_rule);
         self.check_each("cpuset", container.limits.cpuset.iter().filter(|set| !set.is_empty()), rules::cpuset);
         for device in &container.devices {

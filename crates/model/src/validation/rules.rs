@@ -47,6 +47,14 @@ pub fn capability(name: &str) -> Checked {
     require(is_known, "is not a capability", "use `ALL` or the name of a capability, such as `NET_ADMIN`")
 }
 
+pub fn sysctl(name: &str) -> Checked {
+    require(
+        linux::sysctl_namespace(name).is_some(),
+        "is not a namespaced sysctl",
+        "set it on the hosts; a container can set `net.*`, `fs.mqueue.*`, `kernel.msg*`, `kernel.sem` and `kernel.shm*`",
+    )
+}
+
 pub fn signal(name: &str) -> Checked {
     require(
         linux::signal_number(name).is_some(),

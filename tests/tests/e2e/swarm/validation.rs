@@ -30,6 +30,12 @@ const CASES: &[Case] = &[
         swarm: r#""ContainerSpec": {"StopSignal": "SIGTREM"}"#,
     },
     Case {
+        reason: "`vm.max_map_count` is not a namespaced sysctl",
+        file: "sysctls: {vm.max_map_count: 262144}",
+        rest: r#""container": {"sysctls": {"vm.max_map_count": "262144"}}"#,
+        swarm: r#""ContainerSpec": {"Sysctls": {"vm.max_map_count": "262144"}}"#,
+    },
+    Case {
         reason: "`5000` is out of range",
         file: "oom_score_adj: 5000",
         rest: r#""container": {"oom_score_adj": 5000}"#,
@@ -156,11 +162,17 @@ fn all_entrances_reject_invalid_values_alike() {
         [rest(members, json!({})), ask(&docker.socket, "POST", "/services/create", Some(&service))],
     );
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    // Only the cluster knows its own ports.
+    let (status, body) = rest(r#""ports": [{"published": 4600, "target": 80}]"#, json!({}));
+    assert!(status == 409 && body.to_string().contains("is the cluster's own port on node1"), "{status} {body}");
+    let (status, body) = rest(r#""ports": [{"target": "http"}]"#, json!({}));
+    assert!(status == 400 && body.to_string().contains("spec.services.s.ports[0].target"), "{status} {body}");
     assert_eq!(get(&docker.socket, "/services"), json!([]));
 
     // Without the invalid value, each request is accepted.
     assert!(check("", "").status.success());
-    assert_eq!((rest("", json!({})).0, swarm("").0), (200, 201));
+    // As in Docker, -1 means no limit.
+    assert_eq!((rest("", json!({})).0, swarm(r#""Resources": {"Limits": {"Pids": -1}}"#).0), (200, 201));
     cluster.down();
 }
 
