@@ -56,13 +56,13 @@ pub type Connect = Arc<dyn Fn(SocketAddr) -> Result<Client, ClientError> + Send 
 pub type KeepControllers = Arc<dyn Fn(&[SocketAddr]) + Send + Sync>;
 
 /// Called with the leader's explanation when another host has taken over this node's identity. This daemon must stop.
-pub type GiveWay = Arc<dyn Fn(String) + Send + Sync>;
+pub type RejectionHandler = Arc<dyn Fn(String) + Send + Sync>;
 
 /// A rejected clone: another host that uses this host's identity.
 #[derive(Debug, Clone, Default)]
-pub struct Twin(Arc<Mutex<Option<SocketAddr>>>);
+pub struct CloneAddress(Arc<Mutex<Option<SocketAddr>>>);
 
-impl Twin {
+impl CloneAddress {
     /// The clone's address, if there is one.
     #[must_use]
     pub fn get(&self) -> Option<SocketAddr> {
@@ -93,9 +93,9 @@ pub struct SessionConfig {
     /// The incarnation of this daemon.
     pub life: Life,
     /// Called when another host takes over this node's identity.
-    pub give_way: GiveWay,
+    pub give_way: RejectionHandler,
     /// Records a rejected clone.
-    pub twin: Twin,
+    pub twin: CloneAddress,
 }
 
 struct KnownControllers {
@@ -384,11 +384,11 @@ impl Session {
             };
             let accepted = self.ledger.change(accept).await;
             match accepted {
-                Ok(is_news) => {
+                Ok(is_changed) => {
                     after = Some(generation);
                     self.networks.assign(&networks);
                     self.contact.made();
-                    if is_news {
+                    if is_changed {
                         tracing::debug!(generation, "received a new assignment");
                     }
                     self.wake.notify_one();

@@ -80,8 +80,9 @@ impl Progress {
             let service = status.services.iter().find(|service| service.key == task.service);
             service.and_then(|service| service.job.as_ref()).is_some_and(|job| job.max_attempts.is_some())
         };
-        let is_hopeless = |task: &&TaskView| !task.ready && task.restarts >= CRASH_LOOP_RESTARTS && !has_limit(task);
-        if let Some(task) = current().find(is_hopeless) {
+        let is_crash_looping =
+            |task: &&TaskView| !task.ready && task.restarts >= CRASH_LOOP_RESTARTS && !has_limit(task);
+        if let Some(task) = current().find(is_crash_looping) {
             return Outcome::Failed {
                 reason: format!(
                     "{} on {} has been started {} times and keeps exiting{}",

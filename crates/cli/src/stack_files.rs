@@ -152,7 +152,7 @@ impl Inputs {
 }
 
 /// The result of parsing stack files.
-pub struct Asked {
+pub struct ParsedFiles {
     /// The deploy request, including the origin of the files.
     pub request: DeployRequest,
     /// The images to build.
@@ -162,7 +162,7 @@ pub struct Asked {
 }
 
 /// Reads the files. Warnings and errors are printed.
-pub fn read(arguments: &FileArguments) -> Result<Asked, Failure> {
+pub fn read(arguments: &FileArguments) -> Result<ParsedFiles, Failure> {
     let gathered = Inputs::read(arguments)?;
     match gathered.with(arguments, parse) {
         Ok(parsed) => {
@@ -172,27 +172,27 @@ pub fn read(arguments: &FileArguments) -> Result<Asked, Failure> {
             for note in &notes {
                 output::progress(stack_stackfile::render(note).lines().next().unwrap_or_default());
             }
-            tell(&warnings);
+            print_diagnostics(&warnings);
             let origin = origin::of(Path::new(&gathered.directory), parsed.named_by_directory);
             let request = DeployRequest { origin: Some(origin), ..DeployRequest::new(parsed.spec, parsed.contents) };
-            Ok(Asked { request, builds: parsed.builds, mounted_paths: parsed.mounted_paths })
+            Ok(ParsedFiles { request, builds: parsed.builds, mounted_paths: parsed.mounted_paths })
         }
         Err(diagnostics) => {
-            tell(&diagnostics);
-            Err(refused(&diagnostics))
+            print_diagnostics(&diagnostics);
+            Err(stack_file_failure(&diagnostics))
         }
     }
 }
 
 /// Prints diagnostics in human-readable form.
-pub fn tell(diagnostics: &[Diagnostic]) {
+pub fn print_diagnostics(diagnostics: &[Diagnostic]) {
     if !diagnostics.is_empty() {
         output::progress(render_all(diagnostics).trim_end());
     }
 }
 
 /// The failure of a command whose stack file has errors.
-pub fn refused(diagnostics: &[Diagnostic]) -> Failure {
+pub fn stack_file_failure(diagnostics: &[Diagnostic]) -> Failure {
     let errors = diagnostics.iter().filter(|diagnostic| diagnostic.severity == Severity::Error).count();
     let noun = if errors == 1 { "error" } else { "errors" };
     Failure::new(ExitCode::StackFile, format!("{errors} {noun} in the stack file"))

@@ -19,7 +19,7 @@ struct Lasting {
 
 /// What to log now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Telling {
+pub enum LogDecision {
     /// The operation has started failing.
     Begins,
     /// It is still failing.
@@ -38,14 +38,14 @@ pub enum Telling {
 
 impl LogThrottle {
     /// Records a failure.
-    pub fn failed(&mut self, now: Instant) -> Option<Telling> {
+    pub fn failed(&mut self, now: Instant) -> Option<LogDecision> {
         let lasting = self.0.get_or_insert(Lasting { since: now, told: None, failures: 0 });
         lasting.failures += 1;
         let span = now.saturating_duration_since(lasting.since);
         let telling = match lasting.told {
-            None if span >= MIN_OUTAGE => Telling::Begins,
+            None if span >= MIN_OUTAGE => LogDecision::Begins,
             Some(reported) if now.saturating_duration_since(reported) >= REPEAT_INTERVAL => {
-                Telling::Lasts { span, failures: lasting.failures }
+                LogDecision::Lasts { span, failures: lasting.failures }
             }
             None | Some(_) => return None,
         };
@@ -54,9 +54,9 @@ impl LogThrottle {
     }
 
     /// Records a success.
-    pub fn worked(&mut self, now: Instant) -> Option<Telling> {
+    pub fn worked(&mut self, now: Instant) -> Option<LogDecision> {
         let Lasting { since, told: reported, failures } = self.0.take()?;
-        reported.map(|_told| Telling::Ends { span: now.saturating_duration_since(since), failures })
+        reported.map(|_told| LogDecision::Ends { span: now.saturating_duration_since(since), failures })
     }
 }
 
@@ -69,12 +69,12 @@ mod tests {
         let start = Instant::now();
         let at = |milliseconds| start + Duration::from_millis(milliseconds);
         let mut problem = LogThrottle::default();
-        let reported: Vec<Telling> = (0..1_300).filter_map(|number| problem.failed(at(number * 100))).collect();
+        let reported: Vec<LogDecision> = (0..1_300).filter_map(|number| problem.failed(at(number * 100))).collect();
         assert_eq!(reported.len(), 3, "{reported:?}");
-        assert_eq!(reported[0], Telling::Begins);
-        assert!(matches!(reported[1], Telling::Lasts { failures: 611, .. }), "{reported:?}");
+        assert_eq!(reported[0], LogDecision::Begins);
+        assert!(matches!(reported[1], LogDecision::Lasts { failures: 611, .. }), "{reported:?}");
         let ends = problem.worked(at(130_000));
-        assert_eq!(ends, Some(Telling::Ends { span: Duration::from_secs(130), failures: 1_300 }));
+        assert_eq!(ends, Some(LogDecision::Ends { span: Duration::from_secs(130), failures: 1_300 }));
         assert_eq!(problem.worked(at(130_100)), None);
     }
 

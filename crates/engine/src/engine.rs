@@ -227,12 +227,12 @@ impl Slot {
     }
 
     /// Atomically sets the state and emits an event, so that the event precedes those of tasks waiting for the state.
-    /// `tell` runs under the state's lock and must not read it.
-    fn set_and_emit(&self, state: ContainerState, tell: impl FnOnce()) {
+    /// `emit` runs under the state's lock and must not read it.
+    fn set_and_emit(&self, state: ContainerState, emit: impl FnOnce()) {
         // The log stays open until the container exits.
         self.writing.send_replace(matches!(state, ContainerState::Starting | ContainerState::Running { .. }));
         self.state.send_modify(|current| {
-            tell();
+            emit();
             *current = state;
         });
     }

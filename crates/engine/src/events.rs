@@ -117,7 +117,7 @@ impl Default for Events {
 
 impl Events {
     /// Publishes an event.
-    pub fn tell(&self, what: EventData) {
+    pub fn emit(&self, what: EventData) {
         // Hold the lock while sending, so that the history has the same order as the stream.
         let mut history = self.bus.history.lock().unwrap_or_else(PoisonError::into_inner);
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -150,7 +150,7 @@ impl Events {
 
 impl ImageListener for Events {
     fn image_changed(&self, ChangedImage { id, name, labels, kind }: ChangedImage) {
-        self.tell(EventData::Image { id, name, labels, kind });
+        self.emit(EventData::Image { id, name, labels, kind });
     }
 }
 
@@ -160,7 +160,7 @@ impl NetworkListener for Events {
             NetworkChange::Created => NetworkEvent::Created,
             NetworkChange::Removed => NetworkEvent::Removed,
         };
-        self.tell(EventData::Network { id, name, driver, kind });
+        self.emit(EventData::Network { id, name, driver, kind });
     }
 }
 
@@ -170,13 +170,13 @@ pub(crate) struct EventEmitter(Arc<OnceLock<Events>>);
 
 impl EventEmitter {
     /// Sets the bus. Only the first call has an effect.
-    pub fn tell_to(&self, events: Events) {
+    pub fn set_listener(&self, events: Events) {
         let _ = self.0.set(events);
     }
 
-    pub fn tell(&self, what: impl FnOnce() -> EventData) {
+    pub fn emit(&self, what: impl FnOnce() -> EventData) {
         if let Some(events) = self.0.get() {
-            events.tell(what());
+            events.emit(what());
         }
     }
 }
@@ -193,15 +193,15 @@ mod tests {
     fn history_and_live_events_have_no_gap() {
         let events = Events::default();
         for number in 0..HISTORY_LENGTH + 10 {
-            events.tell(removed(&number.to_string()));
+            events.emit(removed(&number.to_string()));
         }
         let (past, mut coming) = events.since(0);
         assert_eq!((past.len(), &past[0].what), (HISTORY_LENGTH, &removed("10")));
         assert!(past.windows(2).all(|pair| pair[0].time <= pair[1].time));
         let teller = EventEmitter::default();
-        teller.tell(|| panic!("nobody hears it"));
-        teller.tell_to(events.clone());
-        teller.tell(|| removed("last"));
+        teller.emit(|| panic!("nobody hears it"));
+        teller.set_listener(events.clone());
+        teller.emit(|| removed("last"));
         assert_eq!(coming.try_recv().unwrap().what, removed("last"));
         assert!(events.since(u64::MAX).0.is_empty());
     }

@@ -66,8 +66,9 @@ impl ImageStore {
         check(&changes)?;
         let (writer, mut blocking) = channel();
         let inner = Arc::clone(&self.inner);
-        let work =
-            tokio::task::spawn_blocking(move || inner.import(&mut blocking, name, &changes).map_err(LoadError::told));
+        let work = tokio::task::spawn_blocking(move || {
+            inner.import(&mut blocking, name, &changes).map_err(LoadError::detect_disk_full)
+        });
         let image = finish(pump(reader, writer).await, work.await)?;
         self.inner.emit_image_event(&image, image.id.as_str(), ImageEvent::Imported);
         Ok(image)

@@ -86,7 +86,7 @@ pub enum LoadError {
 
 impl LoadError {
     /// Converts the error to `DiskFull` if that is the root cause.
-    pub(super) fn told(self) -> Self {
+    pub(super) fn detect_disk_full(self) -> Self {
         let is_full = match &self {
             Self::Layer(error) => error.is_disk_full(),
             Self::Content(error) => error.is_disk_full(),
@@ -111,7 +111,7 @@ impl ImageStore {
     ) -> Result<Vec<Image>, LoadError> {
         let (writer, mut blocking) = channel();
         let inner = Arc::clone(&self.inner);
-        let work = tokio::task::spawn_blocking(move || inner.load(&mut blocking).map_err(LoadError::told));
+        let work = tokio::task::spawn_blocking(move || inner.load(&mut blocking).map_err(LoadError::detect_disk_full));
         let images = finish(pump(reader, writer).await, work.await)?;
         for image in &images {
             self.inner.emit_image_event(image, image.id.as_str(), ImageEvent::Loaded);

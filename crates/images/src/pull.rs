@@ -200,8 +200,10 @@ impl ImageStore {
         credentials: Option<&Credentials>,
         progress: Progress<'_>,
     ) -> Result<Image, PullError> {
-        let image =
-            self.pull_inner(reference, credentials, Reach::Registry, false, progress).await.map_err(PullError::told)?;
+        let image = self
+            .pull_inner(reference, credentials, Reach::Registry, false, progress)
+            .await
+            .map_err(PullError::detect_disk_full)?;
         self.inner.emit_transfer_event(reference, ImageEvent::Pulled);
         Ok(image)
     }
@@ -215,7 +217,10 @@ impl ImageStore {
         reach: Reach,
         progress: Progress<'_>,
     ) -> Result<Image, PullError> {
-        let image = self.pull_inner(reference, credentials, reach, false, progress).await.map_err(PullError::told)?;
+        let image = self
+            .pull_inner(reference, credentials, reach, false, progress)
+            .await
+            .map_err(PullError::detect_disk_full)?;
         self.inner.emit_transfer_event(reference, ImageEvent::Pulled);
         Ok(image)
     }
@@ -226,7 +231,9 @@ impl ImageStore {
         reference: &Reference,
         credentials: Option<&Credentials>,
     ) -> Result<Image, PullError> {
-        self.pull_inner(reference, credentials, Reach::Everywhere, true, &|_| ()).await.map_err(PullError::told)
+        self.pull_inner(reference, credentials, Reach::Everywhere, true, &|_| ())
+            .await
+            .map_err(PullError::detect_disk_full)
     }
 
     /// With `anew`, every part is checked even if the image has a record.

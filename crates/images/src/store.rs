@@ -263,7 +263,7 @@ impl ImageStore {
     }
 
     /// Registers a listener for image events.
-    pub fn tell_to(&self, listener: Arc<dyn ImageListener>) {
+    pub fn set_listener(&self, listener: Arc<dyn ImageListener>) {
         // Only the first listener is registered.
         let _ = self.inner.emitter.0.set(listener);
     }

@@ -129,7 +129,7 @@ impl Networks {
         self.records.put_network(&network).map_err(|source| NetworkError::Record { name: name.to_owned(), source })?;
         crash_point!("network.recorded");
         self.lock().networks.insert(name.to_owned(), network.clone());
-        self.tell(&network, NetworkChange::Created);
+        self.emit(&network, NetworkChange::Created);
         Ok(network)
     }
 }

@@ -31,7 +31,7 @@ pub trait NetworkListener: fmt::Debug + Send + Sync {
 pub(super) struct EventEmitter(pub(super) Arc<OnceLock<Arc<dyn NetworkListener>>>);
 
 impl EventEmitter {
-    pub(super) fn tell(&self, network: impl FnOnce() -> ChangedNetwork) {
+    pub(super) fn emit(&self, network: impl FnOnce() -> ChangedNetwork) {
         if let Some(witness) = self.0.get() {
             witness.network_changed(network());
         }

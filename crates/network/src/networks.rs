@@ -126,7 +126,7 @@ impl Networks {
     }
 
     /// Sets the listener for network creation and removal events.
-    pub fn tell_to(&self, witness: Arc<dyn NetworkListener>) {
+    pub fn set_listener(&self, witness: Arc<dyn NetworkListener>) {
         // Only the first listener is registered.
         let _ = self.teller.0.set(witness);
     }
@@ -143,12 +143,12 @@ impl Networks {
         self.lock().is_bridge(name)
     }
 
-    pub(super) fn tell(&self, network: &NetworkRecord, change: NetworkChange) {
+    pub(super) fn emit(&self, network: &NetworkRecord, change: NetworkChange) {
         // The default network always appears to exist, so it has no events.
         if network.name != DEFAULT_NETWORK {
             let (id, name) = (network.id.clone(), network.name.clone());
             let driver = network.settings.driver.as_str();
-            self.teller.tell(|| ChangedNetwork { id, name, driver, change });
+            self.teller.emit(|| ChangedNetwork { id, name, driver, change });
         }
     }
 
@@ -510,7 +510,7 @@ impl Networks {
         match &removed {
             Ok(()) => {
                 crash_point!("network.forgotten");
-                self.tell(&network, NetworkChange::Removed);
+                self.emit(&network, NetworkChange::Removed);
             }
             Err(_) => drop(self.lock().networks.insert(name.to_owned(), network)),
         }

@@ -21,7 +21,7 @@ use announcements::announce;
 use nodes::{add_node, remove_node, set_role};
 use stacks::{Scope, put_stack, remove_stack, scale};
 pub(crate) use stacks::{can_roll_back, restart_dependents};
-pub use tasks::is_news;
+pub use tasks::is_changed;
 use tasks::{Loads, commit, lose, take_report};
 
 /// The metadata of a log entry.
@@ -193,18 +193,18 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             // A host cannot have applied a future revision.
             let revision = revision.min(state.revision);
             let node = state.nodes.get_mut(&node).ok_or(Rejected::UnknownNode { node })?;
-            let is_news = node.networks_applied < revision;
+            let is_changed = node.networks_applied < revision;
             node.networks_applied = node.networks_applied.max(revision);
-            Ok(if is_news { changed(state) } else { unchanged(state) })
+            Ok(if is_changed { changed(state) } else { unchanged(state) })
         }
         Command::NoteClusterBackup { node, last } => {
             state.nodes.get(&node).ok_or(Rejected::UnknownNode { node })?;
-            let is_news = state.cluster_backups.insert(node, last.clone()) != Some(last);
-            Ok(if is_news { changed(state) } else { unchanged(state) })
+            let is_changed = state.cluster_backups.insert(node, last.clone()) != Some(last);
+            Ok(if is_changed { changed(state) } else { unchanged(state) })
         }
         Command::DeclareGuests { node, said: message, guests } => {
-            let is_news = guests::declare(state, node, message, &guests)?;
-            Ok(if is_news { changed(state) } else { unchanged(state) })
+            let is_changed = guests::declare(state, node, message, &guests)?;
+            Ok(if is_changed { changed(state) } else { unchanged(state) })
         }
         Command::PutNetwork { name, spec } => {
             networks::put_standalone(state, &name, spec)?;
@@ -224,7 +224,7 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
         Command::ChangeVolume { name, change } => {
             let is_restored = matches!(change, VolumeChange::Settle { .. });
             let is_promoted = matches!(change, VolumeChange::Promote { .. });
-            let is_news = moves::change(state, &name, change)?;
+            let is_changed = moves::change(state, &name, change)?;
             if is_restored {
                 lose_tasks_with(state, &name);
             } else if is_promoted {
@@ -232,11 +232,11 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
                     .iter()
                     .for_each(|name| lose_tasks_with(state, name));
             }
-            Ok(if is_news { changed(state) } else { unchanged(state) })
+            Ok(if is_changed { changed(state) } else { unchanged(state) })
         }
         Command::PutManifest { new } => {
-            let is_news = images::put(state, *new)?;
-            Ok(if is_news { changed(state) } else { unchanged(state) })
+            let is_changed = images::put(state, *new)?;
+            Ok(if is_changed { changed(state) } else { unchanged(state) })
         }
         Command::RemoveManifest { repository, target, sweep } => {
             images::remove(state, &repository, &target, sweep)?;

@@ -135,7 +135,7 @@ fn current<'a>(state: &State, report: &'a Report) -> Option<&'a Inventory> {
 }
 
 /// Whether the inventory of a report changes the state.
-pub(crate) fn is_news(state: &State, report: &Report) -> bool {
+pub(crate) fn is_changed(state: &State, report: &Report) -> bool {
     let Some(inventory) = current(state, report) else { return false };
     let Some(known) = state.inventories.get(&report.node) else { return true };
     let is_recorded = |name: &String| state.volumes.get(name).is_some_and(|home| home.nodes().contains(&report.node));

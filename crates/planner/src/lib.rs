@@ -41,7 +41,7 @@ pub mod status;
 pub mod trust;
 pub mod volumes;
 
-pub use apply::{Applied, Entry, apply, is_news};
+pub use apply::{Applied, Entry, apply, is_changed};
 pub use assignment::assignment;
 pub use command::{Change, ClusterIdentity, Command, NewTask, Plan, Secret};
 pub use encryption::acknowledged_announcement;

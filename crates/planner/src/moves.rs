@@ -303,20 +303,20 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
             let transfer = if change == (VolumeChange::Move { to }) { Transfer::Archive } else { Transfer::PreCopy };
             let mut adopted = state.clone();
             inventory::adopt(&mut adopted, name);
-            let is_news = begin(&mut adopted, name, to, transfer)?;
+            let is_changed = begin(&mut adopted, name, to, transfer)?;
             *state = adopted;
-            Ok(is_news)
+            Ok(is_changed)
         }
         VolumeChange::PreCopied { generation } => {
-            let (revision, mut is_news) = (state.revision, false);
+            let (revision, mut is_changed) = (state.revision, false);
             for name in of_generation(state, generation) {
                 let moving = state.volumes.get_mut(&name).and_then(|home| home.moving.as_mut());
                 if let Some(moving) = moving.filter(|moving| moving.transfer == Transfer::PreCopy) {
                     // A task that started in the meantime has raised the source's generation.
-                    (moving.transfer, moving.generation, is_news) = (Transfer::Remainder, revision, true);
+                    (moving.transfer, moving.generation, is_changed) = (Transfer::Remainder, revision, true);
                 }
             }
-            Ok(is_news)
+            Ok(is_changed)
         }
         VolumeChange::Promote { node } => standby::promote(state, name, node).map(|()| true),
         VolumeChange::Promoted { generation } => {
@@ -363,9 +363,9 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
         }
         VolumeChange::BackUp(last) => {
             let Some(home) = state.volumes.get_mut(name) else { return Ok(false) };
-            let is_news = home.backup.as_ref() != Some(&last);
+            let is_changed = home.backup.as_ref() != Some(&last);
             home.backup = Some(last);
-            Ok(is_news)
+            Ok(is_changed)
         }
         VolumeChange::Clean { node, generation } => {
             let Some(home) = state.volumes.get_mut(name) else { return Ok(false) };
@@ -517,12 +517,12 @@ pub fn best_target(state: &State, name: &str) -> Result<NodeId, Rejected> {
 pub fn check_target(state: &State, name: &str, to: NodeId) -> Result<(), Rejected> {
     // Check this first, because its errors are more specific.
     begin(&mut state.clone(), name, to, Transfer::Archive)?;
-    let (board, together) = (Scheduler::new(state), together(state, name));
+    let (scheduler, together) = (Scheduler::new(state), together(state, name));
     for (key, service, slot) in together.iter().flat_map(|name| volumes::services(state, name)) {
         let instead_of = state.tasks_in(key, slot).find(|task| task.is_active() && task.node != to);
         let desired = TaskRequest { key, service: &service.spec, task: &service.task_spec, instead_of };
         if instead_of.is_some()
-            && let Err(reason) = board.choose(desired, Some(to), &[], None)
+            && let Err(reason) = scheduler.choose(desired, Some(to), &[], None)
         {
             let reason = format!("`{key}` could not start on {}: {reason}", node_name(state, to));
             return Err(Rejected::VolumeStays { volume: name.to_owned(), reason });

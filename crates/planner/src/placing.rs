@@ -24,7 +24,7 @@ pub(crate) struct Placing<'a, 'b, 'c> {
     pub(crate) key: &'a ServiceKey,
     pub(crate) service: &'a Service,
     pub(crate) ids: &'b mut Ids<'c>,
-    pub(crate) board: &'b mut Scheduler<'a>,
+    pub(crate) scheduler: &'b mut Scheduler<'a>,
     /// The cached reason why no node can take another task. Later placements only consume more resources, so it stays
     /// valid for this plan.
     pub(crate) no_fit_reason: Option<String>,
@@ -50,7 +50,7 @@ impl<'a> Placing<'a, '_, '_> {
         if !unrecorded.is_empty() {
             let lacks_one = |node: &NodeId| unrecorded.iter().any(|(_, holders)| !holders.contains(node));
             let others: Vec<NodeId> = self.state.nodes.keys().copied().filter(lacks_one).collect();
-            return self.board.choose(desired, only, &others, None).map_err(|_| {
+            return self.scheduler.choose(desired, only, &others, None).map_err(|_| {
                 let place = |(volume, holders): &(_, BTreeSet<NodeId>)| {
                     let names: Vec<String> = holders.iter().map(|node| moves::node_name(self.state, *node)).collect();
                     format!("volume `{volume}` is on {}", names.join(" and "))
@@ -68,19 +68,21 @@ impl<'a> Placing<'a, '_, '_> {
         let home = volumes::home(self.state, self.service, slot)
             .or(anonymous)
             .or_else(|| volumes::former_node(self.state, self.key, self.service, slot))
-            .or_else(|| self.board.sharing_node(&self.service.task_spec).filter(|_| volumes::is_alone(self.service)));
-        let choice = match self.board.choose(desired, only, avoid, home) {
-            Err(_) if !avoid.is_empty() => self.board.choose(desired, only, &[], home),
+            .or_else(|| {
+                self.scheduler.sharing_node(&self.service.task_spec).filter(|_| volumes::is_alone(self.service))
+            });
+        let choice = match self.scheduler.choose(desired, only, avoid, home) {
+            Err(_) if !avoid.is_empty() => self.scheduler.choose(desired, only, &[], home),
             choice => choice,
         };
         choice.map_err(|reason| {
-            let problem = bound.and_then(|(node, volume)| Some((node, volume, self.board.problem(desired, node)?)));
+            let problem = bound.and_then(|(node, volume)| Some((node, volume, self.scheduler.problem(desired, node)?)));
             problem.map_or(reason, |(node, volume, problem)| volumes::waits(self.state, node, &volume, &problem))
         })
     }
 
     fn place(&mut self, slot: Slot, node: NodeId, held: bool) -> NewTask {
-        self.board.place(node, self.key, &self.service.task_spec);
+        self.scheduler.place(node, self.key, &self.service.task_spec);
         NewTask { id: self.ids.task(), service: self.key.clone(), slot, node, version: self.service.version, held }
     }
 
@@ -148,7 +150,7 @@ impl<'a> Placing<'a, '_, '_> {
         {
             return false;
         }
-        let lacks_it = |node: &NodeId| *node == task.node || !self.board.has_image(*node, &task.spec);
+        let lacks_it = |node: &NodeId| *node == task.node || !self.scheduler.has_image(*node, &task.spec);
         let avoid: Vec<NodeId> = self.state.nodes.keys().copied().filter(lacks_it).collect();
         let desired = TaskRequest {
             key: self.key,
@@ -156,6 +158,6 @@ impl<'a> Placing<'a, '_, '_> {
             task: &self.service.task_spec,
             instead_of: Some(task),
         };
-        self.board.choose(desired, None, &avoid, None).is_ok()
+        self.scheduler.choose(desired, None, &avoid, None).is_ok()
     }
 }

@@ -28,9 +28,9 @@ impl Ids<'_> {
 pub fn plan(state: &State, now: Timestamp, ids: &mut Ids<'_>) -> Plan {
     let now = now.max(state.time);
     let mut plan = Plan::default();
-    let mut board = Scheduler::new(state);
+    let mut scheduler = Scheduler::new(state);
     for (key, service) in &state.services {
-        plan_service(state, key, service, now, ids, &mut board, &mut plan);
+        plan_service(state, key, service, now, ids, &mut scheduler, &mut plan);
     }
     let forgotten: BTreeSet<TaskId> = plan
         .changes
@@ -68,7 +68,7 @@ fn plan_service<'a>(
     service: &'a Service,
     now: Timestamp,
     ids: &mut Ids<'_>,
-    board: &mut Scheduler<'a>,
+    scheduler: &mut Scheduler<'a>,
     plan: &mut Plan,
 ) {
     let mut needs = rollout::needs(state, key, service, now);
@@ -106,7 +106,7 @@ fn plan_service<'a>(
     for reason in needs.awaits_data.into_iter().map(|(_slot, reason)| reason).chain(held) {
         pending(1, reason);
     }
-    let mut placing = Placing { state, key, service, ids, board, no_fit_reason: None };
+    let mut placing = Placing { state, key, service, ids, scheduler, no_fit_reason: None };
     let mut room = needs.room.unwrap_or(usize::MAX);
     for Start { slot, instead_of_lost, holds_up_rollout, avoid } in needs.starts {
         if instead_of_lost.is_none() && room == 0 {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use prometheus_client::registry::Registry;
 use stack_agent::doctor::DoctorContext;
-use stack_agent::session::Twin;
+use stack_agent::session::CloneAddress;
 use stack_agent::usage::Usage;
 use stack_agent::{Builds, Loaded, Networks};
 use stack_api::routes::{self, Caller, operations};
@@ -57,7 +57,7 @@ pub struct Served {
     /// The cluster's registry on this host.
     pub images: stack_registry::Registry,
     /// Detects another host with the same identity.
-    pub twin: Twin,
+    pub twin: CloneAddress,
     /// Resource usage of this host's tasks.
     pub usage: Usage,
     /// The volumes of relative mounts.
@@ -135,7 +135,7 @@ impl Daemon {
     ) {
         let stop = self.member_tasks.token();
         let mut pause = FIRST_PAUSE;
-        let mut is_well = false;
+        let mut restart_immediately = false;
         loop {
             let mut paused = None;
             if let Some(controller) = running.take() {
@@ -176,10 +176,10 @@ impl Daemon {
                 if since.elapsed() >= STABLE_UPTIME || reason.is_none() {
                     pause = FIRST_PAUSE;
                 }
-                is_well = reason.is_none();
+                restart_immediately = reason.is_none();
                 failure = reason;
             }
-            let wait = if std::mem::take(&mut is_well) { Duration::ZERO } else { pause };
+            let wait = if std::mem::take(&mut restart_immediately) { Duration::ZERO } else { pause };
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(wait) => {}

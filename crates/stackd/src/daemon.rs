@@ -19,7 +19,7 @@ use stack_agent::reconcile::metrics::AgentMetrics;
 use stack_agent::reconcile::{Contact, Reconciler};
 use stack_agent::runtime::engine_host::EngineHost;
 use stack_agent::secrets::Files;
-use stack_agent::session::{Session, SessionConfig, Twin};
+use stack_agent::session::{CloneAddress, Session, SessionConfig};
 use stack_agent::usage::Usage;
 use stack_agent::{Builds, Host as _, HostNetworks, Loaded, Networks, Sharing};
 pub use stack_api::error::full_text as chain;
@@ -393,7 +393,7 @@ impl Daemon {
 
     /// Makes this host a member: it listens for other hosts, and runs an agent and, if it has that role, a controller.
     pub async fn become_member(self: &Arc<Self>, identity: NodeIdentity, listener: TcpListener) -> Result<(), Failure> {
-        let life = self.begin_life(&identity)?;
+        let life = self.begin_incarnation(&identity)?;
         self.begin_as(identity, life, listener).await
     }
 
@@ -454,7 +454,7 @@ impl Daemon {
             loaded: loaded.clone(),
             builds: Builds::new(&self.builder, loaded.clone()),
             images: images.clone(),
-            twin: Twin::default(),
+            twin: CloneAddress::default(),
             usage,
             relative: relative.clone(),
         };
@@ -520,7 +520,7 @@ impl Daemon {
         networks: Networks,
         tunnels: Arc<Tunnels>,
         relative: stack_agent::RelativeVolumes,
-        (life, twin, loaded): (Life, Twin, Loaded),
+        (life, twin, loaded): (Life, CloneAddress, Loaded),
     ) -> Result<(), Failure> {
         let node = identity.node;
         let files = Files::new(&self.configuration.run_directory);
@@ -610,7 +610,7 @@ impl Daemon {
                 }
             }),
             life,
-            give_way: self.give_way(),
+            rejection_handler: self.rejection_handler(),
             twin,
         };
         let guests = Guests::new(networks.clone());

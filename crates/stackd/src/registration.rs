@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stack_agent::session::GiveWay;
+use stack_agent::session::RejectionHandler;
 use stack_api::session::Life;
 use stack_controller::identity::NodeIdentity;
 use stack_controller::identity::incarnation::{self, Claim};
@@ -37,7 +37,7 @@ impl Daemon {
     ///
     /// # Errors
     /// Fails if the address to advertise is unknown.
-    pub fn begin_life(&self, identity: &NodeIdentity) -> Result<Life, Failure> {
+    pub fn begin_incarnation(&self, identity: &NodeIdentity) -> Result<Life, Failure> {
         let address = self
             .address(identity)
             .ok_or("cannot determine the address at which other hosts reach this one: set `advertise`")?;
@@ -54,7 +54,7 @@ impl Daemon {
     /// See [`Daemon::become_member`].
     pub async fn register_member(self: &Arc<Self>, identity: NodeIdentity) -> Result<(), Failure> {
         let listener = self.listen().await?;
-        let life = self.begin_life(&identity)?;
+        let life = self.begin_incarnation(&identity)?;
         let Claim::Refused(reason) = incarnation::claim(&identity, &life).await else {
             self.begin_as(identity, life, listener).await?;
             self.settle();
@@ -107,7 +107,7 @@ impl Daemon {
 
     /// The agent's callback for when another host claims this node's identity. The daemon exits, and its next start
     /// registers before doing anything else.
-    pub fn give_way(&self) -> GiveWay {
+    pub fn rejection_handler(&self) -> RejectionHandler {
         let fatal = self.fatal.clone();
         Arc::new(move |reason| {
             // If the channel is full, a fatal error is already queued.

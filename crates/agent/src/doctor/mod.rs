@@ -26,7 +26,7 @@ use stack_network::overlay::{DEFAULT_PORT, OVERHEAD_IPV4, OVERHEAD_IPV6, PROBE_M
 
 use crate::reconcile::networks::HostNetworks;
 use crate::reconcile::now;
-use crate::session::Twin;
+use crate::session::CloneAddress;
 
 /// How much later than this host the other hosts may start probing.
 const START_DELAY: Duration = Duration::from_millis(700);
@@ -56,7 +56,7 @@ pub struct DoctorContext {
     /// The tunnels of encrypted networks.
     pub tunnels: Arc<Tunnels>,
     /// A clone: another host with this host's identity.
-    pub twin: Twin,
+    pub twin: CloneAddress,
 }
 
 /// Runs the checks on this host.

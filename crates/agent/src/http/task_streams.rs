@@ -98,7 +98,7 @@ impl Process {
         }
     }
 
-    fn tell_detached(&self, engine: &Engine) {
+    fn emit_detach_event(&self, engine: &Engine) {
         match self {
             Self::Command(id) => engine.execs().emit_detached(id),
             Self::Container(id) | Self::OneOff(id) => engine.streams().emit_detached(id),
@@ -142,7 +142,7 @@ pub(crate) async fn carry(
             let _ = outgoing.send(Frame::end(&ended)).await;
         }
         Left::Detached => {
-            process.tell_detached(&engine);
+            process.emit_detach_event(&engine);
             let _ = outgoing.send(Frame::end(&Ended::default())).await;
         }
         Left::Gone => end(&engine, &process).await,

@@ -95,7 +95,7 @@ impl Loaded {
 
     /// Registers this host's image names with the cluster. A name that the cluster already has is overwritten only if
     /// the image was just loaded. After a build, `built` holds the image digest and the digest of the build's inputs.
-    async fn tell(&self, fresh: Fresh, built: Option<(&Digest, &Digest)>) -> Result<(), String> {
+    async fn register(&self, fresh: Fresh, built: Option<(&Digest, &Digest)>) -> Result<(), String> {
         let _turn = self.turn.lock().await;
         let mut reported = self.told.lock().unwrap_or_else(PoisonError::into_inner).clone();
         // Report the image again, since its name may have been reported meanwhile without the build identity.
@@ -132,7 +132,7 @@ impl Loaded {
         let now = SystemTime::now();
         let fresh = images.iter().map(|image| (image.id.to_string(), now)).collect();
         let built = images.first().map(|image| &image.digest).zip(build);
-        let reported = tokio::time::timeout(within, self.tell(fresh, built)).await;
+        let reported = tokio::time::timeout(within, self.register(fresh, built)).await;
         reported.unwrap_or_else(|_| Err("no controller is responding".to_owned()))
     }
 
@@ -148,11 +148,11 @@ impl Loaded {
         build: &Digest,
         within: Duration,
     ) -> Result<(), String> {
-        let reported = tokio::time::timeout(within, self.tell_index(bundle, names, build)).await;
+        let reported = tokio::time::timeout(within, self.register_index(bundle, names, build)).await;
         reported.unwrap_or_else(|_| Err("no controller is responding".to_owned()))
     }
 
-    async fn tell_index(&self, bundle: &Bundle, names: &[Reference], build: &Digest) -> Result<(), String> {
+    async fn register_index(&self, bundle: &Bundle, names: &[Reference], build: &Digest) -> Result<(), String> {
         let _turn = self.turn.lock().await;
         let session = self.sharing.session().ok_or("this host is not in a cluster")?;
         for name in names {
@@ -205,7 +205,7 @@ impl Loaded {
         let mut events = engine.events().listen();
         let mut fresh = Fresh::new();
         loop {
-            let outcome = self.tell(fresh.clone(), None).await;
+            let outcome = self.register(fresh.clone(), None).await;
             let failed = match &outcome {
                 Ok(()) => false,
                 Err(error) => {

@@ -94,12 +94,12 @@ impl Guests {
             let before = desired.guests.clone();
             change(&mut desired.guests);
             desired.guests.retain(|_, containers| !containers.is_empty());
-            let is_news = desired.guests != before;
-            if is_news {
+            let is_changed = desired.guests != before;
+            if is_changed {
                 desired.sequence += 1;
             }
             sequence = desired.sequence;
-            is_news
+            is_changed
         });
         sequence
     }

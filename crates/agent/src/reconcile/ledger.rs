@@ -35,7 +35,7 @@ pub enum LedgerError {
 ///
 /// # Errors
 /// Fails if it is older, differs at the same generation, or is for another node.
-pub fn is_news(present: &Assignment, offered: &Assignment) -> Result<bool, LedgerError> {
+pub fn is_changed(present: &Assignment, offered: &Assignment) -> Result<bool, LedgerError> {
     if offered.node != present.node {
         return Err(LedgerError::ForeignNode { offered: offered.node, present: present.node });
     }
@@ -142,7 +142,7 @@ impl Ledger {
     pub fn accept(&mut self, mut offered: Assignment) -> Result<bool, LedgerError> {
         // Secret contents are never written to disk.
         offered.contents.clear();
-        if !is_news(&self.assignment, &offered)? {
+        if !is_changed(&self.assignment, &offered)? {
             return Ok(false);
         }
         self.assignment = offered;

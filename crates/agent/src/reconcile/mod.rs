@@ -176,26 +176,26 @@ impl<H: Host> Reconciler<H> {
         }
         pulled.retain(|task, _| want.tasks.contains_key(task));
         let have_image: BTreeSet<TaskId> = pulled.keys().copied().collect();
-        let circumstances = PlanInputs { memory: ledger.memory(), busy, pulled: &have_image, start_not_before, now };
-        let decided = pass(want, &have, circumstances);
+        let inputs = PlanInputs { memory: ledger.memory(), busy, pulled: &have_image, start_not_before, now };
+        let decided = pass(want, &have, inputs);
         let contexts: Vec<(Span, bool)> =
             decided.steps.iter().map(|step| (span_of(step, want), want.tasks.contains_key(&step.task()))).collect();
         self.metrics.tasks(want.tasks.len(), have.containers.len());
-        let is_news = decided.memory != *ledger.memory() || !ledger.is_saved();
+        let is_changed = decided.memory != *ledger.memory() || !ledger.is_saved();
         drop(ledger);
         // Only this loop changes the per-task state.
-        if is_news {
+        if is_changed {
             self.ledger.change(|ledger| ledger.set_memory(decided.memory)).await;
         }
 
         let ready = decided.report.tasks.iter().filter(|(_, status)| status.ready).map(|(task, _)| *task);
         self.networks.observe(ready.collect());
         self.reports.send_if_modified(|last| {
-            let is_news = last.as_ref() != Some(&decided.report);
-            if is_news {
+            let is_changed = last.as_ref() != Some(&decided.report);
+            if is_changed {
                 *last = Some(decided.report);
             }
-            is_news
+            is_changed
         });
         for (step, (span, is_assigned)) in decided.steps.into_iter().zip(contexts) {
             busy.insert(step.task());

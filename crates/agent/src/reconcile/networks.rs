@@ -73,7 +73,7 @@ impl HostNetworks {
 
 /// The applied state of the host's networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct InForce {
+pub struct AppliedNetworks {
     /// The ids of the networks that are fully applied, including all members, by full name.
     pub networks: BTreeMap<String, u64>,
     /// The generations of the applied documents, by full name.
@@ -88,7 +88,7 @@ pub struct InForce {
 #[derive(Debug, Clone)]
 pub struct Networks {
     wanted: watch::Sender<HostNetworks>,
-    in_force: watch::Sender<InForce>,
+    in_force: watch::Sender<AppliedNetworks>,
     /// The local tasks that the kernel may send new connections to. `None` while the previous daemon's rules apply.
     backends: watch::Sender<Option<BTreeSet<TaskId>>>,
 }
@@ -99,7 +99,7 @@ impl Networks {
     pub fn new(known: HostNetworks) -> Self {
         Self {
             wanted: watch::Sender::new(known),
-            in_force: watch::Sender::new(InForce::default()),
+            in_force: watch::Sender::new(AppliedNetworks::default()),
             backends: watch::Sender::new(None),
         }
     }
@@ -113,30 +113,30 @@ impl Networks {
     /// Applies a new assignment's networks.
     pub fn assign(&self, assigned: &BTreeMap<String, AssignedNetwork>) {
         self.wanted.send_if_modified(|desired| {
-            let is_news = desired.assigned != *assigned;
-            if is_news {
+            let is_changed = desired.assigned != *assigned;
+            if is_changed {
                 desired.assigned.clone_from(assigned);
             }
-            is_news
+            is_changed
         });
     }
 
     /// Updates the set of serving tasks.
     pub fn observe(&self, ready: BTreeSet<TaskId>) {
         self.wanted.send_if_modified(|desired| {
-            let is_news = desired.ready != ready || !desired.observed;
+            let is_changed = desired.ready != ready || !desired.observed;
             desired.ready = ready;
             desired.observed = true;
-            is_news
+            is_changed
         });
     }
 
     /// Updates the host's keys for encrypted networks.
     pub fn set_keys(&self, keys: Vec<OwnKey>) {
         self.wanted.send_if_modified(|desired| {
-            let is_news = desired.keys != keys;
+            let is_changed = desired.keys != keys;
             desired.keys = keys;
-            is_news
+            is_changed
         });
     }
 
@@ -151,7 +151,7 @@ impl Networks {
 
     /// Subscribes to the applied state.
     #[must_use]
-    pub fn in_force(&self) -> watch::Receiver<InForce> {
+    pub fn in_force(&self) -> watch::Receiver<AppliedNetworks> {
         self.in_force.subscribe()
     }
 
@@ -164,7 +164,7 @@ impl Networks {
         names: impl Iterator<Item = &'a String> + Clone + Send,
         longest: Duration,
     ) -> Result<(), StepFailure> {
-        let is_there = |state: &InForce, name: &String| {
+        let is_there = |state: &AppliedNetworks, name: &String| {
             let id = state.networks.get(name);
             id.is_some() && id == self.wanted.borrow().assigned.get(name).map(|network| &network.id)
         };
@@ -227,7 +227,7 @@ impl Networks {
     fn take_outcome(&self, target: &HostNetworks, outcome: Result<(), StepFailure>) {
         self.in_force.send_if_modified(|state| {
             let next = match outcome {
-                Ok(()) => InForce {
+                Ok(()) => AppliedNetworks {
                     networks: target
                         .assigned
                         .keys()
@@ -247,15 +247,15 @@ impl Networks {
                     if state.failure.as_ref() != Some(&failure) {
                         tracing::warn!("could not reconcile the host's networks: {failure}");
                     }
-                    InForce { failure: Some(failure), ..state.clone() }
+                    AppliedNetworks { failure: Some(failure), ..state.clone() }
                 }
             };
             if state.failure.is_some() && next.failure.is_none() {
                 tracing::info!("the host's networks have recovered");
             }
-            let is_news = *state != next;
+            let is_changed = *state != next;
             *state = next;
-            is_news
+            is_changed
         });
     }
 }

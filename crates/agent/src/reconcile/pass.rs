@@ -25,9 +25,9 @@ pub struct Pass {
 
 /// Computes one pass.
 #[must_use]
-pub fn pass(want: &Assignment, have: &Observed, circumstances: PlanInputs<'_>) -> Pass {
-    let steps = plan(want, have, circumstances);
-    let mut memory = circumstances.memory.clone();
+pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass {
+    let steps = plan(want, have, inputs);
+    let mut memory = inputs.memory.clone();
     for step in &steps.steps {
         memory.begin(step);
         let Some(container) = have.containers.get(&step.task()) else { continue };
@@ -41,10 +41,9 @@ pub fn pass(want: &Assignment, have: &Observed, circumstances: PlanInputs<'_>) -
             _ => {}
         }
     }
-    let report = report(want, have, PlanInputs { memory: &memory, ..circumstances });
+    let report = report(want, have, PlanInputs { memory: &memory, ..inputs });
     remember(&mut memory, &report);
-    let known: BTreeSet<TaskId> =
-        want.tasks.keys().chain(have.containers.keys()).chain(circumstances.busy).copied().collect();
+    let known: BTreeSet<TaskId> = want.tasks.keys().chain(have.containers.keys()).chain(inputs.busy).copied().collect();
     memory.retain(&known);
     Pass { steps: steps.steps, report, memory, wake_at: steps.wake_at }
 }
@@ -89,8 +88,8 @@ mod tests {
         // The engine reports the exit before the step reports its outcome.
         let busy = BTreeSet::from([task]);
         let of = |memory: &Memory, busy: &BTreeSet<TaskId>| {
-            let circumstances = PlanInputs { memory, busy, pulled: &pulled, start_not_before: None, now: Timestamp(6) };
-            pass(&want, &have, circumstances)
+            let inputs = PlanInputs { memory, busy, pulled: &pulled, start_not_before: None, now: Timestamp(6) };
+            pass(&want, &have, inputs)
         };
         let decided = of(&memory, &busy);
         assert_eq!(decided.report.tasks[&task].phase, Phase::Starting);

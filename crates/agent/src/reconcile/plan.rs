@@ -113,7 +113,7 @@ pub struct PlanInputs<'a> {
 
 /// Decides the next step of every task.
 #[must_use]
-pub fn plan(want: &Assignment, have: &Observed, circumstances: PlanInputs<'_>) -> Steps {
+pub fn plan(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Steps {
     let mut ends = Vec::new();
     let mut begins = Steps::default();
     let mut leaving_ports = LeavingPorts::new();
@@ -127,11 +127,11 @@ pub fn plan(want: &Assignment, have: &Observed, circumstances: PlanInputs<'_>) -
             handing_over.extend(&container.volumes.heir);
             leaving_ports.extend(container.ports.iter().map(|(number, protocol)| (*number, *protocol, assigned)));
         }
-        if circumstances.busy.contains(task) || stays {
+        if inputs.busy.contains(task) || stays {
             continue;
         }
-        let memory = circumstances.memory.of(*task);
-        if must_wait(memory.waits_until(circumstances.now), circumstances.now, &mut begins) {
+        let memory = inputs.memory.of(*task);
+        if must_wait(memory.waits_until(inputs.now), inputs.now, &mut begins) {
             continue;
         }
         if runs {
@@ -142,9 +142,9 @@ pub fn plan(want: &Assignment, have: &Observed, circumstances: PlanInputs<'_>) -
         }
     }
     for (task, assigned) in &want.tasks {
-        if assigned.desired == DesiredState::Running && !circumstances.busy.contains(task) {
+        if assigned.desired == DesiredState::Running && !inputs.busy.contains(task) {
             let container = have.containers.get(task);
-            let step = next_step(*task, assigned, container, want, &leaving_ports, circumstances, &mut begins);
+            let step = next_step(*task, assigned, container, want, &leaving_ports, inputs, &mut begins);
             let claim = assigned.claim.as_ref();
             let lacks_volume = || claim.is_some_and(|claim| claim.missing(&have.inventory).is_some());
             let waits = match step {
@@ -189,26 +189,26 @@ fn next_step(
     container: Option<&ObservedContainer>,
     want: &Assignment,
     leaving_ports: &LeavingPorts<'_>,
-    circumstances: PlanInputs<'_>,
+    inputs: PlanInputs<'_>,
     steps: &mut Steps,
 ) -> Option<Step> {
-    let memory = circumstances.memory.of(task);
-    let now = circumstances.now;
+    let memory = inputs.memory.of(task);
+    let now = inputs.now;
     if is_rejected(&memory) {
         return None;
     }
     let Some(container) = container else {
-        if has_ended(&memory) || must_wait(circumstances.start_not_before, now, steps) {
+        if has_ended(&memory) || must_wait(inputs.start_not_before, now, steps) {
             return None;
         }
         if must_wait(memory.waits_until(now), now, steps) {
             return None;
         }
-        if assigned.held && circumstances.pulled.contains(&task) {
+        if assigned.held && inputs.pulled.contains(&task) {
             return None;
         }
         let assigned = Arc::new(assigned.clone());
-        return Some(if circumstances.pulled.contains(&task) {
+        return Some(if inputs.pulled.contains(&task) {
             Step::Create { task, assigned }
         } else {
             let registries = assigned.spec.container.images().map(|image| registry_of(&image.reference));
@@ -224,7 +224,7 @@ fn next_step(
         || !leaving_ports.iter().any(|(number, protocol, leaving)| keeps_port(*number, protocol, *leaving, assigned));
     match &container.state {
         ObservedState::Created => {
-            if must_wait(circumstances.start_not_before, now, steps) || must_wait(memory.waits_until(now), now, steps) {
+            if must_wait(inputs.start_not_before, now, steps) || must_wait(memory.waits_until(now), now, steps) {
                 return None;
             }
             ports_are_free().then(|| start(None))
@@ -248,15 +248,15 @@ fn next_step(
             }
             if memory.start_failed {
                 // The last start failed, so the restart policy does not apply.
-                let early = must_wait(circumstances.start_not_before, now, steps)
-                    || must_wait(memory.waits_until(now), now, steps);
+                let early =
+                    must_wait(inputs.start_not_before, now, steps) || must_wait(memory.waits_until(now), now, steps);
                 return (!early && ports_are_free()).then(|| start(None));
             }
             if !memory.restarts_after(policy, *code, *finished) {
                 return None;
             }
             let at = memory.restarts_at(policy, *started, *finished, now);
-            if must_wait(circumstances.start_not_before, now, steps) || must_wait(at, now, steps) {
+            if must_wait(inputs.start_not_before, now, steps) || must_wait(at, now, steps) {
                 return None;
             }
             ports_are_free().then(|| start(Some(finished.since(*started) >= STEADY)))

@@ -16,8 +16,8 @@ const MAX_MESSAGE: usize = 4096;
 /// The status of every assigned task. Phases never go backwards: `memory` has the furthest one reached, and the caller
 /// updates it from the report ([`remember`]).
 #[must_use]
-pub fn report(want: &Assignment, have: &Observed, circumstances: PlanInputs<'_>) -> Report {
-    let PlanInputs { memory, busy, pulled, now, .. } = circumstances;
+pub fn report(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Report {
+    let PlanInputs { memory, busy, pulled, now, .. } = inputs;
     let tasks: BTreeMap<TaskId, TaskStatus> = want
         .tasks
         .iter()
@@ -102,7 +102,7 @@ fn status(
                 }
                 if *health == Some(Health::Unhealthy) {
                     let complaint = container.and_then(|container| container.complaint.as_deref());
-                    status.message = Some(with_complaint("its health check is failing", complaint));
+                    status.message = Some(with_probe_output("its health check is failing", complaint));
                 }
                 Phase::Running
             }
@@ -173,7 +173,7 @@ fn shorten(mut message: String) -> String {
     message
 }
 
-fn with_complaint(verdict: &str, complaint: Option<&str>) -> String {
+fn with_probe_output(verdict: &str, complaint: Option<&str>) -> String {
     complaint.map_or_else(|| verdict.to_owned(), |complaint| format!("{verdict}: {complaint}"))
 }
 
@@ -183,7 +183,7 @@ pub(crate) fn end_text(code: i32, out_of_memory: bool, memory: &TaskMemory) -> S
         return "killed: it used more memory than its limit".to_owned();
     }
     if memory.was_unhealthy {
-        return with_complaint("stopped: its health check failed", memory.complaint.as_deref());
+        return with_probe_output("stopped: its health check failed", memory.complaint.as_deref());
     }
     if memory.ended_with_host {
         return "stopped: its host went down".to_owned();

@@ -5,7 +5,7 @@ use stack_stackfile::{docker_stack, parse, sarif};
 use crate::arguments::{CheckArguments, CheckFormat};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
-use crate::stack_files::{Inputs, refused, tell};
+use crate::stack_files::{Inputs, print_diagnostics, stack_file_failure};
 
 pub fn check(arguments: &CheckArguments) -> Result<ExitCode, Failure> {
     let gathered = Inputs::read(&arguments.files)?;
@@ -29,7 +29,7 @@ pub fn check(arguments: &CheckArguments) -> Result<ExitCode, Failure> {
         Err(diagnostics) => diagnostics,
     };
     match arguments.format {
-        CheckFormat::Text => tell(diagnostics),
+        CheckFormat::Text => print_diagnostics(diagnostics),
         CheckFormat::Json => output::json(diagnostics)?,
         CheckFormat::Sarif => output::json(&sarif(diagnostics, env!("CARGO_PKG_VERSION")))?,
     }
@@ -40,7 +40,7 @@ pub fn check(arguments: &CheckArguments) -> Result<ExitCode, Failure> {
             output::progress(&format!("stack {}: {count} {noun}, no error", parsed.spec.name));
             Ok(ExitCode::Done)
         }
-        Err(diagnostics) => Err(refused(&diagnostics)),
+        Err(diagnostics) => Err(stack_file_failure(&diagnostics)),
     }
 }
 

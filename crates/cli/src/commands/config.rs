@@ -14,7 +14,7 @@ use crate::arguments::{ConfigArguments, ConfigFormat};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::{SLOW, Session};
-use crate::stack_files::{Inputs, refused, tell};
+use crate::stack_files::{Inputs, print_diagnostics, stack_file_failure};
 
 pub async fn config(session: &Session, arguments: &ConfigArguments) -> Result<ExitCode, Failure> {
     let part = &arguments.part;
@@ -30,10 +30,10 @@ pub async fn config(session: &Session, arguments: &ConfigArguments) -> Result<Ex
             canonical(stack_stackfile::Source { profiles, ..source }, environment, &options(arguments))
         })
         .map_err(|diagnostics| {
-            tell(&diagnostics);
-            refused(&diagnostics)
+            print_diagnostics(&diagnostics);
+            stack_file_failure(&diagnostics)
         })?;
-    tell(&understood.warnings);
+    print_diagnostics(&understood.warnings);
     if arguments.resolve_image_digests {
         let digests = digests(session, &understood).await?;
         understood.pin_images(&digests);

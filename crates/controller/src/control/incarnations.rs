@@ -34,7 +34,7 @@ pub struct Incarnations {
 /// Another host already represents the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("another active host at {holder} has the same node identity: this host was cloned from its disk")]
-pub struct Twin {
+pub struct ClonedHost {
     /// The address of the other host.
     pub holder: SocketAddr,
 }
@@ -50,7 +50,7 @@ impl Incarnations {
     ///
     /// # Errors
     /// Fails if another host represents the node.
-    pub fn speaks(&mut self, node: NodeId, life: &Life, now: Instant) -> Result<Option<SocketAddr>, Twin> {
+    pub fn speaks(&mut self, node: NodeId, life: &Life, now: Instant) -> Result<Option<SocketAddr>, ClonedHost> {
         let since = now.checked_sub(Duration::from_millis(life.known_for)).unwrap_or(now);
         let fresh = Holder { id: life.id, address: life.address, since, heard: now, twin: None };
         let holder = self.holders.entry(node).or_insert(fresh);
@@ -61,7 +61,7 @@ impl Incarnations {
             let is_older = !follows && since < holder.since;
             if !is_restart && !is_older && silence < self.silence {
                 holder.twin = Some((life.address, now));
-                return Err(Twin { holder: holder.address });
+                return Err(ClonedHost { holder: holder.address });
             }
             *holder = Holder { id: life.id, address: life.address, since, heard: now, twin: holder.twin };
         }
@@ -95,7 +95,7 @@ mod tests {
             }
         }
 
-        fn hears(&mut self, at: u64, life: &Life) -> Result<Option<SocketAddr>, Twin> {
+        fn hears(&mut self, at: u64, life: &Life) -> Result<Option<SocketAddr>, ClonedHost> {
             self.lives.speaks(NODE, life, self.begin + Duration::from_millis(at))
         }
     }
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn a_clone_is_rejected_and_reported_while_the_original_is_active() {
         let mut leader = Leader::new();
-        let twin = Twin { holder: ([192, 0, 2, 1], 4600).into() };
+        let twin = ClonedHost { holder: ([192, 0, 2, 1], 4600).into() };
         let copies = [life(8, &[1], 0, 2), life(9, &[2, 1], 0, 2)];
         assert_eq!(leader.hears(0, &life(2, &[1], 0, 1)), Ok(None));
         assert_eq!(leader.hears(400, &copies[0]), Err(twin), "of the disk before the last start");

@@ -24,10 +24,10 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::events::Recent;
-use self::incarnations::{Incarnations, Twin};
+use self::incarnations::{Incarnations, ClonedHost};
 use self::liveness::Liveness;
 use self::sources::Sources;
-use crate::log_throttle::{LogThrottle, Telling};
+use crate::log_throttle::{LogDecision, LogThrottle};
 use crate::metrics::Metrics;
 use crate::store::{MAX_COMMAND, ProposeError, Store};
 
@@ -128,7 +128,7 @@ impl Control {
     ///
     /// # Errors
     /// Fails if another host represents the node.
-    pub fn speaks(&self, node: NodeId, life: &Life) -> Result<Option<SocketAddr>, Twin> {
+    pub fn speaks(&self, node: NodeId, life: &Life) -> Result<Option<SocketAddr>, ClonedHost> {
         self.inner.lives.lock().unwrap_or_else(PoisonError::into_inner).speaks(node, life, Instant::now())
     }
 
@@ -398,11 +398,11 @@ fn log_failures(problem: &mut LogThrottle, error: Option<&ProposeError>, what: &
     let now = Instant::now();
     let telling = if error.is_some() { problem.failed(now) } else { problem.worked(now) };
     match telling {
-        Some(Telling::Begins | Telling::Lasts { .. }) => {
+        Some(LogDecision::Begins | LogDecision::Lasts { .. }) => {
             let error = error.map(|error| stack_api::error::full_text(error)).unwrap_or_default();
             tracing::warn!(error, "{what}");
         }
-        Some(Telling::Ends { span, .. }) => tracing::info!(seconds = span.as_secs(), "resolved: {what}"),
+        Some(LogDecision::Ends { span, .. }) => tracing::info!(seconds = span.as_secs(), "resolved: {what}"),
         None => {}
     }
 }

@@ -23,7 +23,7 @@ use tokio_util::io::ReaderStream;
 
 use super::snapshot::SnapshotFile;
 use super::types::{Member, RaftId, Snapshot, Types, Vote};
-use crate::log_throttle::{LogThrottle, Telling};
+use crate::log_throttle::{LogDecision, LogThrottle};
 use crate::mesh::{Mesh, MeshError};
 
 pub const APPEND: &str = "/raft/append";
@@ -235,12 +235,12 @@ impl Connection {
         let (node, error) =
             (self.member.node, failure.map(|failure| stack_api::error::full_text(failure)).unwrap_or_default());
         match telling {
-            Some(Telling::Begins) => tracing::warn!(%node, error, "another controller is unavailable"),
-            Some(Telling::Lasts { span, failures }) => {
+            Some(LogDecision::Begins) => tracing::warn!(%node, error, "another controller is unavailable"),
+            Some(LogDecision::Lasts { span, failures }) => {
                 let seconds = span.as_secs();
                 tracing::warn!(%node, error, seconds, failures, "another controller is still unavailable");
             }
-            Some(Telling::Ends { span, failures }) => {
+            Some(LogDecision::Ends { span, failures }) => {
                 tracing::info!(%node, seconds = span.as_secs(), failures, "another controller is available again");
             }
             None => {}

@@ -15,9 +15,9 @@ const MIN_SAMPLES: usize = 4;
 
 /// The recent round-trip times to the other controllers.
 #[derive(Debug, Default)]
-pub struct Distances(BTreeMap<NodeId, VecDeque<Duration>>);
+pub struct Latencies(BTreeMap<NodeId, VecDeque<Duration>>);
 
-impl Distances {
+impl Latencies {
     /// Records a round-trip time.
     pub fn measured(&mut self, node: NodeId, round_trip: Duration) {
         let last = self.0.entry(node).or_default();
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn timeouts_grow_with_the_most_distant_controller() {
-        let mut distances = Distances::default();
+        let mut distances = Latencies::default();
         assert_eq!(distances.factor(), 1);
         for (node, milliseconds) in [(1, 90), (2, 170)] {
             for _time in 0..MIN_SAMPLES {
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn a_busy_host_is_not_far_away() {
-        let mut distances = Distances::default();
+        let mut distances = Latencies::default();
         for milliseconds in [400, 300, 700, 1, 400, 300] {
             distances.measured(NodeId::from_bits(1), Duration::from_millis(milliseconds));
             assert_eq!(distances.factor(), 1);

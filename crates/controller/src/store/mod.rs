@@ -30,7 +30,7 @@ use stack_planner::{Applied, Command, Rejected, State};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::distance::Distances;
+use self::distance::Latencies;
 use self::machine::{Cause, StateMachine};
 use self::membership::{Membership, Step};
 pub use self::neighbours::Clock;
@@ -57,7 +57,7 @@ const CAUGHT_UP: u64 = 200;
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The interval between greetings.
-const GREET_EVERY: Duration = Duration::from_secs(2);
+const GREET_INTERVAL: Duration = Duration::from_secs(2);
 /// How long latency must stay lower before the timeout multiplier is reduced.
 const LATENCY_DECREASE_DELAY: Duration = Duration::from_secs(600);
 /// The file that stores the timeout multiplier.
@@ -271,7 +271,7 @@ async fn pause_ticks_while_alone(raft: Raft) {
 
 /// Measures the latency to the other controllers until Raft stops, and saves the resulting multiplier for the next
 /// start.
-async fn watch_distances(
+async fn watch_latencies(
     raft: Raft,
     network: Network,
     own: RaftId,
@@ -279,10 +279,10 @@ async fn watch_distances(
     factor: u32,
     needed: watch::Sender<u32>,
 ) {
-    let mut distances = Distances::default();
+    let mut distances = Latencies::default();
     let mut written = factor;
     let mut nearer_since = None;
-    let mut interval = tokio::time::interval(GREET_EVERY);
+    let mut interval = tokio::time::interval(GREET_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
@@ -348,7 +348,7 @@ impl Store {
         tokio::spawn(keep_log_small(raft.clone(), log.clone(), tuning.log_bytes, tuning.log_look));
         tokio::spawn(pause_ticks_while_alone(raft.clone()));
         let (needed, factor_needed) = watch::channel(factor);
-        tokio::spawn(watch_distances(raft.clone(), network, raft_id, path, factor, needed));
+        tokio::spawn(watch_latencies(raft.clone(), network, raft_id, path, factor, needed));
         let inner =
             Inner { raft, log, snapshots, state, mesh, neighbours, factor, factor_needed, raft_id, node, tuning };
         Ok(Self { inner: Arc::new(inner), allows_stale_reads: false })

@@ -144,7 +144,7 @@ pub(super) fn invalid(field: &'static str, value: impl Into<String>, expected: &
 }
 
 /// Builds an error with Docker's wording around the input `text`.
-pub(super) fn said(before: &str, text: &str, after: &str) -> CreationError {
+pub(super) fn docker_error(before: &str, text: &str, after: &str) -> CreationError {
     CreationError::DockerMessage(format!("{before}{}{after}", text.chars().take(200).collect::<String>()))
 }
 
@@ -400,12 +400,12 @@ fn process(body: &mut ContainerCreateBody, host: &HostConfig) -> Result<Containe
     let mut removed = BTreeSet::new();
     for entry in body.env.take().unwrap_or_default() {
         match entry.split_once('=') {
-            Some(("", _)) => return Err(said("invalid environment variable: ", &entry, "")),
+            Some(("", _)) => return Err(docker_error("invalid environment variable: ", &entry, "")),
             Some((key, value)) => {
                 config.environment.insert(key.to_owned(), value.to_owned());
                 removed.remove(key);
             }
-            None if entry.is_empty() => return Err(said("invalid environment variable: ", &entry, "")),
+            None if entry.is_empty() => return Err(docker_error("invalid environment variable: ", &entry, "")),
             None => {
                 config.environment.remove(&entry);
                 removed.insert(entry);

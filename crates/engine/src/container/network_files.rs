@@ -52,14 +52,14 @@ impl Launcher {
         all
     }
 
-    /// Calls `tell` for every address of every linked container, with its network.
-    fn each_link(&self, config: &ContainerConfig, mut tell: impl FnMut(Linked<'_>, &str)) {
+    /// Calls `emit` for every address of every linked container, with its network.
+    fn each_link(&self, config: &ContainerConfig, mut emit: impl FnMut(Linked<'_>, &str)) {
         for (other, alias) in &config.links {
             let Some(record) = self.records.read(other) else { continue };
             for endpoint in self.networking.networks.attachment(other.as_str()).unwrap_or_default().endpoints {
                 for address in endpoint.addresses() {
                     let (config, image) = (&record.config, &record.image);
-                    tell(Linked { alias, id: other, config, image, address }, &endpoint.network);
+                    emit(Linked { alias, id: other, config, image, address }, &endpoint.network);
                 }
             }
         }

@@ -81,7 +81,7 @@ pub(super) fn pack(
     ignored: Ignored<'_>,
 ) -> Result<(), image::CommitError> {
     let root = OwnedFd::from(File::open(&overlay.upper).map_err(image::CommitError::Changes)?);
-    let mut tell = |path: &Path, difference| {
+    let mut emit = |path: &Path, difference| {
         let inner = path.strip_prefix("/").unwrap_or(path);
         match difference {
             Difference::Deleted => packer.marker(whiteout(inner))?,
@@ -97,7 +97,7 @@ pub(super) fn pack(
         }
         Ok(())
     };
-    differences(&overlay.upper, &overlay.lower, ignored, &mut tell).map_err(|ended| match ended {
+    differences(&overlay.upper, &overlay.lower, ignored, &mut emit).map_err(|ended| match ended {
         Ended::Read(error) => image::CommitError::Changes(error),
         Ended::Callback(error) => error,
     })

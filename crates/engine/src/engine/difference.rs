@@ -59,12 +59,12 @@ impl Files<'_> {
     pub async fn differences(
         self,
         id: &ContainerId,
-        mut tell: impl FnMut(&Path, Difference) -> io::Result<()> + Send + 'static,
+        mut report: impl FnMut(&Path, Difference) -> io::Result<()> + Send + 'static,
     ) -> Option<io::Result<()>> {
         let (engine, record) = (self.engine.clone(), self.engine.slot(id)?.record());
         let work = move || {
             engine.image_mounts().mount_layers(&record)?;
-            differences(&record.overlay.upper, &record.overlay.lower, Ignored::default(), &mut tell)
+            differences(&record.overlay.upper, &record.overlay.lower, Ignored::default(), &mut report)
         };
         Some(match tokio::task::spawn_blocking(work).await {
             Ok(Ok(())) => Ok(()),
@@ -93,10 +93,10 @@ pub(super) fn differences<E>(
     upper: &Path,
     lower: &[PathBuf],
     ignored: Ignored<'_>,
-    tell: &mut dyn FnMut(&Path, Difference) -> Result<(), E>,
+    report: &mut dyn FnMut(&Path, Difference) -> Result<(), E>,
 ) -> Result<(), Ended<E>> {
     let root = OwnedFd::from(fs::File::open(upper)?);
-    let mut walk = Walk { lower, ignored, unreported: Vec::new(), free: NAMES, tell };
+    let mut walk = Walk { lower, ignored, unreported: Vec::new(), free: NAMES, report };
     walk.directory(&root, Path::new(""), Above::default(), 0)
 }
 
@@ -124,7 +124,7 @@ struct Walk<'a, E> {
     unreported: Vec<(PathBuf, Difference)>,
     /// The remaining budget of names in memory.
     free: usize,
-    tell: &'a mut dyn FnMut(&Path, Difference) -> Result<(), E>,
+    report: &'a mut dyn FnMut(&Path, Difference) -> Result<(), E>,
 }
 
 /// How a container's directory relates to the image's entry at the same path.
@@ -137,11 +137,11 @@ struct Above {
 }
 
 impl<E> Walk<'_, E> {
-    fn tell(&mut self, path: &Path, difference: Difference) -> Result<(), Ended<E>> {
+    fn report(&mut self, path: &Path, difference: Difference) -> Result<(), Ended<E>> {
         for (above, difference) in self.unreported.drain(..) {
-            (self.tell)(&Path::new("/").join(above), difference).map_err(Ended::Callback)?;
+            (self.report)(&Path::new("/").join(above), difference).map_err(Ended::Callback)?;
         }
-        (self.tell)(&Path::new("/").join(path), difference).map_err(Ended::Callback)
+        (self.report)(&Path::new("/").join(path), difference).map_err(Ended::Callback)
     }
 
     fn directory(&mut self, directory: &OwnedFd, path: &Path, is: Above, depth: usize) -> Result<(), Ended<E>> {
@@ -170,7 +170,7 @@ impl<E> Walk<'_, E> {
                 let one = path.join(name);
                 match present(fs::symlink_metadata(own.join(name)))? {
                     Some(metadata) => self.entry(directory, &one, name, &metadata, is, depth)?,
-                    None if all.len() > 1 && self.before(&one)?.is_some() => self.tell(&one, Difference::Deleted)?,
+                    None if all.len() > 1 && self.before(&one)?.is_some() => self.report(&one, Difference::Deleted)?,
                     None => {}
                 }
             }
@@ -194,7 +194,7 @@ impl<E> Walk<'_, E> {
         let before = self.before(path)?;
         if is_whiteout(metadata) {
             // A whiteout for a path that the image lacks is left over from a file that was created and removed.
-            return if before.is_some() { self.tell(path, Difference::Deleted) } else { Ok(()) };
+            return if before.is_some() { self.report(path, Difference::Deleted) } else { Ok(()) };
         }
         let is_target = before.is_none() && self.ignored.targets.iter().any(|target| target == path);
         let is_mounted = is_target
@@ -215,13 +215,13 @@ impl<E> Walk<'_, E> {
             Some(before) => (Difference::Changed, !(is_mounted && before.is_dir())),
         };
         if !metadata.is_dir() {
-            return if counts { self.tell(path, difference) } else { Ok(()) };
+            return if counts { self.report(path, difference) } else { Ok(()) };
         }
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         // It may have been replaced or removed meanwhile.
         let Ok(directory) = openat(parent, name, flags, Mode::empty()) else { return Ok(()) };
         if counts {
-            self.tell(path, difference)?;
+            self.report(path, difference)?;
         } else {
             self.unreported.push((path.to_owned(), difference));
         }
@@ -362,11 +362,11 @@ mod tests {
             }
         }
         let mut reported = Vec::new();
-        let mut tell = |path: &Path, difference| {
+        let mut report = |path: &Path, difference| {
             reported.push((path.to_str().unwrap().to_owned(), difference));
             Ok::<_, io::Error>(())
         };
-        differences(&upper, std::slice::from_ref(&lower), Ignored::default(), &mut tell).unwrap();
+        differences(&upper, std::slice::from_ref(&lower), Ignored::default(), &mut report).unwrap();
         assert_eq!(reported.len(), 1 + count + 4);
         assert!(reported.is_sorted_by(|one, other| Path::new(&one.0) < Path::new(&other.0)));
         assert_eq!(reported[0], ("/many".to_owned(), Difference::Added));
@@ -376,7 +376,7 @@ mod tests {
         assert_eq!(rest[..3], changed);
         assert_eq!(rest[3], ("/same/deep/er/new", Difference::Added));
 
-        let mut tell = |_: &Path, _| Err(io::Error::other("enough"));
-        assert!(matches!(differences(&upper, &[lower], Ignored::default(), &mut tell), Err(Ended::Callback(_))));
+        let mut report = |_: &Path, _| Err(io::Error::other("enough"));
+        assert!(matches!(differences(&upper, &[lower], Ignored::default(), &mut report), Err(Ended::Callback(_))));
     }
 }

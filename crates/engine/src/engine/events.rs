@@ -26,7 +26,7 @@ impl Emitter<'_> {
     }
 
     pub(super) fn emit_for(self, id: &ContainerId, kind: EventKind, subject: EventSubject) {
-        self.engine.inner.events.tell(EventData::Container { id: id.clone(), kind, subject: Arc::new(subject) });
+        self.engine.inner.events.emit(EventData::Container { id: id.clone(), kind, subject: Arc::new(subject) });
     }
 
     /// Emits the volume mount and network connect events for a starting container, or the unmount and disconnect events
@@ -40,7 +40,7 @@ impl Emitter<'_> {
             } else {
                 VolumeEvent::Unmounted { container: id.clone() }
             };
-            self.engine.inner.events.tell(EventData::Volume { name: volume.name, kind });
+            self.engine.inner.events.emit(EventData::Volume { name: volume.name, kind });
         }
         for endpoint in self.engine.networks().attachment(id.as_str()).unwrap_or_default().endpoints {
             self.network(&endpoint.network, false, id, begins);
@@ -58,11 +58,11 @@ impl Emitter<'_> {
         let container = container.clone();
         let kind =
             if begins { NetworkEvent::Connected { container } } else { NetworkEvent::Disconnected { container } };
-        self.engine.inner.events.tell(EventData::Network { id, name: name.to_owned(), driver, kind });
+        self.engine.inner.events.emit(EventData::Network { id, name: name.to_owned(), driver, kind });
     }
 
     /// Emits a prune event on behalf of the caller that did the pruning.
     pub fn pruned(self, of: Pruned, freed_bytes: u64) {
-        self.engine.inner.events.tell(EventData::Pruned { of, freed_bytes });
+        self.engine.inner.events.emit(EventData::Pruned { of, freed_bytes });
     }
 }

@@ -60,9 +60,9 @@ impl Engine {
         let overlay = Arc::new(Overlay::open(OverlayConfig::default())?);
         let names = Arc::new(NameServers::new(NameServersConfig::default(), Arc::new(Directory::new())));
         let events = Events::default();
-        images.tell_to(Arc::new(events.clone()));
-        networks.tell_to(Arc::new(events.clone()));
-        volumes.tell_to(events.clone());
+        images.set_listener(Arc::new(events.clone()));
+        networks.set_listener(Arc::new(events.clone()));
+        volumes.set_listener(events.clone());
         networks.publish_in(Arc::clone(names.directory()));
         let mut loaded = records.load()?;
         if loaded.records.iter().any(|record| record.config.storage_size.is_some())

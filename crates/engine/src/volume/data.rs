@@ -254,7 +254,7 @@ impl Volumes {
             self.rename_durably(directory, &self.root.join(name), RenameFlags::RENAME_NOREPLACE)
         };
         adopt().map_err(|source| VolumeDataError::Disk { action: "adopt the data", name: name.to_owned(), source })?;
-        self.tell(name, VolumeEvent::Created);
+        self.emit(name, VolumeEvent::Created);
         Ok(())
     }
 
@@ -264,8 +264,8 @@ impl Volumes {
         self.rename_durably(&self.root.join(name), &self.root.join(&aside), RenameFlags::RENAME_NOREPLACE)
             .map_err(|source| VolumeDataError::Disk { action: "move the data aside", name: name.to_owned(), source })?;
         tracing::warn!(volume = name, aside, "a standby copy has superseded a volume; its data was moved aside");
-        self.tell(name, VolumeEvent::Removed);
-        self.tell(&aside, VolumeEvent::Created);
+        self.emit(name, VolumeEvent::Removed);
+        self.emit(&aside, VolumeEvent::Created);
         Ok(())
     }
 
@@ -313,7 +313,7 @@ impl Volumes {
         self.note_change(name);
         exchanged.map_err(failed)?;
         if let Some(kept) = &kept {
-            self.tell(kept, VolumeEvent::Created);
+            self.emit(kept, VolumeEvent::Created);
         }
         Ok(kept)
     }

@@ -210,13 +210,13 @@ impl Volumes {
     }
 
     /// Sets the bus for volume events.
-    pub fn tell_to(&self, events: Events) {
-        self.teller.tell_to(events);
+    pub fn set_listener(&self, events: Events) {
+        self.teller.set_listener(events);
     }
 
-    fn tell(&self, name: &str, kind: VolumeEvent) {
+    fn emit(&self, name: &str, kind: VolumeEvent) {
         self.note_change(name);
-        self.teller.tell(|| EventData::Volume { name: name.to_owned(), kind });
+        self.teller.emit(|| EventData::Volume { name: name.to_owned(), kind });
     }
 
     /// Creates a volume unless it exists, and returns its data directory.
@@ -283,7 +283,7 @@ impl Volumes {
         };
         let is_new = make().map_err(|source| VolumeError::Disk { what: "make", name: name.to_owned(), source })?;
         if is_new {
-            self.tell(name, VolumeEvent::Created);
+            self.emit(name, VolumeEvent::Created);
         }
         Ok(data)
     }
@@ -455,14 +455,14 @@ impl Volumes {
     /// # Errors
     /// Fails if it is missing or in use, or on an I/O error.
     pub fn remove(&self, name: &str, users: Vec<String>) -> Result<(), VolumeError> {
-        self.delete(name, users).map(|()| self.tell(name, VolumeEvent::Removed))
+        self.delete(name, users).map(|()| self.emit(name, VolumeEvent::Removed))
     }
 
     /// Like `remove`, but adds the volume to [`Volumes::removed`] before emitting the event.
     pub(crate) fn remove_on_purpose(&self, name: &str, users: Vec<String>) -> Result<(), VolumeError> {
         self.delete(name, users)?;
         self.note_removal(name);
-        self.teller.tell(|| EventData::Volume { name: name.to_owned(), kind: VolumeEvent::Removed });
+        self.teller.emit(|| EventData::Volume { name: name.to_owned(), kind: VolumeEvent::Removed });
         Ok(())
     }
 

@@ -22,7 +22,7 @@ pub enum PullError {
     #[error("`{registry}` is not a valid registry: expected a host, or a host and a port")]
     NoRegistry { registry: String },
     /// The registry requires credentials or rejected the ones given.
-    #[error("{registry} denied access to {what}: {}{}", if *with_credentials { "the username or password is incorrect" } else { "it does not exist, or it requires credentials and none are configured" }, said(detail))]
+    #[error("{registry} denied access to {what}: {}{}", if *with_credentials { "the username or password is incorrect" } else { "it does not exist, or it requires credentials and none are configured" }, detail_suffix(detail))]
     Unauthorized {
         registry: String,
         /// Description of the requested object.
@@ -33,7 +33,7 @@ pub enum PullError {
         detail: String,
     },
     /// The user is authenticated but lacks permission.
-    #[error("{registry} denied this user access to {what}{}", said(detail))]
+    #[error("{registry} denied this user access to {what}{}", detail_suffix(detail))]
     Denied {
         registry: String,
         /// Description of the requested object.
@@ -48,7 +48,7 @@ pub enum PullError {
     #[error("no host can provide {what}: {reason}")]
     NoHost { what: String, reason: String },
     /// Status 429.
-    #[error("{registry} is rate limiting requests (too many requests{}){}", retry_in(*retry_after), said(detail))]
+    #[error("{registry} is rate limiting requests (too many requests{}){}", retry_in(*retry_after), detail_suffix(detail))]
     RateLimited {
         registry: String,
         /// The `Retry-After` value, or zero if absent.
@@ -64,7 +64,7 @@ pub enum PullError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The registry returned an unexpected response.
-    #[error("{registry} responded with {status} to the request for {what}{}", said(detail))]
+    #[error("{registry} responded with {status} to the request for {what}{}", detail_suffix(detail))]
     Registry {
         registry: String,
         /// Description of the requested object.
@@ -123,7 +123,7 @@ fn retry_in(pause: Duration) -> String {
 }
 
 /// Formats the registry's message as a suffix for the error message.
-fn said(detail: &str) -> String {
+fn detail_suffix(detail: &str) -> String {
     if detail.is_empty() { String::new() } else { format!(": {detail}") }
 }
 
@@ -188,7 +188,7 @@ impl PullError {
     }
 
     /// Converts the error to `DiskFull` if that is the root cause.
-    pub(crate) fn told(self) -> Self {
+    pub(crate) fn detect_disk_full(self) -> Self {
         let is_full = match &self {
             Self::Layer(error) => error.is_disk_full(),
             Self::Content(error) => error.is_disk_full(),

@@ -90,7 +90,7 @@ impl Reply {
     /// A response with local records.
     pub fn found(asked: &ParsedQuery, data: Vec<Data>, time_to_live: u32) -> Self {
         let mut reply = Self { authoritative: true, ..Self::empty(ResponseCode::NoError) };
-        let mut tell = |record: Data| {
+        let mut emit = |record: Data| {
             let data = match record {
                 Data::Address(address) => address_data(address),
                 Data::Pointer(target) => RData::PTR(PTR(name(&target)?)),
@@ -104,7 +104,7 @@ impl Reply {
             Some(Record::from_rdata(asked.name.clone(), time_to_live, data))
         };
         // Skip local names that DNS cannot encode (a label over 63 bytes): no client can query them.
-        let responses: Vec<Record> = data.into_iter().filter_map(&mut tell).collect();
+        let responses: Vec<Record> = data.into_iter().filter_map(&mut emit).collect();
         reply.answers = responses;
         reply
     }

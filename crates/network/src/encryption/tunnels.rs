@@ -185,7 +185,7 @@ impl Tunnels {
             }
             Implementation::UserSpace => {
                 let had = self.lock().get(&key.slot).map(Vec::len);
-                let (state, started) = self.tell(&name, &settings).await?;
+                let (state, started) = self.configure_process(&name, &settings).await?;
                 changed |= started || had != Some(state.peers.len());
                 state.peers
             }
@@ -198,7 +198,7 @@ impl Tunnels {
     }
 
     /// Configures the tunnel process, replacing it if it does not respond or has a different key.
-    async fn tell(
+    async fn configure_process(
         &self,
         name: &str,
         settings: &Settings,

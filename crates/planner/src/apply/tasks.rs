@@ -52,12 +52,12 @@ fn end_draining(state: &mut State, id: TaskId) -> bool {
 /// Whether a report would change anything. The leader checks this before writing it to the log, because agents
 /// periodically resend reports in case one was lost or reordered.
 #[must_use]
-pub fn is_news(state: &State, report: &Report) -> bool {
+pub fn is_changed(state: &State, report: &Report) -> bool {
     let changes_task = |(id, status): (&TaskId, &TaskStatus)| {
         state.tasks.get(id).is_some_and(|task| task.node == report.node && changes_status(task, status))
     };
     // A pending node's tasks belong to the pre-restore state.
-    !state.is_pending(report.node) && (report.tasks.iter().any(changes_task) || inventory::is_news(state, report))
+    !state.is_pending(report.node) && (report.tasks.iter().any(changes_task) || inventory::is_changed(state, report))
 }
 
 fn changes_status(task: &Task, status: &TaskStatus) -> bool {
@@ -68,7 +68,7 @@ fn changes_status(task: &Task, status: &TaskStatus) -> bool {
 pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
     let now = state.time;
     let with_paths = state.controllers_support(MOVES_VOLUMES);
-    let mut any = inventory::is_news(state, report);
+    let mut any = inventory::is_changed(state, report);
     if any {
         for name in inventory::take_report(state, report) {
             let waiting = volumes::tasks(state, &name).filter(|task| task.node == report.node && task.claim.is_some());

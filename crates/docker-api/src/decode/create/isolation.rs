@@ -5,7 +5,7 @@ use stack_engine::container::{
     AppArmorChoice, ContainerConfig, ContainerId, NamespaceMode, SeccompChoice, UserNamespaceMode,
 };
 
-use super::{Creation, CreationError, HostContext, invalid, said};
+use super::{Creation, CreationError, HostContext, docker_error, invalid};
 use crate::error::ApiError;
 use crate::select;
 
@@ -54,7 +54,7 @@ fn namespaces(config: &mut ContainerConfig, host: &HostConfig, world: &HostConte
             "host" => Ok(NamespaceMode::Host),
             mode => match mode.strip_prefix("container:") {
                 Some(name) => Ok(NamespaceMode::Container(other(world, name)?)),
-                None => Err(said(field, mode, "").into()),
+                None => Err(docker_error(field, mode, "").into()),
             },
         }
     };
@@ -64,7 +64,7 @@ fn namespaces(config: &mut ContainerConfig, host: &HostConfig, world: &HostConte
     }
     config.pid_mode = match host.pid_mode.as_deref() {
         Some(mode @ ("private" | "shareable")) => {
-            return Err(said("invalid PID mode: ", mode, "").into());
+            return Err(docker_error("invalid PID mode: ", mode, "").into());
         }
         _ => shared("invalid PID mode: ", &host.pid_mode)?,
     };
@@ -74,7 +74,7 @@ fn namespaces(config: &mut ContainerConfig, host: &HostConfig, world: &HostConte
             return Err(CreationError::Conflict { one: "hostname", other: "the UTS mode" }.into());
         }
         "host" => NamespaceMode::Host,
-        mode => return Err(said("invalid UTS mode: ", mode, "").into()),
+        mode => return Err(docker_error("invalid UTS mode: ", mode, "").into()),
     };
     config.cgroup_mode = match host.cgroupns_mode.unwrap_or(HostConfigCgroupnsModeEnum::EMPTY) {
         HostConfigCgroupnsModeEnum::EMPTY | HostConfigCgroupnsModeEnum::PRIVATE => NamespaceMode::Private,
@@ -109,7 +109,7 @@ fn security_option(config: &mut ContainerConfig, option: &str) -> Result<(), Cre
     }
     let parts = option.split_once('=').or_else(|| option.split_once(':'));
     let Some((name, value)) = parts else {
-        return Err(said("invalid --security-opt 1: \"", option, "\""));
+        return Err(docker_error("invalid --security-opt 1: \"", option, "\""));
     };
     match (name, value) {
         ("no-new-privileges", "true") => config.no_new_privileges = true,
@@ -131,7 +131,7 @@ fn security_option(config: &mut ContainerConfig, option: &str) -> Result<(), Cre
         ("apparmor", "unconfined") => config.apparmor = AppArmorChoice::Unconfined,
         ("apparmor", profile) => config.apparmor = AppArmorChoice::Profile(profile.to_owned()),
         ("label", text) => config.selinux.add(text).map_err(CreationError::Label)?,
-        _ => return Err(said("invalid --security-opt 2: \"", option, "\"")),
+        _ => return Err(docker_error("invalid --security-opt 2: \"", option, "\"")),
     }
     Ok(())
 }

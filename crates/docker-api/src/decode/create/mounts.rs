@@ -5,7 +5,7 @@ use bollard_stubs::models::{
 };
 use stack_engine::container::{Container, ContainerMount, ContainerMountSource, ImageDefaults, volumes as volumes_of};
 
-use super::{Creation, CreationError, HostContext, NewVolume, invalid, nonempty, said, without};
+use super::{Creation, CreationError, HostContext, NewVolume, docker_error, invalid, nonempty, without};
 use stack_engine::selinux::Relabel;
 use stack_engine::volume::VolumeDescription;
 
@@ -29,7 +29,7 @@ pub(super) fn apply(
     tmpfs.sort();
     for (target, options) in tmpfs {
         if !target.starts_with('/') {
-            return Err(said("invalid mount path: '", target, "' mount path must be absolute").into());
+            return Err(docker_error("invalid mount path: '", target, "' mount path must be absolute").into());
         }
         if plain(target).is_empty() {
             return Err(CreationError::Rule("invalid specification: destination can't be '/'").into());

@@ -5,7 +5,7 @@ use stack_engine::container::{
     BlkioLimit, BlkioThrottle, BlkioWeight, ContainerConfig, DeviceMapping, Resources, Ulimit,
 };
 
-use super::{CreationError, HostContext, invalid, nonempty, said, without};
+use super::{CreationError, HostContext, docker_error, invalid, nonempty, without};
 
 /// Docker's minimum memory limit, in bytes.
 const MIN_MEMORY: i64 = 6 << 20;
@@ -24,7 +24,7 @@ fn positive(field: &'static str, number: Option<i64>) -> Result<Option<u64>, Cre
 fn shares(number: Option<i64>) -> Result<Option<u64>, CreationError> {
     positive("", number).map_err(|_| {
         let number = number.unwrap_or_default().to_string();
-        said("invalid CPU shares (", &number, "): value must be a positive integer")
+        docker_error("invalid CPU shares (", &number, "): value must be a positive integer")
     })
 }
 
