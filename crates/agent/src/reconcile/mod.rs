@@ -1,6 +1,7 @@
 //! The reconcile loop. Wake-ups carry no data: assignments, events, finished steps and timers all trigger the same pass
 //! over the whole state.
 
+mod backends;
 pub mod host;
 pub mod ledger;
 pub mod metrics;
@@ -37,8 +38,6 @@ const START_WITHOUT_CONTROLLER: Duration = Duration::from_secs(5);
 const CONTACT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum interval between passes, in case an external change caused no wake-up.
 const MAX_PASS_INTERVAL: Duration = Duration::from_secs(10);
-/// How long requests in progress get to finish after a task that the leader did not drain has left load balancing.
-const UNASSIGNED_DRAIN_DELAY: Duration = Duration::from_secs(1);
 
 const PANICKED: &str = "a bug in stackd interrupted this step; see its log. The step will be retried";
 
@@ -178,8 +177,7 @@ impl<H: Host> Reconciler<H> {
         let have_image: BTreeSet<TaskId> = pulled.keys().copied().collect();
         let inputs = PlanInputs { memory: ledger.memory(), busy, pulled: &have_image, start_not_before, now };
         let decided = pass(want, &have, inputs);
-        let contexts: Vec<(Span, bool)> =
-            decided.steps.iter().map(|step| (span_of(step, want), want.tasks.contains_key(&step.task()))).collect();
+        let spans: Vec<Span> = decided.steps.iter().map(|step| span_of(step, want)).collect();
         self.metrics.tasks(want.tasks.len(), have.containers.len());
         let is_changed = decided.memory != *ledger.memory() || !ledger.is_saved();
         drop(ledger);
@@ -197,15 +195,12 @@ impl<H: Host> Reconciler<H> {
             }
             is_changed
         });
-        for (step, (span, is_assigned)) in decided.steps.into_iter().zip(contexts) {
+        for (step, span) in decided.steps.into_iter().zip(spans) {
             busy.insert(step.task());
             let (host, networks) = (Arc::clone(&self.host), self.networks.clone());
             running.spawn(async move {
-                if let Step::Stop { task, .. } = step {
-                    networks.wait_until_not_backend(task).await;
-                    if !is_assigned {
-                        tokio::time::sleep(UNASSIGNED_DRAIN_DELAY).await;
-                    }
+                if let Step::Stop { task, unhealthy: false, .. } = step {
+                    networks.wait_until_drained(task).await;
                 }
                 let begun = Instant::now();
                 let outcome = AssertUnwindSafe(host.execute(&step).instrument(span.clone())).catch_unwind().await;

@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use stack_model::{AssignedNetwork, EndpointState, NetworkDocument, NodeId, TaskId};
+use stack_model::{AssignedNetwork, NetworkDocument, NodeId, TaskId};
 use stack_network::encryption::OwnKey;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::reconcile::backends::Backends;
 use crate::reconcile::host::{Host, StepFailure};
 
 /// The interval for repairing external changes and retrying failures.
@@ -60,15 +61,6 @@ impl HostNetworks {
         let document = self.documents.get(name)?;
         (assigned.id == document.id).then_some((assigned, document))
     }
-
-    /// The local tasks that receive new connections from this host.
-    fn local_backends(&self) -> BTreeSet<TaskId> {
-        let is_backend = |task: &TaskId| {
-            let mut endpoints = self.documents.values().filter_map(|document| document.endpoints.get(task));
-            endpoints.any(|endpoint| endpoint.state != EndpointState::Draining)
-        };
-        self.ready.iter().copied().filter(is_backend).collect()
-    }
 }
 
 /// The applied state of the host's networks.
@@ -89,8 +81,7 @@ pub struct AppliedNetworks {
 pub struct Networks {
     wanted: watch::Sender<HostNetworks>,
     in_force: watch::Sender<AppliedNetworks>,
-    /// The local tasks that the kernel may send new connections to. `None` while the previous daemon's rules apply.
-    backends: watch::Sender<Option<BTreeSet<TaskId>>>,
+    backends: watch::Sender<Backends>,
 }
 
 impl Networks {
@@ -98,9 +89,9 @@ impl Networks {
     #[must_use]
     pub fn new(known: HostNetworks) -> Self {
         Self {
+            backends: watch::Sender::new(Backends::inherited(&known.documents)),
             wanted: watch::Sender::new(known),
             in_force: watch::Sender::new(AppliedNetworks::default()),
-            backends: watch::Sender::new(None),
         }
     }
 
@@ -187,13 +178,14 @@ impl Networks {
         })
     }
 
-    /// Waits until this host sends no new connections to a task that is no longer ready. The leader drains a task only
-    /// on hosts that are up, so a host that was down still has to do that itself.
-    pub async fn wait_until_not_backend(&self, task: TaskId) {
+    /// Waits until a task that is no longer ready can stop without failing connections from this host.
+    pub async fn wait_until_drained(&self, task: TaskId) {
         let mut backends = self.backends.subscribe();
-        let removed = backends.wait_for(|backends| backends.as_ref().is_some_and(|tasks| !tasks.contains(&task)));
-        if tokio::time::timeout(BACKEND_REMOVAL_TIMEOUT, removed).await.is_err() {
-            tracing::warn!(%task, "timed out removing a task from load balancing; stopping it anyway");
+        let removed = async { backends.wait_for(|backends| !backends.contains(task)).await.ok()?.stop_at(task) };
+        match tokio::time::timeout(BACKEND_REMOVAL_TIMEOUT, removed).await {
+            Ok(Some(at)) => tokio::time::sleep_until(at).await,
+            Ok(None) => {}
+            Err(_) => tracing::warn!(%task, "timed out removing a task from load balancing; stopping it anyway"),
         }
     }
 
@@ -207,14 +199,14 @@ impl Networks {
         }
         loop {
             let target = desired.borrow_and_update().clone();
-            let backends = target.local_backends();
-            self.backends.send_modify(|current| current.iter_mut().for_each(|tasks| tasks.extend(&backends)));
+            self.backends.send_modify(|backends| backends.applying(&target.documents, &target.ready));
             let outcome = tokio::select! {
                 () = stop.cancelled() => return,
                 outcome = host.apply_networks(&target) => outcome,
             };
             // Also after a failure: a broken network must not delay every stop.
-            self.backends.send_replace(Some(backends));
+            let now = tokio::time::Instant::now();
+            self.backends.send_modify(|backends| backends.applied(&target.documents, &target.ready, now));
             self.take_outcome(&target, outcome);
             tokio::select! {
                 () = stop.cancelled() => return,
