@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::events::Recent;
-use self::incarnations::{Incarnations, ClonedHost};
+use self::incarnations::{ClonedHost, Incarnations};
 use self::liveness::Liveness;
 use self::sources::Sources;
 use crate::log_throttle::{LogDecision, LogThrottle};
@@ -198,7 +198,7 @@ impl Control {
             // Reports that change nothing are not written to the log.
             let state = self.inner.store.state();
             let news: Vec<Report> =
-                merge(gathered).into_iter().filter(|report| stack_planner::is_news(&state, report)).collect();
+                merge(gathered).into_iter().filter(|report| stack_planner::is_changed(&state, report)).collect();
             let mut result = Ok(Applied { revision: state.revision, changed: false, skipped: 0 });
             for reports in batches(news, REPORT_BYTES) {
                 result = self.inner.store.propose(&Command::Report { reports }).await;

@@ -207,7 +207,7 @@ impl Run {
                     let status = TaskStatus { phase, ready, ..TaskStatus::assigned(self.state.time) };
                     let report =
                         Report { inventory: None, node: said_by, generation: 0, tasks: BTreeMap::from([(id, status)]) };
-                    let news = stack_planner::is_news(&self.state, &report);
+                    let news = stack_planner::is_changed(&self.state, &report);
                     let before = self.state.tasks.clone();
                     self.commit(Command::Report { reports: vec![report] })?;
                     prop_assert_eq!(news, before != self.state.tasks, "news is what changes something");

@@ -207,7 +207,7 @@ impl World {
             return Ok(());
         }
         let Some(agent) = self.agent_mut(node) else { return Ok(()) };
-        match ledger::is_news(&agent.assignment, &offered) {
+        match ledger::is_changed(&agent.assignment, &offered) {
             Ok(is_news) => {
                 agent.contact = true;
                 if is_news {

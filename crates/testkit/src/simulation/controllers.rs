@@ -232,7 +232,7 @@ impl World {
         if !self.can_talk(node) {
             return Ok(());
         }
-        if stack_planner::is_news(&self.state, &report) {
+        if stack_planner::is_changed(&self.state, &report) {
             self.tell(|world| format!("{} reports {}", world.name(node), world.describe_report(&report)));
             let _ = self.commit(Command::Report { reports: vec![report.clone()] })?;
         }
