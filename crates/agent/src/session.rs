@@ -93,7 +93,7 @@ pub struct SessionConfig {
     /// The incarnation of this daemon.
     pub life: Life,
     /// Called when another host takes over this node's identity.
-    pub give_way: RejectionHandler,
+    pub rejection_handler: RejectionHandler,
     /// Records a rejected clone.
     pub twin: CloneAddress,
 }
@@ -250,7 +250,7 @@ impl Session {
                 Err(error) => match rejection(&error) {
                     Some(reason) => {
                         if error.refused().is_some_and(|body| body.code == ErrorCode::Conflict) {
-                            (self.config.give_way)(reason.to_owned());
+                            (self.config.rejection_handler)(reason.to_owned());
                         }
                         self.admitted.send_replace(false);
                         if reported.is_none_or(|reported| reported.elapsed() >= MAX_REJECTED_BACKOFF) {
