@@ -104,7 +104,7 @@ pub struct RootFs {
     /// Always `layers`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The digests of the uncompressed archives, bottom first.
+    /// The diff IDs (digests of the uncompressed layers), base layer first.
     #[serde(deserialize_with = "or_default")]
     pub diff_ids: Vec<Digest>,
 }

@@ -400,7 +400,7 @@ impl Unpacker {
         }
         self.describe(entry, &file)?;
         let time = time(entry.modified);
-        futimens(&file, &time, &time).map_err(|errno| failure("set the time of", &entry.path, errno))
+        futimens(&file, &time, &time).map_err(|errno| failure("set the mtime of", &entry.path, errno))
     }
 
     fn directory_entry(&mut self, entry: &Entry, parent: &OwnedFd, name: &[u8]) -> Result<(), UnpackError> {
@@ -536,7 +536,7 @@ impl Unpacker {
         })?;
         let time = time(entry.modified);
         utimensat(parent, file_name, &time, &time, UtimensatFlags::NoFollowSymlink)
-            .map_err(|errno| failure("set the time of", &entry.path, errno))
+            .map_err(|errno| failure("set the mtime of", &entry.path, errno))
     }
 
     fn attributes(&mut self, entry: &Entry, set: impl Fn(&CStr, &[u8]) -> nix::Result<()>) -> Result<(), UnpackError> {
@@ -668,7 +668,7 @@ impl Unpacker {
                 }
             };
             let time = time(*modified);
-            futimens(&directory, &time, &time).map_err(|errno| failure("set the time of", path, errno))?;
+            futimens(&directory, &time, &time).map_err(|errno| failure("set the mtime of", path, errno))?;
         }
         if self.lost_attributes > 0 {
             tracing::warn!(

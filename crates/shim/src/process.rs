@@ -131,7 +131,7 @@ pub fn become_user(process: &Process, prepared: &mut Prepared) -> Result<(), Fai
     let have = credentials::permitted_capabilities().during(step("read the capabilities"))?;
     let allowed = process.capabilities.permitted & have;
     syscalls::limit_bounding_set(process.capabilities.bounding, prepared.known_capabilities)
-        .during(step("limit the capabilities"))?;
+        .during(step("drop capabilities from the bounding set"))?;
     // Try as root first, for a directory that the user cannot reach, and later as the user, for NFS with root
     // squashing.
     let change_directory = || nix::unistd::chdir(process.working_dir.as_str());

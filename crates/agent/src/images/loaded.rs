@@ -136,7 +136,7 @@ impl Loaded {
         reported.unwrap_or_else(|_| Err("no controller is responding".to_owned()))
     }
 
-    /// Registers a multi-platform image with the cluster and names its index. `build` identifies the build that
+    /// Registers a multi-platform image with the cluster and tags its image index. `build` identifies the build that
     /// produced it.
     ///
     /// # Errors
