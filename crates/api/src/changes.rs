@@ -53,10 +53,10 @@ pub struct LabelFileRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RollbackRequest {
-    /// The revision to roll back to; defaults to the previous version. Cannot be combined with `service`.
+    /// The revision to roll back to; defaults to the last successful release. Cannot be combined with `service`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<u64>,
-    /// Roll back only this service, to its definition before its last change.
+    /// Roll back only this service, to its last working definition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<ServiceName>,
 }
@@ -87,6 +87,12 @@ pub struct VersionView {
     pub present: bool,
     /// A description of the changes from the previous version. Empty for the oldest one.
     pub changes: Vec<String>,
+    /// The image of each service, as `REFERENCE@DIGEST`.
+    #[serde(default)]
+    pub images: BTreeMap<ServiceName, String>,
+    /// Absent if the version only scales, or was created by an older controller.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<crate::releases::ReleaseView>,
 }
 
 /// The progress of a job.

@@ -9,6 +9,7 @@ pub mod client;
 pub mod clock;
 pub mod error;
 pub mod examination;
+pub mod jobs;
 pub mod stale_read;
 #[deprecated = "renamed to `stale_read`"]
 pub mod old_state {
@@ -17,6 +18,7 @@ pub mod old_state {
 pub mod openapi;
 pub mod operation;
 pub mod recovery;
+pub mod releases;
 pub mod routes;
 pub mod session;
 pub mod shipping;

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use stack_model::release::StackLock;
 use stack_model::{
-    Availability, ContentId, DesiredState, Digest, Health, NodeDescription, NodeId, NodeRole, Phase, Readiness,
+    Availability, ContentId, DesiredState, Digest, Exit, Health, NodeDescription, NodeId, NodeRole, Phase, Readiness,
     ServiceKey, Slot, StackName, StackSpec, TaskId, Timestamp,
 };
 use utoipa::ToSchema;
@@ -151,6 +152,18 @@ pub struct ServiceView {
     /// The service is stopped, and has no tasks until it is started or deployed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// Its rollout replaces no tasks for now, and missing tasks are started with the previous version.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub frozen: bool,
+    /// It is a job that a rollback restored but did not run.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skipped: bool,
+    /// The cron pattern of a scheduled job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    /// The service for which this job is a `pre_start` step.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pre_start_of: Option<String>,
 }
 
 /// Slots that cannot be scheduled.
@@ -211,6 +224,9 @@ pub struct TaskView {
     /// The paths in its container with an anonymous volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub anonymous_volumes: Vec<String>,
+    /// The last exits of its container, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exits: Vec<Exit>,
 }
 
 /// One stack in a listing.
@@ -231,6 +247,9 @@ pub struct StackView {
     pub removing: bool,
     /// When its spec last changed.
     pub updated_at: Timestamp,
+    /// Present while the stack rejects releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock: Option<StackLock>,
 }
 
 /// `GET /v1/stacks/{stack}`.
@@ -253,6 +272,9 @@ pub struct StackStatus {
     pub services: Vec<ServiceView>,
     /// Their tasks.
     pub tasks: Vec<TaskView>,
+    /// Its recent releases, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub releases: Vec<crate::releases::ReleaseView>,
 }
 
 /// The result of resolving an image name.

@@ -202,7 +202,7 @@ pub struct VolumeMoveView {
     pub to: String,
     /// When the move started.
     pub since: Timestamp,
-    /// The current step: `pre-copies its data`, `stops its tasks` or `copies its data`.
+    /// The current step: `pre-copies its data`, `stops its tasks`, `copies its data`, or `waits until …` during a drain.
     pub step: String,
 }
 

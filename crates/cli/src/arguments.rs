@@ -4,6 +4,7 @@ mod backups;
 mod changes;
 mod clusters;
 mod images;
+mod releases;
 mod tasks;
 mod volumes;
 
@@ -17,6 +18,7 @@ pub use self::backups::{BackupChoice, BackupCommand, BackupSource};
 pub use self::changes::ChangeCommand;
 pub use self::clusters::{ClusterCommand, TokenRole};
 pub use self::images::{BuilderCommand, ImageCommand, ImageTokenCommand, TrustCommand};
+pub use self::releases::{JobCommand, RolloutCommand, WaitArguments};
 pub use self::tasks::*;
 pub use self::volumes::VolumeCommand;
 use crate::dev::DevCommand;
@@ -81,6 +83,12 @@ pub enum Command {
     /// Commands that change running services
     #[command(flatten)]
     Change(ChangeCommand),
+    /// Watch and control the current release of a stack
+    #[command(subcommand)]
+    Rollout(RolloutCommand),
+    /// List and run jobs
+    #[command(subcommand)]
+    Job(JobCommand),
     /// Remove a stack and wait for completion; named volumes are kept
     Rm {
         /// Name of the stack
@@ -158,9 +166,12 @@ pub enum NodeCommand {
         /// Also move the volumes that pin tasks to the node
         #[arg(long)]
         move_volumes: bool,
-        /// Wait until no task is left
+        /// Wait until no task is left, and their successors are ready
         #[arg(short, long)]
         wait: bool,
+        /// Timeout; the time for copying volumes does not count
+        #[arg(long, default_value = "1h", value_parser = humantime::parse_duration, value_name = "TIME")]
+        timeout: Duration,
     },
     /// Stop scheduling new tasks on a node; existing tasks keep running
     Pause {
@@ -284,6 +295,18 @@ pub struct DeployArguments {
     /// Replace the tasks of unchanged services too
     #[arg(long)]
     pub force: bool,
+    /// Deploy only this service, and leave the others as they are (repeatable)
+    #[arg(long, value_name = "SERVICE")]
+    pub service: Vec<stack_model::ServiceName>,
+    /// Roll back all services if one fails
+    #[arg(long)]
+    pub atomic: bool,
+    /// Description of the release, for `stack history`
+    #[arg(short, long, value_name = "TEXT")]
+    pub message: Option<String>,
+    /// Git commit of the release [default: HEAD of the repository with the stack file]
+    #[arg(long, value_name = "COMMIT")]
+    pub commit: Option<String>,
     /// No effect, for compatibility with `docker stack deploy`; use `stack registry login`
     #[arg(long, hide = true)]
     pub with_registry_auth: bool,
@@ -555,6 +578,17 @@ pub enum FileCommand {
         /// Label (repeatable)
         #[arg(long = "label", value_name = "KEY=VALUE")]
         labels: Vec<String>,
+    },
+    /// Replace the content of one that was created manually, and update the services that use it
+    Update {
+        /// Name
+        name: String,
+        /// File with the content, up to 500 KiB; `-` is standard input
+        #[arg(default_value = "-")]
+        file: PathBuf,
+        /// Waiting
+        #[command(flatten)]
+        wait: WaitArguments,
     },
     /// Remove an unused entry that was created manually
     Rm {

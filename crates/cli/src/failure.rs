@@ -25,6 +25,8 @@ pub enum ExitCode {
     NotFound = 6,
     /// `stack plan --exit-code`: a deploy would change something.
     WouldChange = 7,
+    /// `stack rollout status`: the release has not ended.
+    InProgress = 8,
 }
 
 /// A failed command.

@@ -22,13 +22,38 @@ fn repository(directory: &Path) -> Option<String> {
     Some(format!("{address}#{}", within.display()))
 }
 
-/// The directory with git's config. In linked worktrees and submodules, `.git` is a file that points to it.
-fn settings_of(git: &Path) -> Option<PathBuf> {
+/// The commit that is checked out in the repository around `directory`. It is read from the files, because CI images often lack git.
+pub fn commit(directory: &Path) -> Option<String> {
+    let git = directory.ancestors().map(|above| above.join(".git")).find(|git| git.exists())?;
+    let head = fs::read_to_string(private_directory(&git)?.join("HEAD")).ok()?;
+    let common = settings_of(&git)?;
+    let packed = |name: &str| {
+        let all = fs::read_to_string(common.join("packed-refs")).ok()?;
+        all.lines()
+            .filter_map(|line| line.split_once(' '))
+            .find(|(_, other)| *other == name)
+            .map(|(id, _)| id.to_owned())
+    };
+    let id = match head.trim().strip_prefix("ref: ") {
+        Some(name) => fs::read_to_string(common.join(name)).ok().or_else(|| packed(name))?,
+        None => head,
+    };
+    let id = id.trim();
+    (matches!(id.len(), 40 | 64) && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| id.to_owned())
+}
+
+/// The directory with `HEAD`. In linked worktrees and submodules, `.git` is a file that points to it.
+fn private_directory(git: &Path) -> Option<PathBuf> {
     if git.is_dir() {
         return Some(git.to_owned());
     }
     let text = fs::read_to_string(git).ok()?;
-    let place = git.parent()?.join(text.strip_prefix("gitdir:")?.trim());
+    Some(git.parent()?.join(text.strip_prefix("gitdir:")?.trim()))
+}
+
+/// The directory with git's config and branches, which linked worktrees share.
+fn settings_of(git: &Path) -> Option<PathBuf> {
+    let place = private_directory(git)?;
     match fs::read_to_string(place.join("commondir")) {
         Ok(common) => Some(place.join(common.trim())),
         Err(_) => Some(place),
@@ -86,6 +111,23 @@ mod tests {
         for url in ["/srv/git/app.git", "../app.git", "file:///srv/git/app.git", ""] {
             assert_eq!(address(url), None, "{url}");
         }
+    }
+
+    #[test]
+    fn the_commit_is_read_from_a_detached_head_or_a_loose_or_packed_branch() {
+        let place = tempfile::tempdir().expect("a directory");
+        let write = |name: &str, text: String| fs::write(place.path().join(".git").join(name), text).expect("written");
+        fs::create_dir_all(place.path().join(".git/refs/heads")).expect("made");
+        let found = || commit(&place.path().join("deploy"));
+        let [one, two, three] = ["1", "2", "3"].map(|digit| digit.repeat(40));
+        write("HEAD", format!("{one}\n"));
+        assert_eq!(found(), Some(one));
+        write("HEAD", "ref: refs/heads/main\n".to_owned());
+        assert_eq!(found(), None, "a branch without commits");
+        write("packed-refs", format!("# pack-refs with: peeled\n{two} refs/heads/main\n"));
+        assert_eq!(found(), Some(two));
+        write("refs/heads/main", format!("{three}\n"));
+        assert_eq!(found(), Some(three));
     }
 
     #[test]

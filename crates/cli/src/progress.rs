@@ -39,6 +39,26 @@ pub fn only(mut status: StackStatus, asked: &BTreeSet<ServiceKey>) -> (StackStat
     (status, others.iter().filter_map(broken).collect())
 }
 
+/// Removes what a failed or unfinished update contributes to a status, for commands that change only the number of tasks.
+pub fn ignore_updates(status: &mut StackStatus) {
+    for service in &mut status.services {
+        service.update.take_if(|update| service.frozen || update == "rolled back");
+        if !service.frozen {
+            continue;
+        }
+        // A slot that the update has reached is the update's concern.
+        let is_settled = |task: &&TaskView| task.current || (task.ready && task.node_ready);
+        let tasks =
+            status.tasks.iter().filter(|task| task.service == service.key && task.desired == DesiredState::Running);
+        let settled: BTreeSet<_> = tasks.filter(is_settled).map(|task| task.slot).collect();
+        (service.converged, service.failed) = (u32::try_from(settled.len()) == Ok(service.desired), 0);
+        status.tasks.retain(|task| task.service != service.key || !task.current);
+    }
+    if let Some(stack) = &mut status.stack {
+        stack.converged = status.services.iter().all(|service| service.converged);
+    }
+}
+
 /// State kept between status polls.
 #[derive(Debug, Default)]
 pub struct Progress {
@@ -51,8 +71,13 @@ pub struct Progress {
 impl Progress {
     /// The lines to print: one for each service whose summary changed since the last poll.
     pub fn news(&mut self, status: &StackStatus) -> Vec<String> {
+        self.news_of(status, |_| true)
+    }
+
+    /// Like [`Self::news`], for some of the services.
+    pub fn news_of(&mut self, status: &StackStatus, is_shown: impl Fn(&ServiceView) -> bool) -> Vec<String> {
         let mut news = Vec::new();
-        for service in &status.services {
+        for service in status.services.iter().filter(|service| is_shown(service)) {
             let key = service.key.service.to_string();
             let text = summary(service, &status.tasks);
             match self.said.iter_mut().find(|(message, _)| *message == key) {
@@ -150,7 +175,7 @@ fn broken(service: &ServiceView) -> Option<String> {
 }
 
 /// The newest failed task of a service, whose log should explain the failure.
-fn failing_task<'a>(tasks: &'a [TaskView], service: &ServiceView) -> Option<&'a TaskView> {
+pub fn failing_task<'a>(tasks: &'a [TaskView], service: &ServiceView) -> Option<&'a TaskView> {
     tasks.iter().filter(|task| task.service == service.key).max_by_key(|task| {
         let failed = matches!(task.phase, Phase::Failed | Phase::Rejected);
         (failed || task.restarts > 0, task.created_at, task.id)
@@ -161,6 +186,10 @@ fn failing_task<'a>(tasks: &'a [TaskView], service: &ServiceView) -> Option<&'a 
 fn summary(service: &ServiceView, tasks: &[TaskView]) -> String {
     let mut text = if service.removing {
         format!("{} left", service.ready)
+    } else if service.skipped {
+        "not run again".to_owned()
+    } else if let Some(cron) = &service.schedule {
+        format!("scheduled: {cron}")
     } else if let Some(job) = &service.job {
         let completed = format!("{}/{} completed", job.completed, service.desired);
         if service.ready > 0 { format!("{completed}, {} running", service.ready) } else { completed }

@@ -22,7 +22,7 @@ use crate::mesh::Mesh;
 use crate::metrics::Metrics;
 use crate::raft::renewed::SalvageError;
 use crate::raft::types::Member;
-use crate::service::{ImageResolver, ServiceLayer};
+use crate::service::{ImageResolver, ServiceLayer, image_updates};
 use crate::store::{self, Clock, OpenStoreError, ProposeError, Store, StoreConfig};
 use crate::tuning::Tuning;
 
@@ -114,6 +114,7 @@ impl Controller {
         });
         let (control, task) = Control::start(store.clone(), Arc::clone(&metrics), stop.clone());
         let service = ServiceLayer::new(store.clone(), config.resolver, control);
+        tokio::spawn(stop.clone().run_until_cancelled_owned(image_updates::watch(service.clone())));
         let router = http::router(&service, &store);
         Ok(Self { store, service, router, metrics, stop, control: Mutex::new(Some(task)) })
     }

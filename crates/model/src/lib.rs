@@ -9,6 +9,7 @@ pub mod files;
 pub mod format;
 pub mod id;
 pub mod inventory;
+pub mod job;
 pub mod lifecycle;
 pub mod limits;
 pub mod name;
@@ -16,6 +17,7 @@ pub mod network;
 pub mod node;
 pub mod origin;
 pub mod placeholders;
+pub mod release;
 pub mod report;
 pub mod schedule;
 pub mod shipping;
@@ -40,7 +42,7 @@ pub use network::{GuestAnswer, GuestWishes};
 pub use node::{Availability, Node, NodeDescription, NodeEncryption, NodeRole, Readiness, TunnelKey};
 pub use origin::Origin;
 pub use placeholders::Placeholders;
-pub use report::{HostState, Report, TaskStatus};
+pub use report::{Exit, HostState, Report, TaskStatus};
 pub use spec::{ContainerSpec, ServiceSpec, StackSpec};
 pub use stack_oci::{
     Digest, Hasher, Health, ManifestSummary, Platform, Reference, linux, registry_name, registry_of, signature,

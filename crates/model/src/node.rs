@@ -106,8 +106,11 @@ pub const READS_BACKUPS: u32 = 9;
 pub const KEEPS_HISTORY_IMAGES: u32 = 9;
 /// The first protocol in which nodes copy volumes by changed blocks, for moves and standby copies.
 pub const COPIES_BLOCKS: u32 = 9;
+/// The first protocol in which controllers record the outcomes of releases, keep the stable version of a service during a
+/// rollout, and run scheduled jobs.
+pub const RELEASES: u32 = 10;
 /// The [`NodeDescription::protocol`] of this release.
-pub const PROTOCOL: u32 = 9;
+pub const PROTOCOL: u32 = 10;
 
 /// The properties that a node reports when it registers. Set by its agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

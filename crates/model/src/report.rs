@@ -40,6 +40,9 @@ pub struct TaskStatus {
     /// A human-readable description of how the container exited before its last restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_end: Option<String>,
+    /// The container's last exits, oldest first. A requested stop is not among them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exits: Vec<Exit>,
     /// The engine's id of its container.
     #[serde(default)]
     pub container: Option<String>,
@@ -62,6 +65,28 @@ pub struct TaskStatus {
     pub since: Timestamp,
 }
 
+/// One exit of a task's container. The times are from its host's clock.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Exit {
+    /// When the container was started.
+    pub started_at: Timestamp,
+    /// When it exited.
+    pub time: Timestamp,
+    /// The exit code; 128 + signal if it was killed by a signal.
+    pub code: i32,
+    /// It was killed by the OOM killer.
+    pub out_of_memory: bool,
+    /// A human-readable description.
+    pub reason: String,
+}
+
+impl Exit {
+    /// The number of exits kept for each task.
+    pub const MAX_KEPT: usize = 3;
+    /// The maximum size of a `reason` in bytes, because every controller stores it.
+    pub const MAX_REASON_BYTES: usize = 256;
+}
+
 impl TaskStatus {
     /// The initial status, before the node has reported anything.
     #[must_use]
@@ -75,6 +100,7 @@ impl TaskStatus {
             exit_code: None,
             out_of_memory: false,
             last_end: None,
+            exits: Vec::new(),
             container: None,
             pid: None,
             prepared: false,

@@ -20,6 +20,7 @@ pub use stack_oci::linux::{CAPABILITIES, SIGNALS, ULIMITS};
 pub use stack_oci::{DeviceMapping, Protocol, Ulimit};
 
 use crate::files::{FileKind, SharedFile};
+use crate::job::JobSchedule;
 use crate::lifecycle::Dependency;
 use crate::name::{ServiceName, StackName};
 use crate::node::{FORGETS_VOLUMES, MOVES_VOLUMES};
@@ -126,6 +127,26 @@ pub struct ServiceSpec {
     /// Labels of the service itself (`deploy.labels`).
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
+    /// An update starts this many extra tasks, and replaces no task until they are promoted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canary: Option<u32>,
+    /// Runs a job at these times instead of once for each version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<JobSchedule>,
+    /// How often the cluster checks its image for a new digest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refresh: Option<Milliseconds>,
+}
+
+impl ServiceSpec {
+    /// The label of a job that was generated from a `pre_start` step. Its value is the name of the step's service.
+    pub const PRE_START_LABEL: &str = "stack.pre-start-of";
+
+    /// The service for which this job is a `pre_start` step.
+    #[must_use]
+    pub fn pre_start_of(&self) -> Option<&str> {
+        self.labels.get(Self::PRE_START_LABEL).map(String::as_str)
+    }
 }
 
 /// How a service's name is resolved on its networks.

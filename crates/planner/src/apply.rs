@@ -3,23 +3,26 @@
 mod adoption;
 mod announcements;
 mod nodes;
+mod releases;
 mod stacks;
 pub(crate) mod stamps;
 mod tasks;
 
 use serde::{Deserialize, Serialize};
 use stack_model::node::{MOVES_VOLUMES, REPORTS_VOLUMES};
-use stack_model::spec::StackSpec;
+use stack_model::release::ReleaseKind;
 use stack_model::{Contents, NodeRole, Origin, ProposalId, RequestId, Slot, Task, TaskId, Timestamp};
 
 use crate::command::Command;
 use crate::moves::VolumeChange;
 use crate::rejected::Rejected;
+use crate::release::ReleaseOptions;
 use crate::state::State;
-use crate::{guests, images, moves, networks, reconciliation, restart, secrets, volumes};
+use crate::{guests, images, moves, networks, reconciliation, restart, runs, secrets, stable, volumes};
 use announcements::announce;
 use nodes::{add_node, remove_node, set_role};
-use stacks::{Scope, put_stack, remove_stack, scale};
+use releases::{check_unlocked, control_rollout, release, set_lock, update_file};
+use stacks::{Deploy, remove_stack, scale};
 pub(crate) use stacks::{can_roll_back, restart_dependents};
 pub use tasks::is_changed;
 use tasks::{Loads, commit, lose, take_report};
@@ -77,6 +80,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
     let outcome = execute(state, entry, command)
         .map(|applied| Applied { changed: reconciliation::note_decided(state, decided) || applied.changed, ..applied });
     if outcome.is_ok() {
+        stable::track(&before, state);
         announce(&before, state);
         stamps::record(&before, state);
     }
@@ -108,12 +112,32 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             Ok(changed(state))
         }
         Command::PutStack { spec, expected_revision, contents } => {
-            deploy(state, *spec, expected_revision, contents, &Scope::Stack, &entry)
+            let options = ReleaseOptions::default();
+            release(state, Deploy { spec: *spec, expected_revision, contents, services: None, options }, &entry)
         }
         Command::EditStack { spec, expected_revision, service, force } => {
-            deploy(state, *spec, Some(expected_revision), Contents::new(), &Scope::Service { service, force }, &entry)
+            let options = ReleaseOptions { kind: ReleaseKind::Edit, force, ..ReleaseOptions::default() };
+            let (expected_revision, services) = (Some(expected_revision), Some(service.into_iter().collect()));
+            release(
+                state,
+                Deploy { spec: *spec, expected_revision, contents: Contents::new(), services, options },
+                &entry,
+            )
         }
-        Command::RemoveStack { stack } => remove_stack(state, &stack, entry.request.as_ref()),
+        Command::Release { spec, expected_revision, contents, services, options } => {
+            release(state, Deploy { spec: *spec, expected_revision, contents, services, options }, &entry)
+        }
+        Command::Rollout { stack, action, release } => control_rollout(state, &stack, action, release, &entry),
+        Command::SetLock { stack, reason } => set_lock(state, &stack, reason, &entry),
+        Command::RunJob { service } => runs::start(state, &service).map(|()| changed(state)),
+        Command::AdmitOneOff { service, node, container } => {
+            guests::admit(state, &service, node, &container).map(|()| changed(state))
+        }
+        Command::UpdateFile { kind, name, id, content } => update_file(state, (kind, &name), id, content, &entry),
+        Command::RemoveStack { stack } => {
+            check_unlocked(state, &stack)?;
+            remove_stack(state, &stack, entry.request.as_ref())
+        }
         Command::Restart { services, before } => restart::restart(state, &services, before, entry.request.as_ref()),
         Command::Scale { replicas } => {
             let applied = scale(state, &replicas, &entry)?;
@@ -305,20 +329,6 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             Ok(changed(state))
         }
     }
-}
-
-fn deploy(
-    state: &mut State,
-    spec: StackSpec,
-    expected_revision: Option<u64>,
-    contents: Contents,
-    scope: &Scope,
-    entry: &Entry,
-) -> Result<Applied, Rejected> {
-    let name = spec.name.clone();
-    let applied = put_stack(state, spec, expected_revision, contents, scope, entry)?;
-    let released = adoption::release(state, |task| task.service.stack == name && scope.has(&task.service));
-    Ok(Applied { changed: applied.changed || released, ..applied })
 }
 
 /// Marks tasks that use a discarded volume as lost, so they do not resume with it when their host returns.

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use stack_model::address_pools::AddressPools;
+use stack_model::job::RunOutcome;
+use stack_model::release::RolloutAction;
 use stack_model::spec::{NetworkSpec, StackSpec};
 use stack_model::{
     AttachmentRequests, Availability, Content, ContentId, Contents, Digest, FileKind, HostState, NodeDescription,
@@ -16,8 +18,10 @@ use stack_model::{
 use crate::guests::Said;
 use crate::images::{ImageTarget, NewManifest, RegistryToken};
 use crate::moves::VolumeChange;
+use crate::release::ReleaseOptions;
 use crate::state::{Unplaced, Update};
 use crate::trust::TrustRule;
+use crate::verdict::Verdict;
 
 /// A string that is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +86,32 @@ pub enum Command {
         /// Replace the service's tasks even if they are unchanged.
         force: bool,
     },
+    /// Changes a stack, like `PutStack` and `EditStack`, with the settings of a release.
+    Release {
+        /// The whole stack after the release. Every image must have a digest.
+        spec: Box<StackSpec>,
+        /// As in `PutStack`.
+        expected_revision: Option<u64>,
+        /// As in `PutStack`.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        contents: Contents,
+        /// The services that it creates, changes or removes. `None` means all.
+        services: Option<BTreeSet<ServiceName>>,
+        options: ReleaseOptions,
+    },
+    /// Pauses, resumes, promotes or aborts the rollout of a stack.
+    Rollout {
+        stack: StackName,
+        action: RolloutAction,
+        /// Reject the command unless this is the stack's latest release.
+        release: Option<u64>,
+    },
+    /// Locks a stack with a reason (`Some`), or unlocks it (`None`).
+    SetLock { stack: StackName, reason: Option<String> },
+    /// Starts a run of a scheduled job now.
+    RunJob { service: ServiceKey },
+    /// Lets a one-off container join the networks of a service, even those that are not attachable.
+    AdmitOneOff { service: ServiceKey, node: NodeId, container: String },
     /// Removes a stack and everything in it except its volumes.
     RemoveStack { stack: StackName },
     /// Sets the replica counts of services until their next deploy.
@@ -221,8 +251,9 @@ pub enum Command {
     SetRegistryToken { name: String, token: Option<RegistryToken> },
     /// Creates (`Some`) or removes (`None`) a signature rule.
     SetTrust { name: String, rule: Option<TrustRule> },
-    /// Creates a secret or config outside of any stack. Existing ones are immutable, so a name always refers to the
-    /// same content.
+    /// Replaces the content of a manually created secret or config, and starts a release of every stack that uses it.
+    UpdateFile { kind: FileKind, name: String, id: ContentId, content: Content },
+    /// Creates a secret or config outside of any stack.
     CreateFile { kind: FileKind, name: String, labels: BTreeMap<String, String>, id: ContentId, content: Content },
     /// Replaces the labels of a manually created secret or config.
     LabelFile {
@@ -257,6 +288,12 @@ impl Command {
             Self::RotateToken { .. } => "rotate_token",
             Self::PutStack { .. } => "put_stack",
             Self::EditStack { .. } => "edit_stack",
+            Self::Release { .. } => "release",
+            Self::Rollout { .. } => "rollout",
+            Self::SetLock { .. } => "set_lock",
+            Self::RunJob { .. } => "run_job",
+            Self::AdmitOneOff { .. } => "admit_one_off",
+            Self::UpdateFile { .. } => "update_file",
             Self::SetRole { .. } => "set_role",
             Self::LabelFile { .. } => "label_file",
             Self::RemoveStack { .. } => "remove_stack",
@@ -312,11 +349,14 @@ pub struct NewTask {
     pub service: ServiceKey,
     pub slot: Slot,
     pub node: NodeId,
-    /// The service version at planning time. The task is not created if the version has changed since.
+    /// The service's current or stable version at planning time. The task is not created if it is neither any more.
     pub version: u64,
     /// Prepare the task but do not start it until its predecessor in the slot has stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub held: bool,
+    /// Start the task beside its predecessor in the slot, whatever the update order.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub surge: bool,
 }
 
 /// One atomic step of a plan.
@@ -367,4 +407,15 @@ pub enum Change {
     },
     /// Deletes a removed stack that has no services left.
     ForgetStack { stack: StackName },
+    /// Ends a release that is still in progress. A failed atomic release is rolled back.
+    DecideRelease { stack: StackName, revision: u64, verdict: Verdict },
+    /// Starts or skips the run of a scheduled job, unless that due time was already handled.
+    FireSchedule {
+        service: ServiceKey,
+        due: Timestamp,
+        /// Why the run is skipped. `None` starts it.
+        skip: Option<String>,
+    },
+    /// Ends the active run of a scheduled job.
+    EndRun { service: ServiceKey, run: u64, outcome: RunOutcome, reason: Option<String> },
 }

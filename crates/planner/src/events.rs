@@ -84,10 +84,12 @@ pub fn touched_services(before: &State, after: &State) -> Option<BTreeSet<Servic
     let tasks =
         changed_keys(&before.tasks, &after.tasks).filter_map(|id| after.tasks.get(id).or_else(|| before.tasks.get(id)));
     touched.extend(tasks.map(|task| task.service.clone()));
-    // A service without a record uses its stack's timestamps.
+    // A service without a record uses its stack's timestamps, and a gated one reports the outcome of its release.
     let stacks: BTreeSet<_> = changed_keys(&before.stacks, &after.stacks).collect();
-    let unrecorded =
-        after.services.iter().filter(|(key, service)| service.record.is_none() && stacks.contains(&key.stack));
+    let unrecorded = after
+        .services
+        .iter()
+        .filter(|(key, service)| (service.record.is_none() || service.waits) && stacks.contains(&key.stack));
     touched.extend(unrecorded.map(|(key, _)| key.clone()));
     Some(touched)
 }

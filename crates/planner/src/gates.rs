@@ -5,10 +5,13 @@ use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::{Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
 
 use crate::rollout::{desired_slots, is_current};
-use crate::state::{Service, State, UpdateState};
+use crate::state::{Service, State};
 
 /// Why the service cannot start tasks yet, or `None` if its dependencies are met.
 pub(crate) fn unmet(state: &State, key: &ServiceKey, service: &Service) -> Option<String> {
+    if service.rollout.paused {
+        return Some("the rollout is paused".to_owned());
+    }
     service.spec.depends_on.iter().find_map(|(name, dependency)| unmet_dependency(state, key, name, *dependency))
 }
 
@@ -27,11 +30,10 @@ fn unmet_dependency(state: &State, key: &ServiceKey, name: &ServiceName, depende
         tasks.any(|task| has_reached(state, task, dependency.condition))
     };
     let missing = slots.filter(|slot| !reached(*slot)).collect::<Vec<_>>();
-    if missing.is_empty() && !service.waits {
+    if missing.is_empty() && !service.waits && !service.rollout.canary {
         return None;
     }
-    let is_paused = service.update.as_ref().is_some_and(|update| matches!(update.state, UpdateState::Paused { .. }));
-    let failed = is_paused || missing.iter().any(|slot| has_failed(state, &other, service, *slot));
+    let failed = service.has_failed_update() || missing.iter().any(|slot| has_failed(state, &other, service, *slot));
     if failed && dependency.optional {
         return None;
     }

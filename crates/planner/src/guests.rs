@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use stack_model::{AttachmentRequests, AttachmentResponse, NodeId, Wish};
+use stack_model::{AttachmentRequests, AttachmentResponse, Milliseconds, NodeId, ServiceKey, Timestamp, Wish};
 
 use crate::encryption;
 use crate::networks::{Network, settle_hosts, sweep};
@@ -26,6 +26,27 @@ pub struct Guest {
     pub names: Vec<String>,
 }
 
+/// How long a one-off container has to join its networks, which includes pulling its image.
+const ADMISSION_TIMEOUT: Milliseconds = Milliseconds::from_seconds(3600);
+
+/// The permission for a one-off container to join a network that is not attachable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Admission {
+    pub node: NodeId,
+    pub until: Timestamp,
+}
+
+/// Lets a container on `node` join the networks of a service. Expired admissions are dropped.
+pub(crate) fn admit(state: &mut State, key: &ServiceKey, node: NodeId, container: &str) -> Result<(), Rejected> {
+    let service = state.services.get(key).ok_or_else(|| Rejected::UnknownService { service: key.clone() })?;
+    for name in service.task_spec.networks.keys() {
+        let Some(network) = state.networks.get_mut(name) else { continue };
+        network.admissions.retain(|_, admission| admission.until > state.time);
+        network.admissions.insert(container.to_owned(), Admission { node, until: state.time + ADMISSION_TIMEOUT });
+    }
+    Ok(())
+}
+
 /// The incarnation and sequence number of a host's latest declaration. Older declarations from the same incarnation are
 /// ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +60,11 @@ pub struct Said {
 /// Why a container cannot join a network, or `None` if it can.
 fn rejection(state: &State, node: NodeId, name: &str, container: &str, request: &Wish) -> Option<String> {
     let Some(network) = state.networks.get(name) else { return Some(format!("network {name} not found")) };
-    if !network.spec.attachable {
+    let is_admitted = network
+        .admissions
+        .get(container)
+        .is_some_and(|admission| admission.node == node && admission.until > state.time);
+    if !network.spec.attachable && !is_admitted {
         // Matches Docker's error text.
         return Some(format!(
             "Could not attach to network {name}: rpc error: code = PermissionDenied desc = network {name} not manually attachable"
@@ -209,6 +234,7 @@ fn release(state: &mut State, node: NodeId, stays: impl Fn(&str, &str) -> bool) 
         }
         for (container, guest) in gone {
             network.guests.remove(&container);
+            network.admissions.remove(&container);
             network.give_back(guest.number);
         }
         any = true;

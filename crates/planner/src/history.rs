@@ -8,11 +8,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use stack_model::node::RUNS_JOBS;
-use stack_model::spec::ServiceSpec;
+use stack_model::spec::{Image, ServiceSpec};
 use stack_model::{ContentId, FileKind, FileReference, RequestId, ServiceName, StackName, StackSpec, Timestamp};
 
 use crate::apply::Entry;
 use crate::limits::written_size;
+use crate::release::Release;
 use crate::state::{Stack, State};
 
 /// The number of versions kept in addition to the current one.
@@ -37,18 +38,36 @@ pub struct Version {
     /// `None` for the stack's current specification.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spec: Option<Arc<StackSpec>>,
+    /// `None` if it only scales, or was recorded before the controllers supported releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<Release>,
+}
+
+/// What a new version is.
+pub(crate) enum NewVersion {
+    /// A change of replica counts.
+    Scale,
+    /// Any other change. It has no release while a controller does not support them.
+    Change(Option<Release>),
+    /// A release that continues the last version, and replaces it in the history.
+    Continuation(Release),
 }
 
 /// Records a new version of a stack. `before` is the previous stack, if it existed.
-pub(crate) fn note(state: &mut State, name: &StackName, before: Option<&Stack>, entry: &Entry, scaled: bool) {
+pub(crate) fn note(state: &mut State, name: &StackName, before: Option<&Stack>, entry: &Entry, new: NewVersion) {
     if !state.controllers_support(RUNS_JOBS) {
         return;
     }
     let mut versions = before.map(|stack| stack.versions.clone()).unwrap_or_default();
-    let (revision, time) = (state.revision, state.time);
-    let version = Version { revision, time, by: entry.by.clone(), request: entry.request.clone(), scaled, spec: None };
-    if scaled && versions.last().is_some_and(|last| last.scaled) {
+    let (scaled, replaces_last, release) = match new {
         // Consecutive scale operations collapse into one version.
+        NewVersion::Scale => (true, versions.last().is_some_and(|last| last.scaled), None),
+        NewVersion::Change(release) => (false, false, release),
+        NewVersion::Continuation(release) => (false, true, Some(release)),
+    };
+    let (revision, time, by, request) = (state.revision, state.time, entry.by.clone(), entry.request.clone());
+    let version = Version { revision, time, by, request, scaled, spec: None, release };
+    if replaces_last {
         versions.pop();
     } else if let Some(before) = before {
         let unknown = || Version { revision: before.revision, time: before.updated_at, ..Version::default() };
@@ -63,7 +82,8 @@ pub(crate) fn note(state: &mut State, name: &StackName, before: Option<&Stack>, 
     trim(state, name);
 }
 
-/// Drops a stack's oldest versions until it is within the count and size limits.
+/// Drops a stack's oldest versions until it is within the count and size limits. The latest release and the rollback target
+/// are always kept.
 fn trim(state: &mut State, name: &StackName) {
     let Some(stack) = state.stacks.get(name) else { return };
     let previous = stack.versions.len().saturating_sub(1);
@@ -77,8 +97,14 @@ fn trim(state: &mut State, name: &StackName) {
     };
     let specs = stack.versions.iter().rev().filter_map(|version| version.spec.as_ref());
     let kept = specs.take(MAX_VERSIONS).map(fits).take_while(|fits| *fits).count();
+    let first_kept = stack.versions.get(previous.saturating_sub(kept)).map_or(0, |version| version.revision);
+    let latest = stack.latest_release().map(|(version, _)| version.revision);
+    let target = stack.last_successful().filter(|_| latest.is_some()).map(|(version, _)| version.revision);
+    // A scaled version has the outcome of the release before it.
+    let judged = target.and_then(|target| stack.release_at(target)).map(|(version, _)| version.revision);
     if let Some(stack) = state.stacks.get_mut(name) {
-        stack.versions.drain(..previous.saturating_sub(kept));
+        let protected = [latest, target, judged];
+        stack.versions.retain(|version| version.revision >= first_kept || protected.contains(&Some(version.revision)));
     }
 }
 
@@ -89,49 +115,11 @@ pub(crate) fn contents(spec: &StackSpec) -> impl Iterator<Item = &ContentId> {
 }
 
 impl Stack {
-    /// The specifications of the previous versions, newest first.
-    fn former(&self) -> impl Iterator<Item = (&Version, &Arc<StackSpec>)> {
-        self.versions.iter().rev().filter_map(|version| Some((version, version.spec.as_ref()?)))
-    }
-
-    /// The rollback target and its revision: the given revision, or else the previous version.
+    /// The specification of the version that a revision created.
     #[must_use]
-    pub fn version(&self, revision: Option<u64>) -> Option<(u64, &StackSpec)> {
-        let mut previous = self.former();
-        let found = previous.find(|(version, _)| revision.is_none_or(|revision| version.revision == revision));
-        found.map(|(version, spec)| (version.revision, &**spec))
-    }
-
-    /// Returns the current specification with one service reverted to its previous definition, and the revision that
-    /// this definition comes from.
-    #[must_use]
-    pub fn with_previous_service(&self, name: &ServiceName) -> Option<(u64, StackSpec)> {
-        let differs =
-            |previous: &StackSpec| previous.services.contains_key(name) && !is_same_service(previous, &self.spec, name);
-        self.spec.services.get(name)?;
-        let (version, previous) = self.former().find(|(_, spec)| differs(spec))?;
-        let mut spec = StackSpec::clone(&self.spec);
-        spec.services.insert(name.clone(), previous.services.get(name)?.clone());
-        // The service may need resources that were since removed from the stack. Resources that still exist keep their
-        // current definition for the other services, except for files that only this service reads.
-        let others = |kind: FileKind, key: &str| {
-            let mut others = self.spec.services.iter().filter(|(other, _)| *other != name);
-            others.any(|(_, other)| other.container.files(kind).iter().any(|reference| reference.source == key))
-        };
-        for (key, network) in &previous.networks {
-            spec.networks.entry(key.clone()).or_insert_with(|| network.clone());
-        }
-        for (key, volume) in &previous.volumes {
-            spec.volumes.entry(key.clone()).or_insert_with(|| volume.clone());
-        }
-        for kind in [FileKind::Secret, FileKind::Config] {
-            for (key, file) in previous.files(kind) {
-                if !spec.files(kind).contains_key(key) || !others(kind, key) {
-                    spec.files_mut(kind).insert(key.clone(), file.clone());
-                }
-            }
-        }
-        Some((version.revision, spec))
+    pub fn spec_at(&self, revision: u64) -> Option<&StackSpec> {
+        let version = self.versions.iter().find(|version| version.revision == revision)?;
+        Some(version.spec.as_deref().unwrap_or(&self.spec))
     }
 
     /// A description of each version's changes. The oldest one has nothing to compare with.
@@ -142,7 +130,9 @@ impl Stack {
             let spec = version.spec.as_deref().unwrap_or(&self.spec);
             let words = match before {
                 Some(before) => differences(before, spec),
-                None if version.time == self.created_at => vec!["created".to_owned()],
+                None if version.time == self.created_at || version.release.as_ref().is_some_and(|one| one.is_first) => {
+                    vec!["created".to_owned()]
+                }
                 None => Vec::new(),
             };
             before = Some(spec);
@@ -153,7 +143,7 @@ impl Stack {
 }
 
 /// Whether a service and the files that it reads are identical in two versions of a stack.
-fn is_same_service(one: &StackSpec, other: &StackSpec, name: &ServiceName) -> bool {
+pub(crate) fn is_same_service(one: &StackSpec, other: &StackSpec, name: &ServiceName) -> bool {
     let files = |spec: &StackSpec| {
         let references = spec.services.get(name).into_iter().flat_map(|service| {
             let secrets = service.container.secrets.iter().map(|file| (FileKind::Secret, file));
@@ -179,6 +169,14 @@ pub fn differences(before: &StackSpec, after: &StackSpec) -> Vec<String> {
     words.extend(
         before.services.keys().filter(|name| !after.services.contains_key(*name)).map(|name| format!("{name} removed")),
     );
+    words.extend(resource_differences(before, after));
+    words
+}
+
+/// Names the networks, volumes, secrets and configs that differ between two versions of a stack.
+#[must_use]
+pub fn resource_differences(before: &StackSpec, after: &StackSpec) -> Vec<String> {
+    let mut words = Vec::new();
     compare("network", &before.networks, &after.networks, &mut words);
     compare("volume", &before.volumes, &after.volumes, &mut words);
     compare("secret", &before.secrets, &after.secrets, &mut words);
@@ -208,7 +206,9 @@ fn of_service(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
     if old.reference != new.reference {
         words.push(format!("image {} -> {}", old.reference, new.reference));
     } else if old.digest != new.digest {
-        words.push(format!("newer image {}", new.reference));
+        let short =
+            |image: &Image| image.digest.iter().flat_map(|digest| digest.hex().chars().take(12)).collect::<String>();
+        words.push(format!("image {} {} -> {}", new.reference, short(old), short(new)));
     }
     match (before.mode.slots(), after.mode.slots()) {
         _ if before.mode == after.mode => {}

@@ -266,7 +266,9 @@ pub fn user(state: &State, image: &Digest) -> Option<ServiceKey> {
         digest.is_some_and(lists)
     };
     let uses = |(_, service): &(&ServiceKey, &crate::state::Service)| {
-        let specs = std::iter::once(&service.spec).chain(&service.previous);
+        let specs = std::iter::once(&service.spec)
+            .chain(&service.previous)
+            .chain(service.stable.iter().map(|stable| &stable.spec));
         specs.flat_map(|spec| spec.container.image_digests()).any(|digest| is_it(Some(digest)))
     };
     state.services.iter().find(uses).map(|(key, _)| key.clone()).or_else(|| {

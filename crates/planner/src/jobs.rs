@@ -47,7 +47,7 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
             forget_history(service, tasks, &mut needs);
             stand(state, key, service, *slot, tasks, now, &mut needs);
         } else if !service.removing
-            && (service.stopped || matches!(slot, Slot::Node(node) if state.nodes.contains_key(node)))
+            && (service.is_idle() || matches!(slot, Slot::Node(node) if state.nodes.contains_key(node)))
         {
             // Keep the history, so that a temporarily drained node does not rerun the job.
             rest(service, tasks, &mut needs);
@@ -77,7 +77,7 @@ fn stand<'a>(
     let is_occupied = others().any(|task| schedule::occupies_slot(state, task));
     let mut start = |instead_of_lost| {
         let avoid = rejecting_nodes(service, tasks, now);
-        needs.starts.push(Start { slot, instead_of_lost, holds_up_rollout: false, avoid });
+        needs.starts.push(Start { slot, instead_of_lost, holds_up_rollout: false, is_stable: false, avoid });
     };
     if let Some(task) = keep {
         let fits = |node: &stack_model::Node| {

@@ -20,6 +20,7 @@ const MAX_TASK_BYTES: u64 = 256 * 1024 * 1024;
 /// The maximum length of a label key or registry name, the same as for a host name.
 const MAX_NAME: usize = 253;
 const MAX_LABEL: usize = 4096;
+const MAX_MESSAGE: usize = 1024;
 /// The maximum password size. It is large because a password may be a whole key file.
 const MAX_PASSWORD: usize = 64 * 1024;
 const MAX_LABELS: usize = 256;
@@ -35,6 +36,14 @@ const MAX_DESCRIPTION: u64 = 64 * 1024;
 pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
     match command {
         Command::PutStack { spec, .. } | Command::EditStack { spec, .. } => stack(state, spec),
+        Command::Release { spec, options, .. } => {
+            options.message.iter().try_for_each(|message| text("the message of a release", message, MAX_MESSAGE))?;
+            options.commit.iter().try_for_each(|commit| text("the commit of a release", commit, MAX_NAME))?;
+            stack(state, spec)
+        }
+        Command::SetLock { reason, .. } => {
+            reason.iter().try_for_each(|reason| text("the reason for a lock", reason, MAX_MESSAGE))
+        }
         Command::Scale { replicas } => scale(state, replicas),
         Command::UpdateNode { id, labels, .. } => node_labels(state, *id, labels),
         Command::AddNode { description, .. } | Command::DescribeNode { description, .. } => describes(description),
@@ -70,6 +79,10 @@ pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
         Command::Initialize { .. }
         | Command::RotateToken { .. }
         | Command::RemoveStack { .. }
+        | Command::Rollout { .. }
+        | Command::RunJob { .. }
+        | Command::AdmitOneOff { .. }
+        | Command::UpdateFile { .. }
         | Command::Restart { .. }
         | Command::SetStopped { .. }
         | Command::SetReadiness { .. }

@@ -20,7 +20,7 @@ use crate::schedule::{self, Scheduler, TaskRequest};
 use crate::standby::Promotion;
 use crate::state::{Service, State};
 use crate::volumes::{self, VolumeHome};
-use crate::{inventory, jobs, standby};
+use crate::{drain, inventory, jobs, standby};
 
 /// A move in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -210,6 +210,9 @@ fn can_copy(state: &State, name: &str, moving: &VolumeMove) -> bool {
     if moving.transfer == Transfer::Archive {
         return is_free(name);
     }
+    if drain::move_blocker(state, moving).is_some() {
+        return false;
+    }
     // One step sends all volumes; the steps for the others only confirm it.
     let together = of_generation(state, moving.generation);
     together.iter().find(|name| !is_copied(state, name)).is_some_and(|first| first == name)
@@ -258,6 +261,7 @@ pub(crate) fn hold(state: &State, service: &Service, needs: &mut Needs<'_>, key:
     let is_held = |slot: &Slot| slots.contains_key(slot);
     needs.starts.retain(|start| !is_held(&start.slot));
     needs.turn.candidates.retain(|candidate| !is_held(&candidate.task.slot));
+    needs.evictions.retain(|candidate| !is_held(&candidate.task.slot));
     needs.launches.retain(|task| state.tasks.get(task).is_none_or(|task| !is_held(&task.slot)));
     needs.awaits_data.retain(|(slot, _)| !is_held(slot));
     let active = state.tasks_of(key).filter(|task| task.is_active() && is_held(&task.slot)).map(|task| task.id);

@@ -62,6 +62,9 @@ pub struct Network {
     /// The attached standalone containers, by container id.
     #[serde(default)]
     pub guests: OrdMap<String, Guest>,
+    /// The one-off containers that may join it even if it is not attachable, by container id.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub admissions: BTreeMap<String, crate::guests::Admission>,
     /// The offsets of the static addresses of single-task services.
     #[serde(default)]
     pub fixed: OrdMap<ServiceKey, u32>,
@@ -405,6 +408,7 @@ fn put(
         services: OrdMap::new(),
         tasks: OrdMap::new(),
         guests: OrdMap::new(),
+        admissions: Default::default(),
         fixed: OrdMap::new(),
         last: 0,
         used: OrdSet::new(),
@@ -643,6 +647,7 @@ pub(crate) fn sweep(state: &mut State) {
         .flat_map(|stack| wanted(&stack.spec).into_keys())
         .chain(state.services.values().flat_map(|service| {
             let specs = std::iter::once(&service.task_spec).chain(&service.previous_task_spec);
+            let specs = specs.chain(service.stable.iter().map(|stable| &stable.task_spec));
             specs.flat_map(|spec| spec.networks.keys().cloned()).collect::<Vec<_>>()
         }))
         .collect();

@@ -31,6 +31,14 @@ pub(crate) struct Placing<'a, 'b, 'c> {
 }
 
 impl<'a> Placing<'a, '_, '_> {
+    /// Selects the version of the service that the following tasks get.
+    pub(crate) fn select(&mut self, service: &'a Service) -> &mut Self {
+        if !std::ptr::eq(self.service, service) {
+            (self.service, self.no_fit_reason) = (service, None);
+        }
+        self
+    }
+
     /// The best node. Nodes in `avoid` are used only if no other fits.
     fn choose(&self, slot: Slot, avoid: &[NodeId], instead_of: Option<&Task>) -> Result<NodeId, String> {
         if let Some(reason) = volumes::apart(self.state, self.key, self.service, slot) {
@@ -83,7 +91,15 @@ impl<'a> Placing<'a, '_, '_> {
 
     fn place(&mut self, slot: Slot, node: NodeId, held: bool) -> NewTask {
         self.scheduler.place(node, self.key, &self.service.task_spec);
-        NewTask { id: self.ids.task(), service: self.key.clone(), slot, node, version: self.service.version, held }
+        NewTask {
+            id: self.ids.task(),
+            service: self.key.clone(),
+            slot,
+            node,
+            version: self.service.version,
+            held,
+            surge: false,
+        }
     }
 
     /// Schedules a task for an empty slot, or alongside the task that it replaces.

@@ -1,18 +1,15 @@
 //! Pure. The leader's decisions: first what each service needs, then placement.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use stack_model::{Draining, ServiceKey, TaskId, Timestamp};
+use stack_model::{Draining, ServiceKey, StackName, TaskId, Timestamp};
 
 use crate::command::{Change, Plan};
-use crate::gates;
-use crate::moves;
-use crate::networks;
-use crate::placing::{Placing, Successor};
-use crate::rollout::{self, Candidate, Start};
 use crate::schedule::Scheduler;
-use crate::state::{Service, State, Unplaced};
-use crate::volumes;
+use crate::service_plan::ServicePlan;
+use crate::state::{Service, State};
+use crate::verdict::{Judgement, judge};
+use crate::{networks, runs};
 
 /// The source of a plan's ids: 128 random bits per call in production, a counter in tests.
 pub struct Ids<'a>(pub &'a mut dyn FnMut() -> u128);
@@ -28,9 +25,28 @@ impl Ids<'_> {
 pub fn plan(state: &State, now: Timestamp, ids: &mut Ids<'_>) -> Plan {
     let now = now.max(state.time);
     let mut plan = Plan::default();
+    let stable: BTreeMap<&ServiceKey, Service> =
+        state.services.iter().filter_map(|(key, service)| Some((key, service.as_stable()?))).collect();
     let mut scheduler = Scheduler::new(state);
+    let mut changing: BTreeSet<&StackName> = BTreeSet::new();
     for (key, service) in &state.services {
-        plan_service(state, key, service, now, ids, &mut scheduler, &mut plan);
+        let before = plan.changes.len();
+        runs::plan(state, key, service, now, &mut plan);
+        // The tasks of a job depend on its run, so they are planned once that change is committed.
+        if plan.changes.len() == before {
+            ServicePlan::new(state, key, service, stable.get(key), &mut plan).build(now, ids, &mut scheduler);
+        }
+        changing.extend((plan.changes.len() > before).then_some(&key.stack));
+    }
+    // A release is judged after the pending changes of its stack, one of which may be an automatic rollback.
+    for (name, stack) in state.stacks.iter().filter(|(name, stack)| !changing.contains(name) && !stack.removing) {
+        match (stack.release_in_progress(), judge(state, stack, now)) {
+            (Some((version, _)), Some(Judgement::Decided(verdict))) => {
+                plan.changes.push(Change::DecideRelease { stack: name.clone(), revision: version.revision, verdict });
+            }
+            (_, Some(Judgement::Waiting { wake_at: Some(at), .. })) => plan.wake(at),
+            _ => {}
+        }
     }
     let forgotten: BTreeSet<TaskId> = plan
         .changes
@@ -46,12 +62,12 @@ pub fn plan(state: &State, now: Timestamp, ids: &mut Ids<'_>) -> Plan {
         if at <= now || networks::is_drained(state, task) {
             plan.changes.push(Change::ReleaseTask { task: task.id });
         } else {
-            plan.wake_at = Some(plan.wake_at.map_or(at, |present| present.min(at)));
+            plan.wake(at);
         }
     }
     match state.reconciliation.as_ref().and_then(|reconciliation| reconciliation.until) {
         Some(until) if until <= now => plan.changes.push(Change::StopWaitingForHosts { until }),
-        Some(until) => plan.wake_at = Some(plan.wake_at.map_or(until, |present| present.min(until))),
+        Some(until) => plan.wake(until),
         None => {}
     }
     for (name, stack) in &state.stacks {
@@ -62,105 +78,11 @@ pub fn plan(state: &State, now: Timestamp, ids: &mut Ids<'_>) -> Plan {
     plan
 }
 
-fn plan_service<'a>(
-    state: &'a State,
-    key: &'a ServiceKey,
-    service: &'a Service,
-    now: Timestamp,
-    ids: &mut Ids<'_>,
-    scheduler: &mut Scheduler<'a>,
-    plan: &mut Plan,
-) {
-    let mut needs = rollout::needs(state, key, service, now);
-    let held = moves::hold(state, service, &mut needs, key);
-    if let Some(at) = needs.wake_at {
-        plan.wake_at = Some(plan.wake_at.map_or(at, |present| present.min(at)));
-    }
-    if let Some(reason) = needs.roll_back {
-        plan.changes.push(Change::RollBack { service: key.clone(), version: service.version, reason });
-        return;
-    }
-    if let Some(update) = needs.update {
-        plan.changes.push(Change::SetUpdate { service: key.clone(), version: service.version, update });
-    }
-    plan.changes.extend(needs.stops.into_iter().map(|stop| Change::StopTask { stop }));
-    plan.changes.extend(needs.launches.into_iter().map(|launch| Change::LaunchTask { launch }));
-    let mut unplaced: Option<Unplaced> = None;
-    if service.waits && !service.removing && !service.stopped {
-        match gates::unmet(state, key, service) {
-            None => plan.changes.push(Change::OpenGate { service: key.clone(), version: service.version }),
-            Some(reason) => {
-                let count = needs.starts.len() + needs.turn.candidates.len();
-                let count = u32::try_from(count).unwrap_or(u32::MAX);
-                unplaced = Some(Unplaced { count, reason });
-                needs.starts.clear();
-                needs.turn.candidates.clear();
-            }
-        }
-    }
-    let mut pending = |count: usize, reason: String| {
-        let count = u32::try_from(count).unwrap_or(u32::MAX);
-        unplaced.get_or_insert(Unplaced { count: 0, reason }).count += count;
-    };
-    let mut unplaceable = held.len();
-    for reason in needs.awaits_data.into_iter().map(|(_slot, reason)| reason).chain(held) {
-        pending(1, reason);
-    }
-    let mut placing = Placing { state, key, service, ids, scheduler, no_fit_reason: None };
-    let mut room = needs.room.unwrap_or(usize::MAX);
-    for Start { slot, instead_of_lost, holds_up_rollout, avoid } in needs.starts {
-        if instead_of_lost.is_none() && room == 0 {
-            continue;
-        }
-        match (placing.start(slot, &avoid), instead_of_lost) {
-            (Ok(start), Some(stop)) => plan.changes.push(Change::ReplaceLostTask { stop, start }),
-            (Ok(start), None) => {
-                plan.changes.push(Change::StartTask { start });
-                room -= 1;
-            }
-            (Err(reason), _) => {
-                pending(1, reason);
-                unplaceable += usize::from(!holds_up_rollout);
-            }
-        }
-    }
-    for task in needs.lack_images {
-        if placing.has_image_elsewhere(task) {
-            plan.changes.push(Change::StopTask { stop: task.id });
-        }
-    }
-    let mut budget = needs.turn.budget(unplaceable);
-    for Candidate { task, is_misplaced, avoid } in needs.turn.candidates {
-        if budget == 0 {
-            break;
-        }
-        match placing.successor(task, &avoid) {
-            Ok(Successor::Start(start)) => plan.changes.push(Change::StartTask { start }),
-            Ok(Successor::AfterStop) => plan.changes.push(Change::StopTask { stop: task.id }),
-            Err(reason) => {
-                pending(1, reason);
-                // A task with a local volume cannot move.
-                let stays = volumes::bound(state, key, service, task.slot).is_some_and(|(node, _)| node == task.node);
-                if (!is_misplaced || stays) && task.status.ready {
-                    continue;
-                }
-                // The task must leave its node or is not ready, so nothing is lost by stopping it to make room for its
-                // successor.
-                plan.changes.push(Change::StopTask { stop: task.id });
-            }
-        }
-        budget -= 1;
-    }
-    plan.changes.extend(needs.forgets.into_iter().map(|task| Change::ForgetTask { task }));
-    if unplaced != service.unplaced {
-        plan.changes.push(Change::SetUnplaced { service: key.clone(), unplaced });
-    }
-    if service.removing && state.tasks_of(key).next().is_none() {
-        plan.changes.push(Change::ForgetService { service: key.clone() });
-    }
-}
-
 impl Plan {
+    pub(crate) fn wake(&mut self, time: Timestamp) {
+        self.wake_at = Some(self.wake_at.map_or(time, |present| present.min(time)));
+    }
+
     /// Whether there is nothing to commit.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -183,6 +105,9 @@ impl Plan {
             | Change::SetUnplaced { .. }
             | Change::ForgetService { .. }
             | Change::StopWaitingForHosts { .. }
+            | Change::DecideRelease { .. }
+            | Change::FireSchedule { .. }
+            | Change::EndRun { .. }
             | Change::ForgetStack { .. } => (starts, stops),
         })
     }

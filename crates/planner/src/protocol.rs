@@ -3,7 +3,7 @@
 
 use stack_model::node::{
     CHANGES_ROLES, COPIES_BLOCKS, EDITS, FORGETS_VOLUMES, KEEPS_IMAGES, MOVES_VOLUMES, PREPARES, READS_BACKUPS,
-    REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES, SWARM_OPTIONS,
+    RELEASES, REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES, SWARM_OPTIONS,
 };
 use stack_model::{Availability, Node, StackSpec};
 
@@ -57,6 +57,16 @@ impl Command {
             Self::EditStack { spec, expected_revision: _, service: _, force: _ } => {
                 for_controllers(spec).max(needs(EDITS, "changing single services"))
             }
+            Self::Release { spec, expected_revision: _, contents: _, services: _, options: _ } => {
+                for_controllers(spec).max(needs(RELEASES, "atomic deploys or deploys of single services"))
+            }
+            Self::Rollout { stack: _, action: _, release: _ } => needs(RELEASES, "controlling rollouts"),
+            Self::SetLock { stack: _, reason: _ } => needs(RELEASES, "locking stacks"),
+            Self::RunJob { service: _ } => needs(RELEASES, "scheduled jobs"),
+            Self::AdmitOneOff { service: _, node: _, container: _ } => {
+                needs(RELEASES, "one-off containers on networks that are not attachable")
+            }
+            Self::UpdateFile { kind: _, name: _, id: _, content: _ } => needs(RELEASES, "updating secrets and configs"),
             Self::Restart { services: _, before: _ } => needs(RESTARTS, "restarting services"),
             Self::SetStopped { services: _, stopped: _ } => needs(RUNS_JOBS, "stopping and starting services"),
             Self::UpdateNode { id: _, availability, labels: _, expected_revision } => {
@@ -95,6 +105,11 @@ impl Change {
     fn min_protocol(&self) -> MinProtocol {
         const HELD_TASKS: MinProtocol = needs(PREPARES, "pulling an image before the previous task stops");
         match self {
+            Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if start.surge => {
+                needs(RELEASES, "surge tasks")
+            }
+            Self::DecideRelease { .. } => needs(RELEASES, "releases"),
+            Self::FireSchedule { .. } | Self::EndRun { .. } => needs(RELEASES, "scheduled jobs"),
             Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if start.held => HELD_TASKS,
             Self::LaunchTask { .. } => HELD_TASKS,
             Self::StopWaitingForHosts { .. } => needs(REPORTS_VOLUMES, "reconciling hosts after a restore"),
@@ -139,7 +154,10 @@ fn for_controllers(spec: &StackSpec) -> MinProtocol {
     let jobs = services().any(|service| service.mode.is_job()).then_some(needs(RUNS_JOBS, "jobs"));
     let has_platforms = services().any(|service| !service.placement.platforms.is_empty());
     let platforms = has_platforms.then_some(needs(SWARM_OPTIONS, "placement by platform"));
-    highest([jobs, platforms, Some(for_nodes(spec))].into_iter().flatten())
+    let is_recent =
+        services().any(|service| service.canary.is_some() || service.schedule.is_some() || service.refresh.is_some());
+    let releases = is_recent.then_some(needs(RELEASES, "canaries, schedules or timed pull policies"));
+    highest([jobs, platforms, releases, Some(for_nodes(spec))].into_iter().flatten())
 }
 
 /// The minimum protocol that workers must support as well, because any of them may get a task of the stack.

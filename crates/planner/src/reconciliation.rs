@@ -42,7 +42,12 @@ impl Reconciliation {
 pub(crate) fn decided_by(state: &State, command: &Command) -> (Option<StackName>, Vec<ServiceKey>) {
     match command {
         _ if state.reconciliation.as_ref().is_none_or(|found| found.pending.is_empty()) => (None, Vec::new()),
-        Command::PutStack { spec, .. } => (Some(spec.name.clone()), Vec::new()),
+        Command::PutStack { spec, .. } | Command::Release { spec, services: None, .. } => {
+            (Some(spec.name.clone()), Vec::new())
+        }
+        Command::Release { spec, services: Some(services), .. } => {
+            (None, services.iter().map(|name| ServiceKey { stack: spec.name.clone(), service: name.clone() }).collect())
+        }
         Command::RemoveStack { stack } => (Some(stack.clone()), Vec::new()),
         Command::EditStack { spec, service: Some(service), .. } => {
             (None, vec![ServiceKey { stack: spec.name.clone(), service: service.clone() }])

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use stack_model::release::StackLock;
 use stack_model::spec::ServiceMode;
 use stack_model::{FileKind, NodeId, Origin, ServiceKey, ServiceName, StackName};
 
@@ -164,7 +165,7 @@ pub enum Rejected {
         /// The file's key in the stack.
         name: String,
     },
-    #[error("{kind} `{name}` already exists and cannot be changed: use another name")]
+    #[error("{kind} `{name}` already exists: change it with `stack {} update`, or use another name", kind.command())]
     FileExists { kind: FileKind, name: String },
     #[error("there is no {kind} `{name}` outside of stacks")]
     UnknownStoredFile { kind: FileKind, name: String },
@@ -175,6 +176,11 @@ pub enum Rejected {
         /// The first stack that uses it.
         stack: StackName,
     },
+    #[error("stack `{stack}` is {lock}")]
+    Locked { stack: StackName, lock: Box<StackLock> },
+    /// A command does not apply to the current state of a rollout or a job.
+    #[error("cannot {action}: {reason}")]
+    NotPossible { action: String, reason: String },
     #[error("there is no stack `{stack}`")]
     UnknownStack { stack: StackName },
     #[error("there is no service `{service}`")]
@@ -216,6 +222,7 @@ impl Rejected {
                 "choose a different stack name with `--name` or `name:` in the file, or replace the existing stack \
                  with `--prune`",
             ),
+            Self::Locked { .. } => Some("`stack unlock STACK` removes the lock"),
             _ => None,
         }
     }

@@ -75,6 +75,7 @@ pub(crate) fn begin_round(state: &mut State, key: &ServiceKey, request: Option<&
         service.update = runs.then_some(Update { started_at: now, state: UpdateState::Rolling });
         service.request = request.cloned();
         service.stopped = false;
+        service.rollout.skipped = false;
         forget_previous(service);
     }
 }

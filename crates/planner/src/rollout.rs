@@ -13,6 +13,8 @@ use stack_model::{
 };
 
 use crate::apply::can_roll_back;
+use crate::drain::is_on_drained_node;
+use crate::stable::Lanes;
 use crate::state::{Service, State, Update, UpdateState};
 use crate::{jobs, reconciliation, schedule, volumes};
 
@@ -32,6 +34,10 @@ pub(crate) struct Needs<'a> {
     pub(crate) room: Option<usize>,
     /// The tasks to replace, up to the update policy's limit. Evaluated once it is known which `starts` were scheduled.
     pub(crate) turn: Turn<'a>,
+    /// The tasks that must leave a drained node. They do not wait for the rollout; see [`crate::drain`].
+    pub(crate) evictions: Vec<Candidate<'a>>,
+    /// The number of slots that keep the stable version because the rollout is frozen.
+    pub(crate) frozen: usize,
     pub(crate) stops: Vec<TaskId>,
     /// Held tasks whose predecessor has stopped.
     pub(crate) launches: Vec<TaskId>,
@@ -73,6 +79,8 @@ pub(crate) struct Candidate<'a> {
     pub(crate) task: &'a Task,
     /// The task must leave its node even if no replacement can be scheduled.
     pub(crate) is_misplaced: bool,
+    /// The replacement gets the service's stable version.
+    pub(crate) is_stable: bool,
     /// Nodes that recently failed to run this slot's task.
     pub(crate) avoid: Vec<NodeId>,
 }
@@ -85,6 +93,8 @@ pub(crate) struct Start {
     pub(crate) instead_of_lost: Option<TaskId>,
     /// The rollout emptied this slot, and must not empty another until this one has been scheduled.
     pub(crate) holds_up_rollout: bool,
+    /// The task gets the service's stable version.
+    pub(crate) is_stable: bool,
     /// Nodes that recently failed to run this slot's task.
     pub(crate) avoid: Vec<NodeId>,
 }
@@ -93,12 +103,39 @@ impl Needs<'_> {
     pub(crate) fn wake(&mut self, at: Timestamp) {
         self.wake_at = Some(self.wake_at.map_or(at, |present| present.min(at)));
     }
+
+    /// Requests a task for a slot that is empty or has lost its task. `service` has the version to start.
+    pub(crate) fn refill(
+        &mut self,
+        state: &State,
+        (key, service): (&ServiceKey, &Service),
+        (slot, tasks): (Slot, &[&Task]),
+        standing: &SlotState<'_>,
+        is_stable: bool,
+        now: Timestamp,
+    ) {
+        let (instead_of_lost, obstacle) = match standing {
+            SlotState::Lost(task) => {
+                let bound = volumes::bound(state, key, service, slot).filter(|(node, _)| *node == task.node);
+                (Some(task.id), bound.map(|(node, volume)| volumes::waits(state, node, &volume, "is down")))
+            }
+            SlotState::Empty => (None, tasks.last().and_then(|last| reconciliation::awaits_successor(state, last))),
+            SlotState::Waiting(until) => return self.wake(*until),
+            _ => return,
+        };
+        if let Some(reason) = obstacle {
+            return self.awaits_data.push((slot, reason));
+        }
+        let holds_up_rollout = instead_of_lost.is_none() && was_emptied_by_rollout(service, tasks);
+        let avoid = rejecting_nodes(service, tasks, now);
+        self.starts.push(Start { slot, instead_of_lost, holds_up_rollout, is_stable, avoid });
+    }
 }
 
 /// The policy for the current rollout and for moving tasks. A rollback uses its own policy if it has one.
 fn policy(service: &Service) -> &UpdatePolicy {
-    let rolls_back =
-        service.update.as_ref().is_some_and(|update| matches!(update.state, UpdateState::RollingBack { .. }));
+    let rolls_back = service.rollout.rollback
+        || service.update.as_ref().is_some_and(|update| matches!(update.state, UpdateState::RollingBack { .. }));
     service.spec.rollback.as_ref().filter(|_| rolls_back).unwrap_or(&service.spec.update)
 }
 
@@ -106,6 +143,15 @@ fn policy(service: &Service) -> &UpdatePolicy {
 pub(crate) fn starts_first(state: &State, service: &Service, old: &Task) -> bool {
     // The new container takes over the anonymous volumes of the old one.
     allows_two(service) && !volumes::has_one_writer(state, service) && old.status.anonymous_volumes.is_empty()
+}
+
+/// Whether a second task can run beside the slot's old task, whatever the update order.
+pub(crate) fn can_overlap(state: &State, key: &ServiceKey, service: &Service, old: &Task) -> bool {
+    let mut networks = service.task_spec.networks.keys().filter_map(|name| state.networks.get(name));
+    schedule::may_start_first(&service.spec)
+        && !volumes::has_one_writer(state, service)
+        && old.status.anonymous_volumes.is_empty()
+        && !networks.any(|network| network.fixed.contains_key(key))
 }
 
 /// Whether `apply` accepts a second task in a slot. Must match the decision of older controllers.
@@ -122,9 +168,12 @@ pub(crate) fn prepares(state: &State, node: NodeId) -> bool {
 }
 
 /// Whether a task matches the service's spec. Compares content, so a reverted spec matches; a job reruns for each
-/// version.
+/// version, and a scheduled job for each run.
 #[must_use]
 pub fn is_current(service: &Service, task: &Task) -> bool {
+    if let Some(runs) = &service.runs {
+        return runs.active().is_some_and(|run| run.id < task.revision);
+    }
     if service.spec.mode.is_job() {
         return task.spec_version == service.version;
     }
@@ -135,7 +184,7 @@ pub fn is_current(service: &Service, task: &Task) -> bool {
 
 /// The slots that the service should fill: for a global service, the nodes that may run it.
 pub(crate) fn desired_slots(state: &State, key: &ServiceKey, service: &Service) -> BTreeSet<Slot> {
-    if service.removing || service.stopped {
+    if service.removing || service.is_idle() {
         return BTreeSet::new();
     }
     match service.spec.mode.slots() {
@@ -157,7 +206,7 @@ pub(crate) fn desired_slots(state: &State, key: &ServiceKey, service: &Service) 
 }
 
 /// The state of one slot.
-enum SlotState<'a> {
+pub(crate) enum SlotState<'a> {
     /// Nothing to do. The task is ready, or has exited and is not restarted.
     Settled(Option<&'a Task>),
     /// In transition.
@@ -192,7 +241,15 @@ pub(crate) fn tasks_by_slot<'a>(
     slots
 }
 
-pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, now: Timestamp) -> Needs<'a> {
+/// `stable` is [`Service::as_stable`]. `is_gated` means that the current version may not start tasks yet.
+pub(crate) fn needs<'a>(
+    state: &'a State,
+    key: &ServiceKey,
+    service: &Service,
+    stable: Option<&Service>,
+    is_gated: bool,
+    now: Timestamp,
+) -> Needs<'a> {
     if service.spec.mode.is_job() {
         return jobs::needs(state, key, service, now);
     }
@@ -201,13 +258,15 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
     let slots = tasks_by_slot(state, key, &desired);
 
     let failure = check_rollout(state, key, service, desired.len(), now, &mut needs);
+    let conditions = (is_gated, failure || service.has_failed_update());
+    let lanes = stable.map(|stable| Lanes::new(state, (key, service, stable), &desired, conditions, now));
     let mut in_flux = 0;
     let mut candidates: Vec<Candidate<'a>> = Vec::new();
     let mut settled = true;
     let mut failed = false;
     let mut last_ready = None;
     for (slot, tasks) in &slots {
-        if service.stopped && !service.removing {
+        if service.is_idle() && !service.removing {
             rest(service, tasks, &mut needs);
             continue;
         }
@@ -220,6 +279,11 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
             continue;
         }
         forget_history(service, tasks, &mut needs);
+        if lanes.as_ref().is_some_and(|lanes| lanes.plan_frozen(*slot, tasks, &mut needs)) {
+            needs.frozen += 1;
+            settled = false;
+            continue;
+        }
         let standing = stand(state, service, *slot, tasks, now, &mut needs);
         match standing {
             SlotState::Settled(task) => {
@@ -233,52 +297,28 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
             SlotState::Away => {}
             SlotState::Outdated(task) | SlotState::Misplaced(task) => {
                 settled = false;
-                candidates.push(Candidate {
-                    task,
-                    is_misplaced: matches!(standing, SlotState::Misplaced(_)),
-                    avoid: rejecting_nodes(service, tasks, now),
-                });
-            }
-            SlotState::Lost(task) => {
-                in_flux += 1;
-                settled = false;
-                let bound = volumes::bound(state, key, service, *slot).filter(|(node, _)| *node == task.node);
-                if let Some((node, volume)) = bound {
-                    needs.awaits_data.push((*slot, volumes::waits(state, node, &volume, "is down")));
-                    continue;
+                let is_misplaced = matches!(standing, SlotState::Misplaced(_));
+                let avoid = rejecting_nodes(service, tasks, now);
+                // A paused restart or rollback has no stable version, but its target is known to work.
+                let is_safe = service.rollout.rollback || reconciliation::is_same_spec(&task.spec, &service.task_spec);
+                if is_on_drained_node(state, task) && (is_misplaced || (is_safe && is_paused(service))) {
+                    needs.evictions.push(Candidate { task, is_misplaced: true, is_stable: false, avoid });
+                } else {
+                    candidates.push(Candidate { task, is_misplaced, is_stable: false, avoid });
                 }
-                needs.starts.push(Start {
-                    slot: *slot,
-                    instead_of_lost: Some(task.id),
-                    holds_up_rollout: false,
-                    avoid: rejecting_nodes(service, tasks, now),
-                });
             }
-            SlotState::Empty => {
+            SlotState::Lost(_) | SlotState::Empty | SlotState::Waiting(_) => {
                 in_flux += 1;
                 settled = false;
-                if let Some(reason) = tasks.last().and_then(|last| reconciliation::awaits_successor(state, last)) {
-                    needs.awaits_data.push((*slot, reason));
-                    continue;
-                }
-                needs.starts.push(Start {
-                    slot: *slot,
-                    instead_of_lost: None,
-                    holds_up_rollout: was_emptied_by_rollout(service, tasks),
-                    avoid: rejecting_nodes(service, tasks, now),
-                });
-            }
-            SlotState::Waiting(until) => {
-                in_flux += 1;
-                settled = false;
-                needs.wake(until);
+                let stable = stable.filter(|_| lanes.as_ref().is_some_and(|lanes| lanes.is_unreached(tasks)));
+                needs.refill(state, (key, stable.unwrap_or(service)), (*slot, tasks), &standing, stable.is_some(), now);
             }
         }
     }
     if service.removing || failure {
         return needs;
     }
-    take_turns(service, candidates, in_flux, last_ready, now, &mut needs);
+    take_turns(state, service, candidates, in_flux, last_ready, now, &mut needs);
     if settled {
         finish_rollout(service, failed, last_ready, now, &mut needs);
     }
@@ -313,7 +353,7 @@ pub(crate) fn forget_history(service: &Service, tasks: &[&Task], needs: &mut Nee
     needs.forgets.extend(ended.iter().take(surplus).map(|task| task.id));
 }
 
-fn stand<'a>(
+pub(crate) fn stand<'a>(
     state: &State,
     service: &Service,
     slot: Slot,
@@ -339,7 +379,8 @@ fn stand<'a>(
         }
         for other in active.iter().filter(|other| other.id != keep.id) {
             let redundant = is_current(service, other) && fits(other);
-            if keep.status.ready || redundant {
+            let only_delays_drain = !other.status.ready && is_on_drained_node(state, other);
+            if keep.status.ready || redundant || only_delays_drain {
                 needs.stops.push(other.id);
             }
         }
@@ -392,10 +433,11 @@ fn stand_without_good_one<'a>(
     needs: &mut Needs<'_>,
 ) -> SlotState<'a> {
     let is_down = |task: &Task| state.nodes.get(&task.node).is_none_or(|node| node.readiness == Readiness::Down);
-    // Keep one task for now, preferring a reachable one, then a ready one, then the newest.
+    // Keep one task for now, preferring a reachable one, then a ready one, then the stable version, then the newest.
     let incumbent = active.iter().copied().enumerate().max_by_key(|(age, task)| {
         let reachable = !is_down(task);
-        (reachable, reachable && task.status.ready, !task.held, *age)
+        let is_stable = service.stable.as_ref().is_some_and(|stable| stable.task_spec == task.spec);
+        (reachable, reachable && task.status.ready, !task.held, is_stable, *age)
     });
     let Some((_, incumbent)) = incumbent else { return SlotState::Empty };
     needs.stops.extend(active.iter().filter(|task| task.id != incumbent.id).map(|task| task.id));
@@ -412,6 +454,10 @@ fn stand_without_good_one<'a>(
         return SlotState::Busy;
     }
     let is_misplaced = is_current(service, incumbent);
+    // A task that heals the slot with the stable version is not replaced before its node has seen it.
+    if !is_misplaced && incumbent.revision > service.version && incumbent.status.phase == Phase::Assigned {
+        return SlotState::Busy;
+    }
     // The replacement task was already created and has exited.
     if let Some(last) = tasks.last()
         && last.status.phase.is_terminal()
@@ -477,7 +523,7 @@ fn check_rollout(
 ) -> bool {
     let Some(update) = &service.update else { return false };
     let rolling_back = match &update.state {
-        UpdateState::Rolling => false,
+        UpdateState::Rolling => service.rollout.rollback,
         UpdateState::RollingBack { .. } => true,
         UpdateState::Paused { .. } | UpdateState::RolledBack { .. } => return false,
     };
@@ -494,7 +540,7 @@ fn check_rollout(
     let allowed =
         u64::try_from(desired).unwrap_or(u64::MAX).saturating_mul(u64::from(policy.max_failure_ratio_permille));
     let happened = u64::try_from(failed.len()).unwrap_or(u64::MAX).saturating_mul(1000);
-    if happened <= allowed {
+    if happened <= allowed && !service.rollout.canary {
         return false;
     }
     let node = state.nodes.get(&first.node).map_or_else(|| first.node.short(), |node| node.name.clone());
@@ -506,20 +552,26 @@ fn check_rollout(
     };
     let reason = format!("task {} on {node}: {message}", first.slot);
     match policy.failure_action {
-        FailureAction::Continue => false,
+        FailureAction::Continue if !service.rollout.canary => false,
         FailureAction::Rollback if !rolling_back && can_roll_back(state, key, service) => {
             needs.roll_back = Some(reason);
             true
         }
-        FailureAction::Rollback | FailureAction::Pause => {
+        FailureAction::Rollback | FailureAction::Pause | FailureAction::Continue => {
             needs.update = Some(Some(Update { started_at: update.started_at, state: UpdateState::Paused { reason } }));
             true
         }
     }
 }
 
+/// Whether outdated tasks stay as they are.
+fn is_paused(service: &Service) -> bool {
+    service.has_failed_update() || service.rollout.paused || service.rollout.canary
+}
+
 /// Orders the outdated and misplaced tasks for replacement, if the next batch is due.
 fn take_turns<'a>(
+    state: &State,
     service: &Service,
     mut candidates: Vec<Candidate<'a>>,
     in_flux: usize,
@@ -528,12 +580,10 @@ fn take_turns<'a>(
     needs: &mut Needs<'a>,
 ) {
     let policy = policy(service);
-    let is = |state: fn(&UpdateState) -> bool| service.update.as_ref().is_some_and(|update| state(&update.state));
-    let paused = is(|state| matches!(state, UpdateState::Paused { .. }));
     // A new version is monitored for failures before the next batch. A rollback target is already known to work.
-    let rolling = is(|state| matches!(state, UpdateState::Rolling));
-    let pause = if rolling { policy.delay.max(policy.monitor) } else { policy.delay };
-    candidates.retain(|candidate| candidate.is_misplaced || !paused);
+    let rolling = service.update.as_ref().is_some_and(|update| update.state == UpdateState::Rolling);
+    let pause = if rolling && !service.rollout.rollback { policy.delay.max(policy.monitor) } else { policy.delay };
+    candidates.retain(|candidate| candidate.is_misplaced || !is_paused(service));
     if candidates.is_empty() {
         return;
     }
@@ -546,8 +596,8 @@ fn take_turns<'a>(
         needs.wake(ready + pause);
         return;
     }
-    // Replace tasks that are not ready first, since that costs no availability.
-    candidates.sort_by_key(|candidate| (candidate.task.status.ready, candidate.task.slot));
+    // Replace tasks that are not ready first, since that costs no availability, and then those that a drain waits for.
+    candidates.sort_by_key(|Candidate { task, .. }| (task.status.ready, !is_on_drained_node(state, task), task.slot));
     let parallelism = usize::try_from(policy.parallelism).unwrap_or(usize::MAX);
     needs.turn = Turn { candidates, in_flux, parallelism };
 }

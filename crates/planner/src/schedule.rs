@@ -122,7 +122,8 @@ pub(crate) fn occupies_slot(state: &State, task: &Task) -> bool {
 }
 
 /// Whether the node satisfies all the service's constraints, and has one of its platforms.
-pub(crate) fn matches_constraints(node: &Node, service: &ServiceSpec) -> bool {
+#[must_use]
+pub fn matches_constraints(node: &Node, service: &ServiceSpec) -> bool {
     service.placement.constraints.iter().all(|constraint| matches(node, constraint)) && has_platform(node, service)
 }
 

@@ -18,8 +18,14 @@ use crate::state::{State, StoredFile};
 
 const KINDS: [FileKind; 2] = [FileKind::Secret, FileKind::Config];
 
-/// Resolves the content of external files, and checks that the content of all others is available.
-pub(crate) fn settle(state: &State, spec: &mut StackSpec, contents: &Contents) -> Result<(), Rejected> {
+/// Resolves the content of external files, and checks that the content of all others is available. With `is_rollback`, an
+/// external file keeps the content that the restored version had.
+pub(crate) fn settle(
+    state: &State,
+    spec: &mut StackSpec,
+    contents: &Contents,
+    is_rollback: bool,
+) -> Result<(), Rejected> {
     let stack = spec.name.clone();
     for kind in KINDS {
         for (key, file) in spec.files_mut(kind) {
@@ -27,7 +33,8 @@ pub(crate) fn settle(state: &State, spec: &mut StackSpec, contents: &Contents) -
                 let name = file.name.as_ref().unwrap_or(key);
                 let found = state.files(kind).get(name);
                 let found = found.ok_or_else(|| Rejected::NoExternalFile { kind, name: name.clone() })?;
-                file.content = Some(found.content.clone());
+                let pinned = file.content.take().filter(|id| is_rollback && state.contents.contains_key(id));
+                file.content = pinned.or_else(|| Some(found.content.clone()));
             }
             let known = |id: &ContentId| contents.contains_key(id) || state.contents.contains_key(id);
             if !file.content.as_ref().is_some_and(known) {
@@ -82,6 +89,7 @@ pub(crate) fn sweep(state: &mut State) {
     for service in state.services.values() {
         by_tasks.extend(of_spec(&service.task_spec));
         by_tasks.extend(service.previous_task_spec.as_deref().into_iter().flat_map(of_spec));
+        by_tasks.extend(service.stable.iter().flat_map(|stable| of_spec(&stable.task_spec)));
     }
     let unnamed: Vec<ContentId> =
         state.contents.keys().filter(|id| !named.contains(id) && !by_tasks.contains(*id)).cloned().collect();

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::StandbyCopy;
+use stack_model::release::StackLock;
 use stack_model::spec::{ServiceSpec, StackSpec};
 use stack_model::{
-    Content, ContentId, Draining, FileKind, Milliseconds, Node, NodeId, Origin, Readiness, RegistryCredential,
+    Content, ContentId, Digest, Draining, FileKind, Milliseconds, Node, NodeId, Origin, Readiness, RegistryCredential,
     RequestId, ServiceKey, Slot, StackName, Stamp, Task, TaskId, TaskSpec, Timestamp, registry_name, registry_of,
 };
 
@@ -22,6 +23,8 @@ use crate::inventory::VolumeCopy;
 use crate::moves::LastBackup;
 use crate::networks::Network;
 use crate::reconciliation::Reconciliation;
+use crate::runs::Runs;
+use crate::stable::StableVersion;
 use crate::volumes::VolumeHome;
 
 /// Hosts of a restored cluster that do not rejoin within this time are considered lost.
@@ -123,6 +126,9 @@ pub struct Stack {
     /// Its recent versions, oldest first. The last one is current.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<Version>,
+    /// While it is set, the stack accepts no releases and cannot be removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock: Option<StackLock>,
 }
 
 /// A service and its planner state.
@@ -159,6 +165,38 @@ pub struct Service {
     /// The service's last change. `None` if that change was made by an older release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record: Option<ServiceRecord>,
+    /// The version that slots keep until the rollout reaches them. `None` if there is no such rollout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stable: Option<StableVersion>,
+    /// How the current version is rolled out.
+    #[serde(default, skip_serializing_if = "RolloutFlags::is_default")]
+    pub rollout: RolloutFlags,
+    /// The runs of a scheduled job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub runs: Option<Runs>,
+    /// The digests that were rolled back most recently. A timed pull policy does not deploy them again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rolled_back_digests: Vec<Digest>,
+}
+
+/// How the current version of a service is rolled out.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RolloutFlags {
+    /// An operator has paused the rollout.
+    pub paused: bool,
+    /// Only canaries run this version until they are promoted.
+    pub canary: bool,
+    /// The version is the target of a rollback, so it is known to work and follows the rollback policy.
+    pub rollback: bool,
+    /// The service is a job that a rollback restored. It does not run, and its dependents do not wait for it.
+    pub skipped: bool,
+}
+
+impl RolloutFlags {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl Service {
@@ -176,7 +214,41 @@ impl Service {
             request: None,
             unplaced: None,
             record: None,
+            stable: None,
+            rollout: RolloutFlags::default(),
+            runs: None,
+            rolled_back_digests: Vec::new(),
         }
+    }
+
+    /// Whether the service should have no tasks for now, but keeps its finished ones.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.stopped || self.rollout.skipped || self.runs.as_ref().is_some_and(|runs| runs.active().is_none())
+    }
+
+    /// Whether too many new tasks failed, so that the rollout stopped.
+    #[must_use]
+    pub fn has_failed_update(&self) -> bool {
+        self.update.as_ref().is_some_and(|update| matches!(update.state, UpdateState::Paused { .. }))
+    }
+
+    /// Whether a failed update was rolled back, or is being rolled back. The stack's spec still has the failed version.
+    #[must_use]
+    pub fn is_rolled_back(&self) -> bool {
+        self.update.as_ref().is_some_and(|update| !update.is_unproved())
+    }
+
+    /// Whether its rollout replaces no tasks for now, so that slots are filled with the stable version.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        self.stable.is_some() && (self.waits || self.has_failed_update() || self.rollout.paused || self.rollout.canary)
+    }
+
+    /// Whether the current version has not reached all slots yet.
+    #[must_use]
+    pub fn is_rolling_out(&self) -> bool {
+        self.waits || self.update.as_ref().is_some_and(Update::is_unproved)
     }
 }
 

@@ -30,7 +30,7 @@ pub fn service_status(state: &State, key: &ServiceKey) -> Option<ServiceStatus> 
     Some(status_of(state, key, service))
 }
 
-fn status_of(state: &State, key: &ServiceKey, service: &Service) -> ServiceStatus {
+pub(crate) fn status_of(state: &State, key: &ServiceKey, service: &Service) -> ServiceStatus {
     let is_down = |node| state.nodes.get(&node).is_none_or(|node| node.readiness == Readiness::Down);
     // Do not wait for a node that is down: a global service's task starts there when it returns.
     let mut requested = desired_slots(state, key, service);
@@ -76,5 +76,9 @@ fn status_of(state: &State, key: &ServiceKey, service: &Service) -> ServiceStatu
     let surplus =
         state.tasks_of(key).any(|task| task.is_active() && !requested.contains(&task.slot) && !is_down(task.node));
     status.converged = status.updated == status.desired && !service.waits && !rolling && !leftovers && !surplus;
+    if service.runs.is_some() {
+        // The runs of a scheduled job have their own outcomes.
+        (status.failed, status.converged) = (0, !service.waits);
+    }
     status
 }

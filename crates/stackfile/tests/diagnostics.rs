@@ -200,6 +200,27 @@ const CASES: &[(&str, &str)] = &[
         "services: {a: {image: 'a:1', depends_on: {job: {condition: service_completed_successfully}}, post_start: [{user: x}], pre_stop: [{command: x, working_dir: srv}], pre_start: [{command: x}]}, job: {image: 'j:1', restart: always, deploy: {rollback_config: {failure_action: rollback, order: start-first}}}}\n",
     ),
     (
+        "bad_schedules",
+        "services:\n  a: {image: 'a:1', x-stack-schedule: '61 * * * *'}\n  b: {image: 'a:1', x-stack-schedule: '0 0 30 2 *'}\n  \
+         c:\n    image: a:1\n    x-stack-schedule: {cron: '@daily', timezone: Europe/Atlantis, concurrency: allow, missed_fires: all}\n  \
+         d: {image: 'a:1', x-stack-schedule: '@daily', deploy: {mode: global}}\n",
+    ),
+    ("dependency_on_a_schedule", "services:\n  a: {image: 'a:1', x-stack-schedule: '@daily'}\n  b: {image: 'a:1', depends_on: [a]}\n"),
+    (
+        "bad_pull_intervals",
+        "services:\n  a: {image: 'a:1', pull_policy: every_12}\n  b: {image: 'a:1', pull_policy: refresh}\n  \
+         c: {image: 'a:1', pull_policy: every_5ms}\n",
+    ),
+    (
+        "impossible_canaries",
+        "services:\n  db: {image: 'a:1', x-stack-canary: 1, volumes: ['rows:/data']}\n  \
+         job: {image: 'a:1', x-stack-canary: 1, deploy: {mode: replicated-job}}\nvolumes: {rows: }\n",
+    ),
+    (
+        "bad_pre_start",
+        "services:\n  a: {image: 'a:1', pre_start: [{command: x, per_replica: true}]}\n  a-pre-start-1: {image: 'a:1'}\n",
+    ),
+    (
         "network_mode_and_networks",
         "services: {a: {image: 'a:1', network_mode: host, networks: [n], ports: ['80:80']}}\nnetworks: {n: }\n",
     ),

@@ -18,6 +18,7 @@ mod images;
 mod invariants;
 mod networks;
 mod operator;
+mod releases;
 mod standby;
 mod workload;
 mod world;
@@ -63,7 +64,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Simulates rollouts without other activity, and checks that no more slots are unavailable than the update policy
+/// Simulates rollouts and drains without other activity, and checks that no more slots are unavailable than the update policy
 /// allows.
 ///
 /// # Errors
@@ -89,6 +90,20 @@ pub fn run_operator(settings: Settings) -> Result<Summary, Violation> {
     match world.play() {
         Ok(summary) => Ok(summary),
         Err(_) if !settings.traced => run_operator(Settings { traced: true, ..settings }),
+        Err(what) => Err(Violation { settings, at: world.now, what, trace: world.story() }),
+    }
+}
+
+/// Simulates several clients that release good and bad versions, with jobs, canaries, drains and host losses. Checks that a stuck
+/// rollout does not stop healing, and that every release ends or says why it waits.
+///
+/// # Errors
+/// Returns the violated invariant and its trace.
+pub fn run_releases(settings: Settings) -> Result<Summary, Violation> {
+    let mut world = World::new(settings);
+    match world.play_releases() {
+        Ok(summary) => Ok(summary),
+        Err(_) if !settings.traced => run_releases(Settings { traced: true, ..settings }),
         Err(what) => Err(Violation { settings, at: world.now, what, trace: world.story() }),
     }
 }

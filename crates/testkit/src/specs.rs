@@ -89,6 +89,9 @@ pub fn service(image: &str) -> Service {
         endpoint_mode: EndpointMode::default(),
         sticky: false,
         labels: BTreeMap::new(),
+        canary: None,
+        schedule: None,
+        refresh: None,
     })
 }
 

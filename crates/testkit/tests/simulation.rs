@@ -1,6 +1,6 @@
 //! Simulated clusters from many seeds. `SIMULATION_SEED=n` repeats one, `SIMULATION_SEEDS=n` sets their number.
 
-use stack_testkit::simulation::{Settings, Summary, run, run_operator, run_rollouts};
+use stack_testkit::simulation::{Settings, Summary, run, run_operator, run_releases, run_rollouts};
 
 const SEEDS: u64 = 200;
 
@@ -57,6 +57,18 @@ fn a_rollout_never_stops_more_tasks_than_its_policy_allows() {
             panic!("\n{violation}");
         }
     }
+}
+
+#[test]
+fn releases_are_judged_correctly_and_never_stop_healing() {
+    let play = |seed: u64| run_releases(Settings { seed, faults: !seed.is_multiple_of(4), traced: false });
+    let runs: Vec<Summary> =
+        seeds(50).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}"))).collect();
+    let counters: [fn(&Summary) -> u64; 4] =
+        [|run| run.successful_releases, |run| run.failed_releases, |run| run.frozen_rollouts, |run| run.due_times];
+    let totals = counters.map(|counter| runs.iter().map(counter).sum::<u64>());
+    let is_varied = totals.iter().all(|total| *total >= seeds(5).end);
+    assert!(is_varied || from_environment("SIMULATION_SEED").is_some(), "the seeds are too tame: {totals:?}");
 }
 
 #[test]

@@ -77,7 +77,7 @@ impl Project<'_> {
 /// Extracts the build host from a command's output.
 fn builder(printed: &str) -> &str {
     let rest = printed.split_once("building on ").map(|(_, rest)| rest);
-    rest.and_then(|rest| rest.split(',').next()).unwrap_or_else(|| panic!("no build in {printed}"))
+    rest.and_then(|rest| rest.split(';').next()).unwrap_or_else(|| panic!("no build in {printed}"))
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn a_deploy_builds_what_changed_and_every_host_runs_it() {
 
     assert!(project.run(&["plan"], true).contains("build its image"));
     let first = project.run(&["deploy"], true);
-    assert!(first.contains("lacks 5 of 5") && first.contains("RUN echo"), "{first}");
+    assert!(first.contains("uploading 5 of 5") && first.contains("RUN echo"), "{first}");
     project.serves("one\nhello\n");
 
     assert!(project.run(&["plan"], true).contains("no change"));
@@ -231,7 +231,7 @@ fn a_deploy_builds_what_changed_and_every_host_runs_it() {
     project.write("page/index.html", "two\n");
     assert!(project.run(&["plan"], true).contains("build its image"));
     let changed = project.run(&["deploy"], true);
-    assert!(changed.contains("lacks 1 of"), "{changed}");
+    assert!(changed.contains("uploading 1 of"), "{changed}");
     project.serves("two\nhello\n");
     let stack: serde_json::Value = serde_json::from_str(&cluster.stack_ok(&["inspect", "shop"])).expect("JSON");
     let digest = &stack["spec"]["services"]["web"]["container"]["image"]["digest"];

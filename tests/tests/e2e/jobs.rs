@@ -83,7 +83,7 @@ fn jobs_rollbacks_and_stopped_services() {
     assert_eq!(written(&cluster, "batch/web", "read three"), 0);
 
     // The whole stack is rolled back, including its secret.
-    cluster.stack_ok(&["rollback", "batch"]);
+    cluster.stack_ok(&["rollback", "batch", "--run-jobs"]);
     wait_written(&cluster, "batch/migrate", "migrated 2", 6);
     let versions = cluster.json(&["history", "batch"]);
     let versions = versions.as_array().expect("versions");
@@ -95,10 +95,10 @@ fn jobs_rollbacks_and_stopped_services() {
     wait_written(&cluster, "batch/web", "read one", 2);
     let unknown = cluster.stack(&["rollback", "batch", "--to", "1"]);
     assert_eq!(unknown.status.code(), Some(6), "{}", text(&unknown));
-    // A single service is rolled back, including what it read.
+    // A single service is rolled back, including what it read. Neither rollback ran the job.
     cluster.stack_ok(&["rollback", "batch/web"]);
     wait_written(&cluster, "batch/web", "read two", 2);
-    wait_written(&cluster, "batch/migrate", "migrated 1", 6);
+    wait_written(&cluster, "batch/migrate", "migrated 1", 3);
 
     // Events are streamed as they happen.
     let mut follower = cluster.command(&["events", "--follow", "batch", "--format", "json"]);

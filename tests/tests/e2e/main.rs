@@ -33,6 +33,7 @@ mod networks;
 mod operations;
 mod recovery;
 mod registry;
+mod releases;
 mod remote;
 mod removal;
 mod rest_client;

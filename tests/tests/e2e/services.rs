@@ -139,7 +139,7 @@ fn the_deploy_can_be_followed(cluster: &stack_testkit::namespaced::NamespacedClu
     let logs = cluster.logs();
     let deploy = logs
         .lines()
-        .find(|line| line.contains("path=\"/v1/stacks/shop\"") && line.contains("responded"))
+        .find(|line| line.contains("path=\"/v1/stacks/shop/releases\"") && line.contains("responded"))
         .unwrap_or_else(|| panic!("the deploy is logged:\n{logs}"));
     let id = deploy.split("request{id=").nth(1).and_then(|rest| rest.split(' ').next()).expect("an id");
     for task in tasks {

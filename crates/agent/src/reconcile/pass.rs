@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::{Assignment, Report, TaskId, Timestamp};
+use stack_model::{Assignment, DesiredState, Exit, Report, TaskId, Timestamp};
 
 use crate::reconcile::host::{Observed, ObservedState};
 use crate::reconcile::plan::{PlanInputs, Step, plan};
@@ -28,6 +28,7 @@ pub struct Pass {
 pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass {
     let steps = plan(want, have, inputs);
     let mut memory = inputs.memory.clone();
+    record_exits(want, have, inputs.busy, &mut memory);
     for step in &steps.steps {
         memory.begin(step);
         let Some(container) = have.containers.get(&step.task()) else { continue };
@@ -46,6 +47,25 @@ pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass 
     let known: BTreeSet<TaskId> = want.tasks.keys().chain(have.containers.keys()).chain(inputs.busy).copied().collect();
     memory.retain(&known);
     Pass { steps: steps.steps, report, memory, wake_at: steps.wake_at }
+}
+
+/// Records the exits of containers that should be running. The engine keeps only the latest one, and only until the restart.
+fn record_exits(want: &Assignment, have: &Observed, busy: &BTreeSet<TaskId>, memory: &mut Memory) {
+    for (task, container) in &have.containers {
+        let ObservedState::Exited { code, out_of_memory, started, finished } = container.state else { continue };
+        let should_run = want.tasks.get(task).is_some_and(|assigned| assigned.desired == DesiredState::Running);
+        if !should_run || busy.contains(task) {
+            continue;
+        }
+        let of_task = memory.tasks.entry(*task).or_default();
+        if of_task.start_failed || of_task.exits.last().is_some_and(|last| last.started_at == started) {
+            continue;
+        }
+        let mut reason = end_text(code, out_of_memory, of_task);
+        reason.truncate(reason.floor_char_boundary(Exit::MAX_REASON_BYTES));
+        of_task.exits.push(Exit { started_at: started, time: finished, code, out_of_memory, reason });
+        of_task.exits.drain(..of_task.exits.len().saturating_sub(Exit::MAX_KEPT));
+    }
 }
 
 #[cfg(test)]

@@ -66,6 +66,7 @@ fn status(
 ) -> TaskStatus {
     let mut status = TaskStatus {
         restarts: memory.restarts,
+        exits: memory.exits.clone(),
         container: container.map(|container| container.id.clone()),
         written_volumes: container.map(|container| container.volumes.written.clone()).unwrap_or_default(),
         anonymous_volumes: container.map(|container| container.volumes.anonymous.clone()).unwrap_or_default(),

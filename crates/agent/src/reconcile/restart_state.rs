@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::spec::{RestartCondition, RestartPolicy};
-use stack_model::{Milliseconds, Phase, TaskId, Timestamp};
+use stack_model::{Exit, Milliseconds, Phase, TaskId, Timestamp};
 
 use crate::reconcile::host::StepFailure;
 use crate::reconcile::plan::Step;
@@ -42,6 +42,9 @@ pub struct TaskMemory {
     /// A description of the exit before the last restart.
     #[serde(default)]
     pub last_end: Option<String>,
+    /// The container's last exits, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exits: Vec<Exit>,
     /// Consecutive exits after short runs.
     #[serde(default)]
     pub quick_ends: u32,

@@ -21,10 +21,14 @@ use crate::changes::{
     SetRoleRequest, VersionView,
 };
 use crate::examination::{ExaminationView, ExamineRequest, HostExamination};
+use crate::jobs::{RunJobRequest, ScheduledJobView};
 use crate::operation::{
     Binary, Frames, Json, JsonArray, JsonLines, Labels, Metrics, Opaque, Operation, Plain, Query, WithProgress,
 };
 use crate::recovery::{ClusterBackup, ConfirmedView, LeaveRequest, RecoveryView, RestoreRequest};
+use crate::releases::{
+    DiffQuery, DiffView, EvictionView, LockRequest, ReleaseRequest, RollbackQuery, RolloutRequest, UpdateFileRequest,
+};
 use crate::session::{
     AllNetworksQuery, AssignmentQuery, AssignmentResponse, BlobQuery, CopiesRequest, CopiesResponse, GuestsRequest,
     GuestsResponse, HeartbeatRequest, HeartbeatResponse, ImagesAnswer, ImagesRequest, LeavingRequest, NetworksRequest,
@@ -296,7 +300,17 @@ routes! {
         START = "POST" "/v1/start" Operator ServicesRequest => Written, "Start stopped services";
         EDIT_STACK = "PATCH" "/v1/stacks/{stack}" Operator EditStackRequest => Written, "Create, change or remove one service";
         STACK_HISTORY = "GET" "/v1/stacks/{stack}/history" Operator none => [VersionView], "List a stack's recent versions";
-        ROLLBACK = "POST" "/v1/stacks/{stack}/rollback" Operator RollbackRequest => RollbackResponse, "Roll back a stack or service to a previous version";
+        ROLLBACK = "POST" "/v1/stacks/{stack}/rollback" ?RollbackQuery Operator RollbackRequest => RollbackResponse, "Roll back a stack or service to a previous version";
+        RELEASE = "POST" "/v1/stacks/{stack}/releases" Operator ReleaseRequest => DeployResponse, "Deploy a stack or some of its services, with the settings of a release";
+        ROLLOUT = "POST" "/v1/stacks/{stack}/rollout" Operator RolloutRequest => Written, "Pause, resume, promote or abort a rollout";
+        STACK_DIFF = "GET" "/v1/stacks/{stack}/diff" ?DiffQuery Operator none => DiffView, "Compare two versions of a stack";
+        LOCK = "PUT" "/v1/stacks/{stack}/lock" Operator LockRequest => Written, "Reject releases of a stack until it is unlocked";
+        UNLOCK = "DELETE" "/v1/stacks/{stack}/lock" Operator none => Written, "Unlock a stack";
+        JOBS = "GET" "/v1/jobs" ?StackQuery Operator none => [ScheduledJobView], "List scheduled jobs with their recent runs";
+        RUN_JOB = "POST" "/v1/jobs/run" Operator RunJobRequest => Written, "Run a scheduled job now";
+        EVICTIONS = "GET" "/v1/nodes/{node}/evictions" Operator none => [EvictionView], "List what the drain of a node waits for";
+        UPDATE_SECRET = "PUT" "/v1/secrets/{name}" Operator UpdateFileRequest => Written, "Replace the content of a manually created secret, and update its services";
+        UPDATE_CONFIG = "PUT" "/v1/configs/{name}" Operator UpdateFileRequest => Written, "Replace the content of a manually created config, and update its services";
         EVENTS = "GET" "/v1/events" ?EventQuery Operator none => (JsonLines<EventView>), "Stream cluster events as JSON lines";
     }
 }

@@ -59,7 +59,7 @@ pub enum ChangeCommand {
         #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
         timeout: Duration,
     },
-    /// List the recent versions of a stack
+    /// List the recent releases of a stack and their outcomes
     History {
         /// `STACK`
         #[arg(value_name = "STACK")]
@@ -68,9 +68,37 @@ pub enum ChangeCommand {
         #[arg(long, value_enum, default_value_t)]
         format: Format,
     },
-    /// Roll back a stack or service to its previous version
+    /// Compare two versions from the history of a stack
+    Diff {
+        /// `STACK`
+        #[arg(value_name = "STACK")]
+        stack: String,
+        /// Revision with the old values [default: the one before TO]
+        from: Option<u64>,
+        /// Revision with the new values [default: the current one]
+        to: Option<u64>,
+        /// Output format
+        #[arg(long, value_enum, default_value_t)]
+        format: Format,
+    },
+    /// Reject deploys, rollbacks and the removal of a stack until `stack unlock`
+    Lock {
+        /// `STACK`
+        #[arg(value_name = "STACK")]
+        stack: String,
+        /// Reason, shown to everyone whose change is rejected
+        #[arg(short, long, value_name = "TEXT")]
+        message: String,
+    },
+    /// Accept deploys of a locked stack again
+    Unlock {
+        /// `STACK`
+        #[arg(value_name = "STACK")]
+        stack: String,
+    },
+    /// Roll back a stack or service to its last successful release
     ///
-    /// A second rollback undoes the first one. Volumes keep their data.
+    /// Jobs are not run again, and volumes keep their data.
     Rollback {
         /// `STACK` or `STACK/SERVICE`
         #[arg(value_name = "NAME")]
@@ -78,6 +106,9 @@ pub enum ChangeCommand {
         /// Revision to roll back to, as listed by `stack history`
         #[arg(long, value_name = "REVISION")]
         to: Option<u64>,
+        /// Run the jobs of that release again
+        #[arg(long)]
+        run_jobs: bool,
         /// Do not wait for completion
         #[arg(long)]
         detach: bool,

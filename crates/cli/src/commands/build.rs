@@ -8,11 +8,12 @@ use stack_api::bodies::DeployRequest;
 use stack_api::views::{ImageSource, PlanView};
 use stack_api::{Client, ClientError, ErrorCode, routes};
 use stack_model::spec::PullPolicy;
-use stack_model::{Digest, FileContents, ServiceName, StackSpec};
+use stack_model::{Digest, FileContents, ServiceName, ServiceSpec, StackSpec};
 use stack_stackfile::{Build, Dockerfile, NamedSource};
 
 use crate::arguments::BuildArguments;
 use crate::commands::build_host::Host;
+use crate::commands::build_order::full_name;
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::{SLOW, Session};
@@ -83,7 +84,7 @@ fn is_stack_file(path: &Path) -> bool {
 }
 
 /// Pure. The named services (or all), plus the services whose images their builds depend on.
-fn needed(builds: &[Build], requested: &[String]) -> BTreeSet<String> {
+pub fn needed(builds: &[Build], requested: &[String]) -> BTreeSet<String> {
     let mut needed: BTreeSet<String> = match requested {
         [] => builds.iter().map(|build| build.service.to_string()).collect(),
         requested => requested.iter().cloned().collect(),
@@ -110,25 +111,38 @@ pub enum Choice {
     None,
 }
 
-/// Builds the images for a deploy. Services use the built images regardless of their pull policy.
+/// Builds the images for a deploy. Services use the built images regardless of their pull policy. Returns their digests, by the
+/// references in `spec`.
 pub async fn for_deploy(
     client: &Client,
     spec: &mut StackSpec,
     builds: &[Build],
     choice: Choice,
-) -> Result<(), Failure> {
+) -> Result<BTreeMap<String, Digest>, Failure> {
     let builds = chosen(client, builds, choice).await?;
+    let mut digests = BTreeMap::new();
     if builds.is_empty() {
-        return Ok(());
+        return Ok(digests);
     }
     let mut host = Host::choose(client, spec, &builds).await?;
     for build in &host.in_order(builds)? {
-        host.build(build, choice == Choice::All || build.always || forces_rebuild(build)).await?;
-        if let Some(service) = spec.services.get_mut(&build.service) {
-            service.container.pull_policy = PullPolicy::Missing;
-        }
+        let digest = host.build(build, choice == Choice::All || build.always || forces_rebuild(build)).await?;
+        users_of(spec, build).for_each(|service| service.container.pull_policy = PullPolicy::Missing);
+        let names: BTreeSet<String> = build.tags.iter().chain([&build.image]).map(|name| full_name(name)).collect();
+        let images = spec.services.values().flat_map(|service| service.container.images());
+        let built = images.filter(|image| names.contains(&full_name(&image.reference)));
+        digests.extend(built.map(|image| (image.reference.clone(), digest.clone())));
     }
-    Ok(())
+    Ok(digests)
+}
+
+/// Pure. The service of a build, and those of its `pre_start` steps that use its image.
+fn users_of<'a>(spec: &'a mut StackSpec, build: &'a Build) -> impl Iterator<Item = &'a mut ServiceSpec> {
+    spec.services.iter_mut().filter_map(|(name, service)| {
+        let is_step =
+            service.pre_start_of() == Some(build.service.as_str()) && service.container.image.reference == build.image;
+        (*name == build.service || is_step).then_some(service)
+    })
 }
 
 /// Selects the builds that a deploy needs. A named image is not built if it already exists in its registry.
@@ -167,14 +181,15 @@ pub async fn for_plan(
     for build in &host.in_order(builds)? {
         let needs = |source: &NamedSource| matches!(source, NamedSource::Service(name) if changed.contains_key(name));
         let is_changed = build.contexts.values().any(needs) || build.no_cache || !host.is_built(build).await?;
-        let Some(service) = spec.services.get_mut(&build.service) else { continue };
-        service.container.pull_policy = PullPolicy::Missing;
-        if is_changed {
-            // This digest matches no image, so the plan shows an image change.
-            let reference = format!("{}@{}", build.image, Digest::of(b"a new build"));
-            service.container.image.reference.clone_from(&reference);
-            changed.insert(build.service.clone(), reference);
+        // This digest matches no image, so the plan shows an image change.
+        let reference = format!("{}@{}", build.image, Digest::of(b"a new build"));
+        for service in users_of(spec, build) {
+            service.container.pull_policy = PullPolicy::Missing;
+            if is_changed {
+                service.container.image.reference.clone_from(&reference);
+            }
         }
+        changed.extend(is_changed.then(|| (build.service.clone(), reference)));
     }
     Ok(changed)
 }
@@ -182,7 +197,12 @@ pub async fn for_plan(
 /// Pure. Labels the images in a plan that are not built yet and so have no digest.
 pub fn show_in_plan(plan: &mut PlanView, changed: &BTreeMap<ServiceName, String>) {
     for service in &mut plan.services {
-        let Some(reference) = changed.get(&service.key.service) else { continue };
+        // A `pre_start` step has the placeholder of its service.
+        let is_used = |reference: &&String| {
+            service.differences.iter().any(|difference| difference.new == Some(json!(reference).to_string()))
+        };
+        let own = changed.get(&service.key.service);
+        let Some(reference) = own.or_else(|| changed.values().find(is_used)) else { continue };
         let name = reference.split('@').next().unwrap_or(reference);
         for difference in &mut service.differences {
             match difference.path.as_str() {
@@ -192,7 +212,7 @@ pub fn show_in_plan(plan: &mut PlanView, changed: &BTreeMap<ServiceName, String>
             }
         }
         service.differences.retain(|difference| difference.old != difference.new);
-        plan.builds.push(service.key.service.to_string());
+        plan.builds.extend(own.map(|_| service.key.service.to_string()));
     }
     plan.images.retain(|image| changed.values().all(|reference| *reference != image.reference));
 }

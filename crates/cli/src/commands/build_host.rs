@@ -90,13 +90,13 @@ impl<'a> Host<'a> {
         Ok(image.is_some())
     }
 
-    /// Builds an image unless the cluster has it from an identical build. `anew` forces a rebuild.
-    pub async fn build(&mut self, build: &Build, anew: bool) -> Result<(), Failure> {
+    /// Builds an image unless the cluster has it from an identical build. `anew` forces a rebuild. Returns its digest.
+    pub async fn build(&mut self, build: &Build, anew: bool) -> Result<Digest, Failure> {
         let Prepared { mut request, places, image } = self.prepare(build).await?;
         if let Some(image) = image.filter(|_| !anew) {
             output::progress(&format!("{}: nothing has changed since {} was built", build.service, build.image));
             self.pin(build, &image);
-            return Ok(());
+            return Ok(image);
         }
         for (name, place) in places {
             // The files may have changed since they were listed.
@@ -108,7 +108,7 @@ impl<'a> Host<'a> {
         }
         let image = self.run(build, &request).await?;
         self.pin(build, &image);
-        Ok(())
+        Ok(image)
     }
 
     /// Pins a service's image for subsequent builds.

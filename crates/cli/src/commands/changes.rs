@@ -1,7 +1,7 @@
 //! Commands that change running services.
 
-use crate::arguments::ChangeCommand;
-use crate::commands::{deploy, events, history, restart, stop};
+use crate::arguments::{ChangeCommand, WaitArguments};
+use crate::commands::{deploy, events, history, restart, rollout, stop};
 use crate::failure::{ExitCode, Failure};
 use crate::request::Session;
 
@@ -12,8 +12,11 @@ pub async fn run(session: &Session, command: ChangeCommand) -> Result<ExitCode, 
         ChangeCommand::Stop { names, detach, timeout } => stop::stop(session, &names, detach, timeout).await,
         ChangeCommand::Start { names, detach, timeout } => stop::start(session, &names, detach, timeout).await,
         ChangeCommand::History { stack, format } => history::list(session, &stack, format).await,
-        ChangeCommand::Rollback { name, to, detach, timeout } => {
-            history::rollback(session, &name, to, detach, timeout).await
+        ChangeCommand::Diff { stack, from, to, format } => history::diff(session, &stack, (from, to), format).await,
+        ChangeCommand::Lock { stack, message } => rollout::lock(session, &stack, message).await,
+        ChangeCommand::Unlock { stack } => rollout::unlock(session, &stack).await,
+        ChangeCommand::Rollback { name, to, run_jobs, detach, timeout } => {
+            history::rollback(session, &name, to, run_jobs, WaitArguments { detach, timeout }).await
         }
         ChangeCommand::Events { stack, follow, since, format } => {
             events::show(session, stack, follow, since, format).await

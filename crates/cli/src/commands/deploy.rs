@@ -1,42 +1,42 @@
 //! `stack deploy`, `scale` and `rm`: change the desired state, and wait until it is reached.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use stack_api::bodies::{DeployRequest, LogQuery, ScaleRequest, StatusQuery};
+use stack_api::bodies::{DeployRequest, ScaleRequest, StatusQuery};
+use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::routes::{self, Route};
-use stack_api::views::{
-    DeployResponse, ImageSource, ResolvedImage, ServiceView, StackStatus, TaskView, VolumeView, Written,
-};
+use stack_api::views::{DeployResponse, ImageSource, NodeView, ResolvedImage, StackStatus, VolumeView, Written};
 use stack_api::{Client, ClientError, ErrorBody, ErrorCode};
-use stack_model::{Milliseconds, ServiceKey, StackSpec};
+use stack_model::node::RELEASES;
+use stack_model::{Digest, Milliseconds, NodeRole, ServiceKey, ServiceName, StackSpec};
 
 use crate::arguments::DeployArguments;
 use crate::commands::build::{self, Choice};
-use crate::commands::logs::read_lines;
 use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
 use crate::commands::restart::restart_rest;
 use crate::commands::shipping::Mounts;
+use crate::commands::wait::{Follower, Goal, wait_for};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
-use crate::progress::{self, Outcome, Progress};
+use crate::progress::Progress;
 use crate::request::{Session, Timeouts};
-use crate::stack_files;
+use crate::stack_files::ParsedFiles;
+use crate::{origin, stack_files};
 
-/// Number of trailing log lines shown for a failing task.
-const LAST_LINES: u64 = 10;
 /// Print a progress message if a response takes longer than this.
 const SLOW_RESPONSE: Duration = Duration::from_secs(2);
 /// Maximum number of image names in the progress message for a slow registry.
 const NAMED_IMAGES: usize = 4;
 /// Minimum timeout for the deploy request, so it is sent even with a very short `--timeout`.
 const MIN_DEPLOY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum duration of one long poll.
-const MAX_LONG_POLL: Milliseconds = Milliseconds(2_000);
 
 pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<ExitCode, Failure> {
-    let asked = stack_files::read(&arguments.files)?;
+    let mut asked = stack_files::read(&arguments.files)?;
+    let services: BTreeSet<ServiceName> = arguments.service.iter().cloned().collect();
+    restrict(&mut asked, &services)?;
     let mut request = DeployRequest { prune: arguments.prune, ..asked.request };
     let client = session.client()?;
     let name = request.spec.name.clone();
@@ -48,11 +48,29 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     let mounts = Mounts::preview(&client, &request.spec, asked.mounted_paths).await?;
     mounts.warn()?;
     mounts.upload(&client, &mut request.spec).await?;
-    build::for_deploy(&client, &mut request.spec, &asked.builds, choice).await?;
+    let digests = build::for_deploy(&client, &mut request.spec, &asked.builds, choice).await?;
     let timeout = Timeouts::new(arguments.timeout);
     let is_followed = !arguments.detach && timeout.left() > 2 * SLOW_RESPONSE;
     let known_volumes = if is_followed { anonymous_volumes(&client, name.as_str()).await } else { BTreeSet::new() };
-    let response: DeployResponse = ask(&client, routes::DEPLOY, request, timeout).await?;
+    let has_releases = supports_releases(&client, timeout).await?;
+    let response = if has_releases {
+        let commit = arguments.commit.or_else(|| origin::commit(Path::new(&request.origin.as_ref()?.directory)));
+        let (message, atomic, force) = (arguments.message, arguments.atomic, arguments.force);
+        let min_ready = Some(arguments.stable.into());
+        let options =
+            ReleaseSettings { services: services.clone(), message, commit, atomic, force, min_ready, digests };
+        send_release(&client, ReleaseRequest { deploy: request, options }, timeout).await?
+    } else if arguments.atomic || !services.is_empty() {
+        let message = "a controller runs an older release, which does not support `--atomic` or `--service`";
+        return Err(Failure::new(ExitCode::Failed, message).with_hint("upgrade `stackd` on all controllers first"));
+    } else {
+        if arguments.message.is_some() || arguments.commit.is_some() {
+            output::warning("the message and the commit are not recorded: a controller runs an older release");
+        }
+        let response = ask(&client, routes::DEPLOY, request, timeout).await?;
+        check_built(&response, &digests)?;
+        response
+    };
     for note in &response.notes {
         output::progress(note);
     }
@@ -73,12 +91,22 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     } else {
         output::progress(&format!("stack {name} is up to date (revision {})", response.revision));
     }
-    if arguments.force {
+    if arguments.force && !has_releases {
         restart_rest(&client, &name, &response, timeout).await?;
     }
     if !arguments.detach {
         let stable = if response.changed || arguments.force { arguments.stable.into() } else { Milliseconds(0) };
-        wait_until_running(&client, name.as_str(), None, stable, timeout).await?;
+        let keys: BTreeSet<_> =
+            services.into_iter().map(|service| ServiceKey { stack: name.clone(), service }).collect();
+        let services = Some(&keys).filter(|keys| !keys.is_empty());
+        let goal = Goal {
+            revision: Some(response.revision),
+            is_own: response.changed,
+            services,
+            stable,
+            ignores_updates: false,
+        };
+        wait_for(&client, name.as_str(), goal, timeout).await?;
         // An image's `VOLUME` declarations are known only to the hosts, not to the client.
         for (service, path) in anonymous_volumes(&client, name.as_str()).await.difference(&known_volumes) {
             output::note(&format!(
@@ -92,6 +120,51 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         output::json(&response)?;
     }
     Ok(ExitCode::Done)
+}
+
+/// Drops the builds and uploads that the services named with `--service` do not need.
+fn restrict(files: &mut ParsedFiles, names: &BTreeSet<ServiceName>) -> Result<(), Failure> {
+    let all = &files.request.spec.services;
+    if let Some(unknown) = names.iter().find(|name| !all.contains_key(*name)) {
+        return Err(Failure::new(ExitCode::NotFound, format!("the service `{unknown}` is not in the stack file")));
+    }
+    if names.is_empty() {
+        return Ok(());
+    }
+    let is_named = |name: &str| names.iter().any(|named| named.as_str() == name);
+    let chosen =
+        || all.iter().filter(|(name, spec)| is_named(name.as_str()) || spec.pre_start_of().is_some_and(is_named));
+    files
+        .mounted_paths
+        .retain(|path| chosen().any(|(_, spec)| spec.container.relative_mounts.contains_key(&path.volume)));
+    let is_used = |image: &str| chosen().any(|(_, spec)| spec.container.images().any(|used| used.reference == image));
+    let builders: Vec<String> =
+        files.builds.iter().filter(|build| is_used(&build.image)).map(|build| build.service.to_string()).collect();
+    let needed = if builders.is_empty() { BTreeSet::new() } else { build::needed(&files.builds, &builders) };
+    files.builds.retain(|build| needed.contains(build.service.as_str()));
+    Ok(())
+}
+
+async fn supports_releases(client: &Client, timeout: Timeouts) -> Result<bool, Failure> {
+    let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], timeout.quick()).await?;
+    Ok(nodes.iter().filter(|node| node.role == NodeRole::Controller).all(|node| node.description.protocol >= RELEASES))
+}
+
+async fn send_release(client: &Client, request: ReleaseRequest, timeouts: Timeouts) -> Result<DeployResponse, Failure> {
+    let (path, timeout) = ([request.deploy.spec.name.as_str()], timeouts.left().max(MIN_DEPLOY_TIMEOUT));
+    let response = client.call(routes::RELEASE, &path, None::<&()>, Some(&request), timeout);
+    Ok(report_if_slow(response, &wait_message(&request.deploy.spec)).await?)
+}
+
+/// An older controller resolves the tags of built images itself, and another client may have moved them.
+fn check_built(response: &DeployResponse, built: &BTreeMap<String, Digest>) -> Result<(), Failure> {
+    let is_other = |image: &&ResolvedImage| {
+        image.source != ImageSource::Registry
+            && built.get(&image.reference).is_some_and(|digest| *digest != image.digest)
+    };
+    let Some(image) = response.images.iter().find(is_other) else { return Ok(()) };
+    let message = format!("another client built {} in the meantime, and its image was deployed", image.reference);
+    Err(Failure::new(ExitCode::NotConverged, message).with_hint("deploy again"))
 }
 
 pub(super) fn warn_about_images(images: &[ResolvedImage]) {
@@ -169,136 +242,6 @@ fn is_unknown(rejection: &ErrorBody, field: &str) -> bool {
     rejection.code == ErrorCode::BadRequest && rejection.message.contains(&format!("unknown field `{field}`"))
 }
 
-/// Watches a stack across leader changes, retrying failed requests until the deadline.
-struct Follower<'a> {
-    client: &'a Client,
-    stack: &'a str,
-    revision: u64,
-    timeout: Timeouts,
-}
-
-impl Follower<'_> {
-    async fn next(&mut self, wait: Option<Milliseconds>) -> Result<Option<StackStatus>, Failure> {
-        loop {
-            let left = Milliseconds::from(self.timeout.left());
-            if left.0 == 0 {
-                return Ok(None);
-            }
-            let wait = wait.unwrap_or(MAX_LONG_POLL).min(MAX_LONG_POLL).min(left).max(Milliseconds(1));
-            let query = StatusQuery { after: self.revision, wait_milliseconds: wait.0 };
-            let timeout = self.timeout.quick() + wait.to_duration();
-            let response: Result<StackStatus, ClientError> =
-                self.client.call(routes::STACK_STATUS, &[self.stack], Some(&query), None::<&()>, timeout).await;
-            match response.map_err(Failure::from) {
-                Ok(status) => {
-                    self.revision = status.revision;
-                    return Ok(Some(status));
-                }
-                Err(failure) if failure.code == ExitCode::Unreachable => {
-                    tokio::time::sleep(Duration::from_millis(200)).await;
-                }
-                Err(failure) => return Err(failure),
-            }
-        }
-    }
-}
-
-/// Waits until a stack reaches its desired state. `asked` limits the wait to the services named on the command line.
-pub async fn wait_until_running(
-    client: &Client,
-    stack: &str,
-    asked: Option<&BTreeSet<ServiceKey>>,
-    stable: Milliseconds,
-    timeout: Timeouts,
-) -> Result<(), Failure> {
-    let mut follower = Follower { client, stack, revision: 0, timeout };
-    let mut progress = Progress::default();
-    let mut wait = None;
-    let mut last = None;
-    let mut others: Vec<String> = Vec::new();
-    while let Some(mut status) = follower.next(wait).await? {
-        if status.stack.is_none() {
-            return Err(Failure::new(ExitCode::NotConverged, format!("stack {stack} was removed in the meantime")));
-        }
-        if let Some(asked) = asked {
-            let problems;
-            (status, problems) = progress::only(status, asked);
-            for problem in problems {
-                if !others.contains(&problem) {
-                    output::progress(&format!("unrelated to this command: {problem}"));
-                    others.push(problem);
-                }
-            }
-        }
-        for line in progress.news(&status) {
-            output::progress(&line);
-        }
-        match progress.judge(&status, stable, output::now()) {
-            Outcome::Done => return Ok(()),
-            Outcome::Failed { reason, task } => {
-                if let Some(task) = task {
-                    show_last_lines(client, &task).await;
-                }
-                let is_over = |service: &ServiceView| {
-                    service.update.as_deref() == Some("paused") || (service.job.is_some() && service.failed > 0)
-                };
-                let again = match status.services.iter().any(is_over) {
-                    true => "; `stack deploy --force` retries the same version",
-                    false => "",
-                };
-                let hint = format!("`stack ps {stack}` shows all tasks, `stack logs {stack}` their output{again}");
-                return Err(Failure::new(ExitCode::NotConverged, reason).with_hint(hint));
-            }
-            Outcome::Wait(at_most) => wait = at_most,
-        }
-        last = Some(status);
-    }
-    if let Some(task) = last.iter().flat_map(|status| &status.tasks).find(|task| task.current && !task.ready) {
-        show_last_lines(client, task).await;
-    }
-    Err(Failure::new(
-        ExitCode::NotConverged,
-        format!("stack {stack} has not reached its desired state after {}", Milliseconds::from(timeout.whole)),
-    )
-    .with_hint("the deploy continues in the background; `--timeout` sets a longer wait"))
-}
-
-/// Waits until the services have no running tasks.
-pub async fn wait_until_stopped(
-    client: &Client,
-    stack: &str,
-    asked: &BTreeSet<ServiceKey>,
-    timeout: Timeouts,
-) -> Result<(), Failure> {
-    let mut follower = Follower { client, stack, revision: 0, timeout };
-    while let Some(status) = follower.next(None).await? {
-        let mut tasks = status.tasks.iter().filter(|task| asked.contains(&task.service));
-        if tasks.all(|task| task.phase.is_terminal() || !task.node_ready) {
-            return Ok(());
-        }
-    }
-    let waited = Milliseconds::from(timeout.whole);
-    Err(Failure::new(ExitCode::NotConverged, format!("tasks of stack {stack} are still running after {waited}"))
-        .with_hint(format!("they are being stopped; `stack ps {stack}` shows them")))
-}
-
-async fn show_last_lines(client: &Client, task: &TaskView) {
-    let query = LogQuery { tail: Some(LAST_LINES), ..LogQuery::default() };
-    let name = crate::commands::list::task_name(task);
-    match read_lines(client, task, &query).await {
-        Ok(lines) if lines.is_empty() => output::progress(&format!("{name} on {} produced no output", task.node_name)),
-        Ok(lines) => {
-            output::progress(&format!("last log lines of {name} on {}:", task.node_name));
-            for line in lines {
-                output::progress(&format!("  {}", line.line));
-            }
-        }
-        Err(failure) => {
-            output::progress(&format!("cannot read the logs of {name} on {}: {}", task.node_name, failure.message));
-        }
-    }
-}
-
 /// Parses `STACK/SERVICE=NUMBER`.
 fn scaled(text: &str) -> Result<(&str, u32), Failure> {
     let reject = || Failure::new(ExitCode::Usage, format!("`{text}` is not STACK/SERVICE=NUMBER"));
@@ -316,7 +259,7 @@ pub async fn scale(
     let client = session.client()?;
     let requested = requested.iter().map(|text| scaled(text)).collect::<Result<Vec<_>, Failure>>()?;
     let known = NameResolver::of(&client).await?;
-    let mut replicas = std::collections::BTreeMap::new();
+    let mut replicas = BTreeMap::new();
     for (name, number) in requested {
         let NameTarget::Service(key) = known.find(name)? else {
             return Err(Failure::new(ExitCode::Usage, format!("`{name}` is not a service"))
@@ -333,7 +276,7 @@ pub async fn scale(
     }
     if !detach {
         for stack in stacks {
-            wait_until_running(&client, &stack, Some(&asked), Milliseconds(0), timeouts).await?;
+            wait_for(&client, &stack, Goal { ignores_updates: true, ..Goal::services(&asked) }, timeouts).await?;
         }
     }
     Ok(ExitCode::Done)
@@ -356,7 +299,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     if detach {
         return Ok(ExitCode::Done);
     }
-    let mut follower = Follower { client: &client, stack, revision: 0, timeout: timeouts };
+    let mut follower = Follower::new(&client, stack, timeouts);
     let mut progress = Progress::default();
     while let Some(status) = follower.next(None).await? {
         let Some(view) = &status.stack else {

@@ -3,21 +3,26 @@
 use std::io::Read as _;
 use std::path::Path;
 
+use stack_api::Client;
 use stack_api::bodies::CreateFileRequest;
+use stack_api::changes::VersionView;
+use stack_api::releases::UpdateFileRequest;
 use stack_api::routes::{self, Route};
 use stack_api::views::{FileView, Written};
-use stack_model::{Content, FileKind};
+use stack_model::{Content, FileKind, StackName};
 
 use crate::arguments::FileCommand;
 use crate::commands::network::labels_of;
+use crate::commands::wait::{Goal, wait_for};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
-use crate::request::{QUICK, Session};
+use crate::request::{QUICK, Session, Timeouts};
 
 struct Routes {
     list: Route,
     inspect: Route,
     create: Route,
+    update: Route,
     remove: Route,
 }
 
@@ -27,12 +32,14 @@ const fn routes_of(kind: FileKind) -> Routes {
             list: routes::SECRETS,
             inspect: routes::SECRET,
             create: routes::CREATE_SECRET,
+            update: routes::UPDATE_SECRET,
             remove: routes::REMOVE_SECRET,
         },
         FileKind::Config => Routes {
             list: routes::CONFIGS,
             inspect: routes::CONFIG,
             create: routes::CREATE_CONFIG,
+            update: routes::UPDATE_CONFIG,
             remove: routes::REMOVE_CONFIG,
         },
     }
@@ -64,12 +71,41 @@ pub async fn run(session: &Session, kind: FileKind, command: FileCommand) -> Res
             let _: Written = client.call(routes.create, &[&name], None::<&()>, Some(&request), QUICK).await?;
             output::progress(&format!("created {kind} {name}; a stack can use it with `external: true`"));
         }
+        FileCommand::Update { name, file, wait } => {
+            let (request, timeouts) = (UpdateFileRequest { content: read(&file, kind)? }, Timeouts::new(wait.timeout));
+            let written: Written = client.call(routes.update, &[&name], None::<&()>, Some(&request), QUICK).await?;
+            output::progress(&format!(
+                "{kind} {name} {}",
+                if written.changed { "is updated" } else { "already has this content" }
+            ));
+            if written.changed && !wait.detach {
+                let file: FileView = client.invoke(routes.inspect, &[&name], QUICK).await?;
+                wait_for_users(&client, &file.used_by, written.revision, timeouts).await?;
+            }
+        }
         FileCommand::Rm { name } => {
             let _: Written = client.invoke(routes.remove, &[&name], QUICK).await?;
             output::progress(&format!("removed {kind} {name}"));
         }
     }
     Ok(ExitCode::Done)
+}
+
+/// Waits for the releases that an update started. A stack that declares the file but does not mount it has none.
+async fn wait_for_users(
+    client: &Client,
+    stacks: &[StackName],
+    revision: u64,
+    timeouts: Timeouts,
+) -> Result<(), Failure> {
+    for stack in stacks.iter().map(StackName::as_str) {
+        let versions: Vec<VersionView> = client.invoke(routes::STACK_HISTORY, &[stack], QUICK).await?;
+        if versions.iter().any(|version| version.revision == revision) {
+            output::progress(&format!("stack {stack} is at revision {revision}"));
+            wait_for(client, stack, Goal::release(revision), timeouts).await?;
+        }
+    }
+    Ok(())
 }
 
 fn read(path: &Path, kind: FileKind) -> Result<Content, Failure> {

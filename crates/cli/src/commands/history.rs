@@ -1,17 +1,23 @@
-//! `stack history` and `stack rollback`.
+//! `stack history`, `stack diff` and `stack rollback`.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use stack_api::changes::{RollbackRequest, RollbackResponse, VersionView};
+use stack_api::releases::{DiffQuery, DiffView, RollbackQuery};
 use stack_api::routes;
-use stack_model::Milliseconds;
+use stack_api::views::PlanAction;
+use stack_model::release::ReleaseKind;
 
-use crate::commands::deploy::wait_until_running;
+use crate::arguments::WaitArguments;
 use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
+use crate::commands::plan::difference_line;
+use crate::commands::wait::{Goal, wait_for};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::{QUICK, Session, Timeouts};
+
+/// The number of characters of a commit id that the table shows.
+const SHORT_COMMIT: usize = 10;
 
 pub async fn list(session: &Session, stack: &str, format: Format) -> Result<ExitCode, Failure> {
     let client = session.reader()?;
@@ -22,13 +28,17 @@ pub async fn list(session: &Session, stack: &str, format: Format) -> Result<Exit
     // Newest first.
     versions.reverse();
     let now = output::now();
-    output::listing(format, &versions, &["REVISION", "CHANGED", "BY", "REQUEST", "CHANGES"], |version| {
+    let header = ["REVISION", "CHANGED", "OUTCOME", "BY", "COMMIT", "REQUEST", "CHANGES"];
+    output::listing(format, &versions, &header, |version| {
         let text = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
-        let changes = if version.changes.is_empty() { "-".to_owned() } else { version.changes.join("; ") };
+        let release = version.release.as_ref();
+        let changes = describe(version);
         vec![
             version.revision.to_string(),
             format!("{} ago", output::ago(version.time, now)),
+            text(release.map(|release| release.outcome.to_string())),
             text(version.by.clone()),
+            text(release.and_then(|release| Some(release.commit.as_ref()?.chars().take(SHORT_COMMIT).collect()))),
             text(version.request.as_ref().map(ToString::to_string)),
             if version.present { format!("{changes} (present)") } else { changes },
         ]
@@ -36,12 +46,60 @@ pub async fn list(session: &Session, stack: &str, format: Format) -> Result<Exit
     Ok(ExitCode::Done)
 }
 
+/// Pure. The message of a version's release, and its changes.
+fn describe(version: &VersionView) -> String {
+    let title = version.release.as_ref().and_then(|release| match (&release.message, release.kind, release.target) {
+        (Some(message), ..) => Some(format!("\"{message}\"")),
+        (None, ReleaseKind::Rollback, Some(target)) => Some(format!("rollback to {target}")),
+        (None, ReleaseKind::Rollback, None) => Some("rollback".to_owned()),
+        (None, ReleaseKind::Retry, _) => Some("retry".to_owned()),
+        (None, ..) => None,
+    });
+    let parts: Vec<String> = title.into_iter().chain(version.changes.iter().cloned()).collect();
+    if parts.is_empty() { "-".to_owned() } else { parts.join("; ") }
+}
+
+pub async fn diff(
+    session: &Session,
+    stack: &str,
+    (from, to): (Option<u64>, Option<u64>),
+    format: Format,
+) -> Result<ExitCode, Failure> {
+    let client = session.reader()?;
+    let diff: DiffView =
+        match client.call(routes::STACK_DIFF, &[stack], Some(&DiffQuery { from, to }), None::<&()>, QUICK).await {
+            Ok(diff) => diff,
+            Err(error) => return Err(suggest_stack(&client, error.into(), stack).await),
+        };
+    if format == Format::Json {
+        return output::json(&diff).map(|()| ExitCode::Done);
+    }
+    let is_same = diff.services.is_empty() && diff.resources.is_empty();
+    output::data(&format!(
+        "stack {stack}: revision {} -> {}{}",
+        diff.from,
+        diff.to,
+        if is_same { ": no change" } else { "" }
+    ));
+    for service in &diff.services {
+        let sign = match service.action {
+            PlanAction::Create => '+',
+            PlanAction::Remove => '-',
+            PlanAction::Replace | PlanAction::Update | PlanAction::Keep => '~',
+        };
+        output::data(&format!("{sign} {}", service.name));
+        service.differences.iter().for_each(|difference| output::data(&difference_line(difference)));
+    }
+    diff.resources.iter().for_each(|resource| output::data(&format!("~ {resource}")));
+    Ok(ExitCode::Done)
+}
+
 pub async fn rollback(
     session: &Session,
     name: &str,
     to: Option<u64>,
-    detach: bool,
-    timeout: Duration,
+    run_jobs: bool,
+    WaitArguments { detach, timeout }: WaitArguments,
 ) -> Result<ExitCode, Failure> {
     let timeouts = Timeouts::new(timeout);
     let client = session.client()?;
@@ -63,13 +121,15 @@ pub async fn rollback(
     };
     let stack = meant.stack().as_str();
     let request = RollbackRequest { to, service: service.as_ref().map(|key| key.service.clone()) };
-    let done: RollbackResponse =
-        client.call(routes::ROLLBACK, &[stack], None::<&()>, Some(&request), timeouts.quick()).await?;
+    let done: RollbackResponse = client
+        .call(routes::ROLLBACK, &[stack], Some(&RollbackQuery { run_jobs }), Some(&request), timeouts.quick())
+        .await?;
     let what = service.as_ref().map_or_else(|| format!("stack {stack}"), |key| format!("service {key}"));
     output::progress(&format!("{what} is rolled back to revision {}", done.to));
     if !detach {
         let asked: Option<BTreeSet<_>> = service.map(|key| [key].into());
-        wait_until_running(&client, stack, asked.as_ref(), Milliseconds(0), timeouts).await?;
+        let goal = Goal { is_own: done.changed, services: asked.as_ref(), ..Goal::release(done.revision) };
+        wait_for(&client, stack, goal, timeouts).await?;
     }
     Ok(ExitCode::Done)
 }

@@ -1,12 +1,15 @@
 //! List commands for stacks, services and tasks, and `inspect`.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use stack_api::bodies::{StackQuery, TaskQuery};
 use stack_api::routes;
 use stack_api::views::{NodeView, ServiceView, StackDetail, StackView, TaskView};
-use stack_model::{DesiredState, Slot};
+use stack_model::{DesiredState, Exit, Slot, Timestamp};
 
 use crate::arguments::{PsArguments, StackListArguments};
+use crate::commands::exits;
 use crate::commands::names::{NameResolver, NameTarget, suggest_node};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
@@ -26,7 +29,7 @@ pub async fn stacks(session: &Session, format: Format) -> Result<ExitCode, Failu
             stack.name.to_string(),
             stack.services.to_string(),
             format!("{}/{}", stack.ready, stack.desired),
-            state.to_owned(),
+            stack.lock.as_ref().map_or_else(|| state.to_owned(), |lock| format!("{state}, {lock}")),
             format!("{} ago", output::ago(stack.updated_at, now)),
         ]
     })?;
@@ -79,6 +82,8 @@ fn service_state(service: &ServiceView) -> String {
     let mut state = match (&service.update, service.removing, service.converged) {
         (_, true, _) => "removing".to_owned(),
         _ if service.stopped => "stopped".to_owned(),
+        _ if service.skipped => "not run after a rollback".to_owned(),
+        _ if service.schedule.is_some() => "scheduled".to_owned(),
         (Some(update), ..) => update.clone(),
         (None, _, _) if service.job.is_some() => job_state(service).to_owned(),
         (None, _, true) => "running".to_owned(),
@@ -120,6 +125,17 @@ struct Row {
     ports: Vec<String>,
     since_milliseconds: Option<u64>,
     message: Option<String>,
+    /// The last exits of its container, oldest first.
+    exits: Vec<Exit>,
+}
+
+impl Row {
+    /// The task's message, or else the exit that caused its last restart.
+    fn note(&self, now: Timestamp) -> String {
+        let exit = self.exits.last().filter(|_| self.restarts > 0);
+        let exit = exit.map(|exit| format!("{} ago: {}", output::ago(exit.time, now), exit.reason));
+        self.message.clone().or(exit).unwrap_or_default()
+    }
 }
 
 /// The display name of a task: `web.1`, or `web.NODE` for a global service.
@@ -156,7 +172,12 @@ pub async fn tasks(session: &Session, arguments: PsArguments) -> Result<ExitCode
         (tasks, _) => tasks?,
     };
     tasks.retain(|task| meant.as_ref().is_none_or(|meant| meant.has(task)));
-    let shown = |task: &&TaskView| arguments.all || task.desired == DesiredState::Running || !task.phase.is_terminal();
+    // The controller sorts the tasks of a slot by age.
+    let latest: BTreeMap<_, _> = tasks.iter().map(|task| ((&task.service, task.slot), task.id)).collect();
+    let is_relevant = |task: &TaskView| task.current || latest.get(&(&task.service, task.slot)) == Some(&task.id);
+    let shown = |task: &&TaskView| {
+        arguments.all || !task.phase.is_terminal() || (task.desired == DesiredState::Running && is_relevant(task))
+    };
     let mut rows: Vec<Row> = tasks.iter().filter(shown).map(row).collect();
     let whole_services = !matches!(meant, Some(NameTarget::Replica(..) | NameTarget::Task(..)));
     if arguments.node.is_none() && whole_services {
@@ -179,11 +200,12 @@ pub async fn tasks(session: &Session, arguments: PsArguments) -> Result<ExitCode
                     ports: Vec::new(),
                     since_milliseconds: None,
                     message: Some(unplaced.reason.clone()),
+                    exits: Vec::new(),
                 });
             }
         }
     }
-    rows.sort_by(|one, other| (&one.service, &one.name, &one.id).cmp(&(&other.service, &other.name, &other.id)));
+    rows.sort_by(|one, other| (&one.service, &one.name).cmp(&(&other.service, &other.name)));
     let now = output::now();
     output::listing(
         arguments.format,
@@ -198,9 +220,9 @@ pub async fn tasks(session: &Session, arguments: PsArguments) -> Result<ExitCode
                 row.image.clone(),
                 row.state.clone(),
                 row.restarts.to_string(),
-                row.since_milliseconds.map_or_else(String::new, |at| output::ago(stack_model::Timestamp(at), now)),
+                row.since_milliseconds.map_or_else(String::new, |at| output::ago(Timestamp(at), now)),
                 row.ports.join(", "),
-                row.message.clone().unwrap_or_default(),
+                row.note(now),
             ]
         },
     )?;
@@ -228,7 +250,15 @@ fn row(task: &TaskView) -> Row {
         ports: task.ports.clone(),
         since_milliseconds: Some(task.since.0),
         message: task.message.clone(),
+        exits: task.exits.clone(),
     }
+}
+
+#[derive(Serialize)]
+struct TaskDetail<'a> {
+    #[serde(flatten)]
+    task: &'a TaskView,
+    last_exits: Vec<exits::ExitDetail>,
 }
 
 /// Prints the stack, service, node or task with this name.
@@ -252,7 +282,10 @@ pub async fn inspect(session: &Session, name: &str) -> Result<ExitCode, Failure>
             let services = fetch_services(&client, Some(&meant)).await?;
             let detail: StackDetail = client.invoke(routes::STACK, &[key.stack.as_str()], QUICK).await?;
             let spec = detail.spec.services.get(&key.service);
-            output::json(&serde_json::json!({"service": services.first(), "spec": spec}))?;
+            let tasks: Vec<TaskView> =
+                client.call(routes::TASKS, &[], Some(&meant.query()), None::<&()>, QUICK).await?;
+            let last_exits = exits::latest(&client, &tasks).await;
+            output::json(&serde_json::json!({"service": services.first(), "spec": spec, "last_exits": last_exits}))?;
         }
         NameTarget::Replica(..) | NameTarget::Task(..) => {
             let tasks: Vec<TaskView> =
@@ -261,7 +294,9 @@ pub async fn inspect(session: &Session, name: &str) -> Result<ExitCode, Failure>
             let found = tasks.iter().filter(|task| meant.has(task));
             let found = found.max_by_key(|task| (task.desired == DesiredState::Running, task.created_at));
             let gone = || Failure::new(ExitCode::NotFound, format!("`{name}` no longer exists"));
-            output::json(found.ok_or_else(gone)?)?;
+            let task = found.ok_or_else(gone)?;
+            let last_exits = exits::latest(&client, tasks.iter().filter(|task| meant.has(task))).await;
+            output::json(&TaskDetail { task, last_exits })?;
         }
     }
     Ok(ExitCode::Done)

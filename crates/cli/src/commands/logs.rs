@@ -38,14 +38,26 @@ pub async fn run(session: &Session, arguments: LogsArguments) -> Result<ExitCode
     let shown = if arguments.follow {
         follow(&client, &meant, &query, printer).await
     } else {
-        show(&client, &meant, &query, printer).await
+        show(&client, &tasks_of(&client, &meant).await?, &query, printer).await
     };
+    finish(shown).map(|()| ExitCode::Done)
+}
+
+/// Prints the whole output of some tasks. The lines of a single task get no prefix.
+pub async fn print_tasks(client: &Client, tasks: &[TaskView]) -> Result<(), Failure> {
+    let (name, no_prefix, format) = (String::new(), tasks.len() == 1, output::Format::Table);
+    let arguments =
+        LogsArguments { name, follow: false, tail: None, since: None, timestamps: false, no_prefix, format };
+    finish(show(client, tasks, &LogQuery::default(), Printer::new(&arguments, io::stdout())).await)
+}
+
+fn finish(shown: Result<(), Stopped>) -> Result<(), Failure> {
     match shown {
         // The reader closed the pipe (`| head`).
-        Err(Stopped::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => Ok(ExitCode::Done),
+        Err(Stopped::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         Err(Stopped::Output(error)) => Err(Failure::new(ExitCode::Failed, format!("cannot print the output: {error}"))),
         Err(Stopped::Failure(failure)) => Err(failure),
-        Ok(()) => Ok(ExitCode::Done),
+        Ok(()) => Ok(()),
     }
 }
 
@@ -91,14 +103,13 @@ impl<W: io::Write> Sink for Shown<W> {
 
 async fn show(
     client: &Client,
-    meant: &NameTarget,
+    tasks: &[TaskView],
     query: &LogQuery,
     printer: Printer<impl io::Write>,
 ) -> Result<(), Stopped> {
-    let tasks = tasks_of(client, meant).await?;
     let mut readers = Vec::new();
     let mut receivers = Vec::new();
-    for task in &tasks {
+    for task in tasks {
         let (sender, receiver) = mpsc::channel(READ_AHEAD_BLOCKS);
         let (client, id, query) = (client.clone(), task.id, query.clone());
         readers.push(tokio::spawn(async move { send_blocks(&client, id, &query, &sender).await }));

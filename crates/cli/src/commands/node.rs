@@ -63,10 +63,11 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
         NodeCommand::Inspect { node } => {
             output::json(&find_node(&session.reader()?, &node).await?)?;
         }
-        NodeCommand::Drain { node, move_volumes, wait } => {
+        NodeCommand::Drain { node, move_volumes, wait, timeout } => {
+            let replicas = node_drain::replicas_on(&client, &node).await;
             let request = UpdateNodeRequest { availability: Some(Availability::Drain), ..Default::default() };
             let node = update(&client, &node, &request).await?;
-            return node_drain::finish_drain(&client, &node.name, move_volumes, wait).await;
+            return node_drain::finish_drain(&client, &node.name, &replicas, (move_volumes, wait), timeout).await;
         }
         NodeCommand::Activate { node } => {
             let request = UpdateNodeRequest { availability: Some(Availability::Active), ..Default::default() };

@@ -1,16 +1,18 @@
 //! Waits for tasks to leave a drained node, and handles the volumes that pin tasks to it.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use stack_api::bodies::TaskQuery;
+use stack_api::releases::{EvictionStage, EvictionView};
 use stack_api::views::{ClusterImageView, NodeView, TaskView, VolumeView};
-use stack_api::{Client, routes};
-use stack_model::{Availability, Readiness};
+use stack_api::{Client, ErrorCode, routes};
+use stack_model::{Availability, Milliseconds, Readiness, ServiceKey, Slot};
 
 use crate::commands::volume_data::{POLL_INTERVAL, begin_move, wait_for_move};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
-use crate::request::QUICK;
+use crate::request::{QUICK, Timeouts};
 
 /// Timeout for copying all of a node's images to other hosts.
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -25,11 +27,31 @@ async fn binding(client: &Client, node: &str) -> Vec<VolumeView> {
         .collect()
 }
 
-/// Completes a drain. `move_volumes` also moves the node's volumes; `wait` waits until no task is left.
-pub async fn finish_drain(client: &Client, node: &str, move_volumes: bool, wait: bool) -> Result<ExitCode, Failure> {
+async fn tasks_on(client: &Client, node: &str) -> Result<Vec<TaskView>, Failure> {
+    let query = TaskQuery { node: Some(node.to_owned()), ..TaskQuery::default() };
+    let tasks: Vec<TaskView> = client.call(routes::TASKS, &[], Some(&query), None::<&()>, QUICK).await?;
+    Ok(tasks.into_iter().filter(|task| !task.phase.is_terminal()).collect())
+}
+
+/// The replicas that are ready on a node before its drain. An error is left for the drain itself to report.
+pub async fn replicas_on(client: &Client, node: &str) -> BTreeSet<(ServiceKey, Slot)> {
+    let tasks = tasks_on(client, node).await.unwrap_or_default();
+    tasks.into_iter().filter(|task| task.ready).map(|task| (task.service, task.slot)).collect()
+}
+
+/// Completes a drain. `move_volumes` also moves the node's volumes; `wait` waits until no task is left and their successors are
+/// ready. `replicas` is the result of [`replicas_on`].
+pub async fn finish_drain(
+    client: &Client,
+    node: &str,
+    replicas: &BTreeSet<(ServiceKey, Slot)>,
+    (move_volumes, wait): (bool, bool),
+    timeout: Duration,
+) -> Result<ExitCode, Failure> {
     output::progress(&format!("{node} is draining; `stack ps --node {node}` shows the remaining tasks"));
+    let mut left = timeout;
     if move_volumes {
-        move_all(client, node).await?;
+        move_all(client, node, &mut left).await?;
     }
     let staying = binding(client, node).await;
     for volume in &staying {
@@ -48,29 +70,67 @@ pub async fn finish_drain(client: &Client, node: &str, move_volumes: bool, wait:
     if !wait {
         return Ok(ExitCode::Done);
     }
-    loop {
-        let query = TaskQuery { node: Some(node.to_owned()), ..TaskQuery::default() };
-        let tasks: Vec<TaskView> = client.call(routes::TASKS, &[], Some(&query), None::<&()>, QUICK).await?;
-        let left = tasks.iter().filter(|task| !task.phase.is_terminal());
-        let is_bound = |task: &&TaskView| {
-            staying.iter().filter_map(|volume| volume.bound.get(node)).flatten().any(|service| *service == task.service)
+    let (timeouts, mut reported) = (Timeouts::new(left), BTreeSet::new());
+    let line = |eviction: &EvictionView| format!("{}.{} {}", eviction.service, eviction.slot, eviction.reason);
+    let evictions = loop {
+        let evictions = match evictions(client, node, &staying).await {
+            // The drain continues across a leader change.
+            Err(failure) if failure.code == ExitCode::Unreachable && !timeouts.left().is_zero() => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            evictions => evictions?,
         };
-        let (bound, leaving): (Vec<&TaskView>, Vec<&TaskView>) = left.partition(is_bound);
-        match (leaving.len(), bound.len()) {
-            (0, 0) => {
-                output::progress(&format!("{node} has no tasks"));
-                wait_for_images(client, node).await?;
-                wait_for_standbys(client, node).await;
-                return Ok(ExitCode::Done);
-            }
-            (0, _) => {
-                let message = format!("{} tasks cannot leave {node} because of their volumes", bound.len());
-                return Err(Failure::new(ExitCode::NotConverged, message));
-            }
-            (count, _) => output::status(&format!("{node}: waiting for {count} tasks to stop")),
+        let is_pending =
+            |eviction: &&EvictionView| matches!(eviction.stage, EvictionStage::Leaving | EvictionStage::Starting);
+        let pending: Vec<String> = evictions.iter().filter(is_pending).map(line).collect();
+        if pending.is_empty() {
+            break evictions;
         }
+        if timeouts.left().is_zero() {
+            let message = format!(
+                "the drain of {node} has not finished after {}: {}",
+                Milliseconds::from(timeout),
+                pending.join("; ")
+            );
+            let hint =
+                "it continues in the background; `--timeout` sets a longer wait, and `stack stop NAME` stops a service";
+            return Err(Failure::new(ExitCode::NotConverged, message).with_hint(hint));
+        }
+        pending.into_iter().filter(|line| reported.insert(line.clone())).for_each(|line| output::progress(&line));
         tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let at = |stage: EvictionStage| evictions.iter().filter(move |eviction| eviction.stage == stage);
+    if let count @ 1.. = at(EvictionStage::Pinned).count() {
+        return Err(Failure::new(
+            ExitCode::NotConverged,
+            format!("{count} tasks cannot leave {node} because of their volumes"),
+        ));
     }
+    output::progress(&format!("{node} has no tasks"));
+    at(EvictionStage::Unschedulable).for_each(|eviction| output::warning(&line(eviction)));
+    wait_for_images(client, node).await?;
+    wait_for_standbys(client, node, timeouts).await?;
+    // A replica that was failing before is not the drain's fault.
+    match at(EvictionStage::Failing).find(|eviction| replicas.contains(&(eviction.service.clone(), eviction.slot))) {
+        Some(eviction) => Err(Failure::new(ExitCode::NotConverged, line(eviction))),
+        None => Ok(ExitCode::Done),
+    }
+}
+
+/// What the drain waits for. An older controller cannot tell, so the tasks on the node are all that is known then.
+async fn evictions(client: &Client, node: &str, staying: &[VolumeView]) -> Result<Vec<EvictionView>, Failure> {
+    match client.invoke(routes::EVICTIONS, &[node], QUICK).await {
+        Err(error) if error.refused().is_some_and(|body| body.code == ErrorCode::NotFound) => {}
+        response => return Ok(response?),
+    }
+    let eviction = |task: TaskView| {
+        let mut pinned = staying.iter().filter_map(|volume| volume.bound.get(node)).flatten();
+        let stage =
+            if pinned.any(|service| *service == task.service) { EvictionStage::Pinned } else { EvictionStage::Leaving };
+        EvictionView { service: task.service, slot: task.slot, stage, reason: "has not stopped yet".to_owned() }
+    };
+    Ok(tasks_on(client, node).await?.into_iter().map(eviction).collect())
 }
 
 /// Waits until a node's images are replicated to other hosts, if any are available.
@@ -110,7 +170,7 @@ async fn wait_for_images(client: &Client, node: &str) -> Result<(), Failure> {
 }
 
 /// Waits until a node's standby copies are replaced by newer ones on other hosts, where possible.
-async fn wait_for_standbys(client: &Client, node: &str) {
+async fn wait_for_standbys(client: &Client, node: &str, timeouts: Timeouts) -> Result<(), Failure> {
     loop {
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
         let standbys = volumes.iter().filter_map(|volume| Some((&volume.name, volume.standby.as_ref()?)));
@@ -120,7 +180,11 @@ async fn wait_for_standbys(client: &Client, node: &str) {
                 let problem = standby.problem.as_deref().unwrap_or_default();
                 output::progress(&format!("the only standby copy of {name} stays on the node: {problem}"));
             }
-            return;
+            return Ok(());
+        }
+        if timeouts.left().is_zero() {
+            let message = format!("{} standby copies on {node} have not been replaced yet", left.len());
+            return Err(Failure::new(ExitCode::NotConverged, message).with_hint("`--timeout` sets a longer wait"));
         }
         output::status(&format!("{node}: {} standby copies are being replaced", left.len()));
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -128,7 +192,7 @@ async fn wait_for_standbys(client: &Client, node: &str) {
 }
 
 /// Moves all volumes that pin tasks to a node.
-async fn move_all(client: &Client, node: &str) -> Result<(), Failure> {
+async fn move_all(client: &Client, node: &str, timeout: &mut Duration) -> Result<(), Failure> {
     let mut begun = Vec::new();
     let mut failed: Option<Failure> = None;
     for volume in binding(client, node).await {
@@ -147,7 +211,7 @@ async fn move_all(client: &Client, node: &str) -> Result<(), Failure> {
         }
     }
     for (name, revision) in begun {
-        if let Err(failure) = wait_for_move(client, &name, revision).await {
+        if let Err(failure) = wait_for_move(client, &name, revision, timeout).await {
             output::progress(&failure.message);
             failed.get_or_insert(failure);
         }

@@ -3,7 +3,7 @@
 use stack_api::bodies::DeployRequest;
 use stack_api::routes;
 use stack_api::shipping::Upload;
-use stack_api::views::{PlanAction, PlanView};
+use stack_api::views::{Difference, PlanAction, PlanView};
 use stack_stackfile::{Build, NamedSource};
 
 use crate::arguments::PlanArguments;
@@ -44,6 +44,11 @@ pub async fn plan(session: &Session, arguments: PlanArguments) -> Result<ExitCod
     Ok(if plan.changed && arguments.exit_code { ExitCode::WouldChange } else { ExitCode::Done })
 }
 
+/// Pure. One changed field, indented below its service.
+pub(super) fn difference_line(Difference { path, old, new }: &Difference) -> String {
+    format!("    {path}: {} -> {}", old.as_deref().unwrap_or("(unset)"), new.as_deref().unwrap_or("(unset)"))
+}
+
 /// Formats a plan as human-readable lines.
 fn plan_lines(stack: &str, plan: &PlanView) -> Vec<String> {
     if !plan.changed {
@@ -65,10 +70,7 @@ fn plan_lines(stack: &str, plan: &PlanView) -> Vec<String> {
         if plan.builds.iter().any(|name| name == service.key.service.as_str()) {
             lines.push("    build its image".to_owned());
         }
-        for difference in &service.differences {
-            let show = |value: &Option<String>| value.clone().unwrap_or_else(|| "(unset)".to_owned());
-            lines.push(format!("    {}: {} -> {}", difference.path, show(&difference.old), show(&difference.new)));
-        }
+        lines.extend(service.differences.iter().map(difference_line));
         for start in &service.starts {
             lines.push(format!("    start {start}"));
         }

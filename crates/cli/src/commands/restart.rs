@@ -6,10 +6,10 @@ use std::time::Duration;
 use stack_api::bodies::RestartRequest;
 use stack_api::views::{DeployResponse, ServiceView, TaskView, Written};
 use stack_api::{Client, routes};
-use stack_model::{DesiredState, Milliseconds, ServiceKey, StackName, TaskId};
+use stack_model::{DesiredState, ServiceKey, StackName, TaskId};
 
-use crate::commands::deploy::wait_until_running;
 use crate::commands::names::{NameResolver, NameTarget};
+use crate::commands::wait::{Goal, wait_for};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::{QUICK, Session, Timeouts};
@@ -26,7 +26,15 @@ pub async fn restart(
     let (mut services, mut tasks) = (BTreeSet::new(), BTreeSet::new());
     for name in names {
         match known.find(name)? {
-            NameTarget::Stack(stack) => services.extend(known.services_of(&stack)),
+            NameTarget::Stack(stack) => {
+                // A `pre_start` step, or a job that a rollback has skipped, may be an old migration. It runs only if it is named,
+                // or if it is stopped and would block its dependents.
+                let is_restarted = |view: &ServiceView| {
+                    view.key.stack == stack && (view.stopped || (!view.skipped && view.pre_start_of.is_none()))
+                };
+                let all: Vec<ServiceView> = client.invoke(routes::SERVICES, &[], QUICK).await?;
+                services.extend(all.into_iter().filter(is_restarted).map(|view| view.key));
+            }
             NameTarget::Service(key) => drop(services.insert(key)),
             meant @ (NameTarget::Replica(..) | NameTarget::Task(..)) => {
                 tasks.insert(present_task(&client, &meant, name).await?);
@@ -45,7 +53,13 @@ pub async fn restart(
     if !detach {
         let stacks: BTreeSet<&StackName> = asked.iter().map(|key| &key.stack).collect();
         for stack in stacks {
-            wait_until_running(&client, stack.as_str(), Some(&asked), Milliseconds(0), timeouts).await?;
+            wait_for(
+                &client,
+                stack.as_str(),
+                Goal { ignores_updates: request.services.is_empty(), ..Goal::services(&asked) },
+                timeouts,
+            )
+            .await?;
         }
     }
     Ok(ExitCode::Done)

@@ -6,10 +6,10 @@ use std::time::Duration;
 use stack_api::changes::ServicesRequest;
 use stack_api::views::Written;
 use stack_api::{Client, routes};
-use stack_model::{Milliseconds, ServiceKey, StackName};
+use stack_model::{ServiceKey, StackName};
 
-use crate::commands::deploy::{wait_until_running, wait_until_stopped};
 use crate::commands::names::{NameResolver, NameTarget};
+use crate::commands::wait::{Goal, wait_for, wait_until_stopped};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::{Session, Timeouts};
@@ -61,7 +61,13 @@ pub async fn start(session: &Session, names: &[String], detach: bool, timeout: D
     }
     if !detach {
         for stack in stacks(&request.services) {
-            wait_until_running(&client, stack.as_str(), Some(&request.services), Milliseconds(0), timeouts).await?;
+            wait_for(
+                &client,
+                stack.as_str(),
+                Goal { ignores_updates: true, ..Goal::services(&request.services) },
+                timeouts,
+            )
+            .await?;
         }
     }
     Ok(ExitCode::Done)

@@ -171,12 +171,15 @@ pub async fn move_to(client: &Client, name: &str, to: Option<String>, detach: bo
         return Ok(ExitCode::Done);
     }
     output::progress(&format!("moving {name}. The move continues if this command exits"));
-    wait_for_move(client, name, begun.revision).await?;
+    let mut unlimited = Duration::MAX;
+    wait_for_move(client, name, begun.revision, &mut unlimited).await?;
     Ok(ExitCode::Done)
 }
 
-/// Waits for a move to finish. `revision` is the revision at which it started.
-pub async fn wait_for_move(client: &Client, name: &str, revision: u64) -> Result<(), Failure> {
+/// Waits for a move to finish. `revision` is the revision at which it started. The time that the move waits for other
+/// replicas is deducted from `timeout`.
+pub async fn wait_for_move(client: &Client, name: &str, revision: u64, timeout: &mut Duration) -> Result<(), Failure> {
+    let mut reported = String::new();
     loop {
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
         let Some(volume) = volumes.into_iter().find(|volume| volume.name == name) else {
@@ -187,6 +190,18 @@ pub async fn wait_for_move(client: &Client, name: &str, revision: u64) -> Result
             return Err(Failure::new(ExitCode::NotConverged, message));
         }
         match volume.moving {
+            Some(moving) if moving.step.starts_with("waits") => {
+                *timeout = timeout.checked_sub(POLL_INTERVAL).ok_or_else(|| {
+                    Failure::new(
+                        ExitCode::NotConverged,
+                        format!("the move of {name} has timed out: it {}", moving.step),
+                    )
+                    .with_hint("it continues in the background; `--timeout` sets a longer wait")
+                })?;
+                if std::mem::replace(&mut reported, moving.step) != reported {
+                    output::progress(&format!("{name}: {reported}"));
+                }
+            }
             Some(moving) => output::status(&format!("{name}: {}", moving.step)),
             None => {
                 output::progress(&format!("{name} is on {}", volume.nodes.join(" ")));

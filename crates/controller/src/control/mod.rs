@@ -340,7 +340,7 @@ impl Control {
                 let copies = stack_planner::images::place(&state, copies, &stalled, self.inner.store.time());
                 if !copies.is_empty() {
                     let result = self.inner.store.propose(&Command::PlaceCopies { copies }).await;
-                    log_failures(&mut problem, result.as_ref().err(), "could not place image copies");
+                    log_failures(&mut problem, result.as_ref().err(), "could not assign image replicas to nodes");
                     if result.is_err() {
                         tokio::time::sleep(RETRY).await;
                     }
@@ -440,7 +440,11 @@ fn batches(reports: Vec<Report>, max_bytes: usize) -> Vec<Vec<Report>> {
         let mut is_begun = false;
         for task in tasks.into_iter().map(Some).chain(only_inventory) {
             // Twice the length bounds the JSON encoding, except for control characters.
-            let size = 256 + 2 * task.as_ref().and_then(|(_, status)| status.message.as_ref()).map_or(0, String::len);
+            let size = task.as_ref().map_or(0, |(_, status)| {
+                let exits: usize = status.exits.iter().map(|exit| 64 + exit.reason.len()).sum();
+                exits + status.message.as_ref().map_or(0, String::len)
+            });
+            let size = 256 + 2 * size;
             if bytes.saturating_add(size) > max_bytes {
                 batches.push(Vec::new());
                 bytes = 0;

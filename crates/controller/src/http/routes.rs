@@ -11,8 +11,8 @@ use stack_routing::{Endpoint, handle};
 use super::extract::{Body, FrameStream, Headers, Named, Query, Raw, Timeout, Upload};
 use super::node_auth::{OwnBody, OwnQuery};
 use crate::service::{
-    Context, backup, builds, changes, cluster, cluster_images, doctor, events, history, networks, nodes, one_off,
-    proxy, registry, roles, secrets, session, sharing, shipping, stacks, standby, task_streams, tasks, usage,
+    Context, backup, builds, changes, cluster, cluster_images, doctor, events, history, jobs, networks, nodes, one_off,
+    proxy, registry, releases, roles, secrets, session, sharing, shipping, stacks, standby, task_streams, tasks, usage,
     volume_backups, volume_data, volumes,
 };
 use crate::store::MAX_COMMAND;
@@ -79,7 +79,14 @@ fn stacks_and_tasks() -> Vec<Endpoint<()>> {
         json!(PREVIEW_MOUNT => shipping::preview, Named(name), Body(body)).max_body(MAX_LISTING_BYTES),
         json!(STACK_STATUS => stacks::status, Named(name), Query(query)),
         json!(STACK_HISTORY => history::list, Named(name)),
-        json!(ROLLBACK => history::rollback, Named(name), Body(body)),
+        json!(ROLLBACK => history::rollback, Named(name), Query(query), Body(body)),
+        json!(STACK_DIFF => history::diff, Named(name), Query(query)),
+        json!(RELEASE => stacks::release, Named(name), Timeout(deadline), Body(body)).max_body(MAX_COMMAND),
+        json!(ROLLOUT => releases::control_rollout, Named(name), Body(body)),
+        json!(LOCK => releases::lock, Named(name), Body(body)),
+        json!(UNLOCK => releases::unlock, Named(name)),
+        json!(JOBS => jobs::list, Query(query)),
+        json!(RUN_JOB => jobs::run, Body(body)),
         json!(SERVICES => stacks::services, Query(query)),
         json!(SCALE => changes::scale, Body(body)),
         json!(RESTART => changes::restart, Body(body)),
@@ -104,6 +111,7 @@ fn nodes_and_images() -> Vec<Endpoint<()>> {
         json!(NODES => nodes::list),
         json!(NODE => nodes::inspect, Named(node)),
         json!(UPDATE_NODE => nodes::update, Named(node), Body(body)),
+        json!(EVICTIONS => nodes::evictions, Named(node)),
         json!(SET_ROLE => roles::set, Named(node), Body(body)),
         json!(REMOVE_NODE => nodes::remove, Named(node), Query(query)),
         forward(api::NODE_IMAGES, api::HOST_IMAGES),
@@ -164,11 +172,13 @@ fn secrets_and_configs() -> Vec<Endpoint<()>> {
         json!(SECRETS => secrets::list(Secret)),
         json!(SECRET => secrets::inspect(Secret), Named(name)),
         json!(CREATE_SECRET => secrets::create(Secret), Named(name), Body(body)),
+        json!(UPDATE_SECRET => secrets::update(Secret), Named(name), Body(body)),
         json!(LABEL_SECRET => secrets::label(Secret), Named(name), Body(body)),
         json!(REMOVE_SECRET => secrets::remove(Secret), Named(name)),
         json!(CONFIGS => secrets::list(Config)),
         json!(CONFIG => secrets::inspect(Config), Named(name)),
         json!(CREATE_CONFIG => secrets::create(Config), Named(name), Body(body)),
+        json!(UPDATE_CONFIG => secrets::update(Config), Named(name), Body(body)),
         json!(LABEL_CONFIG => secrets::label(Config), Named(name), Body(body)),
         json!(REMOVE_CONFIG => secrets::remove(Config), Named(name)),
     ]

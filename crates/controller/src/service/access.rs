@@ -18,6 +18,8 @@ pub enum Actor {
     Peer(Peer),
     /// A client of the Docker API on this host. Access is controlled only by the socket's file permissions.
     DockerSocket { read_only: bool },
+    /// The leader, which deploys the new digests of services with a timed `pull_policy`.
+    ImageUpdater,
 }
 
 impl fmt::Display for Actor {
@@ -26,6 +28,7 @@ impl fmt::Display for Actor {
             Self::Peer(peer) => peer.fmt(formatter),
             Self::DockerSocket { read_only: false } => formatter.write_str("the Docker socket"),
             Self::DockerSocket { read_only: true } => formatter.write_str("the read-only Docker socket"),
+            Self::ImageUpdater => formatter.write_str("the image updater"),
         }
     }
 }
@@ -37,6 +40,7 @@ impl Actor {
             Self::Peer(Peer::Operator { name }) => Some(name),
             Self::Peer(Peer::LocalSocket) => Some("local"),
             Self::DockerSocket { .. } => Some("docker"),
+            Self::ImageUpdater => Some("pull_policy"),
             Self::Peer(Peer::Node { .. } | Peer::Anonymous | Peer::Ended(_)) => None,
         }
     }
@@ -45,7 +49,7 @@ impl Actor {
     pub(super) fn node(&self) -> Option<(NodeId, NodeRole)> {
         match self {
             Self::Peer(peer) => peer.node(),
-            Self::DockerSocket { .. } => None,
+            Self::DockerSocket { .. } | Self::ImageUpdater => None,
         }
     }
 
@@ -53,7 +57,12 @@ impl Actor {
         match caller {
             Caller::Anyone => true,
             Caller::Operator => {
-                matches!(self, Self::Peer(Peer::Operator { .. } | Peer::LocalSocket) | Self::DockerSocket { .. })
+                matches!(
+                    self,
+                    Self::Peer(Peer::Operator { .. } | Peer::LocalSocket)
+                        | Self::DockerSocket { .. }
+                        | Self::ImageUpdater
+                )
             }
             Caller::Local => *self == Self::Peer(Peer::LocalSocket),
             Caller::Node | Caller::Member => matches!(self, Self::Peer(Peer::Node { .. })),
@@ -151,6 +160,12 @@ pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), 
         Command::RotateToken { .. }
         | Command::PutStack { .. }
         | Command::EditStack { .. }
+        | Command::Release { .. }
+        | Command::SetLock { .. }
+        | Command::UpdateFile { .. }
+        | Command::Rollout { .. }
+        | Command::RunJob { .. }
+        | Command::AdmitOneOff { .. }
         | Command::RemoveStack { .. }
         | Command::Scale { .. }
         | Command::Restart { .. }

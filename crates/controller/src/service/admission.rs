@@ -2,7 +2,7 @@
 //! These checks are not part of `apply`, because controllers of different releases must agree on the result of each log entry.
 
 use stack_api::ErrorCode;
-use stack_model::node::{CHANGES_ROLES, REPORTS_VOLUMES, SWARM_OPTIONS};
+use stack_model::node::{CHANGES_ROLES, RELEASES, REPORTS_VOLUMES, SWARM_OPTIONS};
 use stack_model::spec::Protocol;
 use stack_model::{Availability, NodeRole, StackSpec};
 use stack_planner::protocol::{self, MinProtocol};
@@ -12,7 +12,7 @@ use super::{Failure, shipping, volumes};
 
 pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     match command {
-        Command::PutStack { spec, .. } | Command::EditStack { spec, .. } => {
+        Command::PutStack { spec, .. } | Command::EditStack { spec, .. } | Command::Release { spec, .. } => {
             require_on_nodes(state, protocol::for_nodes(spec))?;
             shipping::check(state, spec)?;
             check_cluster_ports(state, spec)?;
@@ -36,6 +36,11 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::AddNode { .. }
         | Command::Initialize { .. }
         | Command::RotateToken { .. }
+        | Command::Rollout { .. }
+        | Command::RunJob { .. }
+        | Command::AdmitOneOff { .. }
+        | Command::SetLock { .. }
+        | Command::UpdateFile { .. }
         | Command::RemoveStack { .. }
         | Command::Scale { .. }
         | Command::Restart { .. }
@@ -105,7 +110,8 @@ pub(super) fn new_controller(state: &State, protocol: u32) -> Result<(), Failure
     let has_inventories = state.reconciliation.is_some() || !state.inventories.is_empty();
     let has_pools = state.identity.as_ref().is_some_and(|identity| identity.address_pools.is_some());
     let has_platforms = state.services.values().any(|service| !service.spec.placement.platforms.is_empty());
-    let message = if protocol < REPORTS_VOLUMES && has_inventories {
+    let has_releases = state.stacks.values().flat_map(|stack| &stack.versions).any(|version| version.release.is_some());
+    let message = if (protocol < REPORTS_VOLUMES && has_inventories) || (protocol < RELEASES && has_releases) {
         "this host runs an older release than all controllers, and cannot read their log"
     } else if protocol < SWARM_OPTIONS && (has_pools || has_platforms) {
         "this host runs an older release, which cannot read the cluster's address pools or platforms"

@@ -6,11 +6,14 @@ use stack_api::ErrorCode;
 use stack_api::bodies::{RestartRequest, ScaleRequest, SetRegistryRequest};
 use stack_api::changes::{EditStackRequest, ServicesRequest};
 use stack_api::views::Written;
-use stack_model::{RegistryCredential, ServiceName, ServiceSpec, StackName, StackSpec, TaskId};
+use stack_model::node::RELEASES;
+use stack_model::release::ReleaseKind;
+use stack_model::{Contents, RegistryCredential, ServiceName, ServiceSpec, StackName, StackSpec, TaskId};
+use stack_planner::release::ReleaseOptions;
 use stack_planner::{Applied, Change, Command, Plan, Rejected, State};
 
 use super::stacks::same_name;
-use super::{Context, Deadline, Failure, cluster, images, preview, written};
+use super::{Context, Deadline, Failure, cluster, images, preview, releases, written};
 
 /// Creates, changes or removes one service. The other services in `spec` must match their stored versions.
 pub async fn edit(
@@ -34,7 +37,8 @@ pub async fn edit(
             Failure::new(ErrorCode::BadRequest, "`spec` changes services other than the one named in `service`");
         return Err(failure.with_hint("deploy the whole stack with PUT"));
     }
-    let edit = Edit { spec, service, force };
+    let edit =
+        Edit { spec, service, options: ReleaseOptions { kind: ReleaseKind::Edit, force, ..ReleaseOptions::default() } };
     context.check(&state, &edit.clone().into_command(&state))?;
     commit(context, &state, edit, deadline).await
 }
@@ -44,13 +48,14 @@ pub async fn edit(
 struct Edit {
     spec: StackSpec,
     service: Option<ServiceName>,
-    force: bool,
+    options: ReleaseOptions,
 }
 
 impl Edit {
     fn into_command(self, state: &State) -> Command {
         let expected_revision = preview::revision(state, &self.spec.name);
-        Command::EditStack { spec: Box::new(self.spec), expected_revision, service: self.service, force: self.force }
+        let services = Some(self.service.into_iter().collect());
+        releases::command(state, (self.spec, Contents::new()), Some(expected_revision), services, self.options)
     }
 }
 
@@ -59,7 +64,7 @@ async fn commit(context: &Context, state: &State, mut edit: Edit, deadline: Dead
     if let Some(service) = edit.service.as_ref().and_then(|service| edit.spec.services.get_mut(service)) {
         images::pin_service(context, state, &name, service, deadline).await?;
     }
-    tracing::info!(service = edit.service.as_ref().map(ServiceName::as_str), force = edit.force, "edit");
+    tracing::info!(service = edit.service.as_ref().map(ServiceName::as_str), force = edit.options.force, "edit");
     let applied = context.propose(edit.into_command(state)).await?;
     // A new stamp alone does not change the stack.
     let changed = applied.changed && applied.revision != preview::revision(state, &name);
@@ -74,7 +79,27 @@ pub struct ServiceUpdate<'a> {
     pub service: Option<&'a ServiceName>,
     /// A registry and its credentials. They are stored after the change is validated and before the image is resolved.
     pub login: Option<(&'a str, RegistryCredential)>,
+    /// The update restores the service's previous spec.
+    pub is_rollback: bool,
     pub deadline: Deadline,
+}
+
+impl ServiceUpdate<'_> {
+    /// Swarm's rules: every update continues a paused rollout and runs a job again.
+    fn options(&self, state: &State, spec: &StackSpec, force: bool) -> ReleaseOptions {
+        let is_job = |spec: &StackSpec| {
+            self.service.and_then(|name| spec.services.get(name)).is_some_and(|one| one.mode.is_job())
+        };
+        let is_rerun = is_job(spec) && state.stacks.get(self.stack).is_some_and(|stack| is_job(&stack.spec));
+        ReleaseOptions {
+            kind: if self.is_rollback { ReleaseKind::Rollback } else { ReleaseKind::Edit },
+            force: force || (is_rerun && state.controllers_support(RELEASES)),
+            resume: true,
+            batch: !self.is_rollback,
+            run_jobs: true,
+            ..ReleaseOptions::default()
+        }
+    }
 }
 
 /// Read-modify-write of one service. `change` edits the stack and returns whether to replace the tasks even if they are
@@ -89,10 +114,16 @@ pub async fn update_service<E>(
         let state = context.read().await?;
         let stored = state.stacks.get(update.stack).filter(|stack| !stack.removing);
         let mut spec = stored.map_or_else(|| StackSpec::empty(update.stack.clone()), |stack| (*stack.spec).clone());
-        let edit = match change(&state, &mut spec) {
-            Ok(force) => Edit { spec, service: update.service.cloned(), force },
+        let force = match change(&state, &mut spec) {
+            Ok(force) => force,
             Err(error) => return Ok(Err(error)),
         };
+        let deployed = update.service.and_then(|name| Some(&stored?.spec.services.get(name)?.container.image));
+        let service = update.service.and_then(|name| spec.services.get_mut(name));
+        if let Some(service) = service.filter(|service| force && deployed == Some(&service.container.image)) {
+            images::follow_local_tag(context, &state, service, update.deadline).await;
+        }
+        let edit = Edit { options: update.options(&state, &spec, force), spec, service: update.service.cloned() };
         context.check(&state, &edit.clone().into_command(&state))?;
         if let Some((registry, credential)) = update.login.take() {
             cluster::set_registry(context, registry.to_owned(), SetRegistryRequest { credential }).await?;

@@ -60,6 +60,8 @@ const fn code_of(rejected: &Rejected) -> ErrorCode {
         | Rejected::VolumeStays { .. }
         | Rejected::NoPromotion { .. }
         | Rejected::FileExists { .. }
+        | Rejected::Locked { .. }
+        | Rejected::NotPossible { .. }
         | Rejected::FileInUse { .. } => ErrorCode::Conflict,
         Rejected::UnknownStack { .. }
         | Rejected::UnknownService { .. }

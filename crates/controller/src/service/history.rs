@@ -1,12 +1,20 @@
-//! Stack history and rollbacks.
+//! Stack history, diffs and rollbacks.
+
+use std::collections::BTreeSet;
 
 use stack_api::ErrorCode;
 use stack_api::changes::{RollbackRequest, RollbackResponse, VersionView};
-use stack_api::views::{ImageSource, ResolvedImage};
-use stack_model::{ServiceName, StackName, StackSpec};
-use stack_planner::{Command, Stack};
+use stack_api::releases::{DiffQuery, DiffView, RollbackQuery, ServiceDiff};
+use stack_api::views::{ImageSource, PlanAction, ResolvedImage};
+use stack_model::release::ReleaseKind;
+use stack_model::spec::Image;
+use stack_model::{Contents, ServiceName, StackName, StackSpec};
+use stack_planner::Stack;
+use stack_planner::history::resource_differences;
+use stack_planner::release::ReleaseOptions;
+use stack_planner::rollback::runs_once;
 
-use super::{Context, Failure, signed};
+use super::{Context, Failure, partial_deploy, preview, releases, signed};
 
 fn find<'state>(state: &'state stack_planner::State, name: &StackName) -> Result<&'state Stack, Failure> {
     let found = state.stacks.get(name).filter(|stack| !stack.removing);
@@ -15,22 +23,65 @@ fn find<'state>(state: &'state stack_planner::State, name: &StackName) -> Result
 
 pub async fn list(context: &Context, name: StackName) -> Result<Vec<VersionView>, Failure> {
     let state = context.read().await?;
-    let versions = find(&state, &name)?.changes().into_iter().map(|(version, changes)| VersionView {
-        revision: version.revision,
-        time: version.time,
-        by: version.by.clone(),
-        request: version.request.clone(),
-        present: version.spec.is_none(),
-        changes,
+    let stack = find(&state, &name)?;
+    let releases = releases::views(&state, stack);
+    let pinned = |image: &Image| match image.digest.as_ref().filter(|_| !image.reference.contains('@')) {
+        Some(digest) => format!("{}@{digest}", image.reference),
+        None => image.reference.clone(),
+    };
+    let versions = stack.changes().into_iter().map(|(version, changes)| {
+        let services = version.spec.as_ref().unwrap_or(&stack.spec).services.iter();
+        VersionView {
+            revision: version.revision,
+            time: version.time,
+            by: version.by.clone(),
+            request: version.request.clone(),
+            present: version.spec.is_none(),
+            changes,
+            images: services.map(|(name, service)| (name.clone(), pinned(&service.container.image))).collect(),
+            release: releases.iter().find(|release| release.revision == version.revision).cloned(),
+        }
     });
     Ok(versions.collect())
 }
 
+fn not_in_history(name: &StackName, message: String) -> Failure {
+    Failure::new(ErrorCode::NotFound, message).with_hint(format!("`stack history {name}` lists the versions"))
+}
+
+pub async fn diff(context: &Context, name: StackName, query: DiffQuery) -> Result<DiffView, Failure> {
+    let state = context.read().await?;
+    let stack = find(&state, &name)?;
+    let revisions = || stack.versions.iter().map(|version| version.revision);
+    let to = query.to.or_else(|| revisions().next_back()).unwrap_or(stack.revision);
+    let spec_at = |revision: u64| {
+        let missing =
+            || not_in_history(&name, format!("there is no version {revision} of stack `{name}` in the history"));
+        stack.spec_at(revision).ok_or_else(missing)
+    };
+    let after = spec_at(to)?;
+    let from = query.from.or_else(|| revisions().rfind(|revision| *revision < to));
+    let from = from.ok_or_else(|| not_in_history(&name, format!("stack `{name}` has no version before {to}")))?;
+    let before = spec_at(from)?;
+    let names: BTreeSet<&ServiceName> = before.services.keys().chain(after.services.keys()).collect();
+    let services = names.into_iter().filter_map(|name| {
+        let (action, differences) = match (before.services.get(name), after.services.get(name)) {
+            (Some(old), Some(new)) if old == new => return None,
+            (Some(old), Some(new)) => (PlanAction::Update, preview::differences(old, new)),
+            (None, _) => (PlanAction::Create, Vec::new()),
+            (_, None) => (PlanAction::Remove, Vec::new()),
+        };
+        Some(ServiceDiff { name: name.clone(), action, differences })
+    });
+    Ok(DiffView { from, to, services: services.collect(), resources: resource_differences(before, after) })
+}
+
 /// The specification to roll back to, and its revision.
 fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u64, StackSpec), Failure> {
-    let missing = |message: String| {
-        Failure::new(ErrorCode::NotFound, message).with_hint(format!("`stack history {name}` lists the versions"))
-    };
+    let missing = |message: String| not_in_history(name, message);
+    let has_failures =
+        stack.versions.iter().rev().skip(1).flat_map(|version| &version.release).any(|one| one.outcome.is_failure());
+    let except = if has_failures { ", except for failed ones" } else { "" };
     match (&asked.service, asked.to) {
         (Some(_), Some(_)) => Err(Failure::new(
             ErrorCode::BadRequest,
@@ -39,22 +90,27 @@ fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u
         (Some(service), None) if !stack.spec.services.contains_key(service) => {
             Err(missing(format!("there is no service `{name}/{service}`")))
         }
-        (Some(service), None) => stack
-            .with_previous_service(service)
-            .ok_or_else(|| missing(format!("there is no previous version of `{name}/{service}` in the history"))),
+        (Some(service), None) => stack.with_previous_service(service).ok_or_else(|| {
+            missing(format!("there is no previous version of `{name}/{service}` in the history{except}"))
+        }),
         (None, to) => {
             let found = stack.version(to).map(|(revision, spec)| (revision, spec.clone()));
             found.ok_or_else(|| {
                 missing(match to {
                     Some(to) => format!("there is no previous version {to} of stack `{name}` in the history"),
-                    None => format!("there is no previous version of stack `{name}` in the history"),
+                    None => format!("there is no previous version of stack `{name}` in the history{except}"),
                 })
             })
         }
     }
 }
 
-pub async fn rollback(context: &Context, name: StackName, asked: RollbackRequest) -> Result<RollbackResponse, Failure> {
+pub async fn rollback(
+    context: &Context,
+    name: StackName,
+    query: RollbackQuery,
+    asked: RollbackRequest,
+) -> Result<RollbackResponse, Failure> {
     let state = context.read().await?;
     let stack = find(&state, &name)?;
     let (to, spec) = former(stack, &name, &asked)?;
@@ -65,11 +121,18 @@ pub async fn rollback(context: &Context, name: StackName, asked: RollbackRequest
     });
     signed::check(context, &state, &images.collect::<Vec<_>>()).await?;
     tracing::info!(service = asked.service.as_ref().map(ServiceName::as_str), to, "rollback");
-    let (spec, revision) = (Box::new(spec), stack.revision);
-    let command = match asked.service {
-        None => Command::PutStack { spec, expected_revision: Some(revision), contents: Default::default() },
-        service => Command::EditStack { spec, expected_revision: revision, service, force: false },
+    // A job that is rolled back by name is meant to run.
+    let run_jobs = query.run_jobs || asked.service.as_ref().is_some_and(|service| runs_once(&spec, service));
+    let options = ReleaseOptions {
+        kind: ReleaseKind::Rollback,
+        target: Some(to),
+        run_jobs,
+        retry: true,
+        ..ReleaseOptions::default()
     };
+    let services = asked.service.map(|service| partial_deploy::with_steps(&[service].into(), [&spec, &*stack.spec]));
+    let revision = stack.revision;
+    let command = releases::command(&state, (spec, Contents::new()), Some(revision), services, options);
     let applied = context.propose(command).await?;
     Ok(RollbackResponse { revision: applied.revision, changed: applied.changed && applied.revision != revision, to })
 }

@@ -181,11 +181,13 @@ fn deployed(state: &State, stack: &StackName) -> BTreeMap<String, Digest> {
 /// The number of concurrent lookups.
 const MAX_CONCURRENT_LOOKUPS: usize = 8;
 
-/// Resolves the digests of all of a stack's images according to their pull policies.
+/// Resolves the digests of all of a stack's images according to their pull policies. `built` has the digests that
+/// the client has just built, because another client may have moved their tags since.
 pub(super) async fn pin(
     context: &Context,
     state: &State,
     spec: &mut StackSpec,
+    built: &BTreeMap<String, Digest>,
     deadline: Deadline,
 ) -> Result<Vec<ResolvedImage>, Failure> {
     let deployed = deployed(state, &spec.name);
@@ -199,7 +201,10 @@ pub(super) async fn pin(
     let questions = desired.into_iter().map(|(reference, policy)| {
         let deployed = deployed.get(&reference);
         async move {
-            let response = resolve(context, state, (&reference, policy), deployed, deadline).await?;
+            let response = match built.get(&reference).filter(|_| policy != PullPolicy::Always) {
+                Some(digest) => in_cluster(state, &reference, digest.clone()),
+                None => resolve(context, state, (&reference, policy), deployed, deadline).await?,
+            };
             Ok::<_, Failure>(((reference, policy), response))
         }
     });
@@ -244,6 +249,33 @@ pub(super) async fn pin_service(
     signed::check(context, state, &new).await
 }
 
+/// An image that the cluster stores. Every host can fetch it.
+fn in_cluster(state: &State, reference: &str, digest: Digest) -> ResolvedImage {
+    let all = state.nodes.values().filter(|node| node.readiness == Readiness::Ready).count();
+    let all = u32::try_from(all).unwrap_or(u32::MAX);
+    ResolvedImage {
+        reference: reference.to_owned(),
+        digest,
+        source: ImageSource::Loaded { nodes: all, asked: all },
+        warning: None,
+    }
+}
+
+/// Takes the newest local image with a service's name, as `docker service update --force` does. An image from a registry keeps
+/// its digest.
+pub(super) async fn follow_local_tag(context: &Context, state: &State, service: &mut ServiceSpec, deadline: Deadline) {
+    let image = &mut service.container.image;
+    if service.container.pull_policy == PullPolicy::Always || digest_in(&image.reference).is_some() {
+        return;
+    }
+    let (_, found) = ask_hosts(context, state, &image.reference, deadline).await;
+    let on_hosts = match authority(PullPolicy::Missing, &found, image.digest.as_ref()) {
+        Resolver::Hosts(digest) => Some(digest),
+        Resolver::Registry { .. } | Resolver::Nobody => None,
+    };
+    image.digest = kept(state, &image.reference).or(on_hosts).or(image.digest.take());
+}
+
 async fn resolve(
     context: &Context,
     state: &State,
@@ -255,12 +287,7 @@ async fn resolve(
     if let Some(digest) = digest_in(reference) {
         return Ok(response(digest, ImageSource::Reference));
     }
-    // Every host can fetch it from the hosts that store it.
-    let everywhere = |digest| {
-        let all = state.nodes.values().filter(|node| node.readiness == Readiness::Ready).count();
-        let all = u32::try_from(all).unwrap_or(u32::MAX);
-        response(digest, ImageSource::Loaded { nodes: all, asked: all })
-    };
+    let everywhere = |digest| in_cluster(state, reference, digest);
     let kept = kept(state, reference);
     let is_kept = kept.is_some();
     let warning = hides_registry(state, reference).filter(|_| policy == PullPolicy::Missing);

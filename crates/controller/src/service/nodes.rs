@@ -5,12 +5,14 @@ use std::time::Duration;
 use http::HeaderMap;
 use stack_api::bodies::{CheckImagesRequest, PullRequest, RemoveNodeQuery, UpdateNodeRequest};
 use stack_api::operation::{Json, WithProgress};
+use stack_api::releases::{EvictionStage, EvictionView};
 use stack_api::routes::operations;
 use stack_api::session::LeavingRequest;
 use stack_api::views::{CheckedView, ImageView, NodeView, PullLine, RemovedNodeView};
 use stack_api::{ErrorCode, routes};
 use stack_model::node::LEAVES;
 use stack_model::{Node, NodeId, Readiness};
+use stack_planner::drain::{self, Stage, Unfinished};
 use stack_planner::removal::Loss;
 use stack_planner::{Applied, Command};
 
@@ -48,6 +50,25 @@ pub async fn update(context: &Context, text: String, body: UpdateNodeRequest) ->
     let state = context.store.state();
     let node = find_node(&state, &id.to_string())?;
     Ok(views::node(&state, node, leader(context)))
+}
+
+pub async fn evictions(context: &Context, text: String) -> Result<Vec<EvictionView>, Failure> {
+    let state = context.read().await?;
+    let node = find_node(&state, &text)?;
+    if node.availability != stack_model::Availability::Drain {
+        return Err(Failure::new(ErrorCode::Conflict, format!("`{}` is not drained", node.name)));
+    }
+    let view = |Unfinished { service, slot, stage, reason }| {
+        let stage = match stage {
+            Stage::Leaving => EvictionStage::Leaving,
+            Stage::Pinned => EvictionStage::Pinned,
+            Stage::Starting => EvictionStage::Starting,
+            Stage::Unschedulable => EvictionStage::Unschedulable,
+            Stage::Failing => EvictionStage::Failing,
+        };
+        EvictionView { service, slot, stage, reason }
+    };
+    Ok(drain::unfinished(&state, node.id).into_iter().map(view).collect())
 }
 
 pub async fn remove(context: &Context, text: String, query: RemoveNodeQuery) -> Result<RemovedNodeView, Failure> {

@@ -13,7 +13,7 @@ use stack_model::{
     AssignedTask, Availability, DesiredState, Node, NodeId, Phase, Readiness, ServiceKey, Slot, StackName, TaskId,
     registry_of,
 };
-use stack_planner::{Service, State as ClusterState, volumes};
+use stack_planner::{Service, State as ClusterState, matches_constraints, volumes};
 
 use super::hosts;
 use super::nodes::find_node;
@@ -26,6 +26,8 @@ struct Placement<'state> {
     slot: Slot,
     /// The task whose network namespace the container joins.
     joins: Option<TaskId>,
+    /// The container needs its own addresses on a network that is not attachable.
+    needs_admission: bool,
 }
 
 /// Pure. Chooses the host: the one with the service's data, else one with a task of the service, else any.
@@ -64,14 +66,13 @@ fn place<'state>(
         node = Some(found);
     }
     let node = node.or_else(|| tasks.first().and_then(|task| state.nodes.get(&task.node)));
-    // Only the planner evaluates constraints.
     let any = || {
         let fits = |node: &&Node| is_up(node.id) && node.availability == Availability::Active;
-        let nodes = state.nodes.values().filter(|_| service.spec.placement.constraints.is_empty());
+        let nodes = state.nodes.values().filter(|node| matches_constraints(node, &service.spec));
         nodes.filter(fits).min_by_key(|node| &node.name)
     };
     let node = node.or_else(any).ok_or_else(|| {
-        reject(format!("no task of {key} is running, so there is no default host"))
+        reject(format!("no available host matches the placement constraints of {key}"))
             .with_hint("specify one: `--node NODE`")
     })?;
     if !is_up(node.id) {
@@ -82,17 +83,8 @@ fn place<'state>(
     let is_closed = |name: &&String| state.networks.get(*name).is_none_or(|network| !network.spec.attachable);
     let closed = spec.networks.keys().find(is_closed).filter(|_| spec.container.network_mode == NetworkMode::Networks);
     let neighbour = tasks.iter().find(|task| task.node == node.id && task.status.phase == Phase::Running);
-    match (closed, neighbour) {
-        (None, _) => Ok(Placement { node, slot, joins: None }),
-        (Some(_), Some(task)) => Ok(Placement { node, slot, joins: Some(task.id) }),
-        (Some(network), None) => {
-            let message = format!(
-                "network `{network}` is not attachable, and no task of {key} runs on {} to share its address",
-                node.name
-            );
-            Err(reject(message).with_hint("set `attachable: true` for the network in the stack file, and deploy it"))
-        }
-    }
+    let joins = closed.and(neighbour).map(|task| task.id);
+    Ok(Placement { node, slot, joins, needs_admission: closed.is_some() && joins.is_none() })
 }
 
 pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<RunRequest>) -> Result<Response, Failure> {
@@ -102,7 +94,7 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
     let missing = || Failure::new(ErrorCode::NotFound, format!("there is no service {key}"));
     let service = state.services.get(&key).ok_or_else(missing)?;
     let named = requested.node.as_deref().map(|node| find_node(&state, node)).transpose()?;
-    let Placement { node, slot, joins } = place(&state, &key, service, named)?;
+    let Placement { node, slot, joins, needs_admission } = place(&state, &key, service, named)?;
     let spec = Arc::clone(&service.task_spec);
     let shipped = spec.container.relative_mounts.values().filter_map(|mount| Some(mount.shipped()?.image.clone()));
     let images: std::collections::BTreeSet<_> = shipped.collect();
@@ -112,6 +104,10 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
         context.propose(stack_planner::Command::LendImages { node: node.id, images, until }).await?;
     }
     let id = TaskId::from_bits(rand::rng().random());
+    if needs_admission {
+        let (service, container) = (key.clone(), id.to_string());
+        context.propose(stack_planner::Command::AdmitOneOff { service, node: node.id, container }).await?;
+    }
     let (command, entrypoint) = (words(&requested.command), requested.entrypoint.as_deref().unwrap_or_default());
     tracing::info!(service = %key, node = node.name, container = %id, command, entrypoint, "run");
     let contents = spec.files.iter().filter_map(|file| state.contents.get_key_value(&file.content));

@@ -21,6 +21,8 @@ pub(super) fn dry_run(
 ) -> Result<PlanView, Box<Rejected>> {
     let name = spec.name.clone();
     let mut after = state.clone();
+    // A locked stack can be previewed.
+    after.stacks.get_mut(&name).into_iter().for_each(|stack| stack.lock = None);
     let entry = Entry::new(state.revision + 1, now);
     let command = Command::PutStack { spec: Box::new(spec), expected_revision, contents };
     let applied = stack_planner::apply(&mut after, entry, command).map_err(Box::new)?;
@@ -122,6 +124,9 @@ impl Moves {
             | Change::RollBack { .. }
             | Change::ForgetService { .. }
             | Change::StopWaitingForHosts { .. }
+            | Change::DecideRelease { .. }
+            | Change::FireSchedule { .. }
+            | Change::EndRun { .. }
             | Change::ForgetStack { .. } => {}
         }
     }
@@ -173,7 +178,7 @@ fn service(
     }
 }
 
-fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<Difference> {
+pub(super) fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<Difference> {
     let value = |spec: &ServiceSpec| {
         let mut spec = spec.clone();
         spec.container.relative_mounts.clear();

@@ -5,6 +5,7 @@ use sha2::{Digest as _, Sha256};
 use stack_api::ErrorCode;
 use stack_api::bodies::CreateFileRequest;
 use stack_api::changes::LabelFileRequest;
+use stack_api::releases::UpdateFileRequest;
 use stack_api::views::{FileView, Written};
 use stack_model::{Content, ContentId, Contents, FileContents, FileKind, StackSpec};
 use stack_planner::{Command, State as ClusterState, secrets};
@@ -115,6 +116,16 @@ pub async fn create(
     let id = content_id(&context.store.state(), kind, &body.content)?;
     let command = Command::CreateFile { kind, name, labels: body.labels, id, content: body.content };
     context.write(command).await
+}
+
+pub async fn update(
+    context: &Context,
+    kind: FileKind,
+    name: String,
+    body: UpdateFileRequest,
+) -> Result<Written, Failure> {
+    let id = content_id(&*context.read().await?, kind, &body.content)?;
+    context.write(Command::UpdateFile { kind, name, id, content: body.content }).await
 }
 
 pub async fn remove(context: &Context, kind: FileKind, name: String) -> Result<Written, Failure> {

@@ -1,15 +1,23 @@
 //! Stacks and services.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stack_api::ErrorCode;
 use stack_api::bodies::{DeployRequest, StackQuery, StatusQuery};
+use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::views::{DeployResponse, PlanView, ServiceView, StackDetail, StackStatus, StackView, Written};
+use stack_model::node::RELEASES;
 use stack_model::spec::{MountSource, ServiceSpec, StackSpec};
-use stack_model::{Contents, StackName};
+use stack_model::{Contents, ServiceName, StackName};
+use stack_planner::protocol::MinProtocol;
+use stack_planner::release::ReleaseOptions;
 use stack_planner::{Command, State};
 
-use super::{Context, Deadline, Failure, images, preview, secrets, shipping, views, volume_backups};
+use super::{
+    Context, Deadline, Failure, admission, images, partial_deploy, preview, releases, secrets, shipping, views,
+    volume_backups,
+};
 
 /// The maximum number of attempts for a deploy that races with other deploys.
 const MAX_ATTEMPTS: usize = 5;
@@ -44,6 +52,24 @@ pub(super) fn same_name(name: &StackName, spec: &StackSpec) -> Result<(), Failur
     Err(Failure::new(ErrorCode::BadRequest, message))
 }
 
+/// The stack after a deploy of the services `named`, and the services that this changes. No names mean the whole stack.
+fn merged(
+    state: &State,
+    file: &StackSpec,
+    named: &BTreeSet<ServiceName>,
+) -> Result<(StackSpec, Option<BTreeSet<ServiceName>>), Failure> {
+    if named.is_empty() {
+        return Ok((file.clone(), None));
+    }
+    if let Some(unknown) = named.iter().find(|name| !file.services.contains_key(*name)) {
+        return Err(Failure::new(ErrorCode::NotFound, format!("the stack file has no service `{unknown}`")));
+    }
+    let empty = StackSpec::empty(file.name.clone());
+    let deployed = state.stacks.get(&file.name).filter(|stack| !stack.removing).map_or(&empty, |stack| &stack.spec);
+    let scope = partial_deploy::with_steps(named, [file, deployed]);
+    Ok((partial_deploy::merge(deployed, file, &scope)?, Some(scope)))
+}
+
 /// The steps shared by a deploy and its preview. Returns the content of secrets and configs, and warnings about volume
 /// data.
 async fn prepare(
@@ -51,15 +77,19 @@ async fn prepare(
     state: &State,
     name: &StackName,
     body: &mut DeployRequest,
+    named: &BTreeSet<ServiceName>,
 ) -> Result<(Contents, Vec<String>), Failure> {
     same_name(name, &body.spec)?;
+    let contents = secrets::pin(state, &mut body.spec, std::mem::take(&mut body.contents))?;
+    let (spec, scope) = merged(state, &body.spec, named)?;
+    body.spec.services.retain(|name, _| scope.as_ref().is_none_or(|scope| scope.contains(name)));
     // The proposal repeats these checks. Running them here rejects a bad request before any registry or bucket is
     // contacted.
-    let spec = Box::new(body.spec.clone());
-    context.check(state, &Command::PutStack { spec, expected_revision: None, contents: Contents::new() })?;
-    let data_warnings = shipping::check(state, &body.spec)?;
-    let contents = secrets::pin(state, &mut body.spec, std::mem::take(&mut body.contents))?;
-    volume_backups::check_targets(context, state, &body.spec, &contents).await?;
+    let command =
+        Command::PutStack { spec: Box::new(spec.clone()), expected_revision: None, contents: Contents::new() };
+    context.check(state, &command)?;
+    let data_warnings = shipping::check(state, &spec)?;
+    volume_backups::check_targets(context, state, &spec, &contents).await?;
     Ok((contents, data_warnings))
 }
 
@@ -67,12 +97,43 @@ pub async fn deploy(
     context: &Context,
     name: StackName,
     deadline: Deadline,
-    mut body: DeployRequest,
+    body: DeployRequest,
 ) -> Result<DeployResponse, Failure> {
     let state = context.read().await?;
-    let (contents, data_warnings) = prepare(context, &state, &name, &mut body).await?;
-    let images = images::pin(context, &state, &mut body.spec, deadline).await?;
-    let spec = Box::new(body.spec);
+    commit(
+        context,
+        &state,
+        (name, deadline),
+        ReleaseRequest { deploy: body, options: ReleaseSettings::default() },
+        false,
+    )
+    .await
+}
+
+/// Like [`deploy`]. An unchanged stack whose latest release has failed gets a new release, so that the caller gets a current verdict.
+pub async fn release(
+    context: &Context,
+    name: StackName,
+    deadline: Deadline,
+    body: ReleaseRequest,
+) -> Result<DeployResponse, Failure> {
+    let state = context.read().await?;
+    admission::require_on_controllers(&state, MinProtocol { version: RELEASES, feature: "releases" })?;
+    commit(context, &state, (name, deadline), body, true).await
+}
+
+async fn commit(
+    context: &Context,
+    state: &State,
+    (name, deadline): (StackName, Deadline),
+    ReleaseRequest { deploy: mut body, options }: ReleaseRequest,
+    retry: bool,
+) -> Result<DeployResponse, Failure> {
+    let ReleaseSettings { services: named, message, commit, atomic, force, min_ready, digests } = options;
+    let options = ReleaseOptions { message, commit, atomic, force, min_ready, retry, ..ReleaseOptions::default() };
+    let (contents, data_warnings) = prepare(context, state, &name, &mut body, &named).await?;
+    let images = images::pin(context, state, &mut body.spec, &digests, deadline).await?;
+    let (spec, _) = merged(state, &body.spec, &named)?;
     let is_mounted = |service: &ServiceSpec| {
         service
             .container
@@ -81,26 +142,29 @@ pub async fn deploy(
             .any(|mount| matches!(mount.source, MountSource::Bind { .. }) && !mount.read_only)
     };
     // Only services with bind mounts can produce notes.
-    let preview =
-        spec.services.values().any(is_mounted).then(|| {
-            preview::dry_run(&state, context.store.time(), (*spec).clone(), None, contents.clone(), Vec::new())
-        });
-    // Repeat the origin check if a concurrent deploy changed the stack.
+    let preview = spec
+        .services
+        .values()
+        .any(is_mounted)
+        .then(|| preview::dry_run(state, context.store.time(), spec.clone(), None, contents.clone(), Vec::new()));
+    // Repeat the origin check and the merge if a concurrent deploy changed the stack.
     let origin = body.origin.as_ref();
     let judged = origin.filter(|_| !body.prune && body.expected_revision.is_none());
+    let reads_stack = body.expected_revision.is_none() && (judged.is_some() || !named.is_empty());
     let mut attempts = 0;
     let applied = loop {
         attempts += 1;
         let state = context.store.state();
-        let mut expected_revision = body.expected_revision;
+        let (spec, scope) = merged(&state, &body.spec, &named)?;
         if let Some(origin) = judged {
             stack_planner::origin::judge(&state, &spec, origin)?;
-            expected_revision = Some(preview::revision(&state, &name));
         }
-        let command = Command::PutStack { spec: spec.clone(), expected_revision, contents: contents.clone() };
+        let expected_revision =
+            if reads_stack { Some(preview::revision(&state, &name)) } else { body.expected_revision };
+        let command = releases::command(&state, (spec, contents.clone()), expected_revision, scope, options.clone());
         let outcome = context.propose_with_origin(command, origin).await;
         let is_conflict = outcome.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Conflict);
-        let may_retry = is_conflict && judged.is_some() && attempts < MAX_ATTEMPTS;
+        let may_retry = is_conflict && reads_stack && attempts < MAX_ATTEMPTS;
         if !may_retry || Some(preview::revision(&*context.read().await?, &name)) == expected_revision {
             break outcome?;
         }
@@ -123,11 +187,11 @@ pub async fn plan(
     mut body: DeployRequest,
 ) -> Result<PlanView, Failure> {
     let state = context.read().await?;
-    let (contents, data_warnings) = prepare(context, &state, &name, &mut body).await?;
+    let (contents, data_warnings) = prepare(context, &state, &name, &mut body, &BTreeSet::new()).await?;
     if let Some(origin) = body.origin.as_ref().filter(|_| !body.prune) {
         stack_planner::origin::judge(&state, &body.spec, origin)?;
     }
-    let images = images::pin(context, &state, &mut body.spec, deadline).await?;
+    let images = images::pin(context, &state, &mut body.spec, &BTreeMap::new(), deadline).await?;
     let view = preview::dry_run(&state, context.store.time(), body.spec, body.expected_revision, contents, images);
     Ok(PlanView { data_warnings, ..view.map_err(|rejected| Failure::from(*rejected))? })
 }

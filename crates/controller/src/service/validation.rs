@@ -13,7 +13,9 @@ const MAX_NETWORK_NAME_BYTES: usize = 128;
 
 pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     match command {
-        Command::PutStack { spec, .. } | Command::EditStack { spec, .. } => stack(state, spec),
+        Command::PutStack { spec, .. } | Command::EditStack { spec, .. } | Command::Release { spec, .. } => {
+            stack(state, spec)
+        }
         Command::PutNetwork { name, spec } => {
             object_name("network", name, MAX_NETWORK_NAME_BYTES)?;
             reject(ErrorCode::BadRequest, &validate_network(name, spec))
@@ -21,6 +23,10 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         Command::CreateFile { kind, name, content, .. } => {
             object_name(kind.as_str(), name, MAX_FILE_NAME_BYTES)?;
             content_size(*kind, name, content)
+        }
+        Command::UpdateFile { kind, name, content, .. } => content_size(*kind, name, content),
+        Command::SetLock { reason: Some(reason), .. } if reason.trim().is_empty() => {
+            Err(bad_request("a lock needs a reason, so that others know why their deploys are rejected".to_owned()))
         }
         Command::SetRegistryToken { name, token: Some(_) } if name.is_empty() || name.contains(':') => {
             Err(bad_request(format!("`{name}` is not a valid token name: use at least one character and no `:`")))
@@ -33,6 +39,10 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::SetTrust { rule: None, .. }
         | Command::Initialize { .. }
         | Command::RotateToken { .. }
+        | Command::Rollout { .. }
+        | Command::RunJob { .. }
+        | Command::AdmitOneOff { .. }
+        | Command::SetLock { .. }
         | Command::RemoveStack { .. }
         | Command::Scale { .. }
         | Command::Restart { .. }

@@ -8,7 +8,7 @@ use stack_api::views::{
 };
 use stack_model::spec::{PublishedPort, RestartCondition};
 use stack_model::{Node, NodeId, NodeRole, Readiness, ServiceKey, StackName, Task};
-use stack_planner::{Service, Stack, State, UpdateState, service_status};
+use stack_planner::{Service, Stack, State, UpdateState, is_current, service_status};
 
 use crate::store::membership::Membership;
 
@@ -86,6 +86,12 @@ pub(super) fn service(state: &State, key: &ServiceKey, service: &Service) -> Ser
     let status = service_status(state, key);
     let (update, update_reason) = match service.update.as_ref().map(|update| &update.state) {
         None => (None, None),
+        Some(UpdateState::Rolling) if service.rollout.paused => {
+            (Some("rolling"), Some("paused by an operator".to_owned()))
+        }
+        Some(UpdateState::Rolling) if service.rollout.canary => {
+            (Some("rolling"), Some("only canaries until promoted".to_owned()))
+        }
         Some(UpdateState::Rolling) => (Some("rolling"), None),
         Some(UpdateState::RollingBack { reason }) => (Some("rolling back"), Some(reason.clone())),
         Some(UpdateState::Paused { reason }) => (Some("paused"), Some(reason.clone())),
@@ -118,6 +124,10 @@ pub(super) fn service(state: &State, key: &ServiceKey, service: &Service) -> Ser
             },
         }),
         stopped: service.stopped,
+        frozen: service.is_frozen(),
+        skipped: service.rollout.skipped,
+        pre_start_of: service.spec.pre_start_of().map(str::to_owned),
+        schedule: service.spec.schedule.as_ref().map(|schedule| schedule.cron.clone()),
     }
 }
 
@@ -137,6 +147,7 @@ pub(super) fn task(state: &State, task: &Task) -> TaskView {
     TaskView {
         id: task.id,
         anonymous_volumes: task.status.anonymous_volumes.iter().cloned().collect(),
+        exits: task.status.exits.clone(),
         service: task.service.clone(),
         slot: task.slot,
         node: task.node,
@@ -145,7 +156,10 @@ pub(super) fn task(state: &State, task: &Task) -> TaskView {
         image: image.reference.clone(),
         digest: image.digest.clone(),
         desired: task.desired,
-        current: state.services.get(&task.service).is_some_and(|service| service.version == task.spec_version),
+        current: state.services.get(&task.service).is_some_and(|service| match service.runs {
+            Some(_) => is_current(service, task),
+            None => service.version == task.spec_version,
+        }),
         phase: task.status.phase,
         ready: task.status.ready,
         health: task.status.health,
@@ -181,6 +195,7 @@ pub(super) fn stack(state: &State, name: &StackName, stack: &Stack) -> StackView
         converged: services.iter().all(|service| service.converged && !service.removing),
         removing: stack.removing,
         updated_at: stack.updated_at,
+        lock: stack.lock.clone(),
     }
 }
 
@@ -190,5 +205,6 @@ pub(super) fn stack_status(state: &State, name: &StackName) -> StackStatus {
         stack: state.stacks.get(name).map(|details| stack(state, name, details)),
         services: services(state, Some(name)),
         tasks: tasks(state, state.tasks.values().filter(|task| task.service.stack == *name)),
+        releases: state.stacks.get(name).map(|stack| super::releases::views(state, stack)).unwrap_or_default(),
     }
 }

@@ -172,12 +172,14 @@ fn moving(state: &stack_planner::State, name: &str) -> (Option<VolumeMoveView>, 
         from: named(moving.from),
         to: named(moving.to),
         since: moving.since,
-        step: match moving.transfer {
-            Transfer::PreCopy => "pre-copies its data",
-            Transfer::Archive | Transfer::Remainder if stops => "stops its tasks",
-            Transfer::Archive | Transfer::Remainder => "copies its data",
-        }
-        .to_owned(),
+        step: stack_planner::drain::move_blocker(state, moving).unwrap_or_else(|| {
+            match moving.transfer {
+                Transfer::PreCopy => "pre-copies its data",
+                Transfer::Archive | Transfer::Remainder if stops => "stops its tasks",
+                Transfer::Archive | Transfer::Remainder => "copies its data",
+            }
+            .to_owned()
+        }),
     });
     let failed = home.failed.as_ref().map(|failed| FailedMoveView {
         to: named(failed.to),

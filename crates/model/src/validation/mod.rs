@@ -4,12 +4,14 @@
 //! It rejects values that no host can apply, or that would be ignored silently. Deserialization and `apply` do not validate, so
 //! a stored specification stays loadable when a rule is added.
 
+mod releases;
 pub mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
+pub use self::releases::{canary, cron, refresh, time_zone};
 use self::rules::{Checked, OUT_OF_RANGE, Rule, require};
 use crate::lifecycle::Hook;
 use crate::schedule::Schedule;
@@ -53,7 +55,9 @@ impl fmt::Display for Violation {
 pub fn validate(spec: &StackSpec) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (name, service) in &spec.services {
-        Validator { section: "services", name: name.as_str(), violations: &mut violations }.service(service);
+        let mut validator = Validator { section: "services", name: name.as_str(), violations: &mut violations };
+        validator.service(service);
+        validator.releases(spec, service);
     }
     for (name, network) in &spec.networks {
         violations.extend(validate_network(name, network));

@@ -153,6 +153,9 @@ fn add_service(state: &mut State, host: &HostState, assigned: &AssignedTask) -> 
         endpoint_mode: on_network.map(|service| service.endpoint_mode).unwrap_or_default(),
         sticky: on_network.is_some_and(|service| service.sticky),
         labels: BTreeMap::new(),
+        canary: None,
+        schedule: None,
+        refresh: None,
     };
     let (revision, now) = (state.revision, state.time);
     let stack = state.stacks.entry(key.stack.clone()).or_insert_with(|| Stack {
@@ -170,6 +173,7 @@ fn add_service(state: &mut State, host: &HostState, assigned: &AssignedTask) -> 
         updated_at: now,
         removing: false,
         versions: Vec::new(),
+        lock: None,
     });
     if stack.removing {
         return None;

@@ -3,40 +3,51 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use stack_model::node::RELEASES;
+use stack_model::release::{ReleaseKind, ReleaseOutcome};
 use stack_model::spec::{MountSource, NetworkAttachment, NetworkMode, ServiceSpec, StackSpec, VolumeSpec};
 use stack_model::{Contents, RequestId, ServiceKey, ServiceName, StackName, Task, TaskSpec};
 
-use super::{Applied, Entry, changed, unchanged};
+use super::{Applied, Entry, changed, releases, unchanged};
+use crate::history::NewVersion;
 use crate::rejected::Rejected;
-use crate::state::{Service, Stack, State, Update, UpdateState};
-use crate::{history, networks, ports, reconciliation, schedule, secrets};
+use crate::release::ReleaseOptions;
+use crate::state::{RolloutFlags, Service, Stack, State, Update, UpdateState};
+use crate::verdict::Verdict;
+use crate::{history, networks, ports, reconciliation, release, schedule, secrets};
 
-/// Which services a new stack specification is applied to.
-pub(super) enum Scope {
-    /// All services.
-    Stack,
-    /// At most one service. `force` replaces the service's tasks even if they are unchanged.
-    Service { service: Option<ServiceName>, force: bool },
+/// A new specification for a stack.
+pub(super) struct Deploy {
+    pub(super) spec: StackSpec,
+    pub(super) expected_revision: Option<u64>,
+    pub(super) contents: Contents,
+    /// The services that it is applied to. `None` means all.
+    pub(super) services: Option<BTreeSet<ServiceName>>,
+    pub(super) options: ReleaseOptions,
 }
 
-impl Scope {
-    pub(super) fn has(&self, key: &ServiceKey) -> bool {
-        match self {
-            Self::Stack => true,
-            Self::Service { service, .. } => service.as_ref() == Some(&key.service),
+impl Deploy {
+    /// Whether it is an edit that changes only replica counts.
+    pub(super) fn only_scales(&self, present: &StackSpec) -> bool {
+        if self.options.kind != ReleaseKind::Edit || self.options.force || self.spec == *present {
+            return false;
         }
+        let mut scaled = present.clone();
+        for (name, service) in &mut scaled.services {
+            let slots = self.spec.services.get(name).and_then(|new| new.mode.slots());
+            service.mode = slots.and_then(|slots| service.mode.with_slots(slots)).unwrap_or(service.mode);
+        }
+        scaled == self.spec
     }
 }
 
-pub(super) fn put_stack(
-    state: &mut State,
-    mut spec: StackSpec,
-    expected_revision: Option<u64>,
-    contents: Contents,
-    scope: &Scope,
-    entry: &Entry,
-) -> Result<Applied, Rejected> {
-    let present = state.stacks.get(&spec.name).filter(|stack| !stack.removing).map_or(0, |stack| stack.revision);
+pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Applied, Rejected> {
+    let has_releases = state.controllers_support(RELEASES);
+    let present = state.stacks.get(&deploy.spec.name).filter(|stack| !stack.removing);
+    let only_scales = has_releases && present.is_some_and(|stack| deploy.only_scales(&stack.spec));
+    let Deploy { mut spec, expected_revision, contents, services: scope, options } = deploy;
+    let in_scope = |key: &ServiceKey| scope.as_ref().is_none_or(|names| names.contains(&key.service));
+    let present = present.map_or(0, |stack| stack.revision);
     if let Some(expected) = expected_revision
         && expected != present
     {
@@ -44,13 +55,13 @@ pub(super) fn put_stack(
     }
     // A stack is removed together with its last resource.
     let has_files = spec.secrets.values().chain(spec.configs.values()).any(|file| !file.external);
-    let has_placeholders = services_of(state, &spec.name).any(|key| !scope.has(key) && state.is_placeholder(key));
-    let is_edit = matches!(scope, Scope::Service { .. });
+    let has_placeholders = services_of(state, &spec.name).any(|key| !in_scope(key) && state.is_placeholder(key));
+    let is_edit = scope.is_some();
     if is_edit && spec.services.is_empty() && !has_files && !has_placeholders {
         return remove_stack(state, &spec.name, entry.request.as_ref());
     }
     // Run all validation before changing any state.
-    secrets::settle(state, &mut spec, &contents)?;
+    secrets::settle(state, &mut spec, &contents, options.kind == ReleaseKind::Rollback)?;
     let mut desired: BTreeMap<ServiceKey, (ServiceSpec, TaskSpec)> = BTreeMap::new();
     let mut services: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
     for (name, service) in &spec.services {
@@ -59,13 +70,12 @@ pub(super) fn put_stack(
             return Err(Rejected::NoDigest { service: key, image: image.reference.clone() });
         }
         // After a rollback, a service's ports can differ from those in its stack spec.
-        let running = state.services.get(&key).filter(|_| !scope.has(&key));
+        let running = state.services.get(&key).filter(|_| !in_scope(&key));
         services.insert(key, running.map_or(service, |running| &running.spec).clone());
     }
     let keys: Vec<ServiceKey> = services.keys().cloned().collect();
-    let force = matches!(scope, Scope::Service { force: true, .. });
     ports::fill(state, &spec.name, &mut services)?;
-    for (key, service) in services.into_iter().filter(|(key, _)| scope.has(key)) {
+    for (key, service) in services.into_iter().filter(|(key, _)| in_scope(key)) {
         let task_spec = task_spec(&spec, &key, &service)?;
         if is_edit {
             reconciliation::check_edit(state, &key, &task_spec)?;
@@ -73,26 +83,37 @@ pub(super) fn put_stack(
         desired.insert(key, (service, task_spec));
     }
     let networks = networks::with_stack(state, &spec)?;
-    let same_services = desired.iter().all(|(key, (service, _))| {
-        let is_same = |existing: &Service| !existing.removing && !existing.stopped && *existing.spec == *service;
+    let same_services = desired.iter().all(|(key, (service, task_spec))| {
+        let is_same = |existing: &Service| {
+            // An external file may have been updated or rolled back without this service.
+            let has_same_files = !has_releases || existing.task_spec.files == task_spec.files;
+            let is_resumed = options.resume && existing.has_failed_update();
+            !existing.removing && !existing.stopped && *existing.spec == *service && has_same_files && !is_resumed
+        };
         state.services.get(key).is_some_and(is_same)
-    }) && !services_of(state, &spec.name).any(|key| scope.has(key) && state.is_placeholder(key));
+    }) && !services_of(state, &spec.name).any(|key| in_scope(key) && state.is_placeholder(key));
+    // After a restore, the recorded outcome says nothing about what the hosts run.
+    let is_unverified = state.newer_tasks().any(|task| task.service.stack == spec.name && in_scope(&task.service))
+        || state.reconciliation.as_ref().is_some_and(|found| !found.pending.is_empty());
+    let is_retried = |stack: &Stack| {
+        let unproven = stack.latest_release().into_iter().flat_map(|(_, release)| &release.unproven);
+        options.retry && (is_unverified || desired.keys().any(|key| unproven.clone().any(|name| *name == key.service)))
+    };
     if let Some(stack) = state.stacks.get_mut(&spec.name)
         && !stack.removing
         && *stack.spec == spec
         && same_services
-        && !force
+        && !options.force
+        && options.kind != ReleaseKind::Retry
+        && !is_retried(stack)
     {
         if entry.origin.is_some() {
             stack.origin.clone_from(&entry.origin);
         }
         let revision = stack.revision;
-        let changed = match scope {
-            Scope::Service { service: Some(service), .. } => {
-                super::stamps::touch(state, &ServiceKey { stack: spec.name, service: service.clone() })
-            }
-            Scope::Service { service: None, .. } | Scope::Stack => false,
-        };
+        let edited = scope.into_iter().flatten().next().filter(|_| options.kind == ReleaseKind::Edit);
+        let changed =
+            edited.is_some_and(|service| super::stamps::touch(state, &ServiceKey { stack: spec.name, service }));
         return Ok(Applied { revision, changed, skipped: 0 });
     }
 
@@ -102,36 +123,54 @@ pub(super) fn put_stack(
     let now = state.time;
     let request = entry.request.as_ref();
     let present = state.stacks.get(&spec.name).cloned();
-    let present = present.as_ref();
-    let created_at = present.map_or(now, |stack| stack.created_at);
+    let created_at = present.as_ref().map_or(now, |stack| stack.created_at);
     // Keep the stored origin if the client sends none.
-    let origin = entry.origin.clone().or_else(|| present.and_then(|stack| stack.origin.clone()));
+    let origin = entry.origin.clone().or_else(|| present.as_ref().and_then(|stack| stack.origin.clone()));
     let is_gone =
-        |key: &&ServiceKey| !spec.services.contains_key(&key.service) && (scope.has(key) || !state.is_placeholder(key));
+        |key: &&ServiceKey| !spec.services.contains_key(&key.service) && (in_scope(key) || !state.is_placeholder(key));
     let gone: Vec<ServiceKey> = services_of(state, &spec.name).filter(is_gone).cloned().collect();
-    for key in gone {
-        if let Some(service) = state.services.get_mut(&key) {
+    for key in &gone {
+        if let Some(service) = state.services.get_mut(key) {
             service.removing = true;
             service.request = request.cloned();
             service.unplaced = None;
         }
     }
+    let mut released: BTreeSet<ServiceKey> = desired.keys().cloned().chain(gone.into_iter().filter(in_scope)).collect();
     for (key, (service, task_spec)) in desired {
-        put_service(state, key, service, task_spec, force, request);
+        let was_stopped = state.services.get(&key).is_some_and(|service| service.stopped);
+        put_service(state, key.clone(), service, task_spec, (options.force, only_scales), request);
+        // New content is no reason to start a service.
+        if was_stopped && options.kind == ReleaseKind::FileUpdate {
+            state.services.get_mut(&key).into_iter().for_each(|service| service.stopped = true);
+            released.remove(&key);
+        }
     }
     restart_dependents(state, &keys, request);
-    for key in keys.iter().filter(|key| scope.has(key)) {
+    for key in keys.iter().filter(|key| in_scope(key)) {
         networks::settle_service(state, key);
     }
     let name = spec.name.clone();
-    let before = present.filter(|stack| !stack.removing);
-    let versions = before.map(|stack| stack.versions.clone()).unwrap_or_default();
-    let is_new_spec = before.is_none_or(|stack| *stack.spec != spec);
+    let mut before = present.filter(|stack| !stack.removing);
+    let new_version = if only_scales {
+        Some(NewVersion::Scale)
+    } else if has_releases {
+        let is_restarted =
+            |key: &&ServiceKey| state.services.get(*key).is_some_and(|one| one.version == revision && !one.stopped);
+        released.extend(keys.iter().filter(is_restarted).cloned());
+        released.iter().for_each(|key| releases::prepare_service(state, key, &spec, &options));
+        let services = released.into_iter().map(|key| key.service).collect();
+        Some(release::begin(before.as_mut(), services, options, (revision, now)))
+    } else {
+        before.as_ref().is_none_or(|stack| *stack.spec != spec).then_some(NewVersion::Change(None))
+    };
+    let (versions, lock) =
+        before.as_ref().map(|stack| (stack.versions.clone(), stack.lock.clone())).unwrap_or_default();
     let spec = Arc::new(spec);
-    let stack = Stack { spec, origin, revision, created_at, updated_at: now, removing: false, versions };
+    let stack = Stack { spec, origin, revision, created_at, updated_at: now, removing: false, versions, lock };
     state.stacks.insert(name.clone(), stack);
-    if is_new_spec {
-        history::note(state, &name, before, entry, false);
+    if let Some(new_version) = new_version {
+        history::note(state, &name, before.as_ref(), entry, new_version);
     }
     secrets::adopt(state, &name);
     networks::sweep(state);
@@ -162,6 +201,7 @@ pub(crate) fn restart_dependents(state: &mut State, keys: &[ServiceKey], request
             service.version = revision;
             service.update = runs.then_some(Update { started_at: now, state: UpdateState::Rolling });
             service.request = request.cloned();
+            service.rollout.skipped = false;
         }
     }
     for key in keys {
@@ -178,7 +218,7 @@ fn put_service(
     key: ServiceKey,
     spec: ServiceSpec,
     mut task_spec: TaskSpec,
-    force: bool,
+    (force, only_scales): (bool, bool),
     request: Option<&RequestId>,
 ) {
     let revision = state.revision;
@@ -193,7 +233,14 @@ fn put_service(
                 service.previous_task_spec = None;
                 service.update = None;
             }
-            task_spec.round = if force { revision } else { service.task_spec.round };
+            // A return to the stable version keeps the tasks that still run it.
+            let stable = service.stable.as_ref().map(|stable| &stable.task_spec);
+            let is_restored = |stable: &&Arc<TaskSpec>| {
+                reconciliation::is_same_spec(stable, &task_spec)
+                    && !reconciliation::is_same_spec(&service.task_spec, &task_spec)
+            };
+            task_spec.round =
+                if force { revision } else { stable.filter(is_restored).unwrap_or(&service.task_spec).round };
             // This also covers a rollout that has just stopped the only task.
             let runs = runs || service.update.as_ref().is_some_and(Update::is_unproved);
             if *service.task_spec != task_spec {
@@ -202,6 +249,7 @@ fn put_service(
                 }
                 service.task_spec = Arc::new(task_spec);
                 service.version = revision;
+                service.rollout = RolloutFlags { canary: service.rollout.canary, ..RolloutFlags::default() };
                 service.update = runs.then_some(Update { started_at: now, state: UpdateState::Rolling });
             } else if service
                 .update
@@ -210,9 +258,7 @@ fn put_service(
             {
                 // The rolled-back spec is now the desired one.
                 service.update = None;
-            } else if *service.spec != spec
-                && service.update.as_ref().is_some_and(|update| matches!(update.state, UpdateState::Paused { .. }))
-            {
+            } else if *service.spec != spec && service.has_failed_update() && !only_scales {
                 // Any deploy resumes a paused rollout, even one that only changes the update policy.
                 service.update = Some(Update { started_at: now, state: UpdateState::Rolling });
             }
@@ -301,6 +347,10 @@ pub(super) fn remove_stack(
 ) -> Result<Applied, Rejected> {
     let stack = state.stacks.get_mut(name).ok_or_else(|| Rejected::UnknownStack { stack: name.clone() })?;
     stack.removing = true;
+    if let Some(release) = stack.release_in_progress_mut() {
+        let (reason, unproven) = (Some("the stack was removed".to_owned()), release.services.clone());
+        release.end(Verdict { outcome: ReleaseOutcome::Failed, reason, failed_service: None, unproven }, state.time);
+    }
     let keys: Vec<ServiceKey> = services_of(state, name).cloned().collect();
     for key in keys {
         if let Some(service) = state.services.get_mut(&key) {
@@ -354,7 +404,7 @@ pub(super) fn scale(
     let is_changed = |stack: &&StackName| state.stacks.get(*stack).is_some_and(|stack| stack.revision == revision);
     let changed_stacks: Vec<&StackName> = stacks.into_iter().filter(is_changed).collect();
     for stack in &changed_stacks {
-        history::note(state, stack, before.get(*stack), entry, true);
+        history::note(state, stack, before.get(*stack), entry, NewVersion::Scale);
     }
     Ok(if changed_stacks.is_empty() { unchanged(state) } else { changed(state) })
 }
@@ -389,6 +439,7 @@ pub(super) fn roll_back(state: &mut State, key: &ServiceKey, version: u64, reaso
         service.update = Some(update);
         // The previous spec's dependencies were already met.
         service.waits = false;
+        service.rollout = RolloutFlags::default();
     }
     networks::settle_service(state, key);
     true

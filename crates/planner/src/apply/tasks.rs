@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use stack_model::node::MOVES_VOLUMES;
+use stack_model::node::{MOVES_VOLUMES, RELEASES};
 use stack_model::{
     Availability, DesiredState, Draining, NodeId, Phase, Readiness, Report, RequestId, Task, TaskId, TaskStatus,
 };
@@ -14,7 +14,7 @@ use crate::load::Load;
 use crate::moves::VolumeChange;
 use crate::schedule::{self, TaskRequest};
 use crate::state::State;
-use crate::{inventory, jobs, moves, networks, reconciliation, rollout, secrets, volumes};
+use crate::{drain, inventory, jobs, moves, networks, reconciliation, rollout, runs, secrets, volumes};
 
 /// Marks a task as lost because its node is down or left the cluster.
 pub(super) fn lose(state: &mut State, id: TaskId) {
@@ -186,6 +186,9 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
             _ => false,
         },
         Change::RollBack { service, version, reason } => roll_back(state, &service, version, reason),
+        Change::DecideRelease { stack, revision, verdict } => super::releases::decide(state, &stack, revision, verdict),
+        Change::FireSchedule { service, due, skip } => runs::fire(state, &service, due, skip),
+        Change::EndRun { service, run, outcome, reason } => runs::end(state, &service, run, outcome, reason),
         Change::SetUnplaced { service, unplaced } => match state.services.get_mut(&service) {
             Some(service) => {
                 service.unplaced = unplaced;
@@ -260,7 +263,8 @@ fn launch_task(state: &mut State, id: TaskId) -> bool {
     if state.services.get(&task.service).is_some_and(|service| moves::moving(state, service, task.slot).is_some()) {
         return false;
     }
-    let is_gone = |other: &Task| other.id == id || !schedule::occupies_slot(state, other);
+    let is_canary = |other: &Task| state.services.get(&task.service).is_some_and(|service| service.is_canary(other));
+    let is_gone = |other: &Task| other.id == id || !schedule::occupies_slot(state, other) || is_canary(other);
     if !state.tasks_in(&task.service, task.slot).all(is_gone) {
         return false;
     }
@@ -271,8 +275,15 @@ fn launch_task(state: &mut State, id: TaskId) -> bool {
 }
 
 fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loads: &mut Loads) -> bool {
-    let Some(service) = state.services.get(&start.service) else { return false };
-    if service.removing || service.waits || service.version != start.version || state.tasks.contains_key(&start.id) {
+    let Some(current) = state.services.get(&start.service).cloned() else { return false };
+    let stable =
+        current.stable.as_ref().filter(|stable| stable.version == start.version).and_then(|_| current.as_stable());
+    let service = stable.as_ref().unwrap_or(&current);
+    if current.removing || service.waits || service.version != start.version || state.tasks.contains_key(&start.id) {
+        return false;
+    }
+    // A stale plan must not start a job that was skipped or whose run has ended.
+    if current.is_idle() && state.controllers_support(RELEASES) {
         return false;
     }
     // Another leader's plan may have been committed first.
@@ -291,8 +302,12 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         .tasks_in(&start.service, start.slot)
         .filter(|task| Some(task.id) != instead_of)
         .filter(|task| schedule::occupies_slot(state, task))
+        // A canary and the slot's old task do not exclude each other.
+        .filter(|task| !current.rollout.canary || current.is_canary(task) == stable.is_none())
         .collect();
-    let allowed = usize::from(start.held || rollout::allows_two(service));
+    let is_surge = start.surge && in_slot.iter().any(|task| drain::is_on_drained_node(state, task));
+    let overlaps = is_surge || rollout::allows_two(service) || rollout::allows_two(&current);
+    let allowed = usize::from(start.held || (overlaps && (stable.is_some() || !current.rollout.canary)));
     if in_slot.len() > allowed {
         return false;
     }
@@ -309,7 +324,6 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
     let spec = Arc::clone(&service.task_spec);
     let Some(addresses) = networks::join(state, start.id, &start.service, start.node, &spec) else { return false };
     loads.of(state, start.node).add(&start.service, &spec);
-    let Some(service) = state.services.get(&start.service) else { return false };
     let task = Task {
         claim: inventory::claim(state, &start.service, service, start.slot, start.node),
         newer: false,

@@ -103,6 +103,7 @@ fn recreate(state: &State, stack: &StackName, name: &str, assigned: &AssignedNet
         services: OrdMap::new(),
         tasks: OrdMap::new(),
         guests: OrdMap::new(),
+        admissions: Default::default(),
         fixed: OrdMap::new(),
         last: 0,
         used: OrdSet::new(),

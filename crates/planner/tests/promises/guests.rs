@@ -184,3 +184,15 @@ proptest! {
         prop_assert_eq!(read.networks["shared"].free(), network.free());
     }
 }
+
+#[test]
+fn only_an_admitted_container_joins_a_network_that_is_not_attachable() {
+    let mut cluster = Cluster::of_nodes(2);
+    cluster.deploy(stack("app", [("web", service("web:1").replicas(0))]));
+    let service = stack_testkit::specs::key("app/web");
+    cluster.must(Command::AdmitOneOff { service, node: node(1), container: "run".to_owned() });
+    declare(&mut cluster, 2, 1, &wishes("app_default", &["run"]));
+    assert!(on(&cluster, "app_default").is_empty(), "it is admitted on another host");
+    declare(&mut cluster, 1, 1, &wishes("app_default", &["run", "other"]));
+    assert_eq!(on(&cluster, "app_default"), ["run".to_owned()].into());
+}

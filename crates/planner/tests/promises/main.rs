@@ -9,12 +9,14 @@
 )]
 
 mod deploys;
+mod drains;
 mod edits;
 mod encryption;
 mod events;
 mod files;
 mod gates;
 mod guests;
+mod healing;
 mod history;
 mod images;
 mod jobs;
@@ -24,6 +26,8 @@ mod networks;
 mod properties;
 mod recovery;
 mod relative;
+mod releases;
+mod schedules;
 mod services;
 mod standby;
 mod successors;

@@ -287,11 +287,11 @@ fn tasks_move_off_a_drained_node() {
 }
 
 #[test]
-fn a_drained_node_loses_all_its_tasks_even_if_nothing_can_take_them() {
+fn a_drain_takes_down_only_one_replica_if_nothing_can_take_them() {
     let mut cluster = running(1, version(1).replicas(3));
     cluster.set_availability(1, Availability::Drain);
     cluster.settle();
-    assert_eq!(cluster.active("app/web").len(), 0);
+    assert_eq!(cluster.active("app/web").len(), 2);
     assert_eq!(cluster.unplaced("app/web"), "no node fits: 1 of 1 node is drained");
 }
 

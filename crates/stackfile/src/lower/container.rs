@@ -518,28 +518,16 @@ fn pull_policy(fields: &Fields<'_>, journal: &mut Journal) -> PullPolicy {
         "always" => PullPolicy::Always,
         "never" => PullPolicy::Never,
         "build" if fields.node("build").is_some() => PullPolicy::Missing,
-        text if text == "build"
-            || text == "refresh"
-            || text == "daily"
-            || text == "weekly"
-            || text.starts_with("every_") =>
-        {
-            journal.push(
-                Problem::new(
-                    Code::Refused,
-                    node.place,
-                    &path,
-                    format!(
-                        "`pull_policy: {}` is not supported: tasks keep the deployed image until the next deploy",
-                        node.quoted().trim_matches('`')
-                    ),
-                )
-                .hint("use `always`, which checks for a new version at every deploy"),
-            );
+        // `releases::refresh` reads the interval.
+        text if matches!(text, "refresh" | "daily" | "weekly") || text.starts_with("every_") => PullPolicy::Missing,
+        "build" => {
+            let problem =
+                Problem::new(Code::Refused, node.place, &path, "`pull_policy: build` needs a `build` section");
+            journal.push(problem.hint("add `build:`, or remove `pull_policy`"));
             PullPolicy::Missing
         }
         _ => {
-            not_allowed(node, &path, &["missing", "always", "never"], journal);
+            not_allowed(node, &path, &["missing", "always", "never", "daily", "weekly", "every_12h"], journal);
             PullPolicy::Missing
         }
     }

@@ -12,7 +12,9 @@ mod isolation;
 mod lifecycle;
 mod limits;
 mod mounts;
+mod pre_start;
 pub(crate) mod read;
+mod releases;
 mod service;
 mod standby;
 mod templates;
@@ -91,6 +93,7 @@ pub(crate) fn lower(
     let mut contents = FileContents::default();
     let secrets = files::files(&top, FileKind::Secret, context, &mut contents, journal);
     let configs = files::files(&top, FileKind::Config, context, &mut contents, journal);
+    let steps = pre_start::steps(&service_fields, journal);
     backups::check_secrets(&volumes, &secrets, &top, journal);
     if journal.has_errors() {
         return None;
@@ -100,6 +103,8 @@ pub(crate) fn lower(
     advice::advise(&spec, &top, journal);
     backups::advise(&spec, &top, journal);
     standby::check(&spec, &top, journal);
+    releases::check_canaries(&spec, &top, journal);
+    pre_start::add_jobs(&mut spec, steps);
     if !journal.has_errors() {
         validate(&spec).iter().for_each(|violation| report(violation, &top, journal));
     }

@@ -16,6 +16,7 @@ use super::container;
 use super::docker_socket;
 use super::lifecycle;
 use super::read::{self, Fields};
+use super::releases;
 use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Problem, did_you_mean};
 use crate::short::port;
@@ -30,10 +31,14 @@ pub(super) fn service(
 ) -> Option<ServiceSpec> {
     let fields = Fields { mapping: entry.node.as_mapping(), path, place: entry.key_place };
     let deploy = fields.fields("deploy");
-    let mode = mode(&fields, &deploy, journal);
+    let schedule = releases::schedule(&fields, journal);
+    let mut mode = mode(&fields, &deploy, journal);
     let placement = placement(&fields, &deploy.fields("placement"), journal);
     let resources = resources(&fields, &deploy.fields("resources"), journal);
     let mut restart = restart(&fields, &deploy, journal);
+    if schedule.is_some() {
+        releases::make_job(&fields, &deploy, &mut mode, &mut restart, journal);
+    }
     job(&fields, &deploy, mode, &mut restart, journal);
     let update = policy(&deploy.fields("update_config"), &["pause", "continue", "rollback"], journal);
     let rollback = deploy
@@ -46,6 +51,8 @@ pub(super) fn service(
     let endpoint_mode = endpoint_mode(&deploy, journal);
     let sticky = is_chosen(&deploy, "x-stack-session-affinity", ["none", "client-ip"], journal);
     let labels = deploy.pairs("labels", journal);
+    let canary = fields.count(releases::CANARY, journal).filter(|count| *count > 0);
+    let refresh = releases::refresh(&fields, journal);
     let mut container = container?;
     docker_socket::give(&fields, &mut container.mounts, journal);
     if container.network_mode != NetworkMode::Networks {
@@ -65,6 +72,9 @@ pub(super) fn service(
         endpoint_mode,
         sticky,
         labels,
+        canary,
+        schedule,
+        refresh,
     })
 }
 

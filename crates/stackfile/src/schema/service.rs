@@ -12,10 +12,6 @@ const BUILD_PRIVILEGES: Support =
     Refused("build commands run with the same isolation as other containers", "remove it");
 const ATTESTATION_NOTE: &str = "images get no attestations";
 const BUILD_SECRET_NOTE: &str = "the Dockerfile sets the owner and mode: `RUN --mount=type=secret,uid=…`";
-const BEFORE: Support = Refused(
-    "it needs a separate container",
-    "use a service and `depends_on: {NAME: {condition: service_completed_successfully}}`",
-);
 const PROVIDED: Support = Refused("providers run on the deploying machine", "run it as a service");
 pub(super) const MODELS: Support =
     Refused("hosts have no model runner", "run a model server as a service, and set its address in `environment`");
@@ -218,7 +214,12 @@ pub(crate) static SERVICE: Object = Object {
             "Commands to run in the container after each start, for up to five minutes; a failure restarts the \
              container",
         ),
-        field("pre_start", List(&Mapping(&HOOK_BEFORE)), BEFORE, "Commands to run before the container starts"),
+        field(
+            "pre_start",
+            List(&Mapping(&HOOK_BEFORE)),
+            Applied,
+            "Steps that run in order, each in its own container, before a new version of the service starts; each becomes a job `SERVICE-pre-start-N`",
+        ),
         field(
             "pre_stop",
             List(&Mapping(&HOOK)),
@@ -228,12 +229,17 @@ pub(crate) static SERVICE: Object = Object {
         field("privileged", Boolean, Applied, "Run with all capabilities and access to all devices"),
         field("profiles", TEXTS, Applied, "Profiles that enable the service"),
         field("provider", Mapping(&PROVIDER), PROVIDED, "External provider"),
-        field("pull_policy", Text, Applied, "When to pull the image: `missing`, `always` or `never`"),
+        field(
+            "pull_policy",
+            Text,
+            Applied,
+            "When to look up the image: `missing`, `always` or `never`; `daily`, `weekly`, `every_12h` and `refresh` also deploy new digests automatically",
+        ),
         field(
             "pull_refresh_after",
             Text,
-            Refused("tasks keep the image that they were deployed with", "deploy again with `pull_policy: always`"),
-            "Interval between checks for a new image",
+            Applied,
+            "Interval between checks for a new image, with `pull_policy: refresh`",
         ),
         field("read_only", Boolean, Applied, "Read-only root file system"),
         field("restart", Text, Applied, "Restart policy: `no`, `always`, `on-failure[:N]`, `unless-stopped`"),
@@ -291,6 +297,18 @@ pub(crate) static SERVICE: Object = Object {
             "Services to share volumes with",
         ),
         field("working_dir", Text, Applied, "Working directory"),
+        field(
+            "x-stack-canary",
+            Integer,
+            Applied,
+            "Number of extra tasks that an update starts; the others are replaced after `stack rollout promote`",
+        ),
+        field(
+            "x-stack-schedule",
+            Shape::Either(&[Text, Mapping(&SCHEDULE)]),
+            Applied,
+            "Run the service as a job at the times of a cron pattern, such as `0 3 * * *`",
+        ),
         field(
             "x-stack-docker-socket",
             Shape::Choice(&["read-only", "read-write"]),
@@ -554,13 +572,36 @@ static HOOK_BEFORE: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("command", COMMAND, BEFORE, "Command"),
-        field("image", Text, BEFORE, "Image for `pre_start`"),
-        field("user", Text, BEFORE, "User name or id"),
-        field("privileged", Boolean, BEFORE, "Run with all capabilities"),
-        field("per_replica", Boolean, BEFORE, "Run before each task"),
-        field("working_dir", Text, BEFORE, "Working directory"),
-        field("environment", LIST_OR_MAPPING, BEFORE, "Environment variables"),
+        field("command", COMMAND, Applied, "Command"),
+        field("image", Text, Applied, "Image; defaults to the service's"),
+        field("user", Text, Applied, "User name or id"),
+        field("privileged", Boolean, Applied, "Run with all capabilities"),
+        field("per_replica", Boolean, Applied, "Only `false`: a step runs once for all replicas"),
+        field("working_dir", Text, Applied, "Working directory"),
+        field("environment", LIST_OR_MAPPING, Applied, "Environment variables"),
+    ],
+};
+
+static SCHEDULE: Object = Object {
+    noun: "a schedule",
+    required: &["cron"],
+    extensions: true,
+    fields: &[
+        field("cron", Text, Applied, "Minute, hour, day of the month, month and weekday"),
+        field("timezone", Text, Applied, "IANA time zone, such as `Europe/Berlin`; UTC by default"),
+        field(
+            "concurrency",
+            Text,
+            Applied,
+            "If the previous run is still active: `forbid` (default) skips the new one, `queue` starts it afterwards",
+        ),
+        field(
+            "missed_fires",
+            Text,
+            Applied,
+            "After runs were missed: `one` (default) makes up for them once, `skip` does not",
+        ),
+        field("timeout", Duration, Applied, "Time after which a run is stopped; unlimited by default"),
     ],
 };
 

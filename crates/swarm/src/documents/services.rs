@@ -139,9 +139,17 @@ pub fn update_state(service: &Service) -> Option<(&'static str, &str)> {
     })
 }
 
-fn update(service: &Service) -> Option<UpdateStatus> {
+/// Why the release of a service has failed while the service waits for a dependency. Clients would otherwise wait forever.
+fn blocking_failure<'a>(state: &'a State, key: &ServiceKey, service: &Service) -> Option<&'a str> {
+    let (_, release) = state.stacks.get(&key.stack).filter(|_| service.waits)?.latest_release()?;
+    release.reason.as_deref().filter(|_| release.outcome.is_failure() && release.services.contains(&key.service))
+}
+
+fn update(cluster: &State, key: &ServiceKey, service: &Service) -> Option<UpdateStatus> {
     // A client waiting for a job would mistake a completed update for the job's completion.
     let (state, message) = update_state(service).filter(|_| !service.spec.mode.is_job())?;
+    let (state, message) =
+        blocking_failure(cluster, key, service).map_or((state, message), |reason| ("paused", reason));
     let (started, completed) = service.record.as_ref().and_then(|record| record.rollout).unzip();
     let started = service.update.as_ref().map(|update| update.started_at).or(started)?;
     let completed_at = completed.map(|time| milliseconds(time.0));
@@ -171,7 +179,7 @@ pub fn document(state: &State, key: &ServiceKey, service: &Service, with_status:
                 EndpointMode::Dnsrr => Vec::new(),
             },
         },
-        update_status: update(service),
+        update_status: update(state, key, service),
         service_status: if with_status { status() } else { None },
         job_status: service.spec.mode.is_job().then(|| JobStatus {
             job_iteration: Version { index: service.version },

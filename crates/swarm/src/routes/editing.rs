@@ -6,7 +6,7 @@ use stack_api::routes;
 use stack_controller::service::changes::{ServiceUpdate, update_service};
 use stack_controller::service::{Actor, Deadline};
 use stack_docker_api::{ApiError, ClusterError};
-use stack_model::{RegistryCredential, ServiceName, StackName, StackSpec};
+use stack_model::{RegistryCredential, ServiceKey, ServiceName, StackName, StackSpec};
 use stack_planner::State;
 
 use crate::documents::accept;
@@ -23,8 +23,29 @@ pub async fn edit(
     login: Option<(&str, RegistryCredential)>,
     change: impl Fn(&State, &mut StackSpec) -> Result<bool, SwarmError>,
 ) -> Result<(), ApiError> {
+    let update = ServiceUpdate { stack, service, login, is_rollback: false, deadline: Deadline::after(TIMEOUT) };
+    commit(swarm, actor, update, change).await
+}
+
+/// Like [`edit`], for a `change` that restores the previous spec of a service.
+pub async fn roll_back(
+    swarm: &Swarm,
+    actor: &Actor,
+    key: &ServiceKey,
+    change: impl Fn(&State, &mut StackSpec) -> Result<bool, SwarmError>,
+) -> Result<(), ApiError> {
+    let (stack, service) = (&key.stack, Some(&key.service));
+    let update = ServiceUpdate { stack, service, login: None, is_rollback: true, deadline: Deadline::after(TIMEOUT) };
+    commit(swarm, actor, update, change).await
+}
+
+async fn commit(
+    swarm: &Swarm,
+    actor: &Actor,
+    update: ServiceUpdate<'_>,
+    change: impl Fn(&State, &mut StackSpec) -> Result<bool, SwarmError>,
+) -> Result<(), ApiError> {
     let request = swarm.begin(actor, routes::EDIT_STACK).await?;
-    let update = ServiceUpdate { stack, service, login, deadline: Deadline::after(TIMEOUT) };
     let change = |state: &State, spec: &mut StackSpec| change(state, spec).inspect(|_| accept::forget_unused(spec));
     match update_service(&request, update, change).await.map_err(cluster_error) {
         Ok(changed) => Ok(changed.map(drop)?),

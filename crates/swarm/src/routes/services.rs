@@ -12,7 +12,7 @@ use stack_model::node::SWARM_OPTIONS;
 use stack_model::{RegistryCredential, ServiceKey, StackName, StackSpec};
 use stack_planner::state::State as ClusterState;
 
-use super::editing::edit;
+use super::editing::{edit, roll_back};
 use super::{Client, Manager, in_sequence};
 use crate::Swarm;
 use crate::SwarmError;
@@ -156,8 +156,11 @@ pub async fn update(
             accept::put(state, spec, &key.service, &requested)
         }
     };
-    let login = registry_login(&headers, &requested).filter(|_| !rolls_back);
-    edit(&swarm, &actor, (&key.stack, Some(&key.service)), login, change).await?;
+    if rolls_back {
+        roll_back(&swarm, &actor, key, change).await?;
+    } else {
+        edit(&swarm, &actor, (&key.stack, Some(&key.service)), registry_login(&headers, &requested), change).await?;
+    }
     Ok(Json(json!({"Warnings": warnings})))
 }
 

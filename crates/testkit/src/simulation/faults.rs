@@ -134,6 +134,13 @@ impl World {
     /// Ends all faults: every host, agent, link and controller works, every node accepts tasks, and every stack is
     /// redeployed in a runnable form.
     pub(super) fn heal_everything(&mut self) -> Result<(), String> {
+        self.heal_hosts()?;
+        self.deploy_what_can_run()?;
+        self.schedule(30_000, Event::OperatorRepairs);
+        Ok(())
+    }
+
+    pub(super) fn heal_hosts(&mut self) -> Result<(), String> {
         self.troubled = false;
         self.tell(|_| "everything is healed".to_owned());
         let nodes: Vec<NodeId> = self.hosts.keys().copied().collect();
@@ -154,8 +161,6 @@ impl World {
                 self.join(node)?;
             }
         }
-        self.deploy_what_can_run()?;
-        self.schedule(30_000, Event::OperatorRepairs);
         Ok(())
     }
 

@@ -13,8 +13,8 @@ use stack_planner::{
     Applied, Change, Command, Entry, Ids, Plan, Rejected, State, UpdateState, apply, assignment, plan, service_status,
 };
 
-use super::networks;
 use super::world::World;
+use super::{networks, releases};
 
 /// The expensive checks run on one in this many plans.
 const SAMPLE: u64 = 4;
@@ -96,6 +96,7 @@ impl World {
         if decided.is_empty() {
             return check_wake_up(&self.state, clock, decided.wake_at);
         }
+        self.check_verdicts(decided)?;
         if !self.dice.chance(100 / SAMPLE) {
             return Ok(());
         }
@@ -204,7 +205,7 @@ impl World {
             self.check_reason(key, service, unplaced)?;
         }
         self.summary.unplaced = unplaced_services;
-        Ok(())
+        self.check_releases_end()
     }
 
     pub(super) fn some_rollout_waits_for_a_place(&self) -> bool {
@@ -267,6 +268,13 @@ impl World {
                 Change::ForgetService { service } => format!("forget {service}"),
                 Change::StopWaitingForHosts { .. } => "stop waiting for hosts".to_owned(),
                 Change::ForgetStack { stack } => format!("forget {stack}"),
+                Change::DecideRelease { stack, revision, verdict } => {
+                    format!("release {revision} of {stack}: {verdict:?}")
+                }
+                Change::FireSchedule { service, due, skip } => {
+                    format!("{service} is due at {}, skipped: {skip:?}", due.0)
+                }
+                Change::EndRun { service, run, outcome, .. } => format!("run {run} of {service} {outcome}"),
             })
             .collect();
         message.join("; ")
@@ -343,10 +351,11 @@ pub fn check_transition(before: &State, after: &State, outcome: &Result<Applied,
             Some(earlier) => check_progress(earlier, task)?,
             // Its host has reported it after a restore.
             None if before.is_pending(task.node) => {}
-            None => check_new_task(after, task)?,
+            None => check_new_task(before, after, task)?,
         }
     }
     check_published_ports(after)?;
+    releases::check_transition(before, after)?;
     networks::check(before, after)
 }
 
@@ -367,7 +376,7 @@ fn check_progress(earlier: &Task, task: &Task) -> Result<(), String> {
 }
 
 /// Checks that a new task's placement is valid.
-fn check_new_task(state: &State, task: &Task) -> Result<(), String> {
+fn check_new_task(before: &State, state: &State, task: &Task) -> Result<(), String> {
     let id = task.id.bits();
     let service = state.services.get(&task.service).ok_or_else(|| format!("t{id} is of no service"))?;
     let node = state.nodes.get(&task.node).ok_or_else(|| format!("t{id} is on no node"))?;
@@ -379,23 +388,36 @@ fn check_new_task(state: &State, task: &Task) -> Result<(), String> {
     let here: Vec<&Task> = state
         .tasks_on(node.id)
         .filter(|other| other.id != task.id && !other.status.phase.is_terminal() && !makes_room(other))
+        // Two versions of a service have different limits, so the order within a plan matters.
+        .filter(|other| other.revision < task.revision || other.id < task.id || other.service != task.service)
         .collect();
-    if !fits(node, &here, &task.service, &service.spec) {
+    // The same entry may have ended the rollout, and dropped the stable version.
+    let stable = before.services.get(&task.service).and_then(|service| service.stable.as_ref());
+    let stable = stable.filter(|stable| stable.version == task.spec_version);
+    let (spec, task_spec) =
+        stable.map_or((&service.spec, &service.task_spec), |stable| (&stable.spec, &stable.task_spec));
+    if !fits(node, &here, &task.service, spec) {
         return Err(format!("t{id} of {} was placed on {}, which cannot take it", task.service, node.name));
     }
-    if task.spec != service.task_spec {
+    if task.spec != *task_spec || (service.waits && stable.is_none()) {
         return Err(format!("t{id} does not run what {} should", task.service));
     }
     let others = state
         .tasks_of(&task.service)
         .filter(|other| other.id != task.id && other.slot == task.slot && !other.status.phase.is_terminal())
+        .filter(|other| service.is_canary(other) == service.is_canary(task))
         .filter(|other| {
             let reachable = state.nodes.get(&other.node).is_some_and(|node| node.readiness == Readiness::Ready);
             other.desired == DesiredState::Running || reachable
         })
         .count();
     check_run(state, service, task)?;
-    let may_overlap = task.held || service.spec.update.order == UpdateOrder::StartFirst;
+    let is_drained =
+        |other: &Task| state.nodes.get(&other.node).is_some_and(|node| node.availability == Availability::Drain);
+    // A drain starts the successor first if another replica is failing.
+    let may_surge = state.tasks_in(&task.service, task.slot).any(is_drained);
+    let starts_first = [spec, &service.spec].iter().any(|spec| spec.update.order == UpdateOrder::StartFirst);
+    let may_overlap = task.held || starts_first || may_surge;
     if others > usize::from(may_overlap) {
         return Err(format!("t{id} joins {others} others in slot {} of {}", task.slot, task.service));
     }
@@ -410,7 +432,11 @@ fn check_run(state: &State, service: &stack_planner::Service, task: &Task) -> Re
     }
     let others = || state.tasks_of(&task.service).filter(|other| other.id != task.id);
     let is_done = |other: &Task| other.status.phase == Phase::Complete && other.desired == DesiredState::Running;
-    if others().any(|other| other.slot == task.slot && other.spec_version == service.version && is_done(other)) {
+    let is_same_run = |other: &Task| match &service.runs {
+        Some(runs) => runs.run_of(other).map(|run| run.id) == runs.run_of(task).map(|run| run.id),
+        None => other.spec_version == service.version,
+    };
+    if others().any(|other| other.slot == task.slot && is_same_run(other) && is_done(other)) {
         return Err(format!("t{id} repeats slot {} of {}, which has succeeded", task.slot, task.service));
     }
     let ServiceMode::ReplicatedJob { max_concurrent: max @ 1.., .. } = service.spec.mode else { return Ok(()) };

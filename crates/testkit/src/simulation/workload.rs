@@ -100,6 +100,9 @@ impl World {
             return Ok(());
         }
         self.summary.commands += 1;
+        if self.has_release_clients {
+            return self.client_acts();
+        }
         if self.operator.is_active {
             return self.operator_acts();
         }

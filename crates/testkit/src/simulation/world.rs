@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 use stack_agent::Step;
-use stack_model::{Assignment, Health, NodeId, Report, TaskId, Timestamp};
+use stack_model::{Assignment, Availability, Health, NodeId, Report, TaskId, Timestamp};
 use stack_planner::{Command, State};
 
 use super::Settings;
@@ -102,6 +102,14 @@ pub struct Summary {
     pub failed_rollouts: u64,
     /// Services with an unscheduled slot at the end.
     pub unplaced: u64,
+    /// Verdicts of success.
+    pub successful_releases: u64,
+    /// Verdicts of failure.
+    pub failed_releases: u64,
+    /// Rollouts that were frozen when healing was checked.
+    pub frozen_rollouts: u64,
+    /// Due times of scheduled jobs that a leader handled.
+    pub due_times: u64,
 }
 
 /// A simulated cluster and its environment.
@@ -118,6 +126,8 @@ pub(super) struct World {
     pub(super) watched: Watched,
     pub(super) disks: Disks,
     pub(super) operator: Operator,
+    /// The users are the clients of [`super::releases`].
+    pub(super) has_release_clients: bool,
     /// Faults are being injected.
     pub(super) troubled: bool,
     /// The time and description of the last state change or report.
@@ -145,6 +155,7 @@ impl World {
             watched: Watched::default(),
             disks: Disks::default(),
             operator: Operator::default(),
+            has_release_clients: false,
             troubled: true,
             last_movement: (0, String::new()),
             generated_ids: 0,
@@ -207,7 +218,24 @@ impl World {
         Ok(self.summary)
     }
 
-    /// Runs several consecutive rollouts of one service.
+    /// Runs the releases of several clients. The faults last long enough for a schedule to be due.
+    pub(super) fn play_releases(&mut self) -> Result<Summary, String> {
+        self.has_release_clients = true;
+        self.found_cluster()?;
+        self.release_what_works()?;
+        self.play_until(3 * FAULT_PHASE)?;
+        self.heal_hosts()?;
+        self.play_until(self.now + QUIET)?;
+        self.check_healing()?;
+        self.check_releases_end()?;
+        self.check_stored_state()?;
+        self.release_what_works()?;
+        self.play_until(self.now + QUIET)?;
+        self.check_convergence()?;
+        Ok(self.summary)
+    }
+
+    /// Runs several consecutive rollouts of one service, during which hosts are drained.
     pub(super) fn play_rollouts(&mut self) -> Result<Summary, String> {
         self.troubled = false;
         self.found_cluster()?;
@@ -234,7 +262,23 @@ impl World {
             }
             let spec = Box::new(specs::stack("app", [("web", web)]));
             self.must(Command::PutStack { spec, expected_revision: None, contents: Default::default() })?;
-            self.play_until(self.now + 60_000)?;
+            let nodes: Vec<NodeId> = self.state.nodes.keys().copied().collect();
+            // One node stays active, so that every task has somewhere to go.
+            let spared = self.dice.pick(&nodes).copied();
+            let drained: Vec<NodeId> =
+                nodes.into_iter().filter(|node| Some(*node) != spared && self.dice.chance(50)).collect();
+            for node in &drained {
+                let delay = self.dice.below(8_000);
+                self.play_until(self.now + delay)?;
+                self.node_command(*node, Some(Availability::Drain))?;
+            }
+            self.play_until(self.now + 90_000)?;
+            for node in drained {
+                if let Some(task) = self.state.tasks_on(node).find(|task| task.is_active()) {
+                    return Err(format!("t{} has not left its drained node", task.id.bits()));
+                }
+                self.node_command(node, Some(Availability::Active))?;
+            }
             self.check_convergence()?;
             let may_miss = if starts_first { 0 } else { parallelism };
             self.min_ready = usize::try_from(replicas.saturating_sub(may_miss)).ok();

@@ -5,6 +5,7 @@ use std::process::Command;
 use stack_testkit::namespaced::{get, text};
 
 use crate::cluster;
+use crate::releases::under_load::Application;
 
 const IMAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/guestbook/compose.yaml");
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/guestbook");
@@ -59,5 +60,37 @@ fn the_rows_survive_a_kill_a_restart_and_a_redeploy() {
     let volumes = cluster.json(&["volume", "ls"]);
     let names: Vec<_> = volumes.as_array().unwrap().iter().map(|volume| &volume["name"]).collect();
     assert_eq!(names, ["guestbook_data"], "only the database is bound to a host");
+    cluster.down();
+}
+
+#[test]
+fn releases_fail_only_requests_to_a_lost_host_or_a_bad_canary() {
+    let archive = crate::databases::debian();
+    let cluster = cluster(3, 1, &[]);
+    cluster.stack_ok(&["image", "import", archive.to_str().unwrap(), "debian:test"]);
+    cluster.stack_ok(&["build", IMAGES]);
+    assert!(Command::new("cp").args(["-r", EXAMPLE]).arg(cluster.scratch()).status().unwrap().success());
+    let _ = cluster.file("guestbook/.env", "DATABASE_PASSWORD=secret\n");
+    let deploy = |version: &str| {
+        let is_canary = version == "canary";
+        // Python's file server accepts connections, and has no `/entries`.
+        let command = if is_canary { "[python, -m, http.server, '8000']" } else { "[python, app.py]" };
+        let text = format!(
+            r#"services:
+  proxy: {{deploy: {{placement: {{constraints: [node.role == controller]}}}}}}
+  db: {{deploy: {{placement: {{constraints: [node.role == controller]}}}}}}
+  web:
+    command: {command}
+    environment: {{V: "{version}"}}
+    pre_stop: [{{command: [sleep, "2"]}}]
+    pre_start: [{{command: [sh, -c, "[ $$V != failing ]"]}}]
+    x-stack-canary: {}
+    deploy: {{placement: {{constraints: [node.role == worker]}}, update_config: {{order: start-first, monitor: 1s}}}}
+"#,
+            u8::from(is_canary)
+        );
+        ["deploy", "guestbook/compose.yaml", &cluster.file("guestbook/release.yaml", &text)].map(str::to_owned).to_vec()
+    };
+    Application { cluster: &cluster, stack: "guestbook", path: "/entries", deploy: &deploy }.check();
     cluster.down();
 }

@@ -93,10 +93,14 @@ fn example_files_are_deployed_and_removed() {
                 false => Err(cluster.stack_ok(&["ps"])),
             }
         });
-        let history = cluster.json(&["history", name]);
+        // The outcome of the first release may change in the meantime.
+        let revisions = || -> Vec<Value> {
+            list(&cluster.json(&["history", name])).iter().map(|version| version["revision"].clone()).collect()
+        };
+        let history = revisions();
         docker.ok(&deploy);
         assert_eq!(unstamped(get(&docker.socket, "/services")), unstamped(services), "the same file changes {name}");
-        assert_eq!(cluster.json(&["history", name]), history);
+        assert_eq!(revisions(), history);
         docker.ok(&format!("stack rm {name}"));
         cluster.wait("no stack", || Some(cluster.json(&["ls"])).filter(|all| *all != json!([])).map_or(Ok(()), Err));
     }

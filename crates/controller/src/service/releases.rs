@@ -1,0 +1,75 @@
+//! Releases: their commands and views, rollout control, and locks.
+
+use std::collections::BTreeSet;
+
+use stack_api::releases::{LockRequest, ReleaseView, RolloutRequest};
+use stack_api::views::Written;
+use stack_model::node::RELEASES;
+use stack_model::{Contents, ServiceName, StackName, StackSpec};
+use stack_planner::release::ReleaseOptions;
+use stack_planner::verdict::{Judgement, judge};
+use stack_planner::{Command, Stack, State};
+
+use super::{Context, Failure};
+
+/// The command for a release. While a controller runs an older version, it is the closest command that this controller can read.
+pub(super) fn command(
+    state: &State,
+    (spec, contents): (StackSpec, Contents),
+    expected_revision: Option<u64>,
+    services: Option<BTreeSet<ServiceName>>,
+    options: ReleaseOptions,
+) -> Command {
+    let (spec, is_old) = (Box::new(spec), !state.controllers_support(RELEASES));
+    match (services, expected_revision) {
+        (None, _) if is_old => Command::PutStack { spec, expected_revision, contents },
+        (Some(services), Some(expected_revision)) if is_old && services.len() <= 1 => {
+            Command::EditStack { spec, expected_revision, service: services.into_iter().next(), force: options.force }
+        }
+        (services, _) => Command::Release { spec, expected_revision, contents, services, options },
+    }
+}
+
+/// Pure. A stack's releases, oldest first.
+pub(super) fn views(state: &State, stack: &Stack) -> Vec<ReleaseView> {
+    let releases = stack.versions.iter().filter_map(|version| Some((version, version.release.as_ref()?)));
+    let views = releases.map(|(version, release)| {
+        let judgement = release.ended_at.is_none().then(|| judge(state, stack, state.time)).flatten();
+        let (waiting, needs_operator) = match judgement {
+            Some(Judgement::Waiting { reasons, needs_operator, .. }) => (reasons, needs_operator),
+            Some(Judgement::Decided(_)) | None => (Vec::new(), false),
+        };
+        ReleaseView {
+            revision: version.revision,
+            kind: release.kind,
+            outcome: release.outcome,
+            reason: release.reason.clone(),
+            failed_service: release.failed_service.clone(),
+            successor: release.successor,
+            target: release.target,
+            by: version.by.clone(),
+            message: release.message.clone(),
+            commit: release.commit.clone(),
+            atomic: release.atomic,
+            services: release.services.clone(),
+            started_at: version.time,
+            ended_at: release.ended_at,
+            waiting,
+            needs_operator,
+        }
+    });
+    views.collect()
+}
+
+pub async fn control_rollout(context: &Context, stack: StackName, body: RolloutRequest) -> Result<Written, Failure> {
+    tracing::info!(%stack, action = ?body.action, "rollout");
+    context.write(Command::Rollout { stack, action: body.action, release: body.release }).await
+}
+
+pub async fn lock(context: &Context, stack: StackName, body: LockRequest) -> Result<Written, Failure> {
+    context.write(Command::SetLock { stack, reason: Some(body.reason) }).await
+}
+
+pub async fn unlock(context: &Context, stack: StackName) -> Result<Written, Failure> {
+    context.write(Command::SetLock { stack, reason: None }).await
+}

@@ -1,0 +1,158 @@
+//! Pure. The availability of services during drains.
+//!
+//! A drain takes down a ready task only while all other replicas of its service are available. The rule reads only the state, so it
+//! holds across any number of drains, and for tasks that move with their volumes.
+
+use stack_model::{Availability, DesiredState, NodeId, Phase, ServiceKey, Slot, Task};
+
+use crate::moves::{Transfer, VolumeMove};
+use crate::rollout::{desired_slots, is_current, tasks_by_slot};
+use crate::state::{Service, State};
+use crate::verdict::{CRASH_LOOP_RESTARTS, because, located};
+use crate::volumes;
+
+/// A replica that keeps a drain from taking down another one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Blocker {
+    pub(crate) slot: Slot,
+    /// Its task keeps failing, so waiting for it may not help.
+    pub(crate) is_failing: bool,
+}
+
+pub(crate) fn is_on_drained_node(state: &State, task: &Task) -> bool {
+    state.nodes.get(&task.node).is_some_and(|node| node.availability == Availability::Drain)
+}
+
+fn serves(state: &State, task: &Task) -> bool {
+    task.is_active() && task.status.ready && state.is_up(task.node)
+}
+
+/// A replica that is unavailable or is being moved, preferably one that is not failing. A slot that never had a task does not count.
+pub(crate) fn blocker(state: &State, key: &ServiceKey, service: &Service) -> Option<Blocker> {
+    let desired = desired_slots(state, key, service);
+    let slots = tasks_by_slot(state, key, &desired).into_iter();
+    let blockers = slots.filter(|(slot, _)| desired.contains(slot)).filter_map(|(slot, mut tasks)| {
+        tasks.retain(|task| !service.is_canary(task));
+        let last = tasks.last()?;
+        let active = || tasks.iter().filter(|task| task.is_active());
+        let is_moving = active().any(|task| task.held)
+            || (active().count() > 1 && active().any(|task| is_on_drained_node(state, task)));
+        let has_completed = last.status.phase == Phase::Complete && last.desired == DesiredState::Running;
+        let is_available = has_completed || (!is_moving && active().any(|task| serves(state, task)));
+        let is_failing = matches!(last.status.phase, Phase::Failed | Phase::Rejected)
+            || (last.is_active() && last.status.restarts > 0);
+        (!is_available).then_some(Blocker { slot, is_failing })
+    });
+    blockers.min_by_key(|blocker| blocker.is_failing)
+}
+
+/// Why a volume cannot leave its drained node yet. Only a move whose tasks still run can wait.
+#[must_use]
+pub fn move_blocker(state: &State, moving: &VolumeMove) -> Option<String> {
+    let is_drained = state.nodes.get(&moving.from).is_some_and(|node| node.availability == Availability::Drain);
+    if !is_drained || moving.transfer != Transfer::PreCopy {
+        return None;
+    }
+    let mut moved = state.tasks_on(moving.from).filter(|task| serves(state, task));
+    moved.find_map(|task| {
+        move_of(state, task).filter(|own| own.generation == moving.generation)?;
+        let (key, service) = state.services.get_key_value(&task.service)?;
+        let is_ahead = |other: &VolumeMove| other.transfer != Transfer::PreCopy || other.generation < moving.generation;
+        let ahead = state.tasks_of(key).find(|other| other.is_active() && move_of(state, other).is_some_and(is_ahead));
+        let slot = ahead.map(|other| other.slot).or_else(|| Some(blocker(state, key, service)?.slot))?;
+        Some(format!("waits until {key}.{slot} is available"))
+    })
+}
+
+fn move_of<'a>(state: &'a State, task: &Task) -> Option<&'a VolumeMove> {
+    volumes::local_volumes(&task.spec, task.slot).find_map(|name| state.volumes.get(name.as_ref())?.moving.as_ref())
+}
+
+/// How far the move of one replica has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// Its task is still on the node.
+    Leaving,
+    /// Its task stays, because the node has its volume.
+    Pinned,
+    /// Its successor is not ready yet.
+    Starting,
+    /// No node can run its successor.
+    Unschedulable,
+    /// Its successor keeps failing.
+    Failing,
+}
+
+/// A replica that has not finished moving off a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unfinished {
+    pub service: ServiceKey,
+    pub slot: Slot,
+    pub stage: Stage,
+    /// A human-readable explanation.
+    pub reason: String,
+}
+
+/// What the drain of a node still waits for.
+#[must_use]
+pub fn unfinished(state: &State, node: NodeId) -> Vec<Unfinished> {
+    let found = state.tasks_on(node).filter_map(|task| {
+        let service = state.services.get(&task.service)?;
+        let (stage, reason) =
+            if task.holds_its_node() { leaving(state, service, task) } else { successor(state, service, task)? };
+        Some(Unfinished { service: task.service.clone(), slot: task.slot, stage, reason })
+    });
+    found.collect()
+}
+
+fn leaving(state: &State, service: &Service, task: &Task) -> (Stage, String) {
+    let key = &task.service;
+    if !task.is_active() {
+        return (Stage::Leaving, "is stopping".to_owned());
+    }
+    if let Some(moving) = move_of(state, task) {
+        return (Stage::Leaving, move_blocker(state, moving).unwrap_or_else(|| "moves with its volume".to_owned()));
+    }
+    if let Some((_, volume)) = volumes::bound(state, key, service, task.slot).filter(|(node, _)| *node == task.node) {
+        return (Stage::Pinned, format!("stays with its volume {volume}"));
+    }
+    let next = state.tasks_in(key, task.slot).find(|other| other.revision > task.revision && other.is_active());
+    let reason = if let Some(next) = next.filter(|next| !service.is_canary(next)) {
+        format!("waits for its successor {}{}", located(state, next), because(next))
+    } else if let Some(Blocker { slot, .. }) = blocker(state, key, service) {
+        let pending = service.unplaced.as_ref().map(|unplaced| format!(" ({})", unplaced.reason)).unwrap_or_default();
+        format!("waits until {key}.{slot} is available{pending}")
+    } else if !is_current(service, task) {
+        "waits for the rollout of its service".to_owned()
+    } else {
+        "is being replaced".to_owned()
+    };
+    (Stage::Leaving, reason)
+}
+
+/// The state of a slot whose last task on the drained node has stopped. `None` if the slot needs nothing more.
+fn successor(state: &State, service: &Service, task: &Task) -> Option<(Stage, String)> {
+    let key = &task.service;
+    let is_desired =
+        matches!((task.slot, service.spec.mode.slots()), (Slot::Replica(number), Some(count)) if number <= count);
+    let is_serving = !service.removing && !service.is_idle() && !service.spec.mode.is_job();
+    let later =
+        || state.tasks_in(key, task.slot).filter(|other| other.revision > task.revision && !service.is_canary(other));
+    let was_evicted = task.desired == DesiredState::Stopped
+        && later().all(|other| other.node != task.node && other.desired == DesiredState::Running);
+    if !is_desired || !is_serving || !was_evicted || state.tasks_in(key, task.slot).any(|other| serves(state, other)) {
+        return None;
+    }
+    let Some(next) = later().max_by_key(|other| other.revision) else {
+        return Some(match &service.unplaced {
+            Some(unplaced) => (Stage::Unschedulable, format!("has no successor: {}", unplaced.reason)),
+            None => (Stage::Starting, "has no successor yet".to_owned()),
+        });
+    };
+    let is_failing =
+        matches!(next.status.phase, Phase::Failed | Phase::Rejected) || next.status.restarts >= CRASH_LOOP_RESTARTS;
+    let (stage, condition) =
+        if is_failing { (Stage::Failing, "is failing") } else { (Stage::Starting, "is not ready") };
+    let reason = format!("{condition} on {}{}", crate::moves::node_name(state, next.node), because(next));
+    (next.status.phase != Phase::Complete).then_some((stage, reason))
+}

@@ -1,0 +1,149 @@
+//! Pure. The release records in a stack's history.
+//!
+//! A stack has at most one release in progress. The leader ends it with a [`Verdict`], or the next release supersedes it and takes
+//! over its services. An outcome never changes afterwards.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use stack_model::release::{ReleaseKind, ReleaseOutcome};
+use stack_model::{Milliseconds, ServiceName, Timestamp};
+
+use crate::history::{NewVersion, Version};
+use crate::state::Stack;
+use crate::verdict::Verdict;
+
+/// How long tasks must be ready before their release succeeds, unless the client chooses a time.
+const DEFAULT_MIN_READY: Milliseconds = Milliseconds::from_seconds(2);
+/// `docker stack deploy` sends one request for each service. Requests that follow each other within this time form one release.
+const BATCH_WINDOW: Milliseconds = Milliseconds::from_seconds(10);
+
+/// The settings of a new release.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ReleaseOptions {
+    pub kind: ReleaseKind,
+    pub message: Option<String>,
+    /// The Git commit of the stack files.
+    pub commit: Option<String>,
+    /// Roll back all its services if one fails.
+    pub atomic: bool,
+    /// Replace the tasks of unchanged services too.
+    pub force: bool,
+    /// How long its tasks must be ready.
+    pub min_ready: Option<Milliseconds>,
+    /// Judge the stack again if it is unchanged but its latest release failed.
+    pub retry: bool,
+    /// Continue failed updates, and replace their failed tasks.
+    pub resume: bool,
+    /// The request may be one of several that form one release.
+    pub batch: bool,
+    /// For a rollback: the revision that it restores.
+    pub target: Option<u64>,
+    /// For a rollback: run the restored jobs instead of skipping them.
+    pub run_jobs: bool,
+}
+
+/// The release that created a version of a stack.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Release {
+    pub kind: ReleaseKind,
+    pub message: Option<String>,
+    pub commit: Option<String>,
+    pub atomic: bool,
+    pub min_ready: Milliseconds,
+    pub batch: bool,
+    /// It created the stack.
+    pub is_first: bool,
+    /// For a rollback: the revision that it restores.
+    pub target: Option<u64>,
+    /// The services that its outcome depends on.
+    pub services: BTreeSet<ServiceName>,
+    /// The services whose definitions in this version are not known to work, including those that an earlier release left so.
+    pub unproven: BTreeSet<ServiceName>,
+    pub outcome: ReleaseOutcome,
+    /// Why it did not succeed.
+    pub reason: Option<String>,
+    /// The service that made it fail.
+    pub failed_service: Option<ServiceName>,
+    /// The release that superseded it or rolled it back.
+    pub successor: Option<u64>,
+    pub ended_at: Option<Timestamp>,
+}
+
+impl Release {
+    pub(crate) fn end(&mut self, verdict: Verdict, now: Timestamp) {
+        self.outcome = verdict.outcome;
+        self.reason = verdict.reason;
+        self.failed_service = verdict.failed_service;
+        self.unproven.extend(verdict.unproven);
+        self.ended_at = Some(now);
+    }
+}
+
+impl Stack {
+    /// The newest release up to a revision, with its version.
+    #[must_use]
+    pub fn release_at(&self, revision: u64) -> Option<(&Version, &Release)> {
+        let version = self.versions.iter().rfind(|version| version.revision <= revision && !version.scaled)?;
+        Some((version, version.release.as_ref()?))
+    }
+
+    /// The newest release, with its version.
+    #[must_use]
+    pub fn latest_release(&self) -> Option<(&Version, &Release)> {
+        self.release_at(u64::MAX)
+    }
+
+    /// The release that has no outcome yet, with its version.
+    #[must_use]
+    pub fn release_in_progress(&self) -> Option<(&Version, &Release)> {
+        self.latest_release().filter(|(_, release)| release.outcome == ReleaseOutcome::InProgress)
+    }
+
+    pub(crate) fn release_in_progress_mut(&mut self) -> Option<&mut Release> {
+        let release = self.versions.iter_mut().rfind(|version| !version.scaled)?.release.as_mut();
+        release.filter(|release| release.outcome == ReleaseOutcome::InProgress)
+    }
+}
+
+/// Creates the record of a new release, and supersedes the one in progress. `before` is `None` for a new stack.
+pub(crate) fn begin(
+    mut before: Option<&mut Stack>,
+    mut services: BTreeSet<ServiceName>,
+    options: ReleaseOptions,
+    (revision, now): (u64, Timestamp),
+) -> NewVersion {
+    let last =
+        before.as_ref().and_then(|stack| stack.versions.last()).filter(|last| now.since(last.time) < BATCH_WINDOW);
+    let continued = last.and_then(|last| last.release.clone());
+    let continued = continued.filter(|last| options.batch && last.batch && last.services.is_disjoint(&services));
+    if let Some(last) = &continued {
+        services.extend(last.services.iter().cloned());
+    } else if let Some(last) = before.as_mut().and_then(|stack| stack.release_in_progress_mut()) {
+        // Its rollouts go on, so the new release answers for them.
+        services.extend(last.services.iter().cloned());
+        let reason = Some(format!("release {revision} started before it ended"));
+        let unproven = last.services.clone();
+        last.end(Verdict { outcome: ReleaseOutcome::Superseded, reason, failed_service: None, unproven }, now);
+        last.successor = Some(revision);
+    }
+    let inherited = before.as_ref().and_then(|stack| stack.latest_release());
+    let mut unproven = inherited.map(|(_, last)| &last.unproven - &services).unwrap_or_default();
+    unproven.retain(|name| before.as_ref().is_some_and(|stack| stack.spec.services.contains_key(name)));
+    let release = Release {
+        kind: options.kind,
+        message: options.message,
+        commit: options.commit,
+        atomic: options.atomic,
+        min_ready: options.min_ready.unwrap_or(DEFAULT_MIN_READY),
+        batch: options.batch,
+        is_first: before.is_none() || continued.as_ref().is_some_and(|last| last.is_first),
+        target: options.target,
+        services,
+        unproven,
+        ..Release::default()
+    };
+    if continued.is_some() { NewVersion::Continuation(release) } else { NewVersion::Change(Some(release)) }
+}

@@ -1,0 +1,215 @@
+//! Pure. The stable version of a service: the one that its slots keep until a rollout reaches them.
+//!
+//! Healing does not depend on the rollout. A slot that the new version has not reached is refilled with the stable version, and while
+//! the rollout is *frozen* (gated by a dependency, paused, failed, or waiting for a promotion), drains and scaling use it too. A slot
+//! that has run the new version keeps it, because its data may no longer suit the old one.
+//!
+//! A canary is a second task in a slot. Until the promotion, such a slot has two lanes that are planned separately: the canary,
+//! and the tasks of older versions.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use imbl::ordmap::DiffItem;
+use serde::{Deserialize, Serialize};
+use stack_model::node::RELEASES;
+use stack_model::{Phase, ServiceKey, ServiceSpec, Slot, Task, TaskSpec, Timestamp};
+
+use crate::drain::is_on_drained_node;
+use crate::reconciliation::is_same_spec;
+use crate::rollout::{self, Candidate, Needs, SlotState, desired_slots, is_current};
+use crate::state::{RolloutFlags, Service, State};
+use crate::{runs, schedule, volumes};
+
+/// The number of rolled-back digests kept for each service.
+const MAX_ROLLED_BACK_DIGESTS: usize = 8;
+
+/// The last version of a service whose rollout was not interrupted.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct StableVersion {
+    pub spec: Arc<ServiceSpec>,
+    pub task_spec: Arc<TaskSpec>,
+    pub version: u64,
+}
+
+impl Service {
+    /// The service as it would be with its stable version and its current replica count.
+    pub(crate) fn as_stable(&self) -> Option<Self> {
+        let stable = self.stable.as_ref()?;
+        let spec = ServiceSpec { mode: self.spec.mode, ..ServiceSpec::clone(&stable.spec) };
+        Some(Self { request: self.request.clone(), ..Self::new(spec, Arc::clone(&stable.task_spec), stable.version) })
+    }
+
+    /// Whether a task is a canary that has not been promoted.
+    #[must_use]
+    pub fn is_canary(&self, task: &Task) -> bool {
+        self.rollout.canary && is_current(self, task)
+    }
+}
+
+/// Updates the derived fields of the services that an entry changed. It compares the states before and after the entry, so no
+/// command can miss one.
+pub(crate) fn track(before: &State, state: &mut State) {
+    if !state.controllers_support(RELEASES) {
+        return;
+    }
+    for item in before.services.diff(&state.services.clone()) {
+        let (old, key) = match item {
+            DiffItem::Add(key, _) => (None, key),
+            DiffItem::Update { old: (_, old), new: (key, _) } => (Some(old), key),
+            DiffItem::Remove(..) => continue,
+        };
+        let Some(service) = state.services.get_mut(key) else { continue };
+        service.runs = runs::tracked(old, service, state.time);
+        if let Some(old) = old.filter(|old| old.version != service.version && !old.removing) {
+            begin_version(old, service);
+        }
+        if !service.is_rolling_out() {
+            service.rollout = RolloutFlags { skipped: service.rollout.skipped, ..RolloutFlags::default() };
+        }
+        // A restart or a rollback needs no fallback, unless a gate blocks it.
+        let is_risky =
+            |stable: &StableVersion| !service.rollout.rollback && !is_same_spec(&stable.task_spec, &service.task_spec);
+        let is_needed = service.is_rolling_out() && !service.removing && !service.spec.mode.is_job();
+        service.rollout.canary &=
+            is_needed && service.spec.canary.is_some() && service.stable.as_ref().is_some_and(is_risky);
+        if !is_needed || !(service.waits || service.stable.as_ref().is_some_and(is_risky)) {
+            service.stable = None;
+        }
+    }
+}
+
+fn begin_version(old: &Service, service: &mut Service) {
+    // A rollout without a stable version is a restart or a rollback.
+    let is_old_proven = old.stable.is_none() && !old.waits && !old.has_failed_update();
+    // Without an update, no old task was running.
+    if is_old_proven && service.update.is_some() && !old.spec.mode.is_job() {
+        let (spec, task_spec) = (Arc::clone(&old.spec), Arc::clone(&old.task_spec));
+        service.stable = Some(StableVersion { spec, task_spec, version: old.version });
+    }
+    service.rollout.canary |= !is_same_spec(&old.task_spec, &service.task_spec);
+    let is_rollback = service.rollout.rollback || service.is_rolled_back();
+    let left = old.spec.container.image.digest.as_ref().filter(|_| is_rollback && old.spec.refresh.is_some());
+    if let Some(digest) = left.filter(|digest| service.spec.container.image.digest.as_ref() != Some(*digest)) {
+        service.rolled_back_digests.retain(|known| known != digest);
+        service.rolled_back_digests.insert(0, digest.clone());
+        service.rolled_back_digests.truncate(MAX_ROLLED_BACK_DIGESTS);
+    }
+}
+
+/// The slots that get a canary: the first ones, skipping the nodes of a global service that are down.
+fn canary_slots(state: &State, service: &Service, desired: &BTreeSet<Slot>) -> BTreeSet<Slot> {
+    let count = service.spec.canary.filter(|_| service.rollout.canary).unwrap_or(0);
+    let usable = desired.iter().filter(|slot| !matches!(slot, Slot::Node(node) if !state.is_up(*node)));
+    usable.take(usize::try_from(count).unwrap_or(usize::MAX)).copied().collect()
+}
+
+/// Whether a service has canaries, and all of them are ready.
+#[must_use]
+pub fn awaits_promotion(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let serves =
+        |task: &Task| task.is_active() && task.status.ready && state.is_up(task.node) && service.is_canary(task);
+    service.rollout.canary
+        && !service.waits
+        && !service.has_failed_update()
+        && canary_slots(state, service, &desired_slots(state, key, service))
+            .into_iter()
+            .all(|slot| state.tasks_in(key, slot).any(serves))
+}
+
+/// Plans the slots of a service that has a stable version.
+pub(crate) struct Lanes<'a, 'b> {
+    state: &'a State,
+    key: &'b ServiceKey,
+    service: &'b Service,
+    stable: &'b Service,
+    is_gated: bool,
+    has_failed: bool,
+    canary_slots: BTreeSet<Slot>,
+    now: Timestamp,
+}
+
+impl<'a, 'b> Lanes<'a, 'b> {
+    pub(crate) fn new(
+        state: &'a State,
+        (key, service, stable): (&'b ServiceKey, &'b Service, &'b Service),
+        desired: &BTreeSet<Slot>,
+        (is_gated, has_failed): (bool, bool),
+        now: Timestamp,
+    ) -> Self {
+        let canary_slots = canary_slots(state, service, desired);
+        Self { state, key, service, stable, is_gated, has_failed, canary_slots, now }
+    }
+
+    pub(crate) const fn is_frozen(&self) -> bool {
+        self.is_gated || self.has_failed || self.service.rollout.paused || self.service.rollout.canary
+    }
+
+    /// Splits the tasks of a slot into those of the new version and the others.
+    fn split(&self, tasks: &[&'a Task]) -> (Vec<&'a Task>, Vec<&'a Task>) {
+        tasks.iter().copied().partition(|task| !self.is_gated && is_current(self.service, task))
+    }
+
+    /// Whether a slot belongs to the stable version, because the rollout has not reached it.
+    pub(crate) fn is_unreached(&self, tasks: &[&'a Task]) -> bool {
+        let (new, old) = self.split(tasks);
+        let Some(last) = old.last() else { return self.is_frozen() && new.is_empty() };
+        if !is_current(self.stable, last) && volumes::has_one_writer(self.state, self.stable) {
+            // A later version has written to the volume.
+            return false;
+        }
+        if old.iter().any(|task| task.is_active()) {
+            return !new.iter().any(|task| task.is_active() && task.status.ready);
+        }
+        let has_successor = new.iter().any(|task| task.is_active() || task.revision > last.revision);
+        !has_successor && (self.is_frozen() || last.status.phase == Phase::Lost)
+    }
+
+    /// Plans a slot of a frozen rollout. Returns false if the slot is left to the rollout.
+    pub(crate) fn plan_frozen(&self, slot: Slot, tasks: &[&'a Task], needs: &mut Needs<'a>) -> bool {
+        let (new, old) = self.split(tasks);
+        let has_canaries = self.service.rollout.canary && !self.is_gated;
+        if !self.is_frozen() || !(has_canaries || self.is_unreached(tasks)) {
+            return false;
+        }
+        if has_canaries {
+            self.plan_canary(slot, &new, &old, needs);
+        } else if new.iter().any(|task| schedule::occupies_slot(self.state, task)) {
+            // A new task is starting beside the old one. If it has failed, it must not keep the old one from being replaced.
+            let is_affected = |task: &&Task| !self.state.is_up(task.node) || is_on_drained_node(self.state, task);
+            let must_yield = self.has_failed && old.iter().filter(|task| task.is_active()).any(is_affected);
+            let active = new.iter().filter(|task| task.is_active());
+            if !must_yield && active.clone().next().is_some() {
+                return false;
+            }
+            needs.stops.extend(active.map(|task| task.id));
+            return true;
+        }
+        match rollout::stand(self.state, self.stable, slot, &old, self.now, needs) {
+            SlotState::Outdated(task) if !is_on_drained_node(self.state, task) => {}
+            SlotState::Outdated(task) | SlotState::Misplaced(task) => {
+                let avoid = rollout::rejecting_nodes(self.stable, &old, self.now);
+                needs.evictions.push(Candidate { task, is_misplaced: true, is_stable: true, avoid });
+            }
+            standing => needs.refill(self.state, (self.key, self.stable), (slot, &old), &standing, true, self.now),
+        }
+        true
+    }
+
+    fn plan_canary(&self, slot: Slot, canaries: &[&'a Task], old: &[&'a Task], needs: &mut Needs<'a>) {
+        if self.has_failed || !self.canary_slots.contains(&slot) {
+            return needs.stops.extend(canaries.iter().filter(|task| task.is_active()).map(|task| task.id));
+        }
+        if old.iter().any(|task| task.is_active() && !rollout::can_overlap(self.state, self.key, self.service, task)) {
+            let reason = "a canary cannot run beside the old task, because both would write to the same volume: deploy \
+                          without `x-stack-canary`";
+            return needs.awaits_data.push((slot, reason.to_owned()));
+        }
+        match rollout::stand(self.state, self.service, slot, canaries, self.now, needs) {
+            SlotState::Outdated(task) | SlotState::Misplaced(task) => needs.stops.push(task.id),
+            standing => {
+                needs.refill(self.state, (self.key, self.service), (slot, canaries), &standing, false, self.now)
+            }
+        }
+    }
+}

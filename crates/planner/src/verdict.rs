@@ -1,0 +1,248 @@
+//! Pure. The leader's judgement of a release in progress: it has succeeded, it has failed, or it waits for a stated reason.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use stack_model::lifecycle::DependencyCondition;
+use stack_model::release::ReleaseOutcome;
+use stack_model::spec::RestartCondition;
+use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, ServiceName, Slot, Task, Timestamp};
+
+use crate::moves::node_name;
+use crate::rollout::is_current;
+use crate::stable;
+use crate::state::{Service, Stack, State, UpdateState};
+use crate::status::{ServiceStatus, status_of};
+
+/// The number of restarts after which a container that is not ready counts as crash-looping.
+pub(crate) const CRASH_LOOP_RESTARTS: u32 = 3;
+/// How long a rejected task is retried, possibly on other nodes, before its release fails.
+const PLACEMENT_TIMEOUT: Milliseconds = Milliseconds::from_seconds(3);
+
+/// How a release ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Verdict {
+    pub outcome: ReleaseOutcome,
+    /// Why it did not succeed.
+    pub reason: Option<String>,
+    /// The service that made it fail.
+    pub failed_service: Option<ServiceName>,
+    /// Its services that had not converged.
+    pub unproven: BTreeSet<ServiceName>,
+}
+
+/// The state of a release in progress.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Judgement {
+    /// It can be ended.
+    Decided(Verdict),
+    /// It is not decided yet.
+    Waiting {
+        /// What each unfinished service waits for.
+        reasons: Vec<String>,
+        /// It cannot end until an operator resumes or promotes it.
+        needs_operator: bool,
+        /// When the judgement may change even if the state does not.
+        wake_at: Option<Timestamp>,
+    },
+}
+
+/// Judges the release in progress. `None` if there is none.
+#[must_use]
+pub fn judge(state: &State, stack: &Stack, now: Timestamp) -> Option<Judgement> {
+    let (version, release) = stack.release_in_progress()?;
+    let released = version.spec.as_deref().unwrap_or(&stack.spec);
+    let (mut reasons, mut unproven, mut wake_times) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let (mut failure, mut needs_operator) = (None, false);
+    let services = release.services.iter().filter_map(|name| {
+        state.services.get_key_value(&ServiceKey { stack: stack.spec.name.clone(), service: name.clone() })
+    });
+    for (key, service) in services.clone() {
+        let (name, status) = (&key.service, status_of(state, key, service));
+        let has_replicas = |spec: &stack_model::ServiceSpec| spec.mode.slots() != Some(0);
+        let is_scaled_away = !has_replicas(&service.spec) && released.services.get(name).is_some_and(has_replicas);
+        let problem = if service.removing {
+            None
+        } else if service.stopped || is_scaled_away {
+            Some(format!("{name} was stopped before its release ended"))
+        } else {
+            failed_update(name, service, release.atomic)
+                .or_else(|| failed_tasks(state, key, service, &status))
+                .or_else(|| failed_dependency(state, key, service, &release.services))
+                .or_else(|| rejected_task(state, key, service, now, &mut wake_times))
+        };
+        let ready_at = last_ready(state, key, service).map_or(now, |ready| ready + release.min_ready);
+        if let Some(problem) = problem {
+            failure.get_or_insert((name, service, problem));
+        } else if state.tasks_of(key).any(|task| task.newer && task.is_active()) {
+            reasons.push(format!("{name} runs a version that is newer than the restored backup"));
+        } else if !status.converged || service.removing || service.is_rolled_back() {
+            needs_operator |= service.rollout.paused || stable::awaits_promotion(state, key, service);
+            reasons.push(waiting_reason(state, key, service, &status));
+        } else if ready_at > now {
+            wake_times.push(ready_at);
+            reasons.push(format!("{name} must stay ready for {}", release.min_ready));
+        } else {
+            continue;
+        }
+        unproven.insert(name.clone());
+    }
+    let Some((name, service, mut reason)) = failure else {
+        return Some(if reasons.is_empty() {
+            Judgement::Decided(Verdict {
+                outcome: ReleaseOutcome::Succeeded,
+                reason: None,
+                failed_service: None,
+                unproven,
+            })
+        } else {
+            Judgement::Waiting { reasons, needs_operator, wake_at: wake_times.into_iter().min() }
+        });
+    };
+    let mut outcome = ReleaseOutcome::Failed;
+    if service.is_rolled_back() && !release.atomic {
+        let previous = stack.versions.iter().map(|other| other.revision).rfind(|other| *other < version.revision);
+        let is_new = |other: &Service| Some(other.version) > previous && !other.is_rolled_back();
+        let kept: Vec<&str> =
+            services.filter(|(_, other)| is_new(other)).map(|(key, _)| key.service.as_str()).collect();
+        if kept.is_empty() {
+            outcome = ReleaseOutcome::RolledBack;
+        } else {
+            reason.push_str(&format!("; not rolled back: {}", kept.join(", ")));
+        }
+    }
+    Some(Judgement::Decided(Verdict { outcome, reason: Some(reason), failed_service: Some(name.clone()), unproven }))
+}
+
+/// The tasks of the current version that were not told to stop.
+fn current_tasks<'a>(state: &'a State, key: &ServiceKey, service: &'a Service) -> impl Iterator<Item = &'a Task> {
+    // The runs of a scheduled job have their own outcomes.
+    let counts = move |task: &&Task| service.runs.is_none() && task.desired == DesiredState::Running;
+    state.tasks_of(key).filter(counts).filter(move |task| is_current(service, task))
+}
+
+fn last_ready(state: &State, key: &ServiceKey, service: &Service) -> Option<Timestamp> {
+    current_tasks(state, key, service).filter_map(|task| task.ready_since).max()
+}
+
+/// An automatic rollback is awaited, so that the client returns when the old version serves again.
+fn failed_update(name: &ServiceName, service: &Service, is_atomic: bool) -> Option<String> {
+    let (state, reason) = match &service.update.as_ref()?.state {
+        UpdateState::Paused { reason } => ("paused", reason),
+        UpdateState::RolledBack { reason } => ("rolled back", reason),
+        UpdateState::RollingBack { reason } if is_atomic => ("rolled back", reason),
+        UpdateState::RollingBack { .. } | UpdateState::Rolling => return None,
+    };
+    Some(format!("the update of {name} is {state}: {reason}"))
+}
+
+/// Describes tasks that have failed permanently or are crash-looping.
+pub(crate) fn failed_tasks(
+    state: &State,
+    key: &ServiceKey,
+    service: &Service,
+    status: &ServiceStatus,
+) -> Option<String> {
+    if status.failed > 0 {
+        return Some(format!("{} of {} tasks of {} failed permanently", status.failed, status.desired, key.service));
+    }
+    let restart = service.spec.restart;
+    let has_retry_limit =
+        service.spec.mode.is_job() && (restart.max_attempts.is_some() || restart.condition == RestartCondition::None);
+    let is_crash_looping =
+        |task: &&Task| task.is_active() && !task.status.ready && task.status.restarts >= CRASH_LOOP_RESTARTS;
+    let task = current_tasks(state, key, service).filter(|_| !has_retry_limit).find(is_crash_looping)?;
+    let starts = task.status.restarts + 1;
+    Some(format!("{} has been started {starts} times and keeps exiting{}", located(state, task), because(task)))
+}
+
+/// Describes a failed job that a service waits for, and that its release does not run again.
+fn failed_dependency(
+    state: &State,
+    key: &ServiceKey,
+    service: &Service,
+    released: &BTreeSet<ServiceName>,
+) -> Option<String> {
+    let mut awaited = service.spec.depends_on.iter().filter(|(name, dependency)| {
+        service.waits
+            && dependency.condition == DependencyCondition::Completed
+            && !dependency.optional
+            && !released.contains(*name)
+    });
+    awaited.find_map(|(name, _)| {
+        let job_key = ServiceKey { stack: key.stack.clone(), service: name.clone() };
+        let job = state.services.get(&job_key)?;
+        let problem = failed_tasks(state, &job_key, job, &status_of(state, &job_key, job))?;
+        Some(format!("{} depends on {name}: {problem}", key.service))
+    })
+}
+
+/// Describes a slot whose tasks have been rejected for too long.
+fn rejected_task(
+    state: &State,
+    key: &ServiceKey,
+    service: &Service,
+    now: Timestamp,
+    wake_times: &mut Vec<Timestamp>,
+) -> Option<String> {
+    let rejected = current_tasks(state, key, service).filter(|task| task.status.phase == Phase::Rejected);
+    for first in rejected {
+        let last = state.tasks_in(key, first.slot).max_by_key(|task| (task.revision, task.id))?;
+        let deadline = first.ended_at.unwrap_or(now) + PLACEMENT_TIMEOUT;
+        if last.status.phase != Phase::Rejected {
+            continue;
+        }
+        if deadline <= now {
+            return Some(format!(
+                "{} cannot run on {}{}",
+                task_name(state, last),
+                node_name(state, last.node),
+                because(last)
+            ));
+        }
+        wake_times.push(deadline);
+    }
+    None
+}
+
+fn waiting_reason(state: &State, key: &ServiceKey, service: &Service, status: &ServiceStatus) -> String {
+    let name = &key.service;
+    let unready = current_tasks(state, key, service).find(|task| task.is_active() && !task.status.ready);
+    if service.removing {
+        format!("{name} is being removed")
+    } else if service.is_rolled_back() {
+        format!("{name} is being rolled back")
+    } else if service.rollout.paused {
+        format!("the rollout of {name} is paused")
+    } else if stable::awaits_promotion(state, key, service) {
+        format!("the canaries of {name} are ready and await promotion")
+    } else if let Some(unplaced) = &service.unplaced {
+        format!("{name}: {}", unplaced.reason)
+    } else if let Some(task) = unready {
+        format!("{} is not ready{}", located(state, task), because(task))
+    } else if service.spec.mode.is_job() {
+        format!("{name}: {} of {} tasks have completed", status.completed, status.desired)
+    } else if status.updated == status.desired {
+        format!("{name}: all tasks are updated, and are being monitored")
+    } else {
+        format!("{name}: {} of {} tasks are updated", status.updated, status.desired)
+    }
+}
+
+/// The name that `stack ps` shows: `web.1`, or `web.NODE` for a global service.
+pub(crate) fn task_name(state: &State, task: &Task) -> String {
+    match task.slot {
+        Slot::Replica(number) => format!("{}.{number}", task.service.service),
+        Slot::Node(node) => format!("{}.{}", task.service.service, node_name(state, node)),
+    }
+}
+
+pub(crate) fn located(state: &State, task: &Task) -> String {
+    format!("{} on {}", task_name(state, task), node_name(state, task.node))
+}
+
+/// The task's message as the end of a sentence.
+pub(crate) fn because(task: &Task) -> String {
+    task.status.message.as_ref().map(|message| format!(": {message}")).unwrap_or_default()
+}
