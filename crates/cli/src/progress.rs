@@ -92,7 +92,7 @@ impl Progress {
 
     /// Decides whether to keep waiting. `stable` is how long everything must have been healthy; `now` is the caller's
     /// clock.
-    pub fn judge(&mut self, status: &StackStatus, stable: Milliseconds, now: Timestamp) -> Outcome {
+    pub fn evaluate(&mut self, status: &StackStatus, stable: Milliseconds, now: Timestamp) -> Outcome {
         for service in &status.services {
             if let Some(reason) = broken(service) {
                 let task = failing_task(&status.tasks, service);
@@ -248,18 +248,18 @@ mod tests {
         serde_json::from_value(status).expect("a status")
     }
 
-    fn judge(status: &StackStatus) -> Outcome {
-        Progress::default().judge(status, Milliseconds(0), Timestamp(0))
+    fn evaluate(status: &StackStatus) -> Outcome {
+        Progress::default().evaluate(status, Milliseconds(0), Timestamp(0))
     }
 
     #[test]
     fn a_job_is_waited_for_until_it_has_completed_or_failed() {
         assert_eq!(Progress::default().news(&job(2, 0, 0, None)), ["job              2/3 completed, 1 running"]);
-        assert_eq!(judge(&job(2, 0, 0, None)), Outcome::Wait(None));
-        assert_eq!(judge(&job(3, 0, 0, None)), Outcome::Done);
-        assert!(matches!(judge(&job(2, 1, 0, None)), Outcome::Failed { .. }));
+        assert_eq!(evaluate(&job(2, 0, 0, None)), Outcome::Wait(None));
+        assert_eq!(evaluate(&job(3, 0, 0, None)), Outcome::Done);
+        assert!(matches!(evaluate(&job(2, 1, 0, None)), Outcome::Failed { .. }));
         // An explicit retry limit applies if set; otherwise three restarts count as failure.
-        assert_eq!(judge(&job(2, 0, 5, Some(9))), Outcome::Wait(None));
-        assert!(matches!(judge(&job(2, 0, 5, None)), Outcome::Failed { .. }));
+        assert_eq!(evaluate(&job(2, 0, 5, Some(9))), Outcome::Wait(None));
+        assert!(matches!(evaluate(&job(2, 0, 5, None)), Outcome::Failed { .. }));
     }
 }

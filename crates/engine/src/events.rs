@@ -198,10 +198,10 @@ mod tests {
         let (past, mut coming) = events.since(0);
         assert_eq!((past.len(), &past[0].what), (HISTORY_LENGTH, &removed("10")));
         assert!(past.windows(2).all(|pair| pair[0].time <= pair[1].time));
-        let teller = EventEmitter::default();
-        teller.emit(|| panic!("nobody hears it"));
-        teller.set_listener(events.clone());
-        teller.emit(|| removed("last"));
+        let emitter = EventEmitter::default();
+        emitter.emit(|| panic!("nobody hears it"));
+        emitter.set_listener(events.clone());
+        emitter.emit(|| removed("last"));
         assert_eq!(coming.try_recv().unwrap().what, removed("last"));
         assert!(events.since(u64::MAX).0.is_empty());
     }

@@ -57,7 +57,7 @@ pub struct Networks {
     relays: LoopbackRelays,
     /// The DNS directory that container names are published in, once set.
     directory: OnceLock<Arc<Directory>>,
-    pub(super) teller: EventEmitter,
+    pub(super) emitter: EventEmitter,
 }
 
 #[derive(Debug, Default)]
@@ -121,14 +121,14 @@ impl Networks {
             closed: OnceLock::new(),
             relays: LoopbackRelays::default(),
             directory: OnceLock::new(),
-            teller: EventEmitter::default(),
+            emitter: EventEmitter::default(),
         })
     }
 
     /// Sets the listener for network creation and removal events.
-    pub fn set_listener(&self, witness: Arc<dyn NetworkListener>) {
+    pub fn set_listener(&self, listener: Arc<dyn NetworkListener>) {
         // Only the first listener is registered.
-        let _ = self.teller.0.set(witness);
+        let _ = self.emitter.0.set(listener);
     }
 
     /// A network's id and driver name.
@@ -148,7 +148,7 @@ impl Networks {
         if network.name != DEFAULT_NETWORK {
             let (id, name) = (network.id.clone(), network.name.clone());
             let driver = network.settings.driver.as_str();
-            self.teller.emit(|| ChangedNetwork { id, name, driver, change });
+            self.emitter.emit(|| ChangedNetwork { id, name, driver, change });
         }
     }
 

@@ -72,6 +72,6 @@ impl Networks {
 
     fn emit_template_event(&self, template: &NetworkTemplate, change: NetworkChange) {
         let (id, name) = (template.id.clone(), template.name.clone());
-        self.teller.emit(|| ChangedNetwork { id, name, driver: DRIVER, change });
+        self.emitter.emit(|| ChangedNetwork { id, name, driver: DRIVER, change });
     }
 }

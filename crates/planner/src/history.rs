@@ -101,9 +101,9 @@ fn trim(state: &mut State, name: &StackName) {
     let latest = stack.latest_release().map(|(version, _)| version.revision);
     let target = stack.last_successful().filter(|_| latest.is_some()).map(|(version, _)| version.revision);
     // A scaled version has the outcome of the release before it.
-    let judged = target.and_then(|target| stack.release_at(target)).map(|(version, _)| version.revision);
+    let release_of_target = target.and_then(|target| stack.release_at(target)).map(|(version, _)| version.revision);
     if let Some(stack) = state.stacks.get_mut(name) {
-        let protected = [latest, target, judged];
+        let protected = [latest, target, release_of_target];
         stack.versions.retain(|version| version.revision >= first_kept || protected.contains(&Some(version.revision)));
     }
 }

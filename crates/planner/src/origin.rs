@@ -11,7 +11,7 @@ use crate::state::State;
 ///
 /// # Errors
 /// Returns [`Rejected::OtherProject`] with both origins and the affected services.
-pub fn judge(state: &State, spec: &StackSpec, origin: &Origin) -> Result<(), Rejected> {
+pub fn check(state: &State, spec: &StackSpec, origin: &Origin) -> Result<(), Rejected> {
     let Some(stack) = state.stacks.get(&spec.name).filter(|stack| !stack.removing) else { return Ok(()) };
     let Some(present) = stack.origin.as_ref().filter(|present| !present.is_same_project(origin)) else { return Ok(()) };
     if !origin.names_stack {

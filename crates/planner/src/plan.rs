@@ -8,7 +8,7 @@ use crate::command::{Change, Plan};
 use crate::schedule::Scheduler;
 use crate::service_plan::ServicePlan;
 use crate::state::{Service, State};
-use crate::verdict::{Judgement, judge};
+use crate::verdict::{Evaluation, evaluate};
 use crate::{networks, runs};
 
 /// The source of a plan's ids: 128 random bits per call in production, a counter in tests.
@@ -38,13 +38,13 @@ pub fn plan(state: &State, now: Timestamp, ids: &mut Ids<'_>) -> Plan {
         }
         changing.extend((plan.changes.len() > before).then_some(&key.stack));
     }
-    // A release is judged after the pending changes of its stack, one of which may be an automatic rollback.
+    // A release is evaluated after the pending changes of its stack, one of which may be an automatic rollback.
     for (name, stack) in state.stacks.iter().filter(|(name, stack)| !changing.contains(name) && !stack.removing) {
-        match (stack.release_in_progress(), judge(state, stack, now)) {
-            (Some((version, _)), Some(Judgement::Decided(verdict))) => {
+        match (stack.release_in_progress(), evaluate(state, stack, now)) {
+            (Some((version, _)), Some(Evaluation::Decided(verdict))) => {
                 plan.changes.push(Change::DecideRelease { stack: name.clone(), revision: version.revision, verdict });
             }
-            (_, Some(Judgement::Waiting { wake_at: Some(at), .. })) => plan.wake(at),
+            (_, Some(Evaluation::Waiting { wake_at: Some(at), .. })) => plan.wake(at),
             _ => {}
         }
     }

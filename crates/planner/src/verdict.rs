@@ -1,4 +1,4 @@
-//! Pure. The leader's judgement of a release in progress: it has succeeded, it has failed, or it waits for a stated reason.
+//! Pure. The leader's evaluation of a release in progress: it has succeeded, it has failed, or it waits for a stated reason.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ pub struct Verdict {
 
 /// The state of a release in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Judgement {
+pub enum Evaluation {
     /// It can be ended.
     Decided(Verdict),
     /// It is not decided yet.
@@ -43,14 +43,14 @@ pub enum Judgement {
         reasons: Vec<String>,
         /// It cannot end until an operator resumes or promotes it.
         needs_operator: bool,
-        /// When the judgement may change even if the state does not.
+        /// When the evaluation may change even if the state does not.
         wake_at: Option<Timestamp>,
     },
 }
 
-/// Judges the release in progress. `None` if there is none.
+/// Evaluates the release in progress. `None` if there is none.
 #[must_use]
-pub fn judge(state: &State, stack: &Stack, now: Timestamp) -> Option<Judgement> {
+pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluation> {
     let (version, release) = stack.release_in_progress()?;
     let released = version.spec.as_deref().unwrap_or(&stack.spec);
     let (mut reasons, mut unproven, mut wake_times) = (Vec::new(), BTreeSet::new(), Vec::new());
@@ -90,14 +90,14 @@ pub fn judge(state: &State, stack: &Stack, now: Timestamp) -> Option<Judgement> 
     }
     let Some((name, service, mut reason)) = failure else {
         return Some(if reasons.is_empty() {
-            Judgement::Decided(Verdict {
+            Evaluation::Decided(Verdict {
                 outcome: ReleaseOutcome::Succeeded,
                 reason: None,
                 failed_service: None,
                 unproven,
             })
         } else {
-            Judgement::Waiting { reasons, needs_operator, wake_at: wake_times.into_iter().min() }
+            Evaluation::Waiting { reasons, needs_operator, wake_at: wake_times.into_iter().min() }
         });
     };
     let mut outcome = ReleaseOutcome::Failed;
@@ -112,7 +112,7 @@ pub fn judge(state: &State, stack: &Stack, now: Timestamp) -> Option<Judgement> 
             reason.push_str(&format!("; not rolled back: {}", kept.join(", ")));
         }
     }
-    Some(Judgement::Decided(Verdict { outcome, reason: Some(reason), failed_service: Some(name.clone()), unproven }))
+    Some(Evaluation::Decided(Verdict { outcome, reason: Some(reason), failed_service: Some(name.clone()), unproven }))
 }
 
 /// The tasks of the current version that were not told to stop.

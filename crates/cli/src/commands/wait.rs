@@ -133,7 +133,7 @@ pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Tim
         if goal.ignores_updates {
             progress::ignore_updates(&mut status);
         }
-        match progress.judge(&status, goal.stable, output::now()) {
+        match progress.evaluate(&status, goal.stable, output::now()) {
             Outcome::Done => return Ok(()),
             Outcome::Failed { reason, task } => {
                 if let Some(task) = task {

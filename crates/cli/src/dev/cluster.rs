@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub enum ClusterError {
     /// Invalid cluster options.
     #[error(transparent)]
-    Wish(#[from] OptionsError),
+    Options(#[from] OptionsError),
     #[error("the cluster `{name}` already exists in {}; `stack dev down` removes it", directory.display())]
     Exists { name: String, directory: PathBuf },
     /// The directory contains unrelated files.

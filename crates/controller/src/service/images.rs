@@ -127,7 +127,7 @@ enum Resolver {
     /// The image's registry, with a fallback in case it is unreachable.
     Registry { otherwise: Option<Fallback> },
     /// No source: the pull policy forbids querying the registry, and no host has the image.
-    Nobody,
+    Unavailable,
 }
 
 /// The fallback digest for a name whose registry is unreachable.
@@ -160,7 +160,7 @@ fn authority(policy: PullPolicy, found: &[ImageView], deployed: Option<&Digest>)
             let deployed = deployed.cloned().map(Fallback::Deployed);
             Resolver::Registry { otherwise: deployed.or(any.map(Fallback::Hosts)) }
         }
-        (PullPolicy::Never, None) => any.map_or(Resolver::Nobody, Resolver::Hosts),
+        (PullPolicy::Never, None) => any.map_or(Resolver::Unavailable, Resolver::Hosts),
     }
 }
 
@@ -271,7 +271,7 @@ pub(super) async fn follow_local_tag(context: &Context, state: &State, service: 
     let (_, found) = ask_hosts(context, state, &image.reference, deadline).await;
     let on_hosts = match authority(PullPolicy::Missing, &found, image.digest.as_ref()) {
         Resolver::Hosts(digest) => Some(digest),
-        Resolver::Registry { .. } | Resolver::Nobody => None,
+        Resolver::Registry { .. } | Resolver::Unavailable => None,
     };
     image.digest = kept(state, &image.reference).or(on_hosts).or(image.digest.take());
 }
@@ -309,7 +309,7 @@ async fn resolve(
         Resolver::Registry { otherwise } => {
             otherwise.or(kept.or_else(|| mirrored(state, reference)).map(Fallback::Kept))
         }
-        Resolver::Nobody => {
+        Resolver::Unavailable => {
             return Err(ResolveImageError {
                 reference: reference.to_owned(),
                 reason: format!("the image is not loaded on any of the {asked} hosts, and its pull policy is `never`"),
@@ -417,7 +417,7 @@ mod tests {
 
         assert_eq!(authority(PullPolicy::Never, &both, None), hosts(&loaded));
         assert_eq!(authority(PullPolicy::Never, only_pulled, None), hosts(&pulled));
-        assert_eq!(authority(PullPolicy::Never, &[], None), Resolver::Nobody);
+        assert_eq!(authority(PullPolicy::Never, &[], None), Resolver::Unavailable);
     }
 
     #[test]

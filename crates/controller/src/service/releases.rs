@@ -7,7 +7,7 @@ use stack_api::views::Written;
 use stack_model::node::RELEASES;
 use stack_model::{Contents, ServiceName, StackName, StackSpec};
 use stack_planner::release::ReleaseOptions;
-use stack_planner::verdict::{Judgement, judge};
+use stack_planner::verdict::{Evaluation, evaluate};
 use stack_planner::{Command, Stack, State};
 
 use super::{Context, Failure};
@@ -34,10 +34,10 @@ pub(super) fn command(
 pub(super) fn views(state: &State, stack: &Stack) -> Vec<ReleaseView> {
     let releases = stack.versions.iter().filter_map(|version| Some((version, version.release.as_ref()?)));
     let views = releases.map(|(version, release)| {
-        let judgement = release.ended_at.is_none().then(|| judge(state, stack, state.time)).flatten();
-        let (waiting, needs_operator) = match judgement {
-            Some(Judgement::Waiting { reasons, needs_operator, .. }) => (reasons, needs_operator),
-            Some(Judgement::Decided(_)) | None => (Vec::new(), false),
+        let evaluation = release.ended_at.is_none().then(|| evaluate(state, stack, state.time)).flatten();
+        let (waiting, needs_operator) = match evaluation {
+            Some(Evaluation::Waiting { reasons, needs_operator, .. }) => (reasons, needs_operator),
+            Some(Evaluation::Decided(_)) | None => (Vec::new(), false),
         };
         ReleaseView {
             revision: version.revision,

@@ -149,15 +149,15 @@ async fn commit(
         .then(|| preview::dry_run(state, context.store.time(), spec.clone(), None, contents.clone(), Vec::new()));
     // Repeat the origin check and the merge if a concurrent deploy changed the stack.
     let origin = body.origin.as_ref();
-    let judged = origin.filter(|_| !body.prune && body.expected_revision.is_none());
-    let reads_stack = body.expected_revision.is_none() && (judged.is_some() || !named.is_empty());
+    let checked_origin = origin.filter(|_| !body.prune && body.expected_revision.is_none());
+    let reads_stack = body.expected_revision.is_none() && (checked_origin.is_some() || !named.is_empty());
     let mut attempts = 0;
     let applied = loop {
         attempts += 1;
         let state = context.store.state();
         let (spec, scope) = merged(&state, &body.spec, &named)?;
-        if let Some(origin) = judged {
-            stack_planner::origin::judge(&state, &spec, origin)?;
+        if let Some(origin) = checked_origin {
+            stack_planner::origin::check(&state, &spec, origin)?;
         }
         let expected_revision =
             if reads_stack { Some(preview::revision(&state, &name)) } else { body.expected_revision };
@@ -189,7 +189,7 @@ pub async fn plan(
     let state = context.read().await?;
     let (contents, data_warnings) = prepare(context, &state, &name, &mut body, &BTreeSet::new()).await?;
     if let Some(origin) = body.origin.as_ref().filter(|_| !body.prune) {
-        stack_planner::origin::judge(&state, &body.spec, origin)?;
+        stack_planner::origin::check(&state, &body.spec, origin)?;
     }
     let images = images::pin(context, &state, &mut body.spec, &BTreeMap::new(), deadline).await?;
     let view = preview::dry_run(&state, context.store.time(), body.spec, body.expected_revision, contents, images);

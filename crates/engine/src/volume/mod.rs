@@ -162,7 +162,7 @@ pub struct Volumes {
     mounts: Arc<Mounts>,
     claims: Arc<Claims>,
     tracking: Arc<Tracking>,
-    teller: EventEmitter,
+    emitter: EventEmitter,
 }
 
 /// Whether an entry in a volume's directory is part of its data.
@@ -205,18 +205,18 @@ impl Volumes {
             mounts: Arc::default(),
             claims: Arc::default(),
             tracking: Arc::default(),
-            teller: EventEmitter::default(),
+            emitter: EventEmitter::default(),
         })
     }
 
     /// Sets the bus for volume events.
     pub fn set_listener(&self, events: Events) {
-        self.teller.set_listener(events);
+        self.emitter.set_listener(events);
     }
 
     fn emit(&self, name: &str, kind: VolumeEvent) {
         self.note_change(name);
-        self.teller.emit(|| EventData::Volume { name: name.to_owned(), kind });
+        self.emitter.emit(|| EventData::Volume { name: name.to_owned(), kind });
     }
 
     /// Creates a volume unless it exists, and returns its data directory.
@@ -462,7 +462,7 @@ impl Volumes {
     pub(crate) fn remove_on_purpose(&self, name: &str, users: Vec<String>) -> Result<(), VolumeError> {
         self.delete(name, users)?;
         self.note_removal(name);
-        self.teller.emit(|| EventData::Volume { name: name.to_owned(), kind: VolumeEvent::Removed });
+        self.emitter.emit(|| EventData::Volume { name: name.to_owned(), kind: VolumeEvent::Removed });
         Ok(())
     }
 

@@ -30,5 +30,5 @@ pub enum Upstream {
     /// The `--dns` servers, queried in order from the container's network namespace.
     Servers(Vec<IpAddr>),
     /// No upstream: all of the container's networks are internal, so external names do not resolve.
-    Nobody,
+    Disabled,
 }

@@ -121,7 +121,7 @@ impl ClientRoute {
                 servers: forward::addresses(servers),
                 scope: forward::new_scope(),
             }),
-            Upstream::Host | Upstream::Nobody => None,
+            Upstream::Host | Upstream::Disabled => None,
         };
         Arc::new(Self { client, route })
     }
@@ -280,7 +280,7 @@ impl Container {
             LookupResult::Elsewhere => {
                 let route = match (&asker.route, &asker.client.upstream) {
                     (Some(route), _) => route.clone(),
-                    (None, Upstream::Nobody) => {
+                    (None, Upstream::Disabled) => {
                         self.metrics.answers.inc();
                         return Decision::Answer(self.write(&asked, &Reply::absent(), transport));
                     }

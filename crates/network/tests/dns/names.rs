@@ -28,7 +28,7 @@ fn network(name: &str, endpoints: Vec<EndpointNames>) -> NetworkNames {
 
 fn client(networks: &[&str]) -> Client {
     let networks = networks.iter().map(|&name| name.to_owned()).collect();
-    Client { networks, upstream: Upstream::Nobody, ..Client::default() }
+    Client { networks, upstream: Upstream::Disabled, ..Client::default() }
 }
 
 fn parsed(texts: &[&str]) -> Vec<IpAddr> {

@@ -93,7 +93,7 @@ fn client_gets_an_error_if_no_server_responds() {
         assert_eq!(response.metadata.response_code, ResponseCode::ServFail);
         assert_eq!(servers.metrics().failures.get(), 1);
         // A container on an internal network has no upstream.
-        assert!(servers.update("one", client(Upstream::Nobody)));
+        assert!(servers.update("one", client(Upstream::Disabled)));
         let response = container.ask("www.example.org.", RecordType::A).await;
         assert_eq!(response.metadata.response_code, ResponseCode::NXDomain);
         assert_eq!(servers.metrics().forwarded.get(), 1);

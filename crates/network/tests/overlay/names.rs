@@ -79,7 +79,7 @@ impl Names {
         let client = Client {
             networks: vec![network.to_owned()],
             stack: Some(network.to_owned()),
-            upstream: Upstream::Nobody,
+            upstream: Upstream::Disabled,
             ..Client::default()
         };
         self.runtime.block_on(self.hosts[&host].serve(id, &machine.netns, client)).unwrap();

@@ -56,7 +56,7 @@ fn deployed_from(origin: Origin) -> Cluster {
 fn a_project_cannot_replace_another_with_the_same_folder_name() {
     let cluster = deployed_from(place("/home/ann/app", true));
     let other = stack("app", [("web", service("httpd:2"))]);
-    let rejected = origin::judge(&cluster.state, &other, &place("/srv/other/app", true)).expect_err("another project");
+    let rejected = origin::check(&cluster.state, &other, &place("/srv/other/app", true)).expect_err("another project");
     assert_eq!(
         rejected.to_string(),
         "stack `app` was deployed from laptop:/home/ann/app, but this deploy comes from laptop:/srv/other/app: \
@@ -64,10 +64,10 @@ fn a_project_cannot_replace_another_with_the_same_folder_name() {
     );
     assert!(rejected.hint().is_some_and(|hint| hint.contains("--name") && hint.contains("--prune")));
     // The same origin, an explicit name, and a file that removes nothing are all accepted.
-    assert_eq!(origin::judge(&cluster.state, &other, &place("/home/ann/app", true)), Ok(()));
-    assert_eq!(origin::judge(&cluster.state, &other, &place("/srv/other/app", false)), Ok(()));
+    assert_eq!(origin::check(&cluster.state, &other, &place("/home/ann/app", true)), Ok(()));
+    assert_eq!(origin::check(&cluster.state, &other, &place("/srv/other/app", false)), Ok(()));
     let more = stack("app", [("db", service("postgres:17")), ("web", service("nginx:2")), ("x", service("x"))]);
-    assert_eq!(origin::judge(&cluster.state, &more, &place("/srv/other/app", true)), Ok(()));
+    assert_eq!(origin::check(&cluster.state, &more, &place("/srv/other/app", true)), Ok(()));
 }
 
 #[test]
@@ -78,8 +78,8 @@ fn checkouts_of_one_repository_are_one_project_wherever_they_are() {
     };
     let cluster = deployed_from(checkout("/builds/1/app", "team/app"));
     let less = stack("app", [("web", service("nginx:1"))]);
-    assert_eq!(origin::judge(&cluster.state, &less, &checkout("/builds/2/app", "team/app")), Ok(()));
-    assert!(origin::judge(&cluster.state, &less, &checkout("/builds/1/app", "other/app")).is_err());
+    assert_eq!(origin::check(&cluster.state, &less, &checkout("/builds/2/app", "team/app")), Ok(()));
+    assert!(origin::check(&cluster.state, &less, &checkout("/builds/1/app", "other/app")).is_err());
 }
 
 #[test]

@@ -71,7 +71,7 @@ pub fn run(data: &Path, id: &str) -> Result<(), String> {
         "consistency" => case.consistency(),
         other => Err(format!("the operation {other} is not known")),
     };
-    case.judge(outcome)
+    case.compare(outcome)
 }
 
 fn hosts(list: &Value) -> Value {
@@ -343,7 +343,7 @@ impl Case {
         self.canonical(&[("input.json".to_owned(), document.to_string())], Some("test"), &options)
     }
 
-    fn judge(&self, outcome: Outcome) -> Result<(), String> {
+    fn compare(&self, outcome: Outcome) -> Result<(), String> {
         let expected = &self.json["expect"];
         let kind = expected["kind"].as_str().unwrap_or_default();
         match (kind, outcome) {

@@ -7,7 +7,7 @@ use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction};
 use stack_model::spec::{FailureAction, RestartCondition};
 use stack_model::{Availability, DesiredState, Milliseconds, NodeId, Phase, ServiceKey, Slot, StackSpec, Task};
 use stack_planner::release::ReleaseOptions;
-use stack_planner::verdict::{Judgement, judge};
+use stack_planner::verdict::{Evaluation, evaluate};
 use stack_planner::{Change, Command, Plan, State, is_current};
 
 use super::world::World;
@@ -137,9 +137,9 @@ impl World {
     pub(super) fn check_releases_end(&self) -> Result<(), String> {
         for (name, stack) in &self.state.stacks {
             let mut services = self.state.services.iter().filter(|(key, _)| key.stack == *name);
-            match judge(&self.state, stack, self.leader_clock()) {
-                None | Some(Judgement::Waiting { needs_operator: true, .. }) => {}
-                Some(Judgement::Waiting { reasons, .. })
+            match evaluate(&self.state, stack, self.leader_clock()) {
+                None | Some(Evaluation::Waiting { needs_operator: true, .. }) => {}
+                Some(Evaluation::Waiting { reasons, .. })
                     if services.any(|(_, service)| {
                         let mut unplaced = service.unplaced.iter();
                         unplaced.any(|unplaced| reasons.iter().any(|reason| reason.ends_with(&unplaced.reason)))

@@ -28,7 +28,7 @@ const BATCH_BYTES: usize = 4 * 1024 * 1024;
 enum Done {
     Raft(IOFlushed<Types>),
     Waiter(oneshot::Sender<io::Result<()>>),
-    Nobody,
+    NoWaiter,
 }
 
 enum Work {
@@ -242,7 +242,7 @@ fn write_until_closed<D: Disk>(
                     // The waiter may have gone away.
                     let _ = sender.send(copy);
                 }
-                Done::Nobody => {}
+                Done::NoWaiter => {}
             }
         }
     }
@@ -378,7 +378,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        self.submit(Done::Nobody, |index| {
+        self.submit(Done::NoWaiter, |index| {
             index.set_committed(committed);
             Ok((vec![Record::Committed(committed)], Vec::new()))
         })
@@ -413,7 +413,7 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        self.submit(Done::Nobody, |index| {
+        self.submit(Done::NoWaiter, |index| {
             index.purge(log_id);
             Ok((vec![Record::Purge(log_id)], Vec::new()))
         })

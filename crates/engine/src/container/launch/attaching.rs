@@ -241,7 +241,7 @@ pub(crate) fn name_client(config: &ContainerConfig) -> Option<Client> {
     let has_external_route = config.overlays.iter().any(|endpoint| !endpoint.gateways.is_empty());
     let upstream = match config.dns.as_slice() {
         [] if has_external_route || !config.networks.is_empty() => Upstream::Host,
-        [] => Upstream::Nobody,
+        [] => Upstream::Disabled,
         servers => Upstream::Servers(servers.to_vec()),
     };
     Some(Client {
