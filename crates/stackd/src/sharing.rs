@@ -23,7 +23,7 @@ pub fn open_hosts(is_on: bool, credentials: &Credentials) -> Result<Option<OpenH
                 None => (http::Method::GET, "".into()),
             };
             let response = mesh.stream(host, method, &path, http::HeaderMap::new(), body).await;
-            let response = response.map_err(io::Error::other)?;
+            let response = response.map_err(|error| io::Error::new(io::ErrorKind::NotConnected, error))?;
             if !response.status().is_success() {
                 let status = response.status();
                 let reason = response.json::<stack_api::ErrorBody>().await.map(|body| body.message);

@@ -75,7 +75,7 @@ fn image_is_downloaded_once_for_eight_hosts() {
     scene.deploy("all", "node.hostname != none");
     scene.cluster.wait_ready("all/app", 8);
     let (sent, size) = (scene.forwarder.sent_bytes(), scene.bytes());
-    assert!(sent >= size && sent * 10 <= size * 11, "{sent} bytes for an image of {size}");
+    assert!(sent >= size && sent * 10 <= size * 11, "{sent} bytes for an image of {size}\n{}", scene.cluster.logs());
     scene.cluster.down();
 }
 

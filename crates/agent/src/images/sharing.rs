@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use stack_api::ErrorCode;
 use stack_api::routes;
 use stack_api::session::{ImagesAnswer, ImagesQuestion};
+use stack_api::{ClientError, ErrorCode};
 use stack_images::{Outcome, Peer, PeerStream, Peers, Source, Wanted};
 use stack_model::NodeId;
 
@@ -24,7 +24,11 @@ const OFFER_TTL: Duration = Duration::from_secs(60);
 /// Backoff for a leader that does not support these requests or does not respond.
 const LEADER_BACKOFF: Duration = Duration::from_secs(30);
 
-/// Requests a path from another host. With a body, the request is a POST.
+/// Attempts to reach the leader or a peer. Hosts that all unpack an image respond slowly, and each one that gives up downloads from
+/// the registry.
+const MAX_ATTEMPTS: usize = 3;
+
+/// Requests a path from another host. With a body, the request is a POST. `NotConnected` means that no response arrived.
 pub type OpenHost = Arc<
     dyn Fn((NodeId, SocketAddr), String, Option<PeerStream>) -> BoxFuture<'static, io::Result<PeerStream>>
         + Send
@@ -123,7 +127,14 @@ impl Sharing {
             return None;
         }
         let session = self.session()?;
-        match session.ask_about_images(question).await {
+        let mut result = session.ask_about_images(question.clone()).await;
+        for _ in 1..MAX_ATTEMPTS {
+            if !result.as_ref().is_err_and(ClientError::is_transient) {
+                break;
+            }
+            result = session.ask_about_images(question.clone()).await;
+        }
+        match result {
             Ok(response) => Some(response),
             Err(error) => {
                 tracing::debug!(%error, "could not get image locations from the leader");
@@ -208,7 +219,14 @@ impl Peers for Sharing {
     fn open<'a>(&'a self, peer: &'a Peer, desired: &'a Wanted, from: u64) -> BoxFuture<'a, io::Result<PeerStream>> {
         async move {
             let node = node(peer).ok_or(io::ErrorKind::NotConnected)?;
-            self.read_from((node, peer.address), desired, from).await
+            let read = || self.read_from((node, peer.address), desired, from);
+            for _ in 1..MAX_ATTEMPTS {
+                match read().await {
+                    Err(error) if error.kind() == io::ErrorKind::NotConnected => {}
+                    result => return result,
+                }
+            }
+            read().await
         }
         .boxed()
     }
