@@ -240,7 +240,7 @@ pub async fn wait_ready<S: ClusterSetup>(host: &Host, timeout: Duration, setup: 
         if setup.is_ready(host).await {
             return Ok(());
         }
-        if host::daemon(host).is_none() {
+        if host::is_daemon_reaped(host) {
             return Err(ClusterError::DaemonEnded { host: host.name.clone(), tail: tail() });
         }
         if tokio::time::Instant::now() > deadline {

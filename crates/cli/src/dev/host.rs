@@ -158,6 +158,12 @@ pub fn daemon(host: &Host) -> Option<Identity> {
     Identity::read(&supervisor::daemon_file(host))
 }
 
+/// Whether the daemon has exited, and the supervisor has added its exit status to the log.
+#[must_use]
+pub fn is_daemon_reaped(host: &Host) -> bool {
+    !supervisor::daemon_file(host).exists()
+}
+
 /// Stops only a host's daemon, either immediately or gracefully as in an upgrade. Succeeds if it is not running.
 pub fn end_daemon(host: &Host, at_once: bool) -> Result<(), HostError> {
     let Some(identity) = daemon(host) else { return Ok(()) };
