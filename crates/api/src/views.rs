@@ -227,6 +227,9 @@ pub struct TaskView {
     /// The last exits of its container, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exits: Vec<Exit>,
+    /// It is a canary that has not been promoted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub canary: bool,
 }
 
 /// One stack in a listing.

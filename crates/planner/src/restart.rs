@@ -9,6 +9,7 @@ use crate::apply::{Applied, changed, restart_dependents, unchanged};
 use crate::reconciliation::check_replaceable;
 use crate::rejected::Rejected;
 use crate::state::{Service, State, Update, UpdateState};
+use crate::verdict;
 
 /// Restarts services, skipping those that have had a new version since the revision `before`.
 pub(crate) fn restart(
@@ -19,6 +20,7 @@ pub(crate) fn restart(
 ) -> Result<Applied, Rejected> {
     check(state, services)?;
     services.iter().try_for_each(|key| check_replaceable(state, key))?;
+    services.iter().try_for_each(|key| check_not_frozen(state, key, services))?;
     let mut stacks: BTreeSet<&StackName> = BTreeSet::new();
     for key in services {
         if state.services.get(key).is_some_and(|service| before.is_none_or(|before| service.version < before)) {
@@ -34,6 +36,22 @@ pub(crate) fn restart(
         restart_dependents(state, &keys, request);
     }
     Ok(changed(state))
+}
+
+/// Rejects a restart that would wait for an operator: it restarts into the new version, which may not start yet.
+fn check_not_frozen(state: &State, key: &ServiceKey, restarted: &BTreeSet<ServiceKey>) -> Result<(), Rejected> {
+    let Some(service) = state.services.get(key).filter(|service| service.stable.is_some()) else { return Ok(()) };
+    let stack = &key.stack;
+    let rerun = restarted.iter().filter(|other| other.stack == *stack).map(|other| other.service.clone()).collect();
+    let (problem, remedy) = match verdict::failed_dependency(state, key, service, &rerun) {
+        Some(problem) => (problem, "resume"),
+        None if service.rollout.canary => ("its canaries are not promoted".to_owned(), "promote"),
+        None => return Ok(()),
+    };
+    Err(Rejected::NotPossible {
+        action: format!("restart `{key}`"),
+        reason: format!("{problem}; first run `stack rollout {remedy} {stack}` or `stack rollout abort {stack}`"),
+    })
 }
 
 /// Stops services, or starts them again.

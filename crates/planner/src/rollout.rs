@@ -299,7 +299,7 @@ pub(crate) fn needs<'a>(
                 settled = false;
                 let is_misplaced = matches!(standing, SlotState::Misplaced(_));
                 let avoid = rejecting_nodes(service, tasks, now);
-                // A paused restart or rollback has no stable version, but its target is known to work.
+                // A paused restart, or a paused return to the stable version, has a target that is known to work.
                 let is_safe = service.rollout.rollback || reconciliation::is_same_spec(&task.spec, &service.task_spec);
                 if is_on_drained_node(state, task) && (is_misplaced || (is_safe && is_paused(service))) {
                     needs.evictions.push(Candidate { task, is_misplaced: true, is_stable: false, avoid });
@@ -580,10 +580,13 @@ fn take_turns<'a>(
     needs: &mut Needs<'a>,
 ) {
     let policy = policy(service);
-    // A new version is monitored for failures before the next batch. A rollback target is already known to work.
-    let rolling = service.update.as_ref().is_some_and(|update| update.state == UpdateState::Rolling);
-    let pause = if rolling && !service.rollout.rollback { policy.delay.max(policy.monitor) } else { policy.delay };
     candidates.retain(|candidate| candidate.is_misplaced || !is_paused(service));
+    // A version is monitored for failures before the next batch. So is a rollback from one that works, because the old version may
+    // no longer suit the data.
+    let rolling = service.update.as_ref().is_some_and(|update| update.state == UpdateState::Rolling);
+    let risks_availability = service.stable.is_some() && candidates.iter().all(|candidate| candidate.task.status.ready);
+    let is_monitored = rolling && (!service.rollout.rollback || risks_availability);
+    let pause = if is_monitored { policy.delay.max(policy.monitor) } else { policy.delay };
     if candidates.is_empty() {
         return;
     }

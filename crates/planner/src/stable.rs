@@ -67,12 +67,13 @@ pub(crate) fn track(before: &State, state: &mut State) {
         if !service.is_rolling_out() {
             service.rollout = RolloutFlags { skipped: service.rollout.skipped, ..RolloutFlags::default() };
         }
-        // A restart or a rollback needs no fallback, unless a gate blocks it.
-        let is_risky =
-            |stable: &StableVersion| !service.rollout.rollback && !is_same_spec(&stable.task_spec, &service.task_spec);
+        // A restart, or a return to the stable version, needs no fallback unless a gate blocks it.
+        let is_risky = |stable: &StableVersion| !is_same_spec(&stable.task_spec, &service.task_spec);
         let is_needed = service.is_rolling_out() && !service.removing && !service.spec.mode.is_job();
-        service.rollout.canary &=
-            is_needed && service.spec.canary.is_some() && service.stable.as_ref().is_some_and(is_risky);
+        service.rollout.canary &= is_needed
+            && !service.rollout.rollback
+            && service.spec.canary.is_some()
+            && service.stable.as_ref().is_some_and(is_risky);
         if !is_needed || !(service.waits || service.stable.as_ref().is_some_and(is_risky)) {
             service.stable = None;
         }
@@ -80,7 +81,7 @@ pub(crate) fn track(before: &State, state: &mut State) {
 }
 
 fn begin_version(old: &Service, service: &mut Service) {
-    // A rollout without a stable version is a restart or a rollback.
+    // A rollout without a stable version is a restart, or a return to that version.
     let is_old_proven = old.stable.is_none() && !old.waits && !old.has_failed_update();
     // Without an update, no old task was running.
     if is_old_proven && service.update.is_some() && !old.spec.mode.is_job() {

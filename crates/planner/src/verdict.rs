@@ -158,7 +158,7 @@ pub(crate) fn failed_tasks(
 }
 
 /// Describes a failed job that a service waits for, and that its release does not run again.
-fn failed_dependency(
+pub(crate) fn failed_dependency(
     state: &State,
     key: &ServiceKey,
     service: &Service,

@@ -249,7 +249,7 @@ fn row(task: &TaskView) -> Row {
         container: task.container.clone(),
         ports: task.ports.clone(),
         since_milliseconds: Some(task.since.0),
-        message: task.message.clone(),
+        message: task.message.clone().or_else(|| task.canary.then(|| "canary".to_owned())),
         exits: task.exits.clone(),
     }
 }

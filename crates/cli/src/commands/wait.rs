@@ -234,7 +234,11 @@ fn failure_hint(stack: &str, status: &StackStatus) -> String {
     };
     let again =
         if status.services.iter().any(is_over) { "; `stack deploy --force` retries the same version" } else { "" };
-    let has_target = status.releases.iter().any(|release| release.outcome == ReleaseOutcome::Succeeded);
+    // The version that a failed rollback restored is the current one.
+    let restored = status.releases.last().and_then(|release| release.target);
+    let is_target =
+        |release: &ReleaseView| release.outcome == ReleaseOutcome::Succeeded && Some(release.revision) != restored;
+    let has_target = status.releases.iter().any(is_target);
     let is_failed = status.releases.last().is_some_and(|release| release.outcome == ReleaseOutcome::Failed);
     let back = if has_target && is_failed {
         format!("; `stack rollback {stack}` returns to the last successful release")

@@ -148,6 +148,7 @@ pub(super) fn task(state: &State, task: &Task) -> TaskView {
         id: task.id,
         anonymous_volumes: task.status.anonymous_volumes.iter().cloned().collect(),
         exits: task.status.exits.clone(),
+        canary: state.services.get(&task.service).is_some_and(|service| service.is_canary(task)),
         service: task.service.clone(),
         slot: task.slot,
         node: task.node,

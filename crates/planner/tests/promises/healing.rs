@@ -1,12 +1,14 @@
 //! Slots keep their stable version until a rollout reaches them, and canaries take nothing from it.
 
 use stack_model::release::ReleaseOutcome::{Failed, RolledBack, Succeeded};
-use stack_model::release::RolloutAction;
+use stack_model::release::{ReleaseKind, RolloutAction};
 use stack_model::{Availability, Phase, Readiness, StackSpec, Task};
+use stack_planner::Command;
+use stack_planner::release::ReleaseOptions;
 use stack_testkit::cluster::Cluster;
-use stack_testkit::specs::{service, stack};
+use stack_testkit::specs::{key, service, stack};
 
-use crate::releases::{control, deployed, end_newest, migrate, outcomes, waiting, with_migration};
+use crate::releases::{control, deployed, end_newest, migrate, outcomes, release, waiting, with_migration};
 
 /// The images of the active tasks of `web`, by slot and age.
 pub fn images(cluster: &Cluster) -> String {
@@ -148,4 +150,41 @@ fn a_canary_that_restarts_is_stopped_and_fails_its_release() {
     cluster.say(cluster.active("app/web")[1].id, |status| status.restarts = 1);
     cluster.settle_over_time();
     assert_eq!((cluster.active("app/web"), outcomes(&cluster)), (stable, vec![Succeeded, Failed]));
+}
+
+#[test]
+fn a_rollback_to_a_version_that_now_crashes_costs_one_replica() {
+    let stop_first = |version: &str| stack("app", [("web", service(&format!("web:{version}")).replicas(3))]);
+    let mut cluster = deployed(4, stop_first("1"));
+    cluster.deploy(stop_first("2"));
+    cluster.settle_over_time();
+    let options = ReleaseOptions { kind: ReleaseKind::Rollback, ..ReleaseOptions::default() };
+    release(&mut cluster, stop_first("1"), None, options).unwrap();
+    // Without a health check, a task is ready until it crashes.
+    cluster.settle();
+    assert_eq!(images(&cluster), "1 2 2");
+    end_newest(&mut cluster, "app/web", Phase::Failed);
+    cluster.set_readiness(node_number(&cluster.active("app/web")[0]), Readiness::Down);
+    cluster.settle_over_time();
+    assert_eq!((images(&cluster).as_str(), outcomes(&cluster)), ("2 2", vec![Succeeded, Succeeded, Failed]));
+}
+
+#[test]
+fn a_restart_that_would_wait_for_an_operator_is_rejected() {
+    let restart = |cluster: &mut Cluster, services: &[&str]| {
+        let services = services.iter().map(|service| key(service)).collect();
+        cluster.apply(Command::Restart { services, before: None }).map_err(|rejected| rejected.to_string())
+    };
+    let mut cluster = deployed(4, with_canary("1"));
+    cluster.deploy(with_canary("2"));
+    cluster.settle_over_time();
+    assert!(restart(&mut cluster, &["app/web"]).unwrap_err().contains("`stack rollout promote app`"));
+    control(&mut cluster, RolloutAction::Promote).unwrap();
+    assert!(cluster.service("app/web").previous.is_some());
+
+    let mut cluster = Cluster::of_nodes(4);
+    migrate(&mut cluster, with_migration(1, |web| web), Phase::Complete);
+    migrate(&mut cluster, with_migration(2, |web| web), Phase::Failed);
+    assert!(restart(&mut cluster, &["app/web"]).unwrap_err().contains("`stack rollout resume app`"));
+    restart(&mut cluster, &["app/migrate", "app/web"]).unwrap();
 }

@@ -26,7 +26,7 @@ pub fn waiting(cluster: &Cluster) -> String {
     }
 }
 
-fn release(
+pub fn release(
     cluster: &mut Cluster,
     spec: StackSpec,
     only: Option<&str>,
@@ -146,14 +146,19 @@ fn only_an_atomic_release_rolls_back_its_other_services() {
     }
 }
 
-#[test]
-fn a_version_with_a_failed_service_is_no_target_even_if_a_later_partial_release_succeeded() {
+fn partial_release_beside_a_failed_service() -> Cluster {
     let mut cluster = deployed(1, two("web:1", "api:1"));
     cluster.deploy(two("web:bad", "api:1"));
     end_newest(&mut cluster, "app/web", Phase::Failed);
     cluster.settle_over_time();
     release(&mut cluster, two("web:bad", "api:2"), Some("api"), ReleaseOptions::default()).unwrap();
     cluster.settle_over_time();
+    cluster
+}
+
+#[test]
+fn a_version_with_a_failed_service_is_no_target_even_if_a_later_partial_release_succeeded() {
+    let mut cluster = partial_release_beside_a_failed_service();
     cluster.deploy(two("web:3", "api:3"));
     cluster.settle_over_time();
     assert_eq!(*app(&cluster).version(None).unwrap().1, two("web:1", "api:1"));
@@ -161,12 +166,7 @@ fn a_version_with_a_failed_service_is_no_target_even_if_a_later_partial_release_
 
 #[test]
 fn a_partial_atomic_release_undoes_only_itself_beside_a_failed_service() {
-    let mut cluster = deployed(1, two("web:1", "api:1"));
-    cluster.deploy(two("web:bad", "api:1"));
-    end_newest(&mut cluster, "app/web", Phase::Failed);
-    cluster.settle_over_time();
-    release(&mut cluster, two("web:bad", "api:2"), Some("api"), ReleaseOptions::default()).unwrap();
-    cluster.settle_over_time();
+    let mut cluster = partial_release_beside_a_failed_service();
     let atomic = ReleaseOptions { atomic: true, ..ReleaseOptions::default() };
     release(&mut cluster, two("web:bad", "api:bad"), Some("api"), atomic).unwrap();
     end_newest(&mut cluster, "app/api", Phase::Failed);
