@@ -137,7 +137,9 @@ services:
     let links = run(&["ip", "-o", "link", "show", "type", "vxlan"]);
     let tunnel = links.split(": ").nth(1).expect("a tunnel").to_owned();
     let vni = view["vni"].to_string();
-    run(&["sh", "-c", &format!("ip link delete {tunnel} && ip link add theirs type vxlan id {vni} dstport 4792")]);
+    let replace = format!("ip link delete {tunnel}; ip link add theirs type vxlan id {vni} dstport 4792");
+    // The agent may restore its device between the two commands.
+    cluster.wait("the other device", || on_host(&cluster, "node2", &["sh", "-c", &replace]));
     let view = cluster.wait("the host that is behind to say so", || {
         let view = inspect();
         if of(&view, "node2")["problem"].is_string() { Ok(view) } else { Err(view) }
