@@ -16,7 +16,7 @@ BENCH_PACKAGES := dnsmasq-base
 # Root's PATH for the scripts that use unpacked programs.
 CLIENTS_PATH := $(CURDIR)/target/clients/bin:$$PATH
 
-.PHONY: all build static install dist test-release demo check test test-full differential bench benchmarks bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes profile fix lint preflight packages test-packages
+.PHONY: all build static install dist test-release demo check test test-full differential bench benchmarks bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress profile fix lint preflight packages test-packages
 
 all: build
 
@@ -33,7 +33,7 @@ test-packages: preflight
 # All programs for this machine, as they are released, in target/release.
 build: packages
 	@from=$$(scripts/build) && mkdir -p target/release && \
-		cp --remove-destination "$$from"/{stack,stackd,stack-shim,stack-tunnel,visits-web,visits-worker} target/release
+		cp --remove-destination "$$from"/{stack,stackd,stack-shim,stack-tunnel,stack-proxy,visits-web,visits-worker} target/release
 
 # What `build` once left out.
 static: build
@@ -54,7 +54,7 @@ test-release: test-packages
 
 # Compiled soon rather than well.
 demo: preflight packages
-	CARGO_INCREMENTAL=0 $(CARGO) build -p stack -p stackd -p stack-tunnel -p stack-shim \
+	CARGO_INCREMENTAL=0 $(CARGO) build -p stack -p stackd -p stack-tunnel -p stack-proxy -p stack-shim \
 		--config profile.dev.package.stack-model.opt-level=0 --config profile.dev.package.stack-planner.opt-level=0
 	$(CARGO) rustc -p visits --bin visits-web -- -C target-feature=+crt-static
 	$(CARGO) rustc -p visits --bin visits-worker -- -C target-feature=+crt-static
@@ -87,7 +87,7 @@ differential: test-packages
 		--kind $(KIND) --seeds $(SEEDS) --count $(COUNT) $(OPTIONS)
 
 # Where dockerd is installed, the same work is given to it in the same run.
-bench: bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes
+bench: bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress
 
 benchmarks: build test-packages
 	@scripts/install-packages $(BENCH_PACKAGES)
@@ -120,6 +120,11 @@ bench-networks: benchmarks
 # Moves, backups and standby copies on ext4 and XFS, beside rsync.
 bench-volumes: build test-packages
 	@$(SUDO) env PATH="$(CURDIR)/target/release:$(CLIENTS_PATH)" scripts/bench-volumes
+
+# The proxy beside nginx, Caddy and Traefik.
+bench-ingress: test-packages
+	@scripts/test-clients --benchmarks
+	@from=$$(scripts/build --proxy) && $(SUDO) env PATH="$(CLIENTS_PATH)" unshare --net scripts/bench-ingress "$$from/stack-proxy"
 
 # Where the time of a start goes.
 profile: benchmarks

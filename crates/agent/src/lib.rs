@@ -10,6 +10,7 @@ mod error;
 pub mod hooks;
 pub mod http;
 pub mod images;
+pub mod ingress;
 pub mod network;
 pub mod reconcile;
 pub mod runtime;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use stack_api::ingress::{IngressRequest, IngressResponse};
 use stack_api::routes::{self, Route};
 use stack_api::session::{
     AllNetworksQuery, AssignmentQuery, AssignmentResponse, CopiesNews, CopiesRequest, CopiesResponse, GuestsRequest,
@@ -19,6 +20,7 @@ use stack_api::session::{
 };
 use stack_api::views::NetworkView;
 use stack_api::{Client, ClientError, ErrorCode};
+use stack_model::ingress::IngressDocument;
 use stack_model::{Digest, HostState, NodeDescription, NodeId, Report};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -441,13 +443,13 @@ impl Session {
         let mut in_force = self.networks.in_force();
         loop {
             self.until_admitted().await;
-            let applied = in_force.borrow().revision;
+            let applied = self.networks.acknowledged();
             let request = NetworksRequest { node: self.config.node, known: known.clone(), applied };
             let response: Result<NetworksResponse, _> = tokio::select! {
                 response = self.call(routes::NODE_NETWORKS, None::<&()>, Some(&request), WATCH_TIMEOUT) => response,
                 // Acknowledge a slow change immediately: a stopping task waits for it, and the next update may be far
                 // off.
-                _ = in_force.wait_for(|state| state.revision > applied) => continue,
+                () = self.networks.acknowledged_after(applied) => continue,
             };
             let news = match response {
                 Ok(response) => response.news,
@@ -559,6 +561,18 @@ impl Session {
         let response: CopiesResponse =
             self.call(routes::NODE_COPIES, None::<&()>, Some(&request), WATCH_TIMEOUT).await?;
         Ok(response.news)
+    }
+
+    /// The routes and certificates, if their generation differs from `known`.
+    ///
+    /// # Errors
+    /// Fails if no leader responds or it does not support the request.
+    pub async fn ingress(&self, known: u64) -> Result<Option<IngressDocument>, ClientError> {
+        self.until_admitted().await;
+        let request = IngressRequest { node: self.config.node, known };
+        let response: IngressResponse =
+            self.call(routes::NODE_INGRESS, None::<&()>, Some(&request), WATCH_TIMEOUT).await?;
+        Ok(response.document)
     }
 
     /// Queries the leader about the names and tags of the cluster's images.

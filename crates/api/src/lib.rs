@@ -9,6 +9,7 @@ pub mod client;
 pub mod clock;
 pub mod error;
 pub mod examination;
+pub mod ingress;
 pub mod jobs;
 pub mod stale_read;
 #[deprecated = "renamed to `stale_read`"]

@@ -4,6 +4,7 @@ mod backups;
 mod changes;
 mod clusters;
 mod images;
+mod ingress;
 mod releases;
 mod tasks;
 mod volumes;
@@ -18,6 +19,7 @@ pub use self::backups::{BackupChoice, BackupCommand, BackupSource};
 pub use self::changes::ChangeCommand;
 pub use self::clusters::{ClusterCommand, TokenRole};
 pub use self::images::{BuilderCommand, ImageCommand, ImageTokenCommand, TrustCommand};
+pub use self::ingress::{AcmeArguments, DnsCommand, IngressCommand};
 pub use self::releases::{JobCommand, RolloutCommand, WaitArguments};
 pub use self::tasks::*;
 pub use self::volumes::VolumeCommand;
@@ -86,6 +88,9 @@ pub enum Command {
     /// Watch and control the current release of a stack
     #[command(subcommand)]
     Rollout(RolloutCommand),
+    /// Manage HTTP routes and their certificates
+    #[command(subcommand)]
+    Ingress(IngressCommand),
     /// List and run jobs
     #[command(subcommand)]
     Job(JobCommand),

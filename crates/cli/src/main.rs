@@ -76,6 +76,7 @@ async fn execute(session: &Session, command: Command) -> Result<ExitCode, Failur
         Command::Task(command) => commands::tasks::run(session, command).await,
         Command::Change(command) => commands::changes::run(session, command).await,
         Command::Rollout(command) => commands::rollout::run(session, command).await,
+        Command::Ingress(command) => commands::ingress::run(session, command).await,
         Command::Job(command) => commands::job::run(session, command).await,
         Command::Rm { stack, detach, timeout } => commands::deploy::remove(session, &stack, detach, timeout).await,
         Command::Builder(command) => commands::builder::builder(session, command).await,

@@ -11,7 +11,7 @@ use crate::failure::{ExitCode, Failure};
 
 /// The script that runs on the host.
 const SCRIPT: &str = include_str!("remote/install.sh");
-const PROGRAMS: [&str; 4] = ["stack", "stackd", "stack-shim", "stack-tunnel"];
+const PROGRAMS: [&str; 5] = ["stack", "stackd", "stack-shim", "stack-tunnel", "stack-proxy"];
 /// The files that `deploy/install` installs in addition to the binaries.
 const FILES: [(&str, &str); 5] = [
     ("install", include_str!("../../../deploy/install")),

@@ -8,6 +8,7 @@ pub mod event;
 pub mod files;
 pub mod format;
 pub mod id;
+pub mod ingress;
 pub mod inventory;
 pub mod job;
 pub mod lifecycle;

@@ -109,8 +109,10 @@ pub const COPIES_BLOCKS: u32 = 9;
 /// The first protocol in which controllers record the outcomes of releases, keep the stable version of a service during a
 /// rollout, and run scheduled jobs.
 pub const RELEASES: u32 = 10;
+/// The first protocol in which hosts run the ingress proxy, and controllers obtain its certificates.
+pub const INGRESS: u32 = 11;
 /// The [`NodeDescription::protocol`] of this release.
-pub const PROTOCOL: u32 = 10;
+pub const PROTOCOL: u32 = 11;
 
 /// The properties that a node reports when it registers. Set by its agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

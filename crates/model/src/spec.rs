@@ -20,6 +20,7 @@ pub use stack_oci::linux::{CAPABILITIES, SIGNALS, ULIMITS};
 pub use stack_oci::{DeviceMapping, Protocol, Ulimit};
 
 use crate::files::{FileKind, SharedFile};
+use crate::ingress::IngressRoute;
 use crate::job::JobSchedule;
 use crate::lifecycle::Dependency;
 use crate::name::{ServiceName, StackName};
@@ -127,6 +128,9 @@ pub struct ServiceSpec {
     /// Labels of the service itself (`deploy.labels`).
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
+    /// The HTTP routes that lead to it on every host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ingress: Vec<IngressRoute>,
     /// An update starts this many extra tasks, and replaces no task until they are promoted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub canary: Option<u32>,
@@ -139,6 +143,12 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
+    /// The keys of the secrets or configs that its container or its routes use.
+    pub fn file_keys(&self, kind: FileKind) -> impl Iterator<Item = &String> {
+        let of_routes = self.ingress.iter().filter(move |_| kind == FileKind::Secret).flat_map(IngressRoute::secrets);
+        self.container.files(kind).iter().map(|file| &file.source).chain(of_routes)
+    }
+
     /// The label of a job that was generated from a `pre_start` step. Its value is the name of the step's service.
     pub const PRE_START_LABEL: &str = "stack.pre-start-of";
 

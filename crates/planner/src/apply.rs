@@ -81,6 +81,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
         .map(|applied| Applied { changed: reconciliation::note_decided(state, decided) || applied.changed, ..applied });
     if outcome.is_ok() {
         stable::track(&before, state);
+        crate::ingress::track(&before, state);
         announce(&before, state);
         stamps::record(&before, state);
     }
@@ -288,6 +289,10 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
                 None => state.images.tokens.remove(&name),
             };
             Ok(changed(state))
+        }
+        Command::ChangeIngress { change } => crate::ingress::change(state, change).map(|()| changed(state)),
+        Command::ChangeCertificate { change } => {
+            crate::ingress::certificates::change(state, change).map(|()| changed(state))
         }
         Command::SetTrust { name, rule } => {
             match rule {

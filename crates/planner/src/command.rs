@@ -17,6 +17,8 @@ use stack_model::{
 
 use crate::guests::Said;
 use crate::images::{ImageTarget, NewManifest, RegistryToken};
+use crate::ingress::IngressChange;
+use crate::ingress::certificates::CertificateChange;
 use crate::moves::VolumeChange;
 use crate::release::ReleaseOptions;
 use crate::state::{Unplaced, Update};
@@ -251,6 +253,10 @@ pub enum Command {
     SetRegistryToken { name: String, token: Option<RegistryToken> },
     /// Creates (`Some`) or removes (`None`) a signature rule.
     SetTrust { name: String, rule: Option<TrustRule> },
+    /// Changes the settings of the ingress.
+    ChangeIngress { change: IngressChange },
+    /// Records a step of the leader in obtaining a certificate.
+    ChangeCertificate { change: CertificateChange },
     /// Replaces the content of a manually created secret or config, and starts a release of every stack that uses it.
     UpdateFile { kind: FileKind, name: String, id: ContentId, content: Content },
     /// Creates a secret or config outside of any stack.
@@ -322,6 +328,8 @@ impl Command {
             Self::ReportCopies { .. } => "report_copies",
             Self::SetRegistryToken { .. } => "set_registry_token",
             Self::SetTrust { .. } => "set_trust",
+            Self::ChangeIngress { .. } => "change_ingress",
+            Self::ChangeCertificate { .. } => "change_certificate",
             Self::CreateFile { .. } => "create_file",
             Self::RemoveFile { .. } => "remove_file",
             Self::Commit { .. } => "commit",

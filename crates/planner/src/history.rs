@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use stack_model::node::RUNS_JOBS;
 use stack_model::spec::{Image, ServiceSpec};
-use stack_model::{ContentId, FileKind, FileReference, RequestId, ServiceName, StackName, StackSpec, Timestamp};
+use stack_model::{ContentId, FileKind, RequestId, ServiceName, StackName, StackSpec, Timestamp};
 
 use crate::apply::Entry;
 use crate::limits::written_size;
@@ -145,12 +145,11 @@ impl Stack {
 /// Whether a service and the files that it reads are identical in two versions of a stack.
 pub(crate) fn is_same_service(one: &StackSpec, other: &StackSpec, name: &ServiceName) -> bool {
     let files = |spec: &StackSpec| {
-        let references = spec.services.get(name).into_iter().flat_map(|service| {
-            let secrets = service.container.secrets.iter().map(|file| (FileKind::Secret, file));
-            secrets.chain(service.container.configs.iter().map(|file| (FileKind::Config, file)))
-        });
-        let content = |(kind, file): (FileKind, &FileReference)| spec.files(kind).get(&file.source)?.content.clone();
-        references.map(content).collect::<Vec<_>>()
+        let contents = |kind: FileKind| {
+            let keys = spec.services.get(name).into_iter().flat_map(|service| service.file_keys(kind));
+            keys.map(|key| spec.files(kind).get(key)?.content.clone()).collect::<Vec<_>>()
+        };
+        [FileKind::Secret, FileKind::Config].map(contents)
     };
     one.services.get(name) == other.services.get(name) && files(one) == files(other)
 }

@@ -16,6 +16,7 @@ mod gates;
 mod guests;
 pub mod history;
 pub mod images;
+pub mod ingress;
 pub mod inventory;
 mod jobs;
 pub mod limits;

@@ -12,6 +12,7 @@ use stack_model::spec::{ServiceMode, ServiceSpec, StackSpec};
 use stack_model::{NodeDescription, NodeId, ServiceKey};
 
 use crate::command::Command;
+use crate::ingress::IngressChange;
 use crate::rejected::Rejected;
 use crate::state::State;
 
@@ -23,6 +24,8 @@ const MAX_LABEL: usize = 4096;
 const MAX_MESSAGE: usize = 1024;
 /// The maximum password size. It is large because a password may be a whole key file.
 const MAX_PASSWORD: usize = 64 * 1024;
+/// The maximum size of a maintenance page, in bytes.
+const MAX_PAGE: usize = 256 * 1024;
 const MAX_LABELS: usize = 256;
 /// The maximum size of a manifest summary: its references and signature annotations.
 const MAX_MANIFEST: u64 = 512 * 1024;
@@ -76,7 +79,12 @@ pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
             rule.as_ref().map_or(Ok(()), |rule| size("a public key", rule.key.len(), MAX_PASSWORD))
         }
         Command::SetRegistryToken { name, .. } => text("the name of a registry token", name, MAX_NAME),
-        Command::Initialize { .. }
+        Command::ChangeIngress { change: IngressChange::Maintenance { page: Some(page), .. } } => {
+            size("a maintenance page", page.len(), MAX_PAGE)
+        }
+        Command::ChangeIngress { .. }
+        | Command::ChangeCertificate { .. }
+        | Command::Initialize { .. }
         | Command::RotateToken { .. }
         | Command::RemoveStack { .. }
         | Command::Rollout { .. }

@@ -560,11 +560,18 @@ pub(crate) fn published(state: &State, name: &str, key: &ServiceKey) -> Vec<Publ
     ports.filter(|port| port.published.is_some()).cloned().collect()
 }
 
-/// Attaches the hosts that have tasks on the network, or all hosts if it publishes a port.
+/// Attaches the hosts that have tasks on the network, or all hosts if it publishes a port or has a route.
 pub(crate) fn settle_hosts(state: &mut State, name: &str) {
     let Some(network) = state.networks.get(name) else { return };
     let on_every_host = |port: &PublishedPort| port.mode == PublishMode::Ingress;
-    let is_published = network.services.keys().any(|key| published(state, name, key).iter().any(on_every_host));
+    let is_published = network.services.keys().any(|key| published(state, name, key).iter().any(on_every_host))
+        || network.services.keys().any(|key| state.ingress.needs_network(key, name))
+        || (!state.ingress.services.is_empty()
+            && network
+                .tasks
+                .keys()
+                .filter_map(|task| state.tasks.get(task))
+                .any(|task| state.ingress.needs_network(&task.service, name)));
     let desired: BTreeSet<NodeId> = if is_published {
         // A host that cannot join the network runs none of its tasks and publishes none of its ports.
         let may = |node: &&Node| !encryption::is_encrypted(network) || encryption::unable(node).is_none();

@@ -2,8 +2,8 @@
 //! proposal against the oldest controller.
 
 use stack_model::node::{
-    CHANGES_ROLES, COPIES_BLOCKS, EDITS, FORGETS_VOLUMES, KEEPS_IMAGES, MOVES_VOLUMES, PREPARES, READS_BACKUPS,
-    RELEASES, REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES, SWARM_OPTIONS,
+    CHANGES_ROLES, COPIES_BLOCKS, EDITS, FORGETS_VOLUMES, INGRESS, KEEPS_IMAGES, MOVES_VOLUMES, PREPARES,
+    READS_BACKUPS, RELEASES, REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES, SWARM_OPTIONS,
 };
 use stack_model::{Availability, Node, StackSpec};
 
@@ -23,6 +23,8 @@ pub struct MinProtocol {
 const ANY: MinProtocol = needs(0, "");
 
 pub const RELATIVE_MOUNTS: MinProtocol = needs(SHIPS_FILES, "relative mounts");
+
+pub const ROUTES: MinProtocol = needs(INGRESS, "the ingress");
 
 const fn needs(version: u32, feature: &'static str) -> MinProtocol {
     MinProtocol { version, feature }
@@ -93,6 +95,7 @@ impl Command {
             | Self::ReportCopies { node: _, present: _ } => needs(KEEPS_IMAGES, "storing images in the cluster"),
             Self::SetRegistryToken { name: _, token: _ } => needs(KEEPS_IMAGES, "registry tokens"),
             Self::SetTrust { name: _, rule: _ } => needs(KEEPS_IMAGES, "verifying image signatures"),
+            Self::ChangeIngress { change: _ } | Self::ChangeCertificate { change: _ } => ROUTES,
             Self::LabelFile { kind: _, name: _, labels: _, expected_revision: _ } => {
                 needs(EDITS, "changing the labels of secrets and configs")
             }
@@ -164,7 +167,14 @@ fn for_controllers(spec: &StackSpec) -> MinProtocol {
 #[must_use]
 pub fn for_nodes(spec: &StackSpec) -> MinProtocol {
     let mounts = spec.relative_mounts().next().map(|_| RELATIVE_MOUNTS);
-    highest(spec.volumes.values().map(|volume| needs(volume.protocol(), "these volume settings")).chain(mounts))
+    let routes = spec.services.values().any(|service| !service.ingress.is_empty()).then_some(ROUTES);
+    highest(
+        spec.volumes
+            .values()
+            .map(|volume| needs(volume.protocol(), "these volume settings"))
+            .chain(mounts)
+            .chain(routes),
+    )
 }
 
 impl State {

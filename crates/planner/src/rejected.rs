@@ -181,6 +181,8 @@ pub enum Rejected {
     /// A command does not apply to the current state of a rollout or a job.
     #[error("cannot {action}: {reason}")]
     NotPossible { action: String, reason: String },
+    #[error("no route has the host name `{host}`")]
+    UnknownRoute { host: String },
     #[error("there is no stack `{stack}`")]
     UnknownStack { stack: StackName },
     #[error("there is no service `{service}`")]

@@ -78,7 +78,7 @@ impl Stack {
         let others = |kind: FileKind, key: &str| {
             let all = self.spec.services.iter();
             let mut others = all.filter(|(other, spec)| *other != name && spec.pre_start_of() != Some(name.as_str()));
-            others.any(|(_, other)| other.container.files(kind).iter().any(|reference| reference.source == key))
+            others.any(|(_, other)| other.file_keys(kind).any(|used| used == key))
         };
         for (key, network) in &previous.networks {
             spec.networks.entry(key.clone()).or_insert_with(|| network.clone());

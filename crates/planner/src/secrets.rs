@@ -84,6 +84,7 @@ pub(crate) fn sweep(state: &mut State) {
         let previous = stack.versions.iter().filter_map(|version| version.spec.as_ref());
         named.extend(previous.chain([&stack.spec]).flat_map(|spec| history::contents(spec)));
     }
+    named.extend(state.ingress.services.values().flat_map(|routed| routed.secrets.values()));
     let of_spec = |spec: &'_ TaskSpec| spec.files.iter().map(|file| file.content.clone()).collect::<Vec<_>>();
     let mut by_tasks: BTreeSet<ContentId> = state.tasks.values().flat_map(|task| of_spec(&task.spec)).collect();
     for service in state.services.values() {

@@ -19,6 +19,7 @@ use crate::dedup::Results;
 use crate::guests::Said;
 use crate::history::Version;
 use crate::images::Images;
+use crate::ingress::Ingress;
 use crate::inventory::VolumeCopy;
 use crate::moves::LastBackup;
 use crate::networks::Network;
@@ -74,6 +75,8 @@ pub struct State {
     pub reconciliation: Option<Reconciliation>,
     /// The images stored in the cluster itself.
     pub images: Images,
+    /// HTTP routes and their certificates.
+    pub ingress: Ingress,
     /// The highest VNI of any removed network, so that it is not reused soon.
     pub last_vni: u32,
     /// When a backup was restored. Hosts then have [`RETURN`] to rejoin before they count as lost.
@@ -472,6 +475,8 @@ struct StoredState {
     reconciliation: Option<Reconciliation>,
     #[serde(default, skip_serializing_if = "Images::is_untouched")]
     images: Images,
+    #[serde(default, skip_serializing_if = "Ingress::is_untouched")]
+    ingress: Ingress,
     #[serde(default)]
     last_vni: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -511,6 +516,7 @@ impl From<StoredState> for State {
             standbys: stored.standbys,
             reconciliation: stored.reconciliation,
             images: stored.images,
+            ingress: stored.ingress,
             last_vni: stored.last_vni,
             restored_at: stored.restored_at,
             answers: stored.answers,
@@ -553,6 +559,7 @@ impl From<State> for StoredState {
             standbys: state.standbys,
             reconciliation: state.reconciliation,
             images: state.images,
+            ingress: state.ingress,
             last_vni: state.last_vni,
             restored_at: state.restored_at,
             answers: state.answers,

@@ -87,6 +87,7 @@ struct File {
     registry_anonymous_pull: bool,
     registry_upstreams: Vec<String>,
     encryption: Encryption,
+    ingress: Ingress,
     runtimes: BTreeMap<String, Runtime>,
     user_namespaces: Users,
     selinux: Option<SelinuxMode>,
@@ -130,6 +131,26 @@ struct Encryption {
     program: Option<PathBuf>,
     implementation: Option<Implementation>,
     rotate_after: Option<String>,
+}
+
+/// Settings for this host's proxy.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Ingress {
+    pub enabled: bool,
+    /// The address of ports 80 and 443.
+    pub listen: std::net::IpAddr,
+    pub program: PathBuf,
+}
+
+impl Default for Ingress {
+    fn default() -> Self {
+        Self {
+            enabled: true,
+            listen: std::net::Ipv6Addr::UNSPECIFIED.into(),
+            program: beside_this_program("stack-proxy"),
+        }
+    }
 }
 
 /// User namespace settings.
@@ -194,6 +215,7 @@ pub struct Configuration {
     pub layers: LayerForm,
     /// Settings for tunnels to other hosts.
     pub tunnels: TunnelsConfig,
+    pub ingress: Ingress,
     /// When the tunnel keys are rotated.
     pub rotation: Rotation,
     pub log_format: LogFormat,
@@ -407,6 +429,7 @@ impl Configuration {
             },
             layers,
             tunnels,
+            ingress: file.ingress,
             rotation: Rotation { after, ..defaults },
             log_format: arguments.log_format.or(file.log_format).unwrap_or_default(),
             labels: file.labels,

@@ -42,6 +42,7 @@ const MIN_FREE_BYTES: usize = 4 * 1024 * 1024;
 pub struct Served {
     /// The routes served to other hosts.
     pub network: Switch,
+    pub ingress: stack_agent::ingress::Ingress,
     /// The metrics registry.
     pub registry: Arc<Registry>,
     /// This host's identity.
@@ -68,7 +69,7 @@ impl Daemon {
     /// Starts serving the member routes, and the controller routes if `controller` is given.
     pub fn serve_member(self: &Arc<Self>, served: &Served, controller: Option<&Arc<Controller>>) {
         let store = controller.map(|controller| controller.store().clone());
-        let metrics = metrics::route(Arc::clone(&served.registry), controller.cloned());
+        let metrics = metrics::route(Arc::clone(&served.registry), controller.cloned(), served.ingress.clone());
         let mut router = guard::protect(metrics.clone(), routes::METRICS.caller, store.clone());
         let context = DoctorContext {
             node: served.credentials.identity().node,
@@ -91,7 +92,7 @@ impl Daemon {
             handle(operations::HOST_LEAVE, recovery::removed),
             handle(operations::HOST_CONFIRM_UPGRADE, recovery::confirm_upgrade),
         ]);
-        let own = own.with_state(Arc::clone(self));
+        let own = own.with_state(Arc::clone(self)).merge(crate::ingress::routes(served.ingress.clone()));
         router = router.merge(guard::protect(own, routes::HOST_LEAVE.caller, store.clone()));
         let networks = served.networks.clone();
         let engine = self.engine.clone();

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use axum::Router;
 use prometheus_client::registry::Registry;
+use stack_agent::ingress::Ingress;
 use stack_agent::network::encryption::KeyRing;
 use stack_agent::network::standalone::Guests;
 use stack_agent::reconcile::ledger::{Ledger, SharedLedger};
@@ -445,7 +446,9 @@ impl Daemon {
             },
         )?;
         let relative = stack_agent::RelativeVolumes::new(self.engine.clone());
+        let ingress = crate::ingress::open(&self.configuration);
         let served = Served {
+            ingress: ingress.clone(),
             network: Switch::default(),
             registry: Arc::new(registry),
             credentials: Arc::clone(&credentials),
@@ -501,7 +504,7 @@ impl Daemon {
                 let _ = fatal.send(chain(&error)).await;
             }
         });
-        let start = (life, twin, loaded);
+        let start = (life, twin, loaded, ingress);
         self.start_agent(&identity, &credentials, agent_metrics, ledger, networks, tunnels, relative, start).await?;
         let directory = self.configuration.state_directory.clone();
         self.member_tasks.spawn(renewal::keep_renewed(Arc::clone(&credentials), directory, self.member_tasks.token()));
@@ -520,7 +523,7 @@ impl Daemon {
         networks: Networks,
         tunnels: Arc<Tunnels>,
         relative: stack_agent::RelativeVolumes,
-        (life, twin, loaded): (Life, CloneAddress, Loaded),
+        (life, twin, loaded, ingress): (Life, CloneAddress, Loaded, Ingress),
     ) -> Result<(), Failure> {
         let node = identity.node;
         let files = Files::new(&self.configuration.run_directory);
@@ -616,9 +619,20 @@ impl Daemon {
         let guests = Guests::new(networks.clone());
         guests.begin_with(self.engine.networking().standalone_containers());
         self.engine.networking().apply_overlay(Arc::new(guests.clone()));
-        let session =
-            Session::new(config, ledger, contact, wake, report_receiver, networks, files, keys, metrics, guests);
+        let session = Session::new(
+            config,
+            ledger,
+            contact,
+            wake,
+            report_receiver,
+            networks.clone(),
+            files,
+            keys,
+            metrics,
+            guests,
+        );
         let session = Arc::new(session);
+        self.member_tasks.spawn(ingress.run(node, Arc::clone(&session), networks, self.member_tasks.token()));
         loaded.sharing().begin(&session);
         self.engine.images().share_with(Arc::new(loaded.sharing().clone()));
         let images = self.engine.images().clone();
@@ -644,6 +658,7 @@ impl Daemon {
             self.set_controller(None, Some("this host is leaving its cluster".to_owned())).await;
             controller.shutdown().await;
         }
+        crate::ingress::open(&self.configuration).remove().await;
         self.engine.networking().leave_cluster();
         let host = self.member.lock().await.as_mut().and_then(|member| member.host.take());
         if let Some(host) = host

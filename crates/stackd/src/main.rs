@@ -11,6 +11,7 @@ mod docker_link;
 mod drain;
 mod engine_id;
 mod format;
+mod ingress;
 mod listen_address;
 mod member_tasks;
 mod membership;

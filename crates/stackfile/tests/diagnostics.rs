@@ -217,6 +217,19 @@ const CASES: &[(&str, &str)] = &[
          job: {image: 'a:1', x-stack-canary: 1, deploy: {mode: replicated-job}}\nvolumes: {rows: }\n",
     ),
     (
+        "bad_route_values",
+        "services:\n  a:\n    image: a:1\n    x-stack-ingress:\n      - {host: a.test, port: 0, tls: letsencrypt}\n      \
+         - {host: b.test, port: 80, allow: [10.0.0.0/33]}\n      - {host: c.test, port: 80, allow: [], tls: false}\n",
+    ),
+    ("underscore_in_an_extension", "services:\n  a: {image: 'a:1', x-stack_ingress: []}\n"),
+    (
+        "impossible_routes",
+        "services:\n  a:\n    image: a:1\n    x-stack-ingress:\n      - {host: 'https://a.test', port: 80}\n      \
+         - {host: a.test, path: /api/*, port: 80}\n      - {host: b.test}\n      - {host: shop.local, port: 80}\n      \
+         - {host: c.test, redirect: 'https://c.test/app'}\n      - {host: e.test, path: '/u/:id', port: 80}\n      - {host: d.test, port: 80, basic_auth: staff}\n      \
+         - {host: d.test, port: 81}\n      - {host: d.test, path: /x, port: 81, tls: none}\n",
+    ),
+    (
         "bad_pre_start",
         "services:\n  a: {image: 'a:1', pre_start: [{command: x, per_replica: true}]}\n  a-pre-start-1: {image: 'a:1'}\n",
     ),

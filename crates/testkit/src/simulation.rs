@@ -15,6 +15,7 @@ mod controllers;
 mod data;
 mod faults;
 mod images;
+mod ingress;
 mod invariants;
 mod networks;
 mod operator;

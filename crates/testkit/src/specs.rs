@@ -89,6 +89,7 @@ pub fn service(image: &str) -> Service {
         endpoint_mode: EndpointMode::default(),
         sticky: false,
         labels: BTreeMap::new(),
+        ingress: Vec::new(),
         canary: None,
         schedule: None,
         refresh: None,

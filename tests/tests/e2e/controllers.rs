@@ -9,7 +9,7 @@ use stack_testkit::namespaced::{NamespacedCluster, TIMEOUT, text};
 
 use crate::{cluster, disk, web};
 
-fn leader(cluster: &NamespacedCluster) -> String {
+pub fn leader(cluster: &NamespacedCluster) -> String {
     cluster.wait("leader", || {
         let output = cluster.stack(&["cluster", "info", "--format", "json"]);
         let view: Value = serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())?;

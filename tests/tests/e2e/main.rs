@@ -23,6 +23,7 @@ mod guests;
 mod hosts;
 mod identities;
 mod images;
+mod ingress;
 mod inventory;
 mod jobs;
 mod lifecycle;

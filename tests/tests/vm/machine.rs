@@ -118,7 +118,7 @@ fn make_packages(content: &Path, script: &Path) {
     fs::write(pages.join("licences"), "of a test").expect("written");
     for version in ["1", "2"] {
         // Simulate a different build by appending bytes, which does not affect a binary.
-        for program in ["stack", "stackd", "stack-shim", "stack-tunnel"] {
+        for program in ["stack", "stackd", "stack-shim", "stack-tunnel", "stack-proxy"] {
             let mut file = File::options().append(true).open(programs.join(program)).expect("a program");
             std::io::Write::write_all(&mut file, version.as_bytes()).expect("written");
         }
@@ -146,7 +146,7 @@ impl Machine {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let content = directory.path().join("content");
         fs::create_dir_all(content.join("bin")).expect("made");
-        for program in ["stack", "stackd", "stack-shim", "stack-tunnel", "visits-web", "visits-worker"] {
+        for program in ["stack", "stackd", "stack-shim", "stack-tunnel", "stack-proxy", "visits-web", "visits-worker"] {
             let to = content.join("bin").join(program);
             succeed(Command::new("strip").arg("-o").arg(to).arg(programs().join(program)));
         }

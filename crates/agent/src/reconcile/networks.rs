@@ -82,6 +82,10 @@ pub struct Networks {
     wanted: watch::Sender<HostNetworks>,
     in_force: watch::Sender<AppliedNetworks>,
     backends: watch::Sender<Backends>,
+    /// The state that the kernel was last given, even if a part of it failed.
+    applied: watch::Sender<Option<Arc<HostNetworks>>>,
+    /// The highest revision whose draining tasks have no requests from this host's proxy.
+    drained: watch::Sender<u64>,
 }
 
 impl Networks {
@@ -92,6 +96,8 @@ impl Networks {
             backends: watch::Sender::new(Backends::inherited(&known.documents)),
             wanted: watch::Sender::new(known),
             in_force: watch::Sender::new(AppliedNetworks::default()),
+            applied: watch::Sender::new(None),
+            drained: watch::Sender::new(u64::MAX),
         }
     }
 
@@ -144,6 +150,29 @@ impl Networks {
     #[must_use]
     pub fn in_force(&self) -> watch::Receiver<AppliedNetworks> {
         self.in_force.subscribe()
+    }
+
+    /// Subscribes to the state that the kernel was last given.
+    pub(crate) fn applied(&self) -> watch::Receiver<Option<Arc<HostNetworks>>> {
+        self.applied.subscribe()
+    }
+
+    /// Holds back the acknowledgement of later revisions, and with it the stop of the tasks that they drain.
+    pub(crate) fn limit_acknowledgement(&self, revision: u64) {
+        self.drained.send_if_modified(|limit| std::mem::replace(limit, revision) != revision);
+    }
+
+    /// The revision up to which this host sends nothing new to draining tasks.
+    pub(crate) fn acknowledged(&self) -> u64 {
+        let applied = self.in_force.borrow().revision;
+        applied.min(*self.drained.borrow())
+    }
+
+    /// Waits until [`Self::acknowledged`] exceeds a revision.
+    pub(crate) async fn acknowledged_after(&self, revision: u64) {
+        // The senders live as long as `self`.
+        let _ = self.in_force.subscribe().wait_for(|state| state.revision > revision).await;
+        let _ = self.drained.subscribe().wait_for(|limit| *limit > revision).await;
     }
 
     /// Waits until all these networks are applied.
@@ -208,6 +237,13 @@ impl Networks {
             let now = tokio::time::Instant::now();
             self.backends.send_modify(|backends| backends.applied(&target.documents, &target.ready, now));
             self.take_outcome(&target, outcome);
+            self.applied.send_if_modified(|applied| {
+                let is_changed = applied.as_deref() != Some(&target);
+                if is_changed {
+                    *applied = Some(Arc::new(target));
+                }
+                is_changed
+            });
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = desired.changed() => if changed.is_err() { return },

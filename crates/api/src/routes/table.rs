@@ -2,6 +2,7 @@
 //!
 //! A body is `none`, a JSON document `Name`, a JSON array `[Name]`, or in parentheses a type of [`crate::operation`].
 
+use stack_model::ingress::{DnsSettings, IngressSettings};
 use stack_model::{HostState, Report};
 
 use super::{Caller, Route};
@@ -21,6 +22,10 @@ use crate::changes::{
     SetRoleRequest, VersionView,
 };
 use crate::examination::{ExaminationView, ExamineRequest, HostExamination};
+use crate::ingress::{
+    AccessLogLine, AccessLogQuery, AccessLogView, AcmeRequest, IngressRequest, IngressResponse, IngressView,
+    MaintenanceRequest, ProxyRequest, ProxyStatus,
+};
 use crate::jobs::{RunJobRequest, ScheduledJobView};
 use crate::operation::{
     Binary, Frames, Json, JsonArray, JsonLines, Labels, Metrics, Opaque, Operation, Plain, Query, WithProgress,
@@ -184,6 +189,15 @@ routes! {
         TRUST = "GET" "/v1/trust" Operator none => [TrustView], "List the image signature rules";
         SET_TRUST = "PUT" "/v1/trust/{name}" Operator SetTrustRequest => Written, "Create an image signature rule";
         REMOVE_TRUST = "DELETE" "/v1/trust/{name}" Operator none => Written, "Remove an image signature rule";
+        INGRESS = "GET" "/v1/ingress" ?StackQuery Operator none => IngressView, "Show the routes, certificates and proxies of the ingress";
+        INGRESS_LOG = "GET" "/v1/ingress/log" ?AccessLogQuery Operator none => AccessLogView, "Read the last requests to all proxies";
+        SET_INGRESS = "PUT" "/v1/ingress/settings" Operator IngressSettings => Written, "Change the settings of all proxies";
+        SET_ACME = "PUT" "/v1/ingress/acme" Operator AcmeRequest => Written, "Create the cluster's ACME account";
+        SET_INGRESS_DNS = "PUT" "/v1/ingress/dns" Operator DnsSettings => Written, "Set the provider for DNS-01 challenges";
+        REMOVE_INGRESS_DNS = "DELETE" "/v1/ingress/dns" Operator none => Written, "Remove the provider for DNS-01 challenges";
+        START_MAINTENANCE = "PUT" "/v1/ingress/maintenance/{host}" Operator MaintenanceRequest => Written, "Show a maintenance page for a host name";
+        END_MAINTENANCE = "DELETE" "/v1/ingress/maintenance/{host}" Operator none => Written, "End the maintenance of a host name";
+        RENEW_CERTIFICATE = "POST" "/v1/ingress/renew/{host}" Operator none => Written, "Order the certificate of a host name now";
         REGISTRIES = "GET" "/v1/registries" Operator none => [RegistryView], "List the registries with stored credentials";
         SET_REGISTRY = "PUT" "/v1/registries/{registry}" Operator SetRegistryRequest => Written, "Set a registry's credential";
         REMOVE_REGISTRY = "DELETE" "/v1/registries/{registry}" Operator none => Written, "Remove a registry's credential";
@@ -221,6 +235,7 @@ routes! {
         NODE_HEARTBEAT = "POST" "/v1/node/heartbeat" Node HeartbeatRequest => HeartbeatResponse, "Node heartbeat";
         NODE_ASSIGNMENT = "GET" "/v1/node/assignment" ?AssignmentQuery Node none => AssignmentResponse, "Long-poll for a node's assignment";
         NODE_NETWORKS = "POST" "/v1/node/networks" Node NetworksRequest => NetworksResponse, "Long-poll for the member lists of a node's networks";
+        NODE_INGRESS = "POST" "/v1/node/ingress" Node IngressRequest => IngressResponse, "Long-poll for the routes and certificates of a node's proxy";
         NODE_GUESTS = "POST" "/v1/node/guests" Node GuestsRequest => GuestsResponse, "Declare a node's standalone containers on overlay networks";
         NODE_ALL_NETWORKS = "GET" "/v1/node/all-networks" ?AllNetworksQuery Node none => [NetworkView], "List overlay networks for a node's Docker API";
         NODE_IMAGE_SOURCES = "POST" "/v1/node/image-sources" Node ImagesRequest => ImagesAnswer, "Find a source for an image blob, or check a host's access to it";
@@ -267,6 +282,8 @@ routes! {
         HOST_STANDBY_RELEASE = "POST" "/v1/host/standbys/{copy}/release" Controller ReleaseStandbyRequest => none, "Remove a standby copy, or keep it as renamed volumes";
         HOST_BLOB = "GET" "/v1/host/blobs/{digest}" ?BlobQuery Member none => (Binary), "Download an image blob (only for hosts that run the image)";
         HOST_NETWORKS = "GET" "/v1/host/networks" Controller none => HostNetworksView, "Get the applied generations of the overlay networks";
+        HOST_INGRESS = "POST" "/v1/host/ingress" Controller ProxyRequest => ProxyStatus, "Show the state of this host's proxy";
+        HOST_INGRESS_LOG = "POST" "/v1/host/ingress/log" Controller AccessLogQuery => [AccessLogLine], "Read the last requests to this host's proxy";
         HOST_EXAMINE = "POST" "/v1/host/examine" Controller ExamineRequest => HostExamination, "Check this host and its connections to other hosts";
         OPENAPI = "GET" "/v1/openapi.json" Anyone none => (Opaque), "This OpenAPI document";
         METRICS = "GET" "/metrics" Operator none => (Metrics), "Prometheus metrics";

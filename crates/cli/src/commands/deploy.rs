@@ -17,6 +17,7 @@ use crate::arguments::DeployArguments;
 use crate::commands::build::{self, Choice};
 use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
 use crate::commands::restart::restart_rest;
+use crate::commands::route_report::RouteReport;
 use crate::commands::shipping::Mounts;
 use crate::commands::wait::{Follower, Goal, wait_for};
 use crate::failure::{ExitCode, Failure};
@@ -40,6 +41,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     let mut request = DeployRequest { prune: arguments.prune, ..asked.request };
     let client = session.client()?;
     let name = request.spec.name.clone();
+    let has_routes = request.spec.services.values().any(|service| !service.ingress.is_empty());
     let choice = match (arguments.build, arguments.no_build) {
         (true, _) => Choice::All,
         (false, true) => Choice::None,
@@ -51,7 +53,11 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     let digests = build::for_deploy(&client, &mut request.spec, &asked.builds, choice).await?;
     let timeout = Timeouts::new(arguments.timeout);
     let is_followed = !arguments.detach && timeout.left() > 2 * SLOW_RESPONSE;
-    let known_volumes = if is_followed { anonymous_volumes(&client, name.as_str()).await } else { BTreeSet::new() };
+    let (known_volumes, routes) = if is_followed {
+        tokio::join!(anonymous_volumes(&client, name.as_str()), RouteReport::begin(&client, name.as_str()))
+    } else {
+        Default::default()
+    };
     let has_releases = supports_releases(&client, timeout).await?;
     let response = if has_releases {
         let commit = arguments.commit.or_else(|| origin::commit(Path::new(&request.origin.as_ref()?.directory)));
@@ -107,6 +113,9 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
             ignores_updates: false,
         };
         wait_for(&client, name.as_str(), goal, timeout).await?;
+        if has_routes || routes.had_routes() {
+            routes.finish(&client, name.as_str(), timeout.left()).await?;
+        }
         // An image's `VOLUME` declarations are known only to the hosts, not to the client.
         for (service, path) in anonymous_volumes(&client, name.as_str()).await.difference(&known_volumes) {
             output::note(&format!(

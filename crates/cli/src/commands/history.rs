@@ -11,6 +11,7 @@ use stack_model::release::ReleaseKind;
 use crate::arguments::WaitArguments;
 use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
 use crate::commands::plan::difference_line;
+use crate::commands::route_report::RouteReport;
 use crate::commands::wait::{Goal, wait_for};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
@@ -120,6 +121,7 @@ pub async fn rollback(
         }
     };
     let stack = meant.stack().as_str();
+    let report = RouteReport::begin(&client, stack).await;
     let request = RollbackRequest { to, service: service.as_ref().map(|key| key.service.clone()) };
     let done: RollbackResponse = client
         .call(routes::ROLLBACK, &[stack], Some(&RollbackQuery { run_jobs }), Some(&request), timeouts.quick())
@@ -130,6 +132,9 @@ pub async fn rollback(
         let asked: Option<BTreeSet<_>> = service.map(|key| [key].into());
         let goal = Goal { is_own: done.changed, services: asked.as_ref(), ..Goal::release(done.revision) };
         wait_for(&client, stack, goal, timeouts).await?;
+        if report.had_routes() {
+            report.finish(&client, stack, timeouts.left()).await?;
+        }
     }
     Ok(ExitCode::Done)
 }

@@ -38,7 +38,7 @@ async fn fetch_runs(client: &Client, key: &ServiceKey) -> Result<Vec<JobRunView>
 }
 
 /// Pure. A time in UTC, to the second.
-fn utc(time: Timestamp) -> String {
+pub(super) fn utc(time: Timestamp) -> String {
     let time = i64::try_from(time.0).ok().and_then(|time| jiff::Timestamp::from_millisecond(time).ok());
     time.map_or_else(|| "-".to_owned(), |time| time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string())
 }

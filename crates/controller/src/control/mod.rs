@@ -2,10 +2,12 @@
 //! are cancelled when leadership is lost, and hold no state that the next leader needs.
 
 mod backups;
+mod certificates;
 pub(crate) mod events;
 pub mod incarnations;
 pub mod liveness;
 mod moves;
+pub(crate) mod proxies;
 pub mod sources;
 mod standby;
 
@@ -162,6 +164,7 @@ impl Control {
                 tasks.spawn(self.clone().move_volumes());
                 tasks.spawn(self.clone().keep_standbys());
                 tasks.spawn(self.clone().back_up_volumes());
+                tasks.spawn(self.clone().keep_certificates());
             }
             tokio::select! {
                 () = stop.cancelled() => return,

@@ -4,6 +4,7 @@
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
 use serde::de::DeserializeOwned;
+use stack_api::ingress::IngressRequest;
 use stack_api::session::{
     AllNetworksQuery, AssignmentQuery, CopiesRequest, GuestsRequest, HeartbeatRequest, ImagesRequest, LeavingRequest,
     NetworksRequest, RegisterRequest, RegistryRequest, RoleRequest,
@@ -39,6 +40,7 @@ named!(
     GuestsRequest,
     HeartbeatRequest,
     ImagesRequest,
+    IngressRequest,
     LeavingRequest,
     NetworksRequest,
     RegisterRequest,

@@ -11,9 +11,9 @@ use stack_routing::{Endpoint, handle};
 use super::extract::{Body, FrameStream, Headers, Named, Query, Raw, Timeout, Upload};
 use super::node_auth::{OwnBody, OwnQuery};
 use crate::service::{
-    Context, backup, builds, changes, cluster, cluster_images, doctor, events, history, jobs, networks, nodes, one_off,
-    proxy, registry, releases, roles, secrets, session, sharing, shipping, stacks, standby, task_streams, tasks, usage,
-    volume_backups, volume_data, volumes,
+    Context, backup, builds, changes, cluster, cluster_images, doctor, events, history, ingress, jobs, networks, nodes,
+    one_off, proxy, registry, releases, roles, secrets, session, sharing, shipping, stacks, standby, task_streams,
+    tasks, usage, volume_backups, volume_data, volumes,
 };
 use crate::store::MAX_COMMAND;
 
@@ -138,6 +138,15 @@ fn nodes_and_images() -> Vec<Endpoint<()>> {
         json!(TRUST => cluster_images::trust),
         json!(SET_TRUST => cluster_images::set_trust, Named(name), Body(body)),
         json!(REMOVE_TRUST => cluster_images::remove_trust, Named(name)),
+        json!(INGRESS => ingress::show, Query(query)),
+        json!(INGRESS_LOG => ingress::access_log, Query(query)),
+        json!(SET_INGRESS => ingress::set_settings, Body(body)),
+        json!(SET_ACME => ingress::set_account, Body(body)),
+        json!(SET_INGRESS_DNS => ingress::set_dns, Body(body)),
+        json!(REMOVE_INGRESS_DNS => ingress::remove_dns),
+        json!(START_MAINTENANCE => ingress::start_maintenance, Named(host), Body(body)),
+        json!(END_MAINTENANCE => ingress::end_maintenance, Named(host)),
+        json!(RENEW_CERTIFICATE => ingress::renew, Named(host)),
         json!(REGISTRIES => cluster::registries),
         json!(SET_REGISTRY => cluster::set_registry, Named(registry), Body(body)),
         json!(REMOVE_REGISTRY => cluster::remove_registry, Named(registry)),
@@ -192,6 +201,7 @@ fn sessions() -> Vec<Endpoint<()>> {
         json!(NODE_HEARTBEAT => session::heartbeat, OwnBody(body)),
         json!(NODE_ASSIGNMENT => session::assignment, OwnQuery(query)),
         json!(NODE_NETWORKS => session::networks, OwnBody(body)),
+        json!(NODE_INGRESS => ingress::document, OwnBody(body)),
         json!(NODE_GUESTS => session::guests, OwnBody(body)),
         json!(NODE_ALL_NETWORKS => session::all_networks, OwnQuery(query)),
         json!(NODE_IMAGE_SOURCES => sharing::respond, OwnBody(body)),

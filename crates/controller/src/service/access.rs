@@ -180,6 +180,7 @@ pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), 
         | Command::LendImages { .. }
         | Command::SetRegistryToken { .. }
         | Command::SetTrust { .. }
+        | Command::ChangeIngress { .. }
         | Command::CreateFile { .. }
         | Command::LabelFile { .. }
         | Command::RemoveFile { .. }
@@ -203,6 +204,7 @@ pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), 
         | Command::SetReadiness { .. }
         | Command::Report { .. }
         | Command::NoteClusterBackup { .. }
+        | Command::ChangeCertificate { .. }
         | Command::PlaceCopies { .. } => false,
     };
     if is_permitted {

@@ -2,22 +2,25 @@
 //! These checks are not part of `apply`, because controllers of different releases must agree on the result of each log entry.
 
 use stack_api::ErrorCode;
-use stack_model::node::{CHANGES_ROLES, RELEASES, REPORTS_VOLUMES, SWARM_OPTIONS};
+use stack_model::node::{CHANGES_ROLES, INGRESS, RELEASES, REPORTS_VOLUMES, SWARM_OPTIONS};
 use stack_model::spec::Protocol;
-use stack_model::{Availability, NodeRole, StackSpec};
+use stack_model::{Availability, Contents, NodeRole, StackSpec};
 use stack_planner::protocol::{self, MinProtocol};
 use stack_planner::{Command, State, reconciliation};
 
-use super::{Failure, shipping, volumes};
+use super::{Failure, ingress_checks, shipping, volumes};
 
 pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     match command {
-        Command::PutStack { spec, .. } | Command::EditStack { spec, .. } | Command::Release { spec, .. } => {
-            require_on_nodes(state, protocol::for_nodes(spec))?;
-            shipping::check(state, spec)?;
-            check_cluster_ports(state, spec)?;
-            volumes::keep_per_replica_data(state, spec)
+        Command::PutStack { spec, contents, .. } | Command::Release { spec, contents, services: None, .. } => {
+            stack(state, spec, contents)
         }
+        Command::Release { spec, contents, services: Some(services), .. } => {
+            ingress_checks::check_partial(state, spec, |name| services.contains(name))?;
+            stack(state, spec, contents)
+        }
+        Command::EditStack { spec, .. } => stack(state, spec, &Contents::new()),
+        Command::UpdateFile { kind, name, content, .. } => ingress_checks::check_update(state, *kind, name, content),
         Command::UpdateNode { id, availability: Some(Availability::Drain), .. } => {
             let mut tasks = state.newer_tasks().filter(|task| task.node == *id);
             tasks.try_for_each(|task| Ok(reconciliation::check_replaceable(state, &task.service)?))
@@ -40,7 +43,6 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::RunJob { .. }
         | Command::AdmitOneOff { .. }
         | Command::SetLock { .. }
-        | Command::UpdateFile { .. }
         | Command::RemoveStack { .. }
         | Command::Scale { .. }
         | Command::Restart { .. }
@@ -64,12 +66,22 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::ReportCopies { .. }
         | Command::SetRegistryToken { .. }
         | Command::SetTrust { .. }
+        | Command::ChangeIngress { .. }
+        | Command::ChangeCertificate { .. }
         | Command::CreateFile { .. }
         | Command::LabelFile { .. }
         | Command::RemoveFile { .. }
         | Command::Commit { .. }
         | Command::SetRegistryCredential { .. } => Ok(()),
     }
+}
+
+fn stack(state: &State, spec: &StackSpec, contents: &Contents) -> Result<(), Failure> {
+    require_on_nodes(state, protocol::for_nodes(spec))?;
+    shipping::check(state, spec)?;
+    check_cluster_ports(state, spec)?;
+    ingress_checks::check_stack(state, spec, contents)?;
+    volumes::keep_per_replica_data(state, spec)
 }
 
 /// A published port takes precedence over a listening socket, so publishing a node's own port would cut it off from the
@@ -111,7 +123,10 @@ pub(super) fn new_controller(state: &State, protocol: u32) -> Result<(), Failure
     let has_pools = state.identity.as_ref().is_some_and(|identity| identity.address_pools.is_some());
     let has_platforms = state.services.values().any(|service| !service.spec.placement.platforms.is_empty());
     let has_releases = state.stacks.values().flat_map(|stack| &stack.versions).any(|version| version.release.is_some());
-    let message = if (protocol < REPORTS_VOLUMES && has_inventories) || (protocol < RELEASES && has_releases) {
+    let message = if (protocol < REPORTS_VOLUMES && has_inventories)
+        || (protocol < RELEASES && has_releases)
+        || (protocol < INGRESS && state.ingress.generation > 0)
+    {
         "this host runs an older release than all controllers, and cannot read their log"
     } else if protocol < SWARM_OPTIONS && (has_pools || has_platforms) {
         "this host runs an older release, which cannot read the cluster's address pools or platforms"

@@ -11,7 +11,7 @@ use stack_api::examination::{
 use stack_api::{ErrorCode, routes};
 use stack_model::{Node, NodeId, Readiness, Timestamp};
 
-use super::{Context, Failure, doctor_volumes};
+use super::{Context, Failure, doctor_volumes, ingress_checks};
 use crate::mesh::with_request_id;
 use crate::store::{clock, now};
 
@@ -52,13 +52,16 @@ pub async fn examine(context: &Context) -> Result<ExaminationView, Failure> {
             (node.id, response.map(|response| (response, now())))
         }
     }));
-    let responses: BTreeMap<NodeId, HostResponse> = responses.await.into_iter().collect();
+    let (responses, (mut of_proxies, of_routes)) = tokio::join!(responses, ingress_checks::examine(context, &state));
+    let responses: BTreeMap<NodeId, HostResponse> = responses.into_iter().collect();
     let mut nodes: Vec<&Node> = state.nodes.values().collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
     let mut view = combine(&nodes, &is_controller, &responses, !is_old);
     for (examined, node) in view.nodes.iter_mut().zip(&nodes) {
         examined.findings.extend(doctor_volumes::of_node(&state, node, context.store.time()));
+        examined.findings.extend(of_proxies.remove(&node.name).into_iter().flatten());
         if node.id == context.store.node() {
+            examined.findings.extend(of_routes.iter().cloned());
             examined.findings.extend(doctor_volumes::of_cluster(&state, context.store.time()));
         }
     }

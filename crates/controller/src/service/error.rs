@@ -64,6 +64,7 @@ const fn code_of(rejected: &Rejected) -> ErrorCode {
         | Rejected::NotPossible { .. }
         | Rejected::FileInUse { .. } => ErrorCode::Conflict,
         Rejected::UnknownStack { .. }
+        | Rejected::UnknownRoute { .. }
         | Rejected::UnknownService { .. }
         | Rejected::UnknownNode { .. }
         | Rejected::UnknownClusterNetwork { .. }

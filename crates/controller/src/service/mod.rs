@@ -27,6 +27,8 @@ pub mod history;
 mod hosts;
 pub(crate) mod image_updates;
 mod images;
+pub mod ingress;
+mod ingress_checks;
 pub mod jobs;
 pub mod networks;
 pub mod nodes;

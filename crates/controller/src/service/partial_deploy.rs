@@ -47,8 +47,7 @@ pub(super) fn merge(
             let mut backups = file.volumes.iter().filter_map(|(volume, spec)| Some((volume, spec.backup.as_ref()?)));
             let is_for_backups =
                 backups.any(|(volume, backup)| backup.credentials.as_deref() == Some(key) && mounts(service, volume));
-            service.container.files(kind).iter().any(|file| file.source == key)
-                || (kind == FileKind::Secret && is_for_backups)
+            service.file_keys(kind).any(|used| used == key) || (kind == FileKind::Secret && is_for_backups)
         })?;
     }
     merged.services.extend(chosen.clone());

@@ -134,6 +134,7 @@ async fn commit(
     let (contents, data_warnings) = prepare(context, state, &name, &mut body, &named).await?;
     let images = images::pin(context, state, &mut body.spec, &digests, deadline).await?;
     let (spec, _) = merged(state, &body.spec, &named)?;
+    super::ingress_checks::preflight(context, state, &spec).await?;
     let is_mounted = |service: &ServiceSpec| {
         service
             .container

@@ -2,7 +2,8 @@
 
 use stack_api::ErrorCode;
 use stack_model::validation::{Violation, validate, validate_network};
-use stack_model::{Content, FileKind, StackSpec};
+use stack_model::{Content, FileKind, Milliseconds, StackSpec};
+use stack_planner::ingress::IngressChange;
 use stack_planner::{Command, State, trust};
 
 use super::Failure;
@@ -10,6 +11,7 @@ use crate::signatures::VerifyingKey;
 
 const MAX_FILE_NAME_BYTES: usize = 64;
 const MAX_NETWORK_NAME_BYTES: usize = 128;
+const MAX_DNS_DELAY: Milliseconds = Milliseconds::from_seconds(3600);
 
 pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     match command {
@@ -35,7 +37,15 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
             VerifyingKey::read(&rule.key).map_err(|error| bad_request(format!("invalid key: {error}")))?;
             rule.images.iter().try_for_each(|pattern| trust::check_pattern(pattern)).map_err(bad_request)
         }
+        Command::ChangeIngress { change: IngressChange::Dns(Some(dns)) } if dns.delay > MAX_DNS_DELAY => {
+            Err(bad_request(format!("the delay must be at most {MAX_DNS_DELAY}")))
+        }
+        Command::ChangeIngress { change: IngressChange::Dns(Some(dns)) } => {
+            stack_certificates::dns::check(&dns.provider).map_err(bad_request)
+        }
         Command::SetRegistryToken { .. }
+        | Command::ChangeIngress { .. }
+        | Command::ChangeCertificate { .. }
         | Command::SetTrust { rule: None, .. }
         | Command::Initialize { .. }
         | Command::RotateToken { .. }

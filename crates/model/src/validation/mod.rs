@@ -4,6 +4,7 @@
 //! It rejects values that no host can apply, or that would be ignored silently. Deserialization and `apply` do not validate, so
 //! a stored specification stays loadable when a rule is added.
 
+mod ingress;
 mod releases;
 pub mod rules;
 
@@ -11,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
+pub use self::ingress::{InvalidRoute, invalid_routes};
 pub use self::releases::{canary, cron, refresh, time_zone};
 use self::rules::{Checked, OUT_OF_RANGE, Rule, require};
 use crate::lifecycle::Hook;
@@ -59,6 +61,7 @@ pub fn validate(spec: &StackSpec) -> Vec<Violation> {
         validator.service(service);
         validator.releases(spec, service);
     }
+    ingress::validate(spec, &mut violations);
     for (name, network) in &spec.networks {
         violations.extend(validate_network(name, network));
     }

@@ -153,6 +153,7 @@ fn add_service(state: &mut State, host: &HostState, assigned: &AssignedTask) -> 
         endpoint_mode: on_network.map(|service| service.endpoint_mode).unwrap_or_default(),
         sticky: on_network.is_some_and(|service| service.sticky),
         labels: BTreeMap::new(),
+        ingress: Vec::new(),
         canary: None,
         schedule: None,
         refresh: None,

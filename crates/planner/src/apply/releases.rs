@@ -270,7 +270,12 @@ pub(super) fn update_file(
     next.contents.insert(id.clone(), content);
     for stack in secrets::users(state, kind, name).filter_map(|stack| find(state, stack).ok()) {
         let is_outdated = |service: &Service| {
+            let is_for_route = |key: &String| {
+                let file = stack.spec.secrets.get(key).filter(|file| file.external && kind == FileKind::Secret);
+                file.is_some_and(|file| file.name.as_ref().unwrap_or(key) == name && file.content.as_ref() != Some(&id))
+            };
             service.task_spec.files.iter().any(|file| file.kind == kind && file.name == name && file.content != id)
+                || service.spec.ingress.iter().flat_map(|route| route.secrets()).any(is_for_route)
         };
         let mut services = BTreeSet::new();
         for (key, service) in state.services.iter().filter(|(key, _)| key.stack == stack.spec.name) {

@@ -75,6 +75,7 @@ pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Res
     }
     let keys: Vec<ServiceKey> = services.keys().cloned().collect();
     ports::fill(state, &spec.name, &mut services)?;
+    crate::ingress::check(state, &spec.name, &services)?;
     for (key, service) in services.into_iter().filter(|(key, _)| in_scope(key)) {
         let task_spec = task_spec(&spec, &key, &service)?;
         if is_edit {

@@ -19,6 +19,7 @@ mod guests;
 mod healing;
 mod history;
 mod images;
+mod ingress;
 mod jobs;
 mod limits;
 mod moves;

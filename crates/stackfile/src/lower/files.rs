@@ -22,7 +22,7 @@ const fn section(kind: FileKind) -> &'static str {
     }
 }
 
-/// Collects the secrets or configs that services and backups use. Unused ones are not stored.
+/// Collects the secrets or configs that services, routes and backups use. Unused ones are not stored.
 pub(super) fn files(
     top: &Fields<'_>,
     kind: FileKind,
@@ -76,7 +76,11 @@ fn used<'a>(top: &Fields<'a>, kind: FileKind) -> BTreeSet<&'a str> {
         .flatten()
         .flat_map(|(_, service)| service.node.get(section(kind)).and_then(Node::as_sequence).unwrap_or_default());
     let mounted = references.filter_map(|reference| reference.get("source").and_then(Node::as_text));
-    mounted.chain(super::backups::credentials(top).filter(|_| kind == FileKind::Secret)).collect()
+    mounted
+        .chain(
+            super::backups::credentials(top).chain(super::ingress::secrets(top)).filter(|_| kind == FileKind::Secret),
+        )
+        .collect()
 }
 
 fn template(file: &Fields<'_>, journal: &mut Journal) -> bool {

@@ -8,6 +8,7 @@ mod container;
 mod devices;
 mod docker_socket;
 mod files;
+mod ingress;
 mod isolation;
 mod lifecycle;
 mod limits;
@@ -104,6 +105,7 @@ pub(crate) fn lower(
     backups::advise(&spec, &top, journal);
     standby::check(&spec, &top, journal);
     releases::check_canaries(&spec, &top, journal);
+    ingress::check(&spec, &top, journal);
     pre_start::add_jobs(&mut spec, steps);
     if !journal.has_errors() {
         validate(&spec).iter().for_each(|violation| report(violation, &top, journal));

@@ -126,6 +126,7 @@ fn job(service: &ServiceSpec, step: Step) -> ServiceSpec {
         endpoint_mode: EndpointMode::default(),
         sticky: false,
         labels: [(ServiceSpec::PRE_START_LABEL.to_owned(), step.service.to_string())].into(),
+        ingress: Vec::new(),
         canary: None,
         ..job
     }

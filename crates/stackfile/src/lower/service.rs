@@ -51,6 +51,7 @@ pub(super) fn service(
     let endpoint_mode = endpoint_mode(&deploy, journal);
     let sticky = is_chosen(&deploy, "x-stack-session-affinity", ["none", "client-ip"], journal);
     let labels = deploy.pairs("labels", journal);
+    let ingress = super::ingress::routes(&fields, journal);
     let canary = fields.count(releases::CANARY, journal).filter(|count| *count > 0);
     let refresh = releases::refresh(&fields, journal);
     let mut container = container?;
@@ -72,6 +73,7 @@ pub(super) fn service(
         endpoint_mode,
         sticky,
         labels,
+        ingress,
         canary,
         schedule,
         refresh,

@@ -226,7 +226,8 @@ fn number_as_text(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Jou
 fn check_object(mapping: &Mapping, object: &'static Object, path: &Path<'_>, journal: &mut Journal) {
     for (key, entry) in mapping {
         // Keys with the `x-stack-` prefix are this project's extensions, so a misspelled one is reported.
-        if object.extensions && key.starts_with("x-") && !key.starts_with("x-stack-") {
+        let is_ours = || key.starts_with("x-stack-") || object.field(&key.replace('_', "-")).is_some();
+        if object.extensions && key.starts_with("x-") && !is_ours() {
             continue;
         }
         let path = path.key(key);

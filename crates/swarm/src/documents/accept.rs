@@ -149,9 +149,8 @@ pub fn forget_unused(stack: &mut StackSpec) {
     let used: BTreeSet<(FileKind, String)> = [FileKind::Secret, FileKind::Config]
         .into_iter()
         .flat_map(|kind| {
-            services.iter().flat_map(move |service| service.container.files(kind)).map(move |one| (kind, one))
+            services.iter().flat_map(move |service| service.file_keys(kind)).map(move |key| (kind, key.clone()))
         })
-        .map(|(kind, one)| (kind, one.source.clone()))
         .collect();
     for kind in [FileKind::Secret, FileKind::Config] {
         stack

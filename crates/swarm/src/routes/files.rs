@@ -134,9 +134,7 @@ async fn remove(
     }
     if let Some(stack) = &file.stack {
         super::editing::edit(&swarm, &actor, (stack, None), None, |_, spec| {
-            let used = |service: &stack_model::ServiceSpec, key: &str| {
-                service.container.files(kind).iter().any(|reference| reference.source == key)
-            };
+            let used = |service: &stack_model::ServiceSpec, key: &str| service.file_keys(kind).any(|used| used == key);
             let full = |key: &str, given: Option<&String>| stack.full_name(given, key);
             let key = spec.files(kind).iter().find(|(key, one)| full(key, one.name.as_ref()) == file.name);
             let Some(key) = key.map(|(key, _)| key.clone()) else { return Ok(false) };

@@ -1,11 +1,14 @@
 //! Several clients release good and bad versions of one stack, and steer its rollouts, while hosts are drained and lost. Also the
 //! invariants of releases, which hold in every kind of run.
 
+use stack_model::ingress::IngressRoute;
 use stack_model::job::{Concurrency, JobSchedule, RunOutcome};
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction};
 use stack_model::spec::{FailureAction, RestartCondition};
 use stack_model::{Availability, DesiredState, Milliseconds, NodeId, Phase, ServiceKey, Slot, StackSpec, Task};
+use stack_planner::ingress::IngressChange;
+use stack_planner::ingress::certificates::{CertificateChange, Issuer};
 use stack_planner::release::ReleaseOptions;
 use stack_planner::verdict::{Evaluation, evaluate};
 use stack_planner::{Change, Command, Plan, State, is_current};
@@ -14,6 +17,7 @@ use super::world::World;
 use crate::specs;
 
 const STACK: &str = "app";
+const HOST: &str = "app.test";
 
 impl World {
     /// One action of one of the clients.
@@ -50,6 +54,19 @@ impl World {
                     ReleaseOptions { atomic, force, retry: true, ..ReleaseOptions::default() },
                 )
             }
+            30 => {
+                let page = self.dice.chance(50).then(|| "maintenance".to_owned());
+                Command::ChangeIngress { change: IngressChange::Maintenance { host: HOST.to_owned(), page } }
+            }
+            31 => {
+                // The record may be outdated, as that of a deposed leader is.
+                let mut record =
+                    self.state.ingress.acme.get(HOST).filter(|_| self.dice.chance(80)).cloned().unwrap_or_default();
+                record.fail("no".to_owned(), true, None, self.state.time);
+                let change =
+                    CertificateChange::Put { issuer: Issuer::Acme, host: HOST.to_owned(), record: Box::new(record) };
+                Command::ChangeCertificate { change }
+            }
             // Releases need time to end.
             _ => return Ok(()),
         };
@@ -83,7 +100,9 @@ impl World {
         };
         let action = if self.dice.chance(30) { FailureAction::Rollback } else { FailureAction::Pause };
         let mut web = specs::service("web").replicas(self.count(2, 4)).command(&[behaviour, "1", "400", &version]);
+        let route = self.dice.chance(80).then(|| IngressRoute::new(HOST, if self.dice.chance(70) { 80 } else { 81 }));
         web = web.monitor(1_000).on_failure(action).with(|spec| {
+            spec.ingress.extend(route);
             spec.canary = has_canary.then_some(1);
             let completion = Dependency { condition: DependencyCondition::Completed, ..Dependency::default() };
             spec.depends_on.insert(specs::key("app/migrate").service, completion);

@@ -1,0 +1,248 @@
+//! Keeps this host's proxy in line with the cluster's routes and with the tasks on its networks.
+//!
+//! The document is stored, so the proxy starts after a reboot without a controller. A draining task is acknowledged only when the
+//! proxy has finished its requests.
+
+mod access_log;
+mod probe;
+mod translate;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use stack_api::error::full_text;
+use stack_api::ingress::{AccessLogLine, AccessLogQuery, ProxyRequest, ProxyStatus};
+use stack_model::NodeId;
+use stack_model::ingress::IngressDocument;
+pub use stack_proxy::process::Process;
+use stack_proxy::process::ProcessError;
+use stack_proxy::protocol::{Backends, Status, Update};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::reconcile::networks::{HostNetworks, Networks};
+use crate::session::Session;
+
+/// How soon a crashed proxy is noticed, and a failed start is retried.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the proxy is asked whether a draining task still has requests.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(25);
+const POLL_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The ingress of this host. Cheap to clone.
+#[derive(Clone)]
+pub struct Ingress {
+    process: Arc<Process>,
+    is_enabled: bool,
+    file: PathBuf,
+    document: watch::Sender<Arc<IngressDocument>>,
+    status: watch::Sender<ProxyStatus>,
+    /// Those that the proxy has, for probes.
+    backends: watch::Sender<Arc<Backends>>,
+}
+
+/// What the proxy was last told.
+#[derive(Default)]
+struct Sent {
+    /// Set once this daemon has found or started a proxy of its own build.
+    pid: Option<u32>,
+    backends: Arc<Backends>,
+    /// The inputs of `backends`.
+    source: Option<(u64, Arc<HostNetworks>)>,
+}
+
+impl Ingress {
+    /// Loads the stored document. An unreadable one is fetched again.
+    #[must_use]
+    pub fn open(process: Process, is_enabled: bool, directory: &Path) -> Self {
+        let file = directory.join("ingress.json");
+        let stored = std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let status = watch::Sender::new(ProxyStatus { disabled: !is_enabled, ..ProxyStatus::default() });
+        Self {
+            process: Arc::new(process),
+            is_enabled,
+            file,
+            document: watch::Sender::new(stored.unwrap_or_default()),
+            backends: watch::Sender::default(),
+            status,
+        }
+    }
+
+    pub async fn status(&self, ProxyRequest { preflight, probe }: ProxyRequest) -> ProxyStatus {
+        let mut status = self.status.borrow().clone();
+        if let Some(prefix) = probe {
+            let backends = Arc::clone(&self.backends.borrow());
+            status.accepts = probe::local_backends(&backends, &prefix).await;
+        }
+        if preflight && self.is_enabled && matches!(self.process.status().await, Ok(None)) {
+            let bind = |address: std::net::SocketAddr| {
+                let error =
+                    std::net::TcpListener::bind(address).err().filter(|error| error.kind() == io::ErrorKind::AddrInUse);
+                error.map(|_| format!("another process listens on port {}", address.port()))
+            };
+            let missing = self.process.build().err().map(|error| full_text(&error));
+            status.problem = missing.or_else(|| bind(self.process.http)).or_else(|| bind(self.process.https));
+        }
+        status
+    }
+
+    /// OpenMetrics text without the end marker.
+    pub async fn metrics(&self) -> String {
+        self.process.metrics().await.unwrap_or_default()
+    }
+
+    /// The last lines of the access log.
+    ///
+    /// # Errors
+    /// Fails if a log file exists and cannot be read.
+    pub async fn access_log(&self, query: AccessLogQuery) -> io::Result<Vec<AccessLogLine>> {
+        let directory = self.process.log_directory.clone();
+        tokio::task::spawn_blocking(move || access_log::tail(&directory, &query)).await?
+    }
+
+    /// Stops the proxy and removes its keys, when the host leaves its cluster.
+    pub async fn remove(&self) {
+        if let Err(error) = self.process.stop().await {
+            tracing::warn!(error = full_text(&error), "could not stop the proxy");
+        }
+        // It exists only if the cluster ever had a route.
+        let _ = std::fs::remove_file(&self.file);
+    }
+
+    /// Runs until `stop`. The proxy continues.
+    pub fn run(
+        self,
+        node: NodeId,
+        session: Arc<Session>,
+        networks: Networks,
+        stop: CancellationToken,
+    ) -> impl Future<Output = ()> {
+        if self.is_enabled && !self.document.borrow().routes.is_empty() {
+            // A proxy of the previous daemon may still use any task.
+            networks.limit_acknowledgement(0);
+        }
+        async move {
+            // A host without a proxy needs no keys.
+            if !self.is_enabled {
+                return self.remove().await;
+            }
+            stop.run_until_cancelled(async { tokio::join!(self.watch(&session), self.reconcile(node, &networks)) })
+                .await;
+        }
+    }
+
+    async fn watch(&self, session: &Session) {
+        loop {
+            let known = self.document.borrow().generation;
+            match session.ingress(known).await {
+                Ok(None) => {}
+                Ok(Some(document)) => {
+                    let (document, file) = (Arc::new(document), self.file.clone());
+                    self.document.send_replace(Arc::clone(&document));
+                    let save = move || stack_durable::write(&file, 0o600, &serde_json::to_vec(&document)?);
+                    if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
+                        tracing::warn!(%error, "could not store the routes; after a reboot they need a controller");
+                    }
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "cannot watch the routes");
+                    tokio::time::sleep(POLL_BACKOFF).await;
+                }
+            }
+        }
+    }
+
+    async fn reconcile(&self, node: NodeId, networks: &Networks) {
+        let (mut documents, mut applied, mut sent) = (self.document.subscribe(), networks.applied(), Sent::default());
+        loop {
+            // Only tasks that the kernel can reach already may become backends.
+            let Some(target) = applied.wait_for(Option::is_some).await.ok().and_then(|target| target.clone()) else {
+                return;
+            };
+            let document = Arc::clone(&documents.borrow_and_update());
+            let outcome = if document.routes.is_empty() {
+                // Without any document, it is unknown whether a running proxy is still needed.
+                let is_known = document.generation > 0 || sent.pid.is_some();
+                if is_known { self.process.stop().await.map(|()| None) } else { Ok(None) }
+            } else {
+                networks.limit_acknowledgement(networks.acknowledged().min(target.revision));
+                self.synchronise(node, &document, &target, &mut sent).await.map(Some)
+            };
+            let draining_since = outcome.as_ref().ok().and_then(|status| status.as_ref()?.draining_since);
+            let is_idle = matches!(outcome, Ok(None));
+            let limit = draining_since.map_or(target.revision, |revision| revision.saturating_sub(1));
+            networks.limit_acknowledgement(if is_idle { u64::MAX } else { limit });
+            self.publish(outcome);
+            tokio::select! {
+                _ = documents.changed() => {}
+                _ = applied.changed(), if !is_idle => {}
+                () = tokio::time::sleep(if draining_since.is_some() { DRAIN_INTERVAL } else { CHECK_INTERVAL }), if !is_idle => {}
+            }
+        }
+    }
+
+    async fn synchronise(
+        &self,
+        node: NodeId,
+        document: &IngressDocument,
+        networks: &Arc<HostNetworks>,
+        sent: &mut Sent,
+    ) -> Result<Status, ProcessError> {
+        let is_same_source =
+            |(generation, known): &(u64, _)| *generation == document.generation && Arc::ptr_eq(known, networks);
+        let backends =
+            (!sent.source.as_ref().is_some_and(is_same_source)).then(|| translate::backends(node, document, networks));
+        let backends = backends.filter(|backends| *backends != *sent.backends);
+        let update = |with_routes: bool| Update {
+            routes: with_routes.then(|| translate::routes(document)),
+            revision: networks.revision,
+            backends: backends.as_ref().unwrap_or(&sent.backends).clone(),
+        };
+        let status = match self.process.status().await? {
+            Some(status) if sent.pid == Some(status.pid) => {
+                let is_outdated = status.generation != Some(document.generation);
+                if is_outdated || backends.is_some() { self.process.update(update(is_outdated)).await? } else { status }
+            }
+            Some(status) if self.process.build().is_ok_and(|build| build == status.build) => {
+                self.process.update(update(true)).await?
+            }
+            previous => match self.process.start(update(true)).await {
+                Ok(status) => {
+                    tracing::info!(
+                        pid = status.pid,
+                        replaces = previous.map(|previous| previous.pid),
+                        "started the proxy"
+                    );
+                    status
+                }
+                Err(error) => {
+                    // The previous proxy goes on serving, and needs the current tasks. It rejects what it cannot read.
+                    let _ = self.process.update(update(true)).await;
+                    return Err(error);
+                }
+            },
+        };
+        (sent.pid, sent.source) = (Some(status.pid), Some((document.generation, Arc::clone(networks))));
+        if let Some(backends) = backends {
+            sent.backends = Arc::new(backends);
+            self.backends.send_replace(Arc::clone(&sent.backends));
+        }
+        Ok(status)
+    }
+
+    fn publish(&self, outcome: Result<Option<Status>, ProcessError>) {
+        let status = match outcome {
+            Ok(None) => ProxyStatus::default(),
+            Ok(Some(Status { pid, generation, connections, certificate_errors, .. })) => {
+                ProxyStatus { generation, pid: Some(pid), connections, certificate_errors, ..ProxyStatus::default() }
+            }
+            Err(error) => ProxyStatus { problem: Some(full_text(&error)), ..ProxyStatus::default() },
+        };
+        let before = self.status.send_replace(status.clone());
+        if let Some(problem) = status.problem.filter(|problem| before.problem.as_ref() != Some(problem)) {
+            tracing::warn!(problem, "the proxy does not work; retrying");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Pure. Converts the cluster's routes and this host's networks to the messages of the proxy.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use stack_model::ingress::{self, IngressDocument, IngressRoute, Tls};
+use stack_model::{EndpointState, Milliseconds, NodeId, ServiceKey, TaskId};
+use stack_proxy::protocol::{Backends, Endpoint, Host, Route, Routes, Timeouts};
+
+use crate::network::overlay::Serving;
+use crate::reconcile::networks::HostNetworks;
+
+pub(super) fn routes(document: &IngressDocument) -> Routes {
+    let mut hosts: BTreeMap<String, Host> = BTreeMap::new();
+    for served in &document.routes {
+        let route = &served.route;
+        let host = hosts.entry(route.host.clone()).or_insert_with(|| Host {
+            https: route.tls != Tls::None,
+            certificate: document.certificates.get(&route.host).map(|pem| String::from_utf8_lossy(&pem.0).into_owned()),
+            maintenance: document.maintenance.get(&route.host).cloned(),
+            routes: BTreeMap::new(),
+        });
+        let hold = if served.is_stopped { Milliseconds(0) } else { route.hold.unwrap_or(IngressRoute::DEFAULT_HOLD) };
+        // An unreadable list of users admits no one.
+        let users = served.users.as_ref().and_then(|content| ingress::users(content).ok()).unwrap_or_default();
+        host.routes.entry(route.path.clone()).or_insert_with(|| Route {
+            service: served.service.to_string(),
+            upstream: served.route.upstream(&served.service),
+            redirect: route.redirect.clone(),
+            strip_path: route.strip_path,
+            sticky: route.sticky,
+            allow: route.allow.clone(),
+            users: route.basic_auth.is_some().then_some(users),
+            hold: hold.to_duration(),
+            timeout: route.timeout.unwrap_or(IngressRoute::DEFAULT_TIMEOUT).to_duration(),
+        });
+    }
+    Routes {
+        generation: document.generation,
+        hosts,
+        challenges: document.challenges.clone(),
+        trusted_proxies: document.settings.trusted_proxies.clone(),
+        access_log: document.settings.access_log,
+        timeouts: Timeouts::default(),
+    }
+}
+
+pub(super) fn backends(node: NodeId, document: &IngressDocument, networks: &HostNetworks) -> Backends {
+    let mut backends = Backends::default();
+    // The address of each ready task on the first network that has it, and whether it runs on this host.
+    let mut ready: BTreeMap<&ServiceKey, BTreeMap<TaskId, (IpAddr, bool)>> =
+        document.routes.iter().map(|served| (&served.service, BTreeMap::new())).collect();
+    let mut documents: Vec<_> = networks.assigned.keys().filter_map(|name| networks.whole(name)).collect();
+    // The planner puts all hosts on the same one, so this host does not leave it.
+    documents.sort_by_key(|(assigned, _)| assigned.internal);
+    for (_, network) in documents {
+        let serving = Serving { node, ready: &networks.ready, document: network };
+        for (task, endpoint) in &network.endpoints {
+            let (Some(tasks), Some(address)) = (ready.get_mut(&endpoint.service), endpoint.addresses.first()) else {
+                continue;
+            };
+            if serving.serves(*task, endpoint) {
+                tasks.entry(*task).or_insert((*address, endpoint.node == node));
+            } else if endpoint.state == EndpointState::Draining {
+                backends.draining.insert(*address);
+            }
+        }
+    }
+    for served in &document.routes {
+        let (Some(port), Some(tasks)) = (served.route.port, ready.get(&served.service)) else { continue };
+        let endpoint = |(task, (address, is_local)): (&TaskId, &(IpAddr, bool))| {
+            let previous = served.previous.as_ref().filter(|previous| previous.tasks.contains(task));
+            let address = (*address, previous.map_or(port, |previous| previous.port)).into();
+            Endpoint { address, task: task.to_string(), preferred: *is_local && !served.has_canaries }
+        };
+        backends
+            .ready
+            .entry(served.route.upstream(&served.service))
+            .or_insert_with(|| tasks.iter().map(endpoint).collect());
+    }
+    backends
+}

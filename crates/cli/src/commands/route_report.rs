@@ -1,0 +1,123 @@
+//! What a deploy or a rollback says about the routes of its stack.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use stack_api::Client;
+use stack_api::ingress::RouteView;
+use stack_model::Timestamp;
+use stack_model::ingress::serving_route;
+
+use super::ingress::{APPLY_TIMEOUT, fetch, require_proxies, target, wait, warn_about_proxies};
+use crate::failure::{ExitCode, Failure};
+use crate::output;
+
+/// The previous routes serve only warnings, and must not delay the error of a cluster without a quorum.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Without a health check, a task is ready before it listens.
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The routes of a stack before a release.
+#[derive(Default)]
+pub struct RouteReport(Vec<RouteView>);
+
+impl RouteReport {
+    pub async fn begin(client: &Client, stack: &str) -> Self {
+        // A new stack, or a controller of an older release, has no routes.
+        let view = tokio::time::timeout(BEGIN_TIMEOUT, fetch(client, Some(stack))).await;
+        Self(view.into_iter().flatten().flat_map(|view| view.routes).collect())
+    }
+
+    pub const fn had_routes(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    /// Prints the URLs once they are served. A missing certificate is only a warning, because DNS records often follow the first deploy.
+    pub async fn finish(self, client: &Client, stack: &str, time_left: Duration) -> Result<(), Failure> {
+        let is_ordering = |route: &RouteView| {
+            route.certificate.as_ref().is_some_and(|found| found.expires_at.is_none() && found.ordering)
+        };
+        let mut view =
+            wait(client, Some(stack), APPLY_TIMEOUT.min(time_left), |view| !view.routes.iter().any(is_ordering))
+                .await?;
+        if let Some(route) = view.routes.iter().find(|route| route.refused) {
+            output::progress(&format!("waiting for {} to accept connections", target(route)));
+            let timeout = LISTEN_TIMEOUT.min(time_left);
+            view = wait(client, Some(stack), timeout, |view| !view.routes.iter().any(|route| route.refused)).await?;
+        }
+        view.routes.iter().for_each(|route| output::progress(&format!("{} -> {}", route.url, target(route))));
+        warnings(&self.0, &view.routes, output::now()).iter().for_each(|warning| output::warning(warning));
+        if let Some(route) = view.routes.iter().find(|route| route.refused) {
+            let message = format!("{} does not work: no task of {} accepts connections", route.url, target(route));
+            return Err(Failure::new(ExitCode::NotConverged, message).with_hint(
+                "set `port` to that of the container, which must listen on 0.0.0.0; a slow start needs a health check",
+            ));
+        }
+        if !view.routes.is_empty() && view.proxies.iter().all(|proxy| proxy.status.generation.is_none()) {
+            return require_proxies(&view);
+        }
+        warn_about_proxies(&view);
+        Ok(())
+    }
+}
+
+/// Pure. Lost routes and access rules, and hosts that visitors cannot use.
+fn warnings(before: &[RouteView], after: &[RouteView], now: Timestamp) -> BTreeSet<String> {
+    let lost = before.iter().filter_map(|old| {
+        match serving_route(after.iter().map(|new| &new.route), &old.route.host, &old.route.path) {
+            Some(new) => new.lost_rule(&old.route).map(|rule| format!("{} no longer has `{rule}`", old.url)),
+            None => Some(format!("{} no longer has a route", old.url)),
+        }
+    });
+    let unusable = after.iter().filter_map(|view| {
+        let host = &view.route.host;
+        if view.maintenance {
+            return Some(format!(
+                "{host} shows its maintenance page; `stack ingress maintenance {host} --off` ends that"
+            ));
+        }
+        let certificate = view.certificate.as_ref()?;
+        match (certificate.expires_at, &certificate.problem) {
+            (Some(end), None) => (end <= now).then(|| format!("the certificate of {host} has expired")),
+            (Some(_), Some(problem)) => Some(format!("the certificate of {host} was not renewed: {problem}")),
+            (None, Some(problem)) => Some(format!("{host} has no certificate: {problem}; see `stack doctor`")),
+            (None, None) => Some(format!("{host} has no certificate yet; `stack ingress ls` shows the order")),
+        }
+    });
+    lost.chain(unusable).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use stack_model::ingress::IngressRoute;
+
+    use super::*;
+
+    fn view(host: &str, path: &str, basic_auth: Option<&str>) -> RouteView {
+        let route = IngressRoute {
+            path: path.to_owned(),
+            basic_auth: basic_auth.map(str::to_owned),
+            ..IngressRoute::new(host, 80)
+        };
+        let service = "shop/web".parse().unwrap();
+        RouteView {
+            url: route.url(),
+            service,
+            route,
+            backends: Vec::new(),
+            refused: false,
+            certificate: None,
+            maintenance: false,
+        }
+    }
+
+    #[test]
+    fn a_lost_route_or_access_rule_is_named() {
+        let before = [view("a.test", "/admin", Some("staff")), view("a.test", "/api", None), view("b.test", "/", None)];
+        assert_eq!(
+            Vec::from_iter(warnings(&before, &[view("a.test", "/", None)], Timestamp(0))),
+            ["https://a.test/admin no longer has `basic_auth`", "https://b.test/ no longer has a route"]
+        );
+        assert_eq!(warnings(&before, &before, Timestamp(0)), BTreeSet::new());
+    }
+}

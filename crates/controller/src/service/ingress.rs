@@ -1,0 +1,191 @@
+//! The operations of the ingress.
+
+use std::os::unix::fs::PermissionsExt as _;
+
+use stack_api::ErrorCode;
+use stack_api::bodies::StackQuery;
+use stack_api::ingress::{
+    AccessLogLine, AccessLogQuery, AccessLogView, AcmeRequest, BackendView, CertificateView, IngressRequest,
+    IngressResponse, IngressView, MaintenanceRequest, ProxyView, RouteView,
+};
+use stack_api::routes;
+use stack_api::views::Written;
+use stack_certificates::{acme, x509};
+use stack_model::ingress::{DnsProvider, DnsSettings, IngressSettings, Tls};
+use stack_model::{Readiness, ServiceKey};
+use stack_planner::ingress::certificates::{Issuer, schedule};
+use stack_planner::ingress::{self, AcmeAccount, IngressChange};
+use stack_planner::{Command, State, protocol};
+
+use super::session::{long_poll, only_the_leader};
+use super::{Context, Failure, admission};
+use crate::control::proxies;
+
+const MAINTENANCE_PAGE: &str = "<!doctype html>\n<meta name=\"viewport\" content=\"width=device-width\">\n<title>Maintenance</title>\n\
+    <body style=\"font-family: sans-serif; text-align: center; margin-top: 20vh\">\n<h1>Down for maintenance</h1>\n\
+    <p>Please try again in a few minutes.</p>\n";
+
+/// Pure. The routes of all stacks or of one, sorted by host and path.
+pub(super) fn route_views(state: &State, stack: Option<&str>, proxies: &[ProxyView]) -> Vec<RouteView> {
+    let due = schedule(&state.ingress);
+    let backends = |key: &ServiceKey| {
+        let tasks = state.tasks_of(key).filter(|task| task.is_active() && task.status.ready);
+        let tasks = tasks.filter_map(|task| Some((task.id, state.nodes.get(&task.node)?)));
+        let reachable = tasks.filter(|(_, node)| node.readiness == Readiness::Ready);
+        reachable.map(|(task, node)| BackendView { task, node_name: node.name.clone() }).collect()
+    };
+    let routes = state.ingress.routes().filter(|(key, ..)| stack.is_none_or(|stack| key.stack.as_str() == stack));
+    let views = routes.map(|(key, routed, route)| {
+        let certificate = match Issuer::of(&route.tls) {
+            Some(issuer) => {
+                let record = state.ingress.records(issuer).get(&route.host);
+                let next_order_at = due.get(&(issuer, route.host.as_str())).map(|(_, at)| state.time.max(*at));
+                Some(CertificateView {
+                    ordering: next_order_at == Some(state.time) && record.is_none_or(|record| record.failure.is_none()),
+                    expires_at: record.and_then(|record| Some(record.issued.as_ref()?.not_after)),
+                    next_order_at,
+                    problem: record.and_then(|record| Some(record.failure.as_ref()?.reason.clone())),
+                })
+            }
+            None => (route.tls != Tls::None).then(|| {
+                let validity = ingress::certificate(state, routed, route).and_then(|pem| x509::validity(&pem).ok());
+                CertificateView { expires_at: validity.map(|(_, end)| end), ..CertificateView::default() }
+            }),
+        };
+        let upstream = route.upstream(key);
+        RouteView {
+            refused: proxies.iter().filter_map(|proxy| proxy.status.accepts.get(&upstream)).max() == Some(&false),
+            url: route.url(),
+            service: key.clone(),
+            route: route.clone(),
+            backends: if route.port.is_some() { backends(key) } else { Vec::new() },
+            certificate,
+            maintenance: state.ingress.maintenance.contains_key(&route.host),
+        }
+    });
+    let mut views: Vec<RouteView> = views.collect();
+    views.sort_by(|one, other| (&one.route.host, &one.route.path).cmp(&(&other.route.host, &other.route.path)));
+    views
+}
+
+pub async fn show(context: &Context, query: StackQuery) -> Result<IngressView, Failure> {
+    let state = context.read().await?;
+    if let Some(name) = query.stack.as_ref().filter(|name| state.stacks.keys().all(|stack| stack.as_str() != *name)) {
+        return Err(Failure::new(ErrorCode::NotFound, format!("there is no stack `{}`", name.escape_debug())));
+    }
+    let (ingress, stack) = (&state.ingress, query.stack.as_deref());
+    let has_routes = ingress.services.keys().any(|key| stack.is_none_or(|stack| key.stack.as_str() == stack));
+    let proxies = if has_routes { proxies::statuses(&context.store, &state, stack).await } else { Vec::new() };
+    Ok(IngressView {
+        generation: ingress.generation,
+        routes: route_views(&state, stack, &proxies),
+        proxies,
+        settings: IngressSettings::clone(&ingress.settings),
+        acme: ingress.account.as_ref().map(|account| account.settings.clone()),
+        dns: ingress.dns.as_ref().map(|dns| match &dns.provider {
+            DnsProvider::Rfc2136 { server, .. } => server.clone(),
+            DnsProvider::Command { program } => program.display().to_string(),
+        }),
+        internal_ca: ingress.internal_ca.as_deref().and_then(x509::public_part),
+    })
+}
+
+async fn change(context: &Context, change: IngressChange) -> Result<Written, Failure> {
+    context.write(Command::ChangeIngress { change }).await
+}
+
+pub async fn set_settings(context: &Context, settings: IngressSettings) -> Result<Written, Failure> {
+    change(context, IngressChange::Settings(settings)).await
+}
+
+/// Registers the account first, so that wrong settings fail now and not at the first order.
+pub async fn set_account(
+    context: &Context,
+    AcmeRequest { settings, accept_terms }: AcmeRequest,
+) -> Result<Written, Failure> {
+    let state = context.read().await?;
+    admission::require_on_controllers(&state, protocol::ROUTES)?;
+    if !accept_terms {
+        let failure =
+            Failure::new(ErrorCode::BadRequest, "an account requires accepting the terms of service of the CA");
+        return Err(failure.with_hint("read them, then add `--accept-terms`"));
+    }
+    if !reqwest::Url::parse(&settings.directory)
+        .is_ok_and(|url| url.as_str() == settings.directory && url.scheme() == "https")
+    {
+        let failure = Failure::new(ErrorCode::BadRequest, "the ACME directory is not an https URL");
+        return Err(failure.with_hint("use one such as `https://acme-v02.api.letsencrypt.org/directory`"));
+    }
+    if state.ingress.account.as_ref().is_some_and(|account| account.settings == settings) {
+        return Ok(Written { revision: state.revision, changed: false });
+    }
+    let credentials = acme::register(&settings).await;
+    let credentials = credentials
+        .map_err(|error| Failure::new(ErrorCode::Unprocessable, format!("cannot create the account: {error}")))?;
+    change(context, IngressChange::Account(AcmeAccount { settings, credentials })).await
+}
+
+pub async fn set_dns(context: &Context, settings: DnsSettings) -> Result<Written, Failure> {
+    if let DnsProvider::Command { program } = &settings.provider
+        && !tokio::fs::metadata(program)
+            .await
+            .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+    {
+        let failure = Failure::new(
+            ErrorCode::Unprocessable,
+            format!("{} is not a program on this controller", program.display()),
+        );
+        return Err(failure.with_hint("install it on every controller, and use its absolute path"));
+    }
+    change(context, IngressChange::Dns(Some(settings))).await
+}
+
+pub async fn remove_dns(context: &Context) -> Result<Written, Failure> {
+    change(context, IngressChange::Dns(None)).await
+}
+
+pub async fn start_maintenance(context: &Context, host: String, body: MaintenanceRequest) -> Result<Written, Failure> {
+    change(context, IngressChange::Maintenance { host, page: body.page.or_else(|| Some(MAINTENANCE_PAGE.to_owned())) })
+        .await
+}
+
+pub async fn end_maintenance(context: &Context, host: String) -> Result<Written, Failure> {
+    change(context, IngressChange::Maintenance { host, page: None }).await
+}
+
+pub async fn renew(context: &Context, host: String) -> Result<Written, Failure> {
+    change(context, IngressChange::Renew { host }).await
+}
+
+pub async fn access_log(context: &Context, query: AccessLogQuery) -> Result<AccessLogView, Failure> {
+    let state = context.read().await?;
+    let down = state.nodes.values().filter(|node| node.readiness == Readiness::Down);
+    let mut view = AccessLogView {
+        lines: Vec::new(),
+        missing: down.map(|node| (node.name.clone(), "it is down".to_owned())).collect(),
+    };
+    for (node, response) in
+        proxies::ask_all::<Vec<AccessLogLine>>(&context.store, &state, routes::HOST_INGRESS_LOG, &query).await
+    {
+        match response {
+            Ok(lines) => {
+                view.lines.extend(lines.into_iter().map(|line| AccessLogLine { node_name: node.clone(), ..line }))
+            }
+            Err(reason) => drop(view.missing.insert(node, reason)),
+        }
+    }
+    view.lines.sort_by_key(|line| line.time);
+    view.lines.drain(..view.lines.len().saturating_sub(query.lines()));
+    Ok(view)
+}
+
+/// The long poll of a node.
+pub async fn document(
+    context: &Context,
+    IngressRequest { node, known }: IngressRequest,
+) -> Result<IngressResponse, Failure> {
+    only_the_leader(context)?;
+    context.store.read_barrier().await?;
+    let state = long_poll(context, node, |state| state.ingress.generation != known && !state.is_pending(node)).await?;
+    Ok(IngressResponse { document: state.map(|state| ingress::document(&state)) })
+}

@@ -1,0 +1,313 @@
+//! Pure. The HTTP ingress: the routes of services, the cluster's settings, and the document that each host serves.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::files::Content;
+use crate::id::TaskId;
+use crate::name::ServiceKey;
+use crate::spec::is_false;
+use crate::time::Milliseconds;
+
+/// The TCP ports of the proxy on every host: HTTP and HTTPS.
+pub const PORTS: [u16; 2] = [80, 443];
+
+/// Sends the requests for a host name and a path to a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct IngressRoute {
+    /// A lowercase DNS name. `*.example.com` matches one label.
+    pub host: String,
+    /// `/`, or a prefix of whole segments without a trailing slash.
+    pub path: String,
+    /// The port of the tasks. A route has either this or `redirect`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// A URL without a trailing slash, to which the request's path and query are appended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redirect: Option<String>,
+    /// The source of the host's certificate.
+    #[serde(default)]
+    pub tls: Tls,
+    /// Remove `path` from the request.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub strip_path: bool,
+    /// Keep a browser on one task with a cookie.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub sticky: bool,
+    /// The permitted client networks. Empty permits all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub allow: Vec<IpNet>,
+    /// The key of a secret in `htpasswd` format.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub basic_auth: Option<String>,
+    /// How long requests wait while the service has no ready task.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hold: Option<Milliseconds>,
+    /// How long a task may be silent before its response begins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<Milliseconds>,
+}
+
+impl IngressRoute {
+    pub const DEFAULT_HOLD: Milliseconds = Milliseconds::from_seconds(30);
+    pub const DEFAULT_TIMEOUT: Milliseconds = Milliseconds::from_seconds(300);
+
+    /// A route for all paths of a host, with a certificate by ACME.
+    #[must_use]
+    pub fn new(host: &str, port: u16) -> Self {
+        Self {
+            host: host.to_owned(),
+            path: "/".to_owned(),
+            port: Some(port),
+            redirect: None,
+            tls: Tls::Acme,
+            strip_path: false,
+            sticky: false,
+            allow: Vec::new(),
+            basic_auth: None,
+            hold: None,
+            timeout: None,
+        }
+    }
+
+    #[must_use]
+    pub fn url(&self) -> String {
+        format!("{}://{}{}", if self.tls == Tls::None { "http" } else { "https" }, self.host, self.path)
+    }
+
+    /// The keys of the stack's secrets that the proxy reads.
+    pub fn secrets(&self) -> impl Iterator<Item = &String> {
+        self.tls.secrets().chain(&self.basic_auth)
+    }
+
+    /// An access rule that `previous` has and this route lacks.
+    #[must_use]
+    pub fn lost_rule(&self, previous: &Self) -> Option<&'static str> {
+        let basic_auth = previous.basic_auth.is_some() && self.basic_auth.is_none();
+        let allow = !previous.allow.is_empty() && self.allow.is_empty();
+        basic_auth.then_some("basic_auth").or(allow.then_some("allow"))
+    }
+
+    /// Names the tasks and the port that it leads to. Routes with the same target share it.
+    #[must_use]
+    pub fn upstream(&self, service: &ServiceKey) -> String {
+        format!("{service}:{}", self.port.unwrap_or(0))
+    }
+
+    /// Whether its certificate needs the DNS-01 challenge.
+    #[must_use]
+    pub fn needs_dns(&self) -> bool {
+        self.tls == Tls::AcmeDns || (self.tls == Tls::Acme && self.host.starts_with("*."))
+    }
+}
+
+/// The route that gets the requests for a host and a path.
+pub fn serving_route<'a>(
+    routes: impl Iterator<Item = &'a IngressRoute> + Clone,
+    host: &str,
+    path: &str,
+) -> Option<&'a IngressRoute> {
+    let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
+    let host = if routes.clone().any(|route| route.host == host) { host } else { wildcard.as_deref()? };
+    let is_prefix = |prefix: &str| {
+        path.strip_prefix(prefix.trim_end_matches('/')).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    routes.filter(|route| route.host == host && is_prefix(&route.path)).max_by_key(|route| route.path.len())
+}
+
+/// The source of a certificate.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Tls {
+    /// The cluster's ACME account, with HTTP-01, or DNS-01 for a wildcard.
+    #[default]
+    Acme,
+    /// The cluster's ACME account, with DNS-01.
+    AcmeDns,
+    /// The CA of the ingress.
+    Internal,
+    /// Plain HTTP.
+    None,
+    /// Secrets of the stack, in PEM.
+    Secret {
+        /// The key of the secret with the chain.
+        certificate: String,
+        /// The key of the secret with the private key, unless `certificate` has it too.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        key: Option<String>,
+    },
+}
+
+impl Tls {
+    pub fn secrets(&self) -> impl Iterator<Item = &String> {
+        let keys = match self {
+            Self::Secret { certificate, key } => [Some(certificate), key.as_ref()],
+            Self::Acme | Self::AcmeDns | Self::Internal | Self::None => [None, None],
+        };
+        keys.into_iter().flatten()
+    }
+
+    #[must_use]
+    pub const fn is_acme(&self) -> bool {
+        matches!(self, Self::Acme | Self::AcmeDns)
+    }
+
+    #[must_use]
+    pub const fn as_str(&self) -> &'static str {
+        match self {
+            Self::Acme => "acme",
+            Self::AcmeDns => "acme-dns",
+            Self::Internal => "internal",
+            Self::None => "none",
+            Self::Secret { .. } => "secret",
+        }
+    }
+}
+
+/// The settings of all proxies.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct IngressSettings {
+    /// The networks of the CDNs and load balancers whose `X-Forwarded-*` headers are believed.
+    #[schema(value_type = Vec<String>)]
+    pub trusted_proxies: Vec<IpNet>,
+    /// Whether each host logs its requests.
+    pub access_log: bool,
+}
+
+impl Default for IngressSettings {
+    fn default() -> Self {
+        Self { trusted_proxies: Vec::new(), access_log: true }
+    }
+}
+
+/// An ACME CA, and how to order from it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AcmeSettings {
+    /// The URL of its directory.
+    pub directory: String,
+    /// The contact of the account.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub email: Option<String>,
+    /// The certificate profile, such as `tlsserver`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub profile: Option<String>,
+    /// A root certificate in PEM for the connection to a private CA.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub root: Option<String>,
+}
+
+/// How the leader publishes the TXT records of DNS-01.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DnsSettings {
+    pub provider: DnsProvider,
+    /// How long a record takes to reach all authoritative servers.
+    pub delay: Milliseconds,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum DnsProvider {
+    /// Dynamic updates over TCP, signed with TSIG.
+    Rfc2136 {
+        /// `HOST:PORT` of the primary server.
+        server: String,
+        key_name: String,
+        /// `hmac-sha256`, `hmac-sha384` or `hmac-sha512`.
+        algorithm: String,
+        key: Content,
+    },
+    /// A program on every controller, called as `PROGRAM present|cleanup NAME VALUE`.
+    Command {
+        #[schema(value_type = String)]
+        program: PathBuf,
+    },
+}
+
+/// Everything that a proxy serves, except the addresses of tasks. Those are in the network documents.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct IngressDocument {
+    /// The revision that last changed it.
+    pub generation: u64,
+    pub routes: Vec<ServedRoute>,
+    /// Chains with their private keys in PEM, by host name.
+    pub certificates: BTreeMap<String, Content>,
+    /// The responses to HTTP-01 challenges, by token.
+    pub challenges: BTreeMap<String, String>,
+    /// HTML pages by host name.
+    pub maintenance: BTreeMap<String, String>,
+    pub settings: IngressSettings,
+}
+
+/// A route with the state of its service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ServedRoute {
+    pub service: ServiceKey,
+    pub route: IngressRoute,
+    /// The content of the route's `basic_auth`.
+    pub users: Option<Content>,
+    /// The service has canaries, which must get their share of the requests on every host.
+    pub has_canaries: bool,
+    /// The service has no replicas, so requests are not held.
+    pub is_stopped: bool,
+    /// During a rollout that changes the port: the old port, and the tasks that still have it.
+    pub previous: Option<PreviousPort>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PreviousPort {
+    pub port: u16,
+    /// The revision that changed the port. Later versions of the service have the new one.
+    pub until: u64,
+    pub tasks: BTreeSet<TaskId>,
+}
+
+/// Reads an `htpasswd` file into bcrypt hashes by user.
+///
+/// # Errors
+/// The reason quotes nothing of the file.
+pub fn users(content: &Content) -> Result<BTreeMap<String, String>, String> {
+    let text = str::from_utf8(&content.0).map_err(|_| "it is not UTF-8 text")?.trim_start_matches('\u{feff}');
+    let lines =
+        (1_usize..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+    let user = |(number, line): (usize, &str)| {
+        let is_bcrypt =
+            |hash: &str| hash.len() == 60 && ["$2a$", "$2b$", "$2y$"].iter().any(|prefix| hash.starts_with(prefix));
+        let entry = line
+            .split_once(':')
+            .filter(|(name, hash)| !name.is_empty() && !name.contains(char::is_control) && is_bcrypt(hash));
+        entry
+            .map(|(name, hash)| (name.to_owned(), hash.to_owned()))
+            .ok_or(format!("line {number} is not `USER:BCRYPT_HASH`"))
+    };
+    let users: BTreeMap<_, _> = lines.map(user).collect::<Result<_, _>>()?;
+    if users.is_empty() { Err("it has no user".to_owned()) } else { Ok(users) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn htpasswd_files_are_read_as_editors_save_them() {
+        let hash = format!("$2y$05${}", "a".repeat(53));
+        let read = |text: String| users(&Content(text.into_bytes()));
+        assert_eq!(
+            read(format!("\u{feff}# team\r\nann:{hash} \r\n\r\n")),
+            Ok([("ann".to_owned(), hash.clone())].into())
+        );
+        assert_eq!(read(format!("ann:{hash}\nbob:$apr1$x$y")).unwrap_err(), "line 2 is not `USER:BCRYPT_HASH`");
+        assert_eq!(read("\n".to_owned()).unwrap_err(), "it has no user");
+    }
+}

@@ -1,0 +1,335 @@
+//! Pure. The state of the ingress: which services have routes, on which network the proxies reach them, and the settings.
+
+pub mod certificates;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use serde::{Deserialize, Serialize};
+use stack_model::ingress::{
+    AcmeSettings, DnsSettings, IngressDocument, IngressRoute, IngressSettings, PORTS, PreviousPort, ServedRoute, Tls,
+};
+use stack_model::spec::{Protocol, ServiceSpec};
+use stack_model::{Content, ContentId, ServiceKey, StackName, Task, TaskId, TaskSpec};
+
+use self::certificates::{CertificateRecord, Issuer};
+use crate::networks;
+use crate::rejected::Rejected;
+use crate::rollout::is_current;
+use crate::state::{Service, State};
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ingress {
+    /// The revision that last changed any other field.
+    pub generation: u64,
+    /// Derived from the services after each entry.
+    pub services: OrdMap<ServiceKey, RoutedService>,
+    pub settings: Arc<IngressSettings>,
+    pub account: Option<Arc<AcmeAccount>>,
+    pub dns: Option<Arc<DnsSettings>>,
+    /// The certificate and key of the CA for `tls: internal`, in PEM. Browsers trust it, so it is not the cluster's CA.
+    pub internal_ca: Option<Arc<Content>>,
+    /// Certificates by host name. They outlive their routes until they expire.
+    pub acme: OrdMap<String, CertificateRecord>,
+    pub internal: OrdMap<String, CertificateRecord>,
+    /// HTML pages by host name.
+    pub maintenance: OrdMap<String, Arc<str>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AcmeAccount {
+    pub settings: AcmeSettings,
+    /// The account's URL and key, in the JSON of `instant-acme`.
+    pub credentials: Content,
+}
+
+/// A service with routes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoutedService {
+    pub routes: Vec<IngressRoute>,
+    /// The networks that all hosts join to reach its tasks.
+    pub networks: BTreeSet<String>,
+    /// The secrets that its routes name, by their keys in the stack file.
+    pub secrets: BTreeMap<String, ContentId>,
+    pub has_canaries: bool,
+    pub is_stopped: bool,
+    /// The ports that a rollout is replacing, by the new port.
+    pub previous_ports: BTreeMap<u16, PreviousPort>,
+}
+
+/// An operator's change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum IngressChange {
+    Settings(IngressSettings),
+    Account(AcmeAccount),
+    Dns(Option<DnsSettings>),
+    /// `None` ends the maintenance.
+    Maintenance {
+        host: String,
+        page: Option<String>,
+    },
+    /// Orders a certificate now, even during a backoff.
+    Renew {
+        host: String,
+    },
+}
+
+impl Ingress {
+    pub(crate) const fn is_untouched(&self) -> bool {
+        self.generation == 0
+    }
+
+    pub fn routes(&self) -> impl Iterator<Item = (&ServiceKey, &RoutedService, &IngressRoute)> {
+        self.services.iter().flat_map(|(key, routed)| routed.routes.iter().map(move |route| (key, routed, route)))
+    }
+
+    /// Whether all hosts must join a network for this service.
+    pub(crate) fn needs_network(&self, service: &ServiceKey, network: &str) -> bool {
+        self.services.get(service).is_some_and(|routed| routed.networks.contains(network))
+    }
+}
+
+pub(crate) fn change(state: &mut State, change: IngressChange) -> Result<(), Rejected> {
+    let (revision, now, ingress) = (state.revision, state.time, &mut state.ingress);
+    let find = |ingress: &Ingress, host: &str| {
+        let route = ingress.routes().find(|(_, _, route)| route.host == host);
+        route.map(|(_, _, route)| route.tls.clone()).ok_or_else(|| Rejected::UnknownRoute { host: host.to_owned() })
+    };
+    match change {
+        IngressChange::Settings(settings) => ingress.settings = Arc::new(settings),
+        IngressChange::Account(account) => {
+            ingress.account = Some(Arc::new(account));
+            // Orders belong to the previous account.
+            certificates::change_all(ingress, revision, |record| (record.order, record.failure) = (None, None));
+        }
+        IngressChange::Dns(None) if ingress.routes().any(|(_, _, route)| route.needs_dns()) => {
+            let reason = "certificates of routes are renewed with it; `stack ingress ls` lists them".to_owned();
+            return Err(Rejected::NotPossible { action: "remove the DNS provider".to_owned(), reason });
+        }
+        IngressChange::Dns(dns) => {
+            ingress.dns = dns.map(Arc::new);
+            certificates::change_all(ingress, revision, |record| record.failure = None);
+        }
+        IngressChange::Maintenance { host, page } => {
+            find(ingress, &host)?;
+            match page {
+                Some(page) => ingress.maintenance.insert(host, page.into()),
+                None => ingress.maintenance.remove(&host),
+            };
+        }
+        IngressChange::Renew { host } => {
+            let tls = find(ingress, &host)?;
+            let Some(issuer) = Issuer::of(&tls) else {
+                let reason = format!("the cluster issues no certificate for `tls: {}`", tls.as_str());
+                return Err(Rejected::NotPossible { action: format!("renew `{host}`"), reason });
+            };
+            if let Some(record) = ingress.records_mut(issuer).get_mut(&host) {
+                (record.revision, record.failure) = (revision, None);
+                record.issued.iter_mut().for_each(|issued| issued.renew_at = now);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn publishes_proxy_port(service: &ServiceSpec) -> Option<u16> {
+    let tcp = service.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
+    tcp.filter_map(|port| port.published).find(|port| PORTS.contains(port))
+}
+
+/// Whether any service publishes a port of the proxy.
+#[must_use]
+pub fn are_ports_published(state: &State) -> bool {
+    state.services.values().any(|service| publishes_proxy_port(&service.spec).is_some())
+}
+
+/// Rejects the new services of a stack if they take a host name of another stack, or if routes and published ports would compete
+/// for 80 or 443.
+pub(crate) fn check(
+    state: &State,
+    stack: &StackName,
+    services: &BTreeMap<ServiceKey, ServiceSpec>,
+) -> Result<(), Rejected> {
+    let own = || services.iter();
+    if own().all(|(_, spec)| spec.ingress.is_empty() && publishes_proxy_port(spec).is_none()) {
+        return Ok(());
+    }
+    // An unfinished update may still be rolled back automatically, which nothing checks.
+    let others = state.services.iter().filter(|(key, service)| key.stack != *stack && !service.removing);
+    let others = others.flat_map(|(key, service)| {
+        let previous = service.previous.iter().filter(|_| service.is_rolling_out());
+        previous.chain([&service.spec]).map(move |spec| (key, &**spec))
+    });
+    let hosts: BTreeMap<&str, &ServiceKey> =
+        own().flat_map(|(key, spec)| spec.ingress.iter().map(move |route| (route.host.as_str(), key))).collect();
+    for (other, route) in others.clone().flat_map(|(key, spec)| spec.ingress.iter().map(move |route| (key, route))) {
+        if let Some(service) = hosts.get(route.host.as_str()) {
+            let reason = format!("the host name belongs to stack `{}`; remove its routes there first", other.stack);
+            return Err(Rejected::NotPossible { action: format!("route `{}` to `{service}`", route.host), reason });
+        }
+    }
+    let routed = own().chain(others.clone()).find(|(_, spec)| !spec.ingress.is_empty());
+    let published = own().chain(others).find_map(|(key, spec)| Some((key, publishes_proxy_port(spec)?)));
+    let (Some((routed, _)), Some((publisher, port))) = (routed, published) else { return Ok(()) };
+    Err(Rejected::NotPossible {
+        action: format!("deploy stack `{stack}`"),
+        reason: format!(
+            "`{publisher}` publishes port {port}, which the ingress needs for the routes of `{routed}`; replace that port with an \
+             `x-stack-ingress` route, or publish another one"
+        ),
+    })
+}
+
+/// Updates the derived fields after an entry. The cost is proportional to the change.
+pub(crate) fn track(before: &State, state: &mut State) {
+    let is_routed = |key: &ServiceKey| state.ingress.services.contains_key(key);
+    let mut changed: BTreeSet<ServiceKey> = BTreeSet::new();
+    for item in before.services.diff(&state.services) {
+        let (DiffItem::Add(key, service)
+        | DiffItem::Remove(key, service)
+        | DiffItem::Update { new: (key, service), .. }) = item;
+        changed.extend((!service.spec.ingress.is_empty() || is_routed(key)).then(|| key.clone()));
+    }
+    if !state.ingress.services.is_empty() {
+        for item in before.stacks.diff(&state.stacks) {
+            let DiffItem::Update { new: (name, stack), .. } = item else { continue };
+            let keys =
+                stack.spec.services.keys().map(|service| ServiceKey { stack: name.clone(), service: service.clone() });
+            changed.extend(keys.filter(is_routed));
+        }
+        for item in before.tasks.diff(&state.tasks) {
+            let (DiffItem::Add(_, task) | DiffItem::Remove(_, task)) = item else { continue };
+            changed.extend(is_routed(&task.service).then(|| task.service.clone()));
+        }
+    }
+    let mut affected_networks = BTreeSet::new();
+    for key in changed {
+        let old = state.ingress.services.get(&key);
+        let new = state.services.get(&key).and_then(|service| routed(state, &key, service));
+        if old == new.as_ref() {
+            continue;
+        }
+        affected_networks.extend(old.into_iter().chain(&new).flat_map(|routed| routed.networks.iter().cloned()));
+        match new {
+            Some(new) => state.ingress.services.insert(key, new),
+            None => state.ingress.services.remove(&key),
+        };
+    }
+    affected_networks.iter().for_each(|name| networks::settle_hosts(state, name));
+    if before.ingress != state.ingress {
+        let ingress = &mut state.ingress;
+        let is_unrouted = |host: &&String| ingress.routes().all(|(_, _, route)| route.host != **host);
+        let unrouted: Vec<String> = ingress.maintenance.keys().filter(is_unrouted).cloned().collect();
+        unrouted.iter().for_each(|host| drop(ingress.maintenance.remove(host)));
+        ingress.generation = state.revision;
+    }
+}
+
+fn routed(state: &State, key: &ServiceKey, service: &Service) -> Option<RoutedService> {
+    if service.spec.ingress.is_empty() || service.removing {
+        return None;
+    }
+    let (old, routes) = (state.ingress.services.get(key), &service.spec.ingress);
+    // After an automatic rollback, the stack may no longer have the secret.
+    let content = |name: &String| {
+        let current = || state.stacks.get(&key.stack)?.spec.secrets.get(name)?.content.clone();
+        let earlier = || {
+            let mut versions = state.stacks.get(&key.stack)?.versions.iter().rev();
+            versions.find_map(|version| version.spec.as_ref()?.secrets.get(name)?.content.clone())
+        };
+        Some((name.clone(), current().or_else(|| old?.secrets.get(name).cloned()).or_else(earlier)?))
+    };
+    // An internal network gets no hosts if the task has another one.
+    let network = |spec: &TaskSpec| {
+        let is_internal = |name: &&String| state.networks.get(*name).is_some_and(|network| network.spec.internal);
+        spec.networks.keys().min_by_key(is_internal).cloned()
+    };
+    let specs = state
+        .tasks_of(key)
+        .filter(|task| !task.addresses.is_empty())
+        .map(|task| &task.spec)
+        .chain([&service.task_spec]);
+    let has_ports = routes.iter().any(|route| route.port.is_some());
+    Some(RoutedService {
+        routes: routes.clone(),
+        networks: specs.filter(|_| has_ports).filter_map(|spec| network(spec)).collect(),
+        secrets: routes.iter().flat_map(IngressRoute::secrets).filter_map(content).collect(),
+        has_canaries: service.rollout.canary,
+        is_stopped: service.stopped || service.spec.mode.slots() == Some(0),
+        previous_ports: routes
+            .iter()
+            .filter_map(|route| Some((route.port?, previous_port(state, key, service, route)?)))
+            .collect(),
+    })
+}
+
+/// The port that tasks of other versions still listen on. It is that of the route before the change, and in a rollback that of the
+/// failed version.
+fn previous_port(state: &State, key: &ServiceKey, service: &Service, route: &IngressRoute) -> Option<PreviousPort> {
+    let old = state.ingress.services.get(key)?;
+    let before = old.routes.iter().find(|other| (&other.host, &other.path) == (&route.host, &route.path))?.port?;
+    let (port, until) = match old.previous_ports.get(&before) {
+        _ if route.port != Some(before) => (before, state.revision),
+        Some(previous) => (previous.port, previous.until),
+        None => return None,
+    };
+    let is_outdated =
+        |task: &&Task| task.spec_version < until && !is_current(service, task) && !task.status.phase.is_terminal();
+    let tasks: BTreeSet<TaskId> = state.tasks_of(key).filter(is_outdated).map(|task| task.id).collect();
+    let may_heal = service.stable.as_ref().is_some_and(|stable| stable.version < until);
+    (!tasks.is_empty() || may_heal).then_some(PreviousPort { port, until, tasks })
+}
+
+/// The chain and key of a route's host, in PEM.
+#[must_use]
+pub fn certificate(state: &State, routed: &RoutedService, route: &IngressRoute) -> Option<Content> {
+    if let Tls::Secret { .. } = route.tls {
+        let parts = route.tls.secrets().map(|name| Some(state.contents.get(routed.secrets.get(name)?)?.0.as_slice()));
+        return Some(join_pem(parts.collect::<Option<Vec<_>>>()?));
+    }
+    Some(state.ingress.records(Issuer::of(&route.tls)?).get(&route.host)?.issued.as_ref()?.pem.clone())
+}
+
+/// Joins PEM files, which may lack a final newline or start with a byte order mark.
+#[must_use]
+pub fn join_pem(files: Vec<&[u8]>) -> Content {
+    let files: Vec<_> =
+        files.into_iter().map(|file| file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(file)).collect();
+    Content(files.join(&b'\n'))
+}
+
+/// What every host serves.
+#[must_use]
+pub fn document(state: &State) -> IngressDocument {
+    let ingress = &state.ingress;
+    let mut document = IngressDocument {
+        generation: ingress.generation,
+        maintenance: ingress.maintenance.iter().map(|(host, page)| (host.clone(), page.to_string())).collect(),
+        settings: IngressSettings::clone(&ingress.settings),
+        ..IngressDocument::default()
+    };
+    for (key, routed, route) in ingress.routes() {
+        if !document.certificates.contains_key(&route.host) {
+            document.certificates.extend(certificate(state, routed, route).map(|pem| (route.host.clone(), pem)));
+        }
+        let order =
+            ingress.acme.get(&route.host).filter(|_| !route.needs_dns()).and_then(|record| record.order.as_ref());
+        document.challenges.extend(order.and_then(|order| order.challenge.clone()));
+        // Without its content, the route rejects every user.
+        let users = |name: &String| routed.secrets.get(name).and_then(|id| state.contents.get(id)).cloned();
+        document.routes.push(ServedRoute {
+            service: key.clone(),
+            route: route.clone(),
+            users: route.basic_auth.as_ref().and_then(users),
+            has_canaries: routed.has_canaries,
+            is_stopped: routed.is_stopped,
+            previous: route.port.and_then(|port| routed.previous_ports.get(&port)).cloned(),
+        });
+    }
+    document
+}

@@ -1,0 +1,226 @@
+//! The routing table. It is immutable, and a lookup costs the same for any number of routes.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use ipnet::IpNet;
+use stack_proxy::protocol::{self, Routes, Timeouts};
+
+use crate::auth::Users;
+use crate::metrics::RouteMetrics;
+use crate::tls::Certificate;
+use crate::upstream::{Upstream, Upstreams};
+
+#[derive(Default)]
+pub struct Table {
+    exact: HashMap<String, Host>,
+    /// By the name after `*.`.
+    wildcards: HashMap<String, Host>,
+    pub challenges: BTreeMap<String, String>,
+    pub trusted_proxies: Vec<IpNet>,
+    pub access_log: bool,
+    pub timeouts: Timeouts,
+    pub certificate_errors: BTreeMap<String, String>,
+}
+
+#[derive(Default)]
+pub struct Host {
+    pub https: bool,
+    pub certificate: Option<Certificate>,
+    pub maintenance: Option<Bytes>,
+    root: Option<Arc<Route>>,
+    /// The other routes, by path.
+    prefixes: HashMap<Vec<u8>, Arc<Route>>,
+    /// The length of the longest key of `prefixes`.
+    max_prefix: usize,
+}
+
+pub struct Route {
+    pub host: String,
+    pub path: String,
+    pub config: protocol::Route,
+    pub upstream: Arc<Upstream>,
+    pub users: Option<Users>,
+    pub metrics: Arc<RouteMetrics>,
+}
+
+/// A task could read the path as one of another route, and so bypass that route's access rules.
+#[derive(Debug, PartialEq, Eq)]
+pub struct AmbiguousPath;
+
+impl Table {
+    /// Keeps the counters of `previous`, and its certificate for a host whose new one is invalid.
+    pub fn new(routes: Routes, previous: &Self, upstreams: &mut Upstreams) -> Self {
+        let Routes { generation: _, hosts, challenges, trusted_proxies, access_log, timeouts } = routes;
+        let mut table = Self { challenges, trusted_proxies, access_log, timeouts, ..Self::default() };
+        for (name, config) in hosts {
+            let (hosts, old, key) = match name.strip_prefix("*.") {
+                Some(parent) => (&mut table.wildcards, previous.wildcards.get(parent), parent),
+                None => (&mut table.exact, previous.exact.get(&name), name.as_str()),
+            };
+            let old_certificate = old.and_then(|old| old.certificate.as_ref());
+            let certificate = config.certificate.and_then(|pem| {
+                let loaded = Certificate::load(&pem, old_certificate);
+                loaded
+                    .map_err(|error| table.certificate_errors.insert(name.clone(), error))
+                    .ok()
+                    .or_else(|| old_certificate.cloned())
+            });
+            let maintenance = config.maintenance.map(Bytes::from);
+            let mut host = Host { https: config.https, certificate, maintenance, ..Host::default() };
+            for (path, mut config) in config.routes {
+                let old = old.and_then(|old| old.longest_prefix(path.as_bytes()));
+                let old = old.filter(|old| old.path == path && old.config.service == config.service);
+                host.insert(Route {
+                    host: name.clone(),
+                    path,
+                    upstream: upstreams.get(&config.upstream),
+                    users: config.users.take().map(Users::new),
+                    metrics: old.map(|old| Arc::clone(&old.metrics)).unwrap_or_default(),
+                    config,
+                });
+            }
+            hosts.insert(key.to_owned(), host);
+        }
+        table
+    }
+
+    /// `name` must be lowercase.
+    pub fn host(&self, name: &str) -> Option<&Host> {
+        self.exact
+            .get(name)
+            .or_else(|| self.wildcards.get(name.split_once('.').filter(|(label, _)| !label.is_empty())?.1))
+    }
+
+    pub fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+        self.exact
+            .values()
+            .chain(self.wildcards.values())
+            .flat_map(|host| host.root.iter().chain(host.prefixes.values()))
+    }
+}
+
+impl Host {
+    fn insert(&mut self, route: Route) {
+        if route.path == "/" {
+            self.root = Some(Arc::new(route));
+        } else {
+            self.max_prefix = self.max_prefix.max(route.path.len());
+            self.prefixes.insert(route.path.clone().into_bytes(), Arc::new(route));
+        }
+    }
+
+    /// The path is forwarded unchanged, so each way in which a server may read it must select the same route.
+    pub fn route(&self, path: &str) -> Result<Option<&Arc<Route>>, AmbiguousPath> {
+        let route = self.longest_prefix(path.as_bytes());
+        if self.prefixes.is_empty() || !(path.contains(['%', '\\', ';']) || path.contains("//") || path.contains("/."))
+        {
+            return Ok(route);
+        }
+        let decoded: Vec<u8> = percent_encoding::percent_decode_str(path).collect();
+        let readings = [clean(path.as_bytes(), false), clean(&decoded, false), clean(&decoded, true), decoded];
+        let is_same = |reading: &Vec<u8>| self.longest_prefix(reading).map(Arc::as_ptr) == route.map(Arc::as_ptr);
+        if readings.iter().all(is_same) { Ok(route) } else { Err(AmbiguousPath) }
+    }
+
+    /// A prefix matches whole segments.
+    fn longest_prefix(&self, path: &[u8]) -> Option<&Arc<Route>> {
+        let mut ends =
+            (1..=path.len().min(self.max_prefix)).rev().filter(|end| path.get(*end).is_none_or(|next| *next == b'/'));
+        ends.find_map(|end| self.prefixes.get(&path[..end])).or(self.root.as_ref())
+    }
+}
+
+/// Resolves `.`, `..` and empty segments. `is_lenient` also reads `\` as a separator and drops `;parameters`, as IIS and Tomcat do.
+fn clean(path: &[u8], is_lenient: bool) -> Vec<u8> {
+    let mut segments = Vec::new();
+    for segment in path.split(|byte| *byte == b'/' || (is_lenient && *byte == b'\\')) {
+        match segment.split(|byte| is_lenient && *byte == b';').next().unwrap_or_default() {
+            b"" | b"." => {}
+            b".." => drop(segments.pop()),
+            name => segments.push(name),
+        }
+    }
+    segments.into_iter().flat_map(|name| [b"/".as_slice(), name]).flatten().copied().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn table(routes: &[(&str, &str)]) -> Table {
+        let mut config = Routes::default();
+        for (host, path) in routes {
+            config
+                .hosts
+                .entry((*host).to_owned())
+                .or_default()
+                .routes
+                .insert((*path).to_owned(), protocol::Route::default());
+        }
+        Table::new(config, &Table::default(), &mut Upstreams::new(1))
+    }
+
+    fn find(table: &Table, host: &str, path: &str) -> String {
+        match table.host(host).map_or(Ok(None), |host| host.route(path)) {
+            Ok(Some(route)) => format!("{}{}", route.host, route.path),
+            Ok(None) => "none".to_owned(),
+            Err(AmbiguousPath) => "ambiguous".to_owned(),
+        }
+    }
+
+    #[test]
+    fn the_exact_host_and_the_longest_prefix_win() {
+        let table =
+            table(&[("a.test", "/"), ("a.test", "/api"), ("a.test", "/api/v2"), ("*.a.test", "/"), ("b.a.test", "/x")]);
+        for (host, path, expected) in [
+            ("a.test", "/apiary", "a.test/"),
+            ("a.test", "/api", "a.test/api"),
+            ("a.test", "/api/v2/x", "a.test/api/v2"),
+            ("c.a.test", "/api", "*.a.test/"),
+            ("d.c.a.test", "/", "none"),
+            (".a.test", "/", "none"),
+            ("b.a.test", "/", "none"),
+            ("a.test", "/api/group%2Fproject", "a.test/api"),
+            ("a.test", "/api//x/./y;z", "a.test/api"),
+            ("c.a.test", "/x/../y", "*.a.test/"),
+        ] {
+            assert_eq!(find(&table, host, path), expected, "{host}{path}");
+        }
+    }
+
+    #[test]
+    fn a_path_that_could_belong_to_another_route_is_rejected() {
+        let table = table(&[("a.test", "/"), ("a.test", "/admin")]);
+        for path in [
+            "//admin",
+            "/x/../admin",
+            "/%61dmin",
+            "/admin%2Fx",
+            "/x/%2e%2e/admin",
+            "/admin;x",
+            "/x/..;/admin",
+            "/x\\..\\admin",
+            "/admin/../x",
+            "/%61dmin/../x",
+        ] {
+            assert_eq!(find(&table, "a.test", path), "ambiguous", "{path}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_path_of_the_root_resolves_into_another_route(path in "(/|//|\\.|\\.\\.|%2[eEfF]|%61|a|dmin|admin|;|x){0,10}") {
+            let (table, path) = (table(&[("a.test", "/"), ("a.test", "/admin")]), format!("/{path}"));
+            let decoded = percent_encoding::percent_decode_str(&path).decode_utf8_lossy();
+            let mut resolved = std::path::PathBuf::from("/");
+            for part in std::path::Path::new(&*decoded).components() {
+                if part == std::path::Component::ParentDir { resolved.pop(); } else { resolved.push(part); }
+            }
+            prop_assert!(!resolved.starts_with("/admin") || find(&table, "a.test", &path) != "a.test/");
+        }
+    }
+}

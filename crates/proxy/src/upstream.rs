@@ -1,0 +1,281 @@
+//! The backends of routes: the choice of one, its idle connections, and its draining.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex};
+
+use arc_swap::ArcSwap;
+use hyper::client::conn::{http1, http2};
+use stack_proxy::protocol::Backends;
+
+use crate::body::RequestBody;
+use crate::{lock, now};
+
+/// How long an idle connection is reused, in milliseconds. It must be shorter than the keep-alive timeouts of servers: 2 s in
+/// Gunicorn, 5 s in Node.js.
+const MAX_IDLE_MS: u64 = 1_000;
+/// How long a backend is avoided after a failed connect, in milliseconds.
+const EJECTION_MS: u64 = 3_000;
+/// How long requests delay the stop of a draining task, in milliseconds. The leader waits for 10 s.
+const MAX_DRAIN_MS: u64 = 8_000;
+
+/// One port of one task.
+pub struct Backend {
+    pub address: SocketAddr,
+    /// The value of its sticky cookie.
+    pub cookie: String,
+    /// Requests that have not ended, except upgraded connections and event streams.
+    requests: AtomicUsize,
+    is_removed: AtomicBool,
+    /// It was removed without draining, so it may never respond.
+    pub is_lost: AtomicBool,
+    ejected_until: AtomicU64,
+    /// One for each worker.
+    pools: Box<[Mutex<Pool>]>,
+}
+
+#[derive(Default)]
+struct Pool {
+    /// With the time at which each became idle, oldest first.
+    http1: Vec<(http1::SendRequest<RequestBody>, u64)>,
+    http2: Option<http2::SendRequest<RequestBody>>,
+}
+
+/// Counts one request of a backend.
+pub struct Lease {
+    pub backend: Arc<Backend>,
+    pub worker: usize,
+    /// Returns to the pool with the lease.
+    pub connection: Option<http1::SendRequest<RequestBody>>,
+}
+
+impl Lease {
+    pub fn idle_http1(&self, now: u64) -> Option<http1::SendRequest<RequestBody>> {
+        let pool = &mut lock(&self.backend.pools[self.worker]).http1;
+        // A connection that is not ready is closed, or its task has not seen the end of the last response yet.
+        let fresh = pool.iter().enumerate().rev().take_while(|(_, (_, since))| now < since + MAX_IDLE_MS);
+        let (index, _) = fresh.take(32).find(|(_, (sender, _))| sender.is_ready())?;
+        Some(pool.remove(index).0)
+    }
+
+    pub fn http2(&self) -> Option<http2::SendRequest<RequestBody>> {
+        lock(&self.backend.pools[self.worker]).http2.clone().filter(|sender| !sender.is_closed())
+    }
+
+    pub fn set_http2(&self, sender: Option<http2::SendRequest<RequestBody>>) {
+        lock(&self.backend.pools[self.worker]).http2 = sender;
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if let Some(sender) = self.connection.take().filter(|sender| !sender.is_closed()) {
+            lock(&self.backend.pools[self.worker]).http1.push((sender, now()));
+        }
+        self.backend.requests.fetch_sub(1, SeqCst);
+    }
+}
+
+impl Backend {
+    pub fn eject(&self) {
+        self.ejected_until.store(now() + EJECTION_MS, Relaxed);
+    }
+
+    pub fn restore(&self) {
+        self.ejected_until.store(0, Relaxed);
+    }
+}
+
+#[derive(Default)]
+struct Members {
+    /// The preferred ones come first.
+    all: Vec<Arc<Backend>>,
+    preferred: usize,
+}
+
+/// The backends of one port of one service.
+#[derive(Default)]
+pub struct Upstream {
+    members: ArcSwap<Members>,
+    turn: AtomicUsize,
+    /// The name of its sticky cookie.
+    pub cookie: String,
+    /// Since when requests have found no working backend; 0 if the last one did.
+    pub unavailable_since: AtomicU64,
+    /// The number of requests that wait for a backend.
+    pub held: AtomicUsize,
+}
+
+impl Upstream {
+    pub fn backends(&self) -> usize {
+        self.members.load().all.len()
+    }
+
+    /// Chooses the sticky backend, or else the less busy of a preferred one and the next one in turn. An ejected backend is the last
+    /// resort.
+    pub fn lease(&self, worker: usize, sticky: Option<&str>, tried: &[SocketAddr], now: u64) -> Option<Lease> {
+        loop {
+            let members = self.members.load();
+            let (all, turn) = (&members.all, self.turn.fetch_add(1, Relaxed));
+            let is_untried = |backend: &&Arc<Backend>| !tried.contains(&backend.address);
+            let is_usable = |backend: &&Arc<Backend>| is_untried(backend) && backend.ejected_until.load(Relaxed) <= now;
+            let rotated = |count: usize| (0..count).map(move |step| &all[turn.wrapping_add(step) % count]);
+            let balanced = || {
+                let choices = [rotated(members.preferred).find(is_usable), rotated(all.len()).find(is_usable)];
+                choices.into_iter().flatten().min_by_key(|backend| backend.requests.load(Relaxed))
+            };
+            let sticky =
+                sticky.and_then(|cookie| all.iter().filter(is_usable).find(|backend| backend.cookie == cookie));
+            let backend = sticky.or_else(balanced).or_else(|| rotated(all.len()).find(is_untried))?;
+            // Count first: the control thread then either sees the request, or has already marked the backend as removed.
+            backend.requests.fetch_add(1, SeqCst);
+            let lease = Lease { backend: Arc::clone(backend), worker, connection: None };
+            if !backend.is_removed.load(SeqCst) {
+                return Some(lease);
+            }
+        }
+    }
+}
+
+/// A backend that was removed while it had requests.
+struct Retired {
+    backend: Arc<Backend>,
+    revision: u64,
+    since: u64,
+}
+
+/// All upstreams. Owned by the control thread.
+pub struct Upstreams {
+    workers: usize,
+    by_name: HashMap<String, Arc<Upstream>>,
+    retired: Vec<Retired>,
+}
+
+/// A short hash, so that cookies reveal no names or addresses.
+fn token(text: &str, bytes: usize) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+    digest.as_ref().iter().take(bytes).map(|byte| format!("{byte:02x}")).collect()
+}
+
+impl Upstreams {
+    pub fn new(workers: usize) -> Self {
+        Self { workers, by_name: HashMap::new(), retired: Vec::new() }
+    }
+
+    pub fn get(&mut self, name: &str) -> Arc<Upstream> {
+        let new = || Arc::new(Upstream { cookie: format!("stack_{}", token(name, 4)), ..Upstream::default() });
+        Arc::clone(self.by_name.entry(name.to_owned()).or_insert_with(new))
+    }
+
+    pub fn update(&mut self, Backends { mut ready, draining }: Backends, revision: u64) {
+        self.by_name.retain(|_, upstream| Arc::strong_count(upstream) > 1 || upstream.backends() > 0);
+        ready.keys().for_each(|name| drop(self.get(name)));
+        for (name, upstream) in &self.by_name {
+            let members = upstream.members.load_full();
+            let mut old: HashMap<_, _> =
+                members.all.iter().map(|backend| ((backend.address, backend.cookie.clone()), backend)).collect();
+            let mut endpoints = ready.remove(name).unwrap_or_default();
+            endpoints.sort_by_key(|endpoint| !endpoint.preferred);
+            let preferred = endpoints.iter().filter(|endpoint| endpoint.preferred).count();
+            let all = endpoints.into_iter().map(|endpoint| {
+                let key = (endpoint.address, token(&endpoint.task, 8));
+                old.remove(&key).cloned().unwrap_or_else(|| {
+                    upstream.unavailable_since.store(0, Relaxed);
+                    Arc::new(Backend {
+                        address: key.0,
+                        cookie: key.1,
+                        requests: AtomicUsize::new(0),
+                        is_removed: AtomicBool::new(false),
+                        is_lost: AtomicBool::new(false),
+                        ejected_until: AtomicU64::new(0),
+                        pools: (0..self.workers).map(|_| Mutex::default()).collect(),
+                    })
+                })
+            });
+            upstream.members.store(Arc::new(Members { all: all.collect(), preferred }));
+            for backend in old.into_values() {
+                backend.is_removed.store(true, SeqCst);
+                upstream.unavailable_since.store(0, Relaxed);
+                self.retired.push(Retired { backend: Arc::clone(backend), revision, since: now() });
+            }
+        }
+        self.retired.retain(|retired| retired.backend.requests.load(SeqCst) > 0);
+        for Retired { backend, .. } in &self.retired {
+            backend.is_lost.store(!draining.contains(&backend.address.ip()), Relaxed);
+        }
+    }
+
+    /// The lowest revision whose removed backends still have requests that are worth waiting for.
+    pub fn draining_since(&self) -> Option<u64> {
+        let is_busy = |retired: &&Retired| {
+            let Retired { backend, since, .. } = retired;
+            backend.requests.load(SeqCst) > 0 && !backend.is_lost.load(Relaxed) && now() < since + MAX_DRAIN_MS
+        };
+        self.retired.iter().filter(is_busy).map(|retired| retired.revision).min()
+    }
+
+    /// Closes the connections that are too old to be reused.
+    pub fn sweep(&mut self) {
+        self.retired.retain(|retired| retired.backend.requests.load(SeqCst) > 0);
+        let now = now();
+        for upstream in self.by_name.values() {
+            for pool in upstream.members.load().all.iter().flat_map(|backend| &backend.pools) {
+                lock(pool).http1.retain(|(_, since)| now < since + MAX_IDLE_MS);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stack_proxy::protocol::Endpoint;
+
+    use super::*;
+
+    /// Backends on 10.0.0.N, of which the first is preferred.
+    fn backends(ready: &[u8], draining: &[u8]) -> Backends {
+        let endpoint =
+            |n: &u8| Endpoint { address: ([10, 0, 0, *n], 80).into(), task: n.to_string(), preferred: *n == 1 };
+        Backends {
+            ready: [("web".to_owned(), ready.iter().map(endpoint).collect())].into(),
+            draining: draining.iter().map(|n| [10, 0, 0, *n].into()).collect(),
+        }
+    }
+
+    fn number(lease: &Lease) -> String {
+        lease.backend.address.ip().to_string().replace("10.0.0.", "")
+    }
+
+    #[test]
+    fn the_local_task_is_preferred_until_it_is_busier() {
+        let mut upstreams = Upstreams::new(1);
+        upstreams.update(backends(&[2, 1, 3], &[]), 1);
+        let web = upstreams.get("web");
+        let lease = || web.lease(0, None, &[], now()).unwrap();
+        assert_eq!((0..3).map(|_| number(&lease())).collect::<String>(), "111");
+        let open: Vec<Lease> = (0..30).map(|_| lease()).collect();
+        for task in ["1", "2", "3"] {
+            assert_eq!(open.iter().filter(|lease| number(lease) == task).count(), 10);
+        }
+        open[0].backend.eject();
+        drop(open);
+        assert!((0..6).all(|_| number(&lease()) != "1"));
+    }
+
+    #[test]
+    fn only_a_draining_backend_with_requests_holds_up_its_revision() {
+        let mut upstreams = Upstreams::new(1);
+        upstreams.update(backends(&[1], &[]), 1);
+        let lease = upstreams.get("web").lease(0, None, &[], now());
+        upstreams.update(backends(&[2], &[1]), 7);
+        upstreams.update(backends(&[2, 3], &[1]), 8);
+        assert_eq!(upstreams.draining_since(), Some(7));
+        upstreams.update(backends(&[2, 3], &[]), 9);
+        assert_eq!(upstreams.draining_since(), None);
+        upstreams.update(backends(&[2, 3], &[1]), 10);
+        drop(lease);
+        assert_eq!(upstreams.draining_since(), None);
+    }
+}

@@ -1,0 +1,108 @@
+//! Tasks that fail, end, or are replaced.
+
+use std::time::Duration;
+
+use tokio::io::AsyncWriteExt as _;
+
+use crate::harness::{DEADLINE, Proxy, echo, listen, read_until, status, wait};
+
+const OK: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nold";
+const BODY: &str = "Content-Length: 2\r\n\r\n";
+
+/// Nothing listens on port 1, and no test gets it by chance.
+fn refusing() -> std::net::SocketAddr {
+    ([127, 0, 0, 1], 1).into()
+}
+
+#[tokio::test]
+async fn a_request_that_no_task_received_goes_to_another_one() {
+    let mut proxy = Proxy::start(&[refusing(), echo("web").await.0]).await;
+    for _ in 0..4 {
+        assert!(proxy.send("POST /", BODY).await.ends_with("\n2 bytes\n"));
+    }
+    proxy.set_backends(&[refusing()]);
+    proxy.update().await;
+    assert_eq!(status(&proxy.send("GET /", "").await), "502");
+}
+
+#[tokio::test]
+async fn only_an_idempotent_request_is_repeated_after_a_task_closed_its_connection() {
+    let (listener, address) = listen().await;
+    let proxy = Proxy::start(&[address]).await;
+    let response = tokio::spawn(proxy.send("GET /", ""));
+    read_until(&mut listener.accept().await.unwrap().0, "\r\n\r\n").await;
+    let mut second = listener.accept().await.unwrap().0;
+    read_until(&mut second, "\r\n\r\n").await;
+    second.write_all(OK).await.unwrap();
+    assert_eq!(status(&response.await.unwrap()), "200");
+    // The proxy closes an idle connection before a server would.
+    assert_eq!(crate::harness::read_to_close(&mut second).await, "");
+
+    let response = tokio::spawn(proxy.send("POST /", ""));
+    read_until(&mut listener.accept().await.unwrap().0, "\r\n\r\n").await;
+    assert_eq!(status(&response.await.unwrap()), "502");
+}
+
+#[tokio::test]
+async fn requests_are_held_for_a_bounded_time_while_no_task_is_ready() {
+    let mut proxy = Proxy::start(&[]).await;
+    proxy.route("/").hold = Duration::from_millis(300);
+    proxy.update().await;
+    assert_eq!(status(&proxy.send("GET /", "").await), "503");
+    proxy.route("/").hold = DEADLINE;
+    proxy.update().await;
+    wait("no connections", async || proxy.process.status().await.unwrap().unwrap().connections == 0).await;
+    let held = tokio::spawn(proxy.send("POST /", BODY));
+    wait("the request", async || proxy.process.status().await.unwrap().unwrap().connections == 1).await;
+    proxy.set_backends(&[echo("new").await.0]);
+    proxy.update().await;
+    assert!(held.await.unwrap().contains("new POST /"));
+}
+
+#[tokio::test]
+async fn a_draining_task_finishes_its_requests_and_a_lost_one_is_given_up() {
+    let ((listener, old), (new, _)) = (listen().await, echo("new").await);
+    let mut proxy = Proxy::start(&[old]).await;
+    let (first, second) = (tokio::spawn(proxy.send("GET /", "")), tokio::spawn(proxy.send("GET /", "")));
+    let mut connections = [listener.accept().await.unwrap().0, listener.accept().await.unwrap().0];
+    read_until(&mut connections[0], "\r\n\r\n").await;
+    proxy.set_backends(&[new]);
+    proxy.backends.draining.insert(old.ip());
+    assert_eq!(proxy.update().await.draining_since, Some(proxy.routes.generation));
+    connections[0].write_all(OK).await.unwrap();
+    wait("a response", async || first.is_finished() || second.is_finished()).await;
+    proxy.backends.draining.clear();
+    assert_eq!(proxy.update().await.draining_since, None);
+    let responses = first.await.unwrap() + &second.await.unwrap();
+    assert!(responses.contains("\r\n\r\nold") && responses.contains("new GET /"), "{responses}");
+}
+
+#[tokio::test]
+async fn a_silent_task_times_out() {
+    let (_listener, address) = listen().await;
+    let mut proxy = Proxy::start(&[address]).await;
+    proxy.route("/").timeout = Duration::from_millis(200);
+    proxy.update().await;
+    assert_eq!(status(&proxy.send("GET /", "").await), "504");
+}
+
+#[tokio::test]
+async fn a_sticky_cookie_selects_the_same_task_on_every_proxy_while_it_is_ready() {
+    let (one, two) = (echo("one").await.0, echo("two").await.0);
+    let mut proxies = [Proxy::start(&[one]).await, Proxy::start(&[two, one]).await];
+    for proxy in &mut proxies {
+        proxy.route("/").sticky = true;
+        proxy.update().await;
+    }
+    let response = proxies[0].send("GET /", "").await;
+    let cookie = response.split("set-cookie: ").nth(1).unwrap().split(';').next().unwrap();
+    let header = format!("Cookie: a=b; {cookie}\r\n");
+    for _ in 0..4 {
+        let response = proxies[1].send("GET /", &header).await;
+        assert!(response.contains("one GET") && !response.contains("set-cookie"), "{response}");
+    }
+    proxies[1].set_backends(&[two]);
+    proxies[1].update().await;
+    let response = proxies[1].send("GET /", &header).await;
+    assert!(response.contains("two GET") && response.contains("set-cookie"), "{response}");
+}

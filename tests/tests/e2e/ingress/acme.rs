@@ -1,0 +1,223 @@
+//! Certificates from pebble. It and its DNS server listen on the cluster's own bridge, so their ports are free.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::{Child, Command, Stdio};
+
+use serde_json::json;
+use stack_testkit::namespaced::{NamespacedCluster, text};
+
+use super::{NODES, curl, deploy_ok, self_signed, shop};
+use crate::cluster;
+
+struct Pebble<'a> {
+    cluster: &'a NamespacedCluster,
+    address: Ipv4Addr,
+    processes: Vec<Child>,
+}
+
+impl<'a> Pebble<'a> {
+    /// Starts the CA, and creates the cluster's account.
+    fn start(cluster: &'a NamespacedCluster, lifetime_seconds: u32) -> Self {
+        let address = crate::failures::gateway(cluster);
+        self_signed(cluster, "pebble", &format!("IP:{address}"));
+        let configuration = json!({"pebble": {
+            "listenAddress": format!("{address}:14000"), "managementListenAddress": format!("{address}:15000"),
+            "certificate": "pebble.crt", "privateKey": "pebble.key", "httpPort": 80, "tlsPort": 443,
+            "certificateValidityPeriod": lifetime_seconds,
+        }});
+        let mut dns = stack_testenv::command("pebble-challtestsrv");
+        dns.args(["-dns01", &format!("{address}:8053"), "-management", &format!("{address}:8055")]);
+        dns.args(["-http01", "", "-https01", "", "-tlsalpn01", "", "-defaultIPv4", "", "-defaultIPv6", ""]);
+        let mut ca = stack_testenv::command("pebble");
+        ca.args([
+            "-config",
+            &cluster.file("pebble.json", &configuration.to_string()),
+            "-dnsserver",
+            &format!("{address}:8053"),
+        ]);
+        ca.env_clear().envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0"), ("PEBBLE_AUTHZREUSE", "0")]);
+        let mut interceptor = Command::new("python3");
+        interceptor.args(["-c", include_str!("interceptor.py"), &address.to_string()]).arg(cluster.scratch());
+        let mut pebble = Self { cluster, address, processes: Vec::new() };
+        for mut command in [dns, ca, interceptor] {
+            pebble.processes.push(
+                command.current_dir(cluster.scratch()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap(),
+            );
+        }
+        let _ = cluster.file("ca.pem", &pebble.request(&[&format!("https://{address}:15000/roots/0")]));
+        pebble.request(&[&format!("https://{address}:14001/dir")]);
+        let (directory, root) =
+            (format!("https://{address}:14001/dir"), cluster.scratch().join("pebble.crt").display().to_string());
+        let account = [
+            "ingress",
+            "acme",
+            "--email",
+            "ops@shop.test",
+            "--directory",
+            &directory,
+            "--root",
+            &root,
+            "--accept-terms",
+        ];
+        assert!(text(&cluster.stack(&account[..8])).contains("terms of service"));
+        cluster.stack_ok(&account);
+        pebble
+    }
+
+    /// Repeats a request until the server has started.
+    fn request(&self, arguments: &[&str]) -> String {
+        self.cluster.wait("a response of pebble", || {
+            let mut command = Command::new("curl");
+            command
+                .args(["-fsS", "--noproxy", "*", "--cacert", "pebble.crt"])
+                .args(arguments)
+                .current_dir(self.cluster.scratch());
+            let output = command.output().unwrap();
+            if output.status.success() {
+                Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+            } else {
+                Err(text(&output))
+            }
+        })
+    }
+
+    fn point(&self, host: &str, node: &str) {
+        let record = json!({"host": host, "addresses": [self.cluster.host(node).address]}).to_string();
+        self.request(&["-d", &record, &format!("http://{}:8055/add-a", self.address)]);
+    }
+
+    fn count(&self, path: &str) -> usize {
+        std::fs::read_to_string(self.cluster.scratch().join("requests")).unwrap().matches(path).count()
+    }
+}
+
+impl Drop for Pebble<'_> {
+    fn drop(&mut self) {
+        for process in &mut self.processes {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+}
+
+/// The serial number of the certificate that all nodes serve for a host.
+fn serial(cluster: &NamespacedCluster, host: &str) -> String {
+    cluster.wait("the same certificate on every host", || {
+        let of = |node: &str| {
+            let page = curl(cluster, node, &[&format!("https://{host}/")]);
+            let script = format!(
+                "openssl s_client -connect {}:443 -servername {host} | openssl x509 -noout -serial",
+                cluster.host(node).address
+            );
+            let output = Command::new("sh").args(["-c", &script]).output().unwrap();
+            if page == "1" && output.status.success() {
+                Ok(String::from_utf8(output.stdout).unwrap())
+            } else {
+                Err(page)
+            }
+        };
+        let mut serials = NODES.into_iter().map(of).collect::<Result<BTreeSet<_>, _>>()?;
+        serials.pop_first().filter(|_| serials.is_empty()).ok_or(format!("also {serials:?}"))
+    })
+}
+
+fn with_hosts(hosts: &[&str]) -> String {
+    let routes: Vec<String> = hosts.iter().map(|host| format!("{{host: '{host}', port: 8080}}")).collect();
+    shop("1", "{replicas: 3}", &routes.iter().map(String::as_str).collect::<Vec<_>>(), "")
+}
+
+#[test]
+fn one_order_gives_every_host_the_certificate() {
+    let cluster = cluster(3, 1, &[]);
+    let pebble = Pebble::start(&cluster, 86_400);
+    // The challenge reaches a host that is not the leader.
+    pebble.point("shop.test", "node3");
+    deploy_ok(&cluster, &with_hosts(&["shop.test"]));
+    let first = serial(&cluster, "shop.test");
+    assert!(curl(&cluster, "node1", &["https://unknown.shop.test/"]).starts_with("curl: (35)"));
+
+    // A name that comes back still has its certificate.
+    cluster.stack_ok(&["rm", "shop"]);
+    deploy_ok(&cluster, &with_hosts(&["shop.test"]));
+    assert_eq!((serial(&cluster, "shop.test"), pebble.count("/order-plz")), (first.clone(), 1));
+
+    // A dead name fails alone, and is explained.
+    let output = deploy_ok(&cluster, &with_hosts(&["shop.test", "dead.test"]));
+    assert!(output.contains("warning: dead.test has no certificate"), "{output}");
+    cluster.wait("the explanation", || {
+        let findings = text(&cluster.stack(&["doctor"]));
+        let is_explained = findings.contains("the last order for dead.test failed: the CA could not validate the name");
+        if is_explained && findings.contains("has no A or AAAA record") { Ok(()) } else { Err(findings) }
+    });
+    cluster.stack_ok(&["ingress", "renew", "shop.test"]);
+    assert_ne!(serial(&cluster, "shop.test"), first);
+    assert_eq!(cluster.stack(&["ingress", "renew", "dead.test"]).status.code(), Some(4));
+    pebble.point("dead.test", "node2");
+    cluster.stack_ok(&["ingress", "renew", "dead.test"]);
+    serial(&cluster, "dead.test");
+
+    // A wildcard needs DNS-01.
+    assert!(super::deploy(&cluster, &with_hosts(&["*.shop.test"])).1.contains("stack ingress dns"));
+    let script = format!(
+        "#!/bin/sh\n[ $1 = present ] && path=set-txt || path=clear-txt\necho \"$1 $2\" >>$0.log\n\
+         exec curl -fsS -d \"{{\\\"host\\\": \\\"$2\\\", \\\"value\\\": \\\"$3\\\"}}\" http://{}:8055/$path\n",
+        pebble.address
+    );
+    let program = cluster.file("dns", &script);
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
+    cluster.stack_ok(&["ingress", "dns", "command", &program, "--delay", "0s"]);
+    deploy_ok(&cluster, &with_hosts(&["*.shop.test"]));
+    serial(&cluster, "any.shop.test");
+    let calls = std::fs::read_to_string(program + ".log").unwrap();
+    assert_eq!(calls, "present _acme-challenge.shop.test.\ncleanup _acme-challenge.shop.test.\n");
+    drop(pebble);
+    cluster.down();
+}
+
+#[test]
+fn a_certificate_is_renewed_before_it_expires() {
+    let cluster = cluster(3, 1, &[]);
+    let pebble = Pebble::start(&cluster, 100);
+    pebble.point("shop.test", "node2");
+    deploy_ok(&cluster, &with_hosts(&["shop.test"]));
+    let first = serial(&cluster, "shop.test");
+    cluster.wait("a renewal", || {
+        assert_eq!(curl(&cluster, "node3", &["https://shop.test/"]), "1");
+        (pebble.count("/certZ/") == 2).then_some(()).ok_or(())
+    });
+    cluster.wait("the new certificate", || (serial(&cluster, "shop.test") != first).then_some(()).ok_or(()));
+    assert_eq!(pebble.count("/order-plz"), 2);
+    drop(pebble);
+    cluster.down();
+}
+
+#[test]
+fn a_leader_that_is_killed_at_any_step_costs_no_second_certificate() {
+    let cluster = cluster(3, 3, &[]);
+    let pebble = Pebble::start(&cluster, 86_400);
+    let mut hosts = Vec::new();
+    for (number, step) in (1..).zip(["/order-plz", "/authZ/", "/chalZ/", "/finalize-order/", "/certZ/"]) {
+        let (host, leader) = (format!("step{number}.test"), crate::controllers::leader(&cluster));
+        pebble.point(&host, NODES.into_iter().find(|node| *node != leader).unwrap());
+        hosts.push(host.clone());
+        let (orders, trap) = (pebble.count("/order-plz"), cluster.file("trap", step));
+        let file = cluster.file("shop.yml", &with_hosts(&hosts.iter().map(String::as_str).collect::<Vec<_>>()));
+        cluster.wait("a deploy", || {
+            Some(cluster.stack(&["deploy", &file, "--detach"]))
+                .filter(|output| !output.status.success())
+                .map_or(Ok(()), Err)
+        });
+        cluster.wait(step, || (!std::path::Path::new(&trap).exists()).then_some(()).ok_or(()));
+        cluster.dev(&["kill", &leader, "--daemon"]);
+        crate::controllers::leader(&cluster);
+        cluster.dev(&["restart", &leader, "--daemon"]);
+        serial(&cluster, &host);
+        // Only an order whose URL never arrived is placed again.
+        let expected = (if step == "/order-plz" { 2 } else { 1 }, number);
+        assert_eq!((pebble.count("/order-plz") - orders, pebble.count("/finalize-order/")), expected, "{step}");
+    }
+    drop(pebble);
+    cluster.down();
+}

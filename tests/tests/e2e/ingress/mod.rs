@@ -1,0 +1,252 @@
+//! The ingress on clusters: routes on every host, their certificates, and changes under load.
+
+mod acme;
+mod load;
+
+use std::process::Command;
+
+use serde_json::Value;
+use stack_testkit::namespaced::{NamespacedCluster, text};
+
+use crate::cluster;
+use crate::networks::on_host;
+
+/// A stack whose `web` answers `/` with its version, `/cgi-bin/env` with its request, and `/cgi-bin/slow` after a second. It exits
+/// at once when it is stopped, so it finishes no request by itself.
+fn shop(version: &str, deploy: &str, routes: &[&str], rest: &str) -> String {
+    format!(
+        r#"name: shop
+services:
+  web:
+    image: busybox:test
+    init: true
+    command:
+      - sh
+      - -c
+      - |
+        mkdir /www/cgi-bin; cd /www/cgi-bin; echo {version} >../index.html
+        printf '#!/bin/sh\necho; env' >env; printf '#!/bin/sh\nsleep 1; echo; echo slow' >slow; chmod +x *
+        exec httpd -f -p 8080 -h /www
+    stop_grace_period: 1s
+    deploy: {deploy}
+    x-stack-ingress: [{}]
+{rest}"#,
+        routes.join(", ")
+    )
+}
+
+/// Returns the exit code and the output.
+fn deploy(cluster: &NamespacedCluster, file: &str) -> (i32, String) {
+    let output = cluster.stack(&["deploy", &cluster.file("shop.yml", file), "--stable", "0s"]);
+    (output.status.code().unwrap_or(-1), text(&output))
+}
+
+fn deploy_ok(cluster: &NamespacedCluster, file: &str) -> String {
+    let (code, output) = deploy(cluster, file);
+    assert_eq!(code, 0, "{output}\n{}", cluster.logs());
+    output
+}
+
+/// Sends a request to a node, and trusts `ca.pem` in the scratch directory. Returns stdout and stderr.
+pub fn curl(cluster: &NamespacedCluster, node: &str, arguments: &[&str]) -> String {
+    let mut command = Command::new("curl");
+    command.args([
+        "-sS",
+        "--noproxy",
+        "*",
+        "--max-time",
+        "60",
+        "--connect-to",
+        &format!("::{}:", cluster.host(node).address),
+    ]);
+    let output =
+        command.env("CURL_CA_BUNDLE", cluster.scratch().join("ca.pem")).args(arguments).output().expect("curl runs");
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned()
+}
+
+pub fn trust_internal_ca(cluster: &NamespacedCluster) {
+    let _ = cluster.file("ca.pem", &cluster.stack_ok(&["ingress", "ca"]));
+}
+
+fn proxy_pid(cluster: &NamespacedCluster, node: &str) -> Value {
+    cluster.wait("a proxy", || {
+        let view = cluster.json(&["ingress", "ls"]);
+        let proxy = view["proxies"].as_array().unwrap().iter().find(|proxy| proxy["node_name"] == node);
+        proxy.map(|proxy| proxy["status"]["pid"].clone()).filter(Value::is_number).ok_or(view)
+    })
+}
+
+/// A self-signed certificate and its key in the scratch directory, as `NAME.crt` and `NAME.key`.
+fn self_signed(cluster: &NamespacedCluster, name: &str, subject: &str) {
+    let mut command = Command::new("openssl");
+    command.args(["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "3", "-subj", &format!("/CN={name}")]);
+    command.args(["-addext", &format!("subjectAltName={subject}"), "-addext", "basicConstraints=critical,CA:FALSE"]);
+    let output = command
+        .args(["-out", &format!("{name}.crt"), "-keyout", &format!("{name}.key")])
+        .current_dir(cluster.scratch())
+        .output();
+    assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+}
+
+const NODES: [&str; 3] = ["node1", "node2", "node3"];
+const ON_NODE2: &str = "{placement: {constraints: ['node.hostname == node2']}}";
+
+#[test]
+fn a_route_is_served_by_every_host_also_without_a_quorum() {
+    let cluster = cluster(3, 1, &[]);
+    let routes = [
+        "{host: Shop.test, port: 8080, tls: internal}",
+        "{host: www.shop.test, redirect: 'https://shop.test', tls: none}",
+        "{host: '*.apps.test', path: /v1/, port: 8080, strip_path: true, tls: internal}",
+    ];
+    // Its only network is internal, and only one host has a task.
+    let file = shop("1", ON_NODE2, &routes, "networks: {default: {internal: true}}");
+    assert!(curl(&cluster, "node1", &["http://shop.test/"]).starts_with("curl: (7)"), "no proxy runs without a route");
+    let output = deploy_ok(&cluster, &file);
+    assert!(output.contains("https://shop.test/ -> shop/web:8080") && !output.contains("no certificate"), "{output}");
+    trust_internal_ca(&cluster);
+    let client = format!("HTTP_X_FORWARDED_FOR={}\n", crate::failures::gateway(&cluster));
+    for node in NODES {
+        assert_eq!(curl(&cluster, node, &["-L", "http://www.shop.test/"]), "1");
+        let request = curl(&cluster, node, &["-L", "http://a.apps.test/v1/cgi-bin/env?token=secret"]) + "\n";
+        assert!(request.contains(&client) && request.contains("QUERY_STRING=token=secret"), "{request}");
+    }
+    let listing = cluster.stack_ok(&["ingress", "ls"]);
+    assert!(listing.contains("1 on node2") && listing.contains("internal, expires in 89d"), "{listing}");
+    cluster.wait("the requests to all hosts in the log", || {
+        let log = cluster.stack_ok(&["ingress", "logs", "*.apps.test"]);
+        if log.matches("GET a.apps.test/v1/cgi-bin/env\n").count() == 6 { Ok(()) } else { Err(log) }
+    });
+    let socket = cluster.host_directory("node3").join("run/stackd.sock");
+    let metrics = Command::new("curl")
+        .args(["-s", "--unix-socket"])
+        .arg(socket)
+        .arg("http://localhost/metrics")
+        .output()
+        .unwrap();
+    assert!(
+        text(&metrics).contains("requests_total{host=\"shop.test\",path=\"/\",service=\"shop/web\",status=\"2xx\"} 1"),
+        "{metrics:?}"
+    );
+
+    cluster.stack_ok(&["ingress", "maintenance", "shop.test", "--page", &cluster.file("page.html", "<p>soon")]);
+    assert_eq!(curl(&cluster, "node3", &["https://shop.test/"]), "<p>soon");
+    cluster.stack_ok(&["ingress", "maintenance", "shop.test", "--off"]);
+    let (code, output) = deploy(&cluster, &file.replace("name: shop", "name: other"));
+    assert!(code == 1 && output.contains("belongs to stack `shop`"), "{output}");
+
+    // A crashed proxy is restarted, and a host boots without its controller.
+    let pid = proxy_pid(&cluster, "node3").to_string();
+    cluster.dev(&["kill", "node1"]);
+    assert!(Command::new("kill").args(["-KILL", &pid]).status().unwrap().success());
+    let is_served =
+        || Some(curl(&cluster, "node3", &["https://shop.test/"])).filter(|page| page != "1").map_or(Ok(()), Err);
+    cluster.wait("a new proxy", is_served);
+    cluster.dev(&["restart", "node3"]);
+    cluster.wait("the proxy after the boot", is_served);
+    cluster.dev(&["restart", "node1"]);
+
+    cluster.wait("the removal", || {
+        Some(cluster.stack(&["rm", "shop"])).filter(|output| !output.status.success()).map_or(Ok(()), Err)
+    });
+    for node in NODES {
+        cluster.wait("a free port", || {
+            curl(&cluster, node, &["http://shop.test/"]).starts_with("curl: (7)").then_some(()).ok_or(node)
+        });
+    }
+    cluster.down();
+}
+
+#[test]
+fn routes_that_cannot_work_are_rejected_and_secrets_are_served() {
+    let cluster = cluster(2, 1, &[]);
+    let rejected = |file: &str, reason: &str| {
+        let (code, output) = deploy(&cluster, file);
+        assert!(code == 1 && output.contains(reason), "{output}");
+    };
+    rejected(&shop("1", "{}", &["{host: shop.test, port: 8080}"], ""), "stack ingress acme");
+    self_signed(&cluster, "old", "DNS:*.shop.test");
+    self_signed(&cluster, "new", "DNS:admin.shop.test");
+    let read = |name: &str| std::fs::read_to_string(cluster.scratch().join(name)).unwrap();
+    let pem = |certificate: &str, key: &str| cluster.file("both.pem", &(read(certificate) + &read(key)));
+    cluster.stack_ok(&["secret", "create", "site", &pem("old.crt", "old.key")]);
+    let _ = cluster.file("users", "ann:plain");
+    let secrets = "secrets: {site: {external: true}, users: {file: users}}";
+    let file = |host: &str| {
+        shop(
+            "1",
+            "{}",
+            &[&format!("{{host: {host}, port: 8080, tls: {{certificate: site}}, basic_auth: users}}")],
+            secrets,
+        )
+    };
+    rejected(&file("shop.test"), "the certificate is for *.shop.test, not for shop.test");
+    rejected(&file("admin.shop.test"), "line 1 is not `USER:BCRYPT_HASH`");
+    let users = stack_testenv::command("htpasswd").args(["-nbB", "ann", "secret"]).output().unwrap().stdout;
+    let _ = cluster.file("users", &String::from_utf8(users).unwrap());
+
+    let busybox = stack_testenv::busybox().display().to_string();
+    let listen = format!("{busybox} nc -ll -p 443 -e true </dev/null >/dev/null 2>&1 & echo $!");
+    let other = on_host(&cluster, "node2", &["sh", "-c", &listen]).unwrap();
+    let is_listening = || !curl(&cluster, "node2", &["https://shop.test/"]).starts_with("curl: (7)");
+    cluster.wait("the other server", || is_listening().then_some(()).ok_or(()));
+    let (code, output) = deploy(&cluster, &file("admin.shop.test"));
+    assert!(Command::new("kill").arg(other.trim()).status().unwrap().success());
+    assert!(code == 1 && output.contains("cannot start on node2: another process listens on port 443"), "{output}");
+    cluster.wait("a free port", || (!is_listening()).then_some(()).ok_or(()));
+
+    deploy_ok(&cluster, &file("admin.shop.test"));
+    let get = |login: &str| curl(&cluster, "node2", &["-u", login, "https://admin.shop.test/"]);
+    let _ = cluster.file("ca.pem", &read("old.crt"));
+    assert_eq!((get("ann:secret").as_str(), &get("ann:other")[..3]), ("1", "401"));
+    assert!(text(&cluster.stack(&["doctor"])).contains("the certificate of admin.shop.test expires in 2 days"));
+    let mismatch = cluster.stack(&["secret", "update", "site", &pem("new.crt", "old.key")]);
+    assert!(!mismatch.status.success() && text(&mismatch).contains("does not belong"), "{}", text(&mismatch));
+    let task = cluster.wait_ready("shop/web", 1)[0]["id"].clone();
+    cluster.stack_ok(&["secret", "update", "site", &pem("new.crt", "new.key")]);
+    let _ = cluster.file("ca.pem", &read("new.crt"));
+    cluster.wait("the new certificate", || Some(get("ann:secret")).filter(|page| page != "1").map_or(Ok(()), Err));
+    assert_eq!(cluster.wait_ready("shop/web", 1)[0]["id"], task);
+    cluster.down();
+}
+
+#[test]
+fn a_change_that_breaks_or_opens_a_route_is_not_silent() {
+    let cluster = cluster(2, 1, &[]);
+    let file = |port: u16, admin: &str| {
+        let rest = format!(
+            "  admin: {{image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s, x-stack-ingress: [{admin}]}}"
+        );
+        shop(
+            "1",
+            "{placement: {constraints: ['node.role == controller']}}",
+            &[&format!("{{host: shop.test, port: {port}, tls: none}}")],
+            &rest,
+        )
+    };
+    let protected = "{host: shop.test, path: /admin, redirect: 'https://other.test', tls: none, allow: [192.0.2.1]}";
+    deploy_ok(&cluster, &file(8080, protected));
+    let run = |flags: &[&str], file: &str| {
+        let output = cluster.stack(&[&["deploy", &cluster.file("shop.yml", file)], flags].concat());
+        (output.status.code(), text(&output))
+    };
+    let (code, output) = run(&["--service", "admin"], &file(8080, ""));
+    assert!(code == Some(1) && output.contains("`web` would serve http://shop.test/admin without `allow`"), "{output}");
+    assert!(curl(&cluster, "node2", &["http://shop.test/admin"]).starts_with("403"));
+
+    let (code, output) = run(&["--timeout", "25s"], &file(8089, protected));
+    assert!(code == Some(4) && output.contains("no task of shop/web:8089 accepts connections"), "{output}");
+    assert!(cluster.stack_ok(&["ingress", "ls"]).contains("1, refusing connections"));
+    assert!(text(&cluster.stack(&["doctor"])).contains("no task of shop/web:8089 accepts connections"));
+
+    cluster.dev(&["kill", "node2", "--daemon"]);
+    cluster.wait("a down node", || {
+        text(&cluster.stack(&["ingress", "ls"])).contains("the node is down").then_some(()).ok_or(())
+    });
+    let output = deploy_ok(&cluster, &file(8080, ""));
+    assert!(
+        output.contains("the proxy on node2: the node is down") && output.contains("/admin no longer has `allow`"),
+        "{output}"
+    );
+    cluster.down();
+}
