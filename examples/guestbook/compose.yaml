@@ -5,6 +5,9 @@ services:
   proxy:
     image: nginx:1.27
     ports: ["8080:80"]
+    # HTTPS on every host. With a public name, remove `tls` to get a certificate from Let's Encrypt.
+    x-stack-ingress:
+      - {host: guestbook.test, port: 80, tls: internal}
     volumes:
       - ./nginx:/etc/nginx/conf.d:ro
       - ./static:/usr/share/nginx/html

@@ -9,6 +9,8 @@ services:
       NODE: "{{.Node.Hostname}}"
     ports:
       - "8080:8080"
+    x-stack-ingress:
+      - {host: visits.test, port: 8080, tls: internal}
     volumes:
       - counts:/data
     healthcheck:

@@ -12,8 +12,6 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::process::Command;
 
 use crate::failure::{ExitCode, Failure};
@@ -22,6 +20,8 @@ use crate::output;
 const APPLICATION: &str = include_str!("../../../../examples/visits/app.yml");
 /// The demo application's binaries. Each image contains just one of them.
 const PROGRAMS: [&str; 2] = ["web", "worker"];
+/// The host name of its route.
+const SITE: &str = "visits.test";
 /// Timeout for every wait in the demo.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -164,17 +164,18 @@ impl Stage {
     }
 
     async fn visit_all(&self) -> Result<(), Failure> {
+        let ca = self.command(&["ingress", "ca", "--context", &self.name]).output().await?.stdout;
         for address in self.hosts().await? {
             let began = Instant::now();
             loop {
-                match tokio::time::timeout(Duration::from_secs(2), visit(address)).await {
-                    Ok(Ok(text)) => break output::data(&format!("http://{address}:8080/ {}", text.trim_end())),
+                match tokio::time::timeout(Duration::from_secs(2), visit(address, &ca)).await {
+                    Ok(Ok(text)) => break output::data(&format!("https://{SITE}/ at {address}: {}", text.trim_end())),
                     // The host may still be restarting.
                     _ if began.elapsed() < TIMEOUT => tokio::time::sleep(Duration::from_millis(100)).await,
                     _ => {
                         return Err(Failure::new(
                             ExitCode::Failed,
-                            format!("http://{address}:8080/ is not responding"),
+                            format!("https://{SITE}/ is not responding at {address}"),
                         ));
                     }
                 }
@@ -218,7 +219,8 @@ impl Stage {
         self.show(&["deploy", &file]).await?;
         self.show(&["ps", "visits"]).await?;
 
-        heading("Every host serves the published port");
+        heading("Every host serves HTTPS for the name in the stack file");
+        self.show(&["ingress", "ls"]).await?;
         self.visit_all().await?;
 
         heading("Deploy the same file again: nothing changes");
@@ -287,13 +289,10 @@ impl Stage {
 }
 
 /// Fetches the page that a host serves.
-async fn visit(address: Ipv4Addr) -> std::io::Result<String> {
-    let mut connection = TcpStream::connect((address, 8080)).await?;
-    connection.write_all(b"GET / HTTP/1.0\r\nHost: visits\r\n\r\n").await?;
-    let mut response = String::new();
-    connection.read_to_string(&mut response).await?;
-    match response.split_once("\r\n\r\n") {
-        Some((head, body)) if head.contains(" 200 ") => Ok(body.to_owned()),
-        _ => Err(std::io::Error::other("no page")),
-    }
+async fn visit(address: Ipv4Addr, ca: &[u8]) -> reqwest::Result<String> {
+    // It fails only if a provider is installed already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let client = reqwest::Client::builder().no_proxy().resolve(SITE, (address, 443).into());
+    let client = client.tls_certs_only([reqwest::Certificate::from_pem(ca)?]).build()?;
+    client.get(format!("https://{SITE}/")).send().await?.error_for_status()?.text().await
 }

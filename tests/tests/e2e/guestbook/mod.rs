@@ -57,6 +57,8 @@ fn the_rows_survive_a_kill_a_restart_and_a_redeploy() {
     deploy();
     check("a redeploy");
     assert_eq!(get((address, 8080), "/").unwrap(), "new page");
+    crate::ingress::trust_internal_ca(&cluster);
+    assert_eq!(crate::ingress::curl(&cluster, "node3", &["https://guestbook.test/"]), "new page");
     let volumes = cluster.json(&["volume", "ls"]);
     let names: Vec<_> = volumes.as_array().unwrap().iter().map(|volume| &volume["name"]).collect();
     assert_eq!(names, ["guestbook_data"], "only the database is bound to a host");
