@@ -187,6 +187,8 @@ impl<'a, 'b> Lanes<'a, 'b> {
             return true;
         }
         match rollout::stand(self.state, self.stable, slot, &old, self.now, needs) {
+            // The successor of a superseded release would never be launched, and its predecessor may have stopped already.
+            SlotState::Outdated(task) if task.held => needs.stops.push(task.id),
             SlotState::Outdated(task) if !is_on_drained_node(self.state, task) => {}
             SlotState::Outdated(task) | SlotState::Misplaced(task) => {
                 let avoid = rollout::rejecting_nodes(self.stable, &old, self.now);

@@ -188,3 +188,18 @@ fn a_restart_that_would_wait_for_an_operator_is_rejected() {
     assert!(restart(&mut cluster, &["app/web"]).unwrap_err().contains("`stack rollout resume app`"));
     restart(&mut cluster, &["app/migrate", "app/web"]).unwrap();
 }
+
+#[test]
+fn a_held_task_of_a_superseded_release_does_not_leave_its_slot_empty() {
+    let mut cluster = deployed(4, with_canary("1"));
+    cluster.deploy(stack("app", [("web", service("web:2").replicas(3))]));
+    cluster.decide();
+    let tasks = cluster.active("app/web");
+    let (old, held) = (tasks[0].id, tasks.iter().find(|task| task.held).unwrap().id);
+    cluster.say(held, |status| status.prepared = true);
+    cluster.decide();
+    cluster.deploy(with_canary("3"));
+    cluster.report_phase(old, Phase::Complete, "stopped");
+    cluster.settle_over_time();
+    assert_eq!((images(&cluster).as_str(), cluster.ready("app/web")), ("3 1 1 1", 3));
+}
