@@ -190,7 +190,7 @@ pub struct RolloutFlags {
     pub paused: bool,
     /// Only canaries run this version until they are promoted.
     pub canary: bool,
-    /// The version is the target of a rollback, so it is known to work and follows the rollback policy.
+    /// The version is the target of a rollback, so it follows the rollback policy and has no canaries.
     pub rollback: bool,
     /// The service is a job that a rollback restored. It does not run, and its dependents do not wait for it.
     pub skipped: bool,
