@@ -69,7 +69,8 @@ impl Drop for StalledReader {
 
 #[test]
 fn stalled_readers_do_not_affect_others() {
-    let cluster = cluster(3, 3, &[]);
+    // Five readers of 60 MB can starve a host of CPU for longer than the default, and its tasks would then run twice.
+    let cluster = cluster(3, 3, &["--set", "node_timeout=30s"]);
     let (replicas, lines) = (20, 3000);
     let file = cluster.file("talk.yml", &talker(lines, 1000, replicas));
     cluster.stack_ok(&["deploy", &file]);
@@ -84,7 +85,7 @@ fn stalled_readers_do_not_affect_others() {
     for host in ["node1", "node2", "node3"] {
         through(&cluster, host);
         let output = cluster.stack_ok(&["--context", host, "logs", "talk"]);
-        assert_eq!(output.matches("| the end").count(), 20);
+        assert_eq!(output.matches("| the end").count(), 20, "{}", cluster.logs());
         assert_eq!(output.lines().count(), 20 * 3001, "through {host}");
         assert!(cluster.stack_ok(&["--context", host, "image", "ls"]).contains("busybox"));
     }

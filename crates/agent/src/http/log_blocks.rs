@@ -27,6 +27,8 @@ struct Blocks {
 pub fn blocks(task: TaskId, records: LogStream, form: Form) -> impl Stream<Item = io::Result<Bytes>> + Send {
     let blocks = Blocks { records: Some(records), lines: LogLines::of(task.to_string(), form), failure: None };
     futures::stream::unfold(blocks, |mut blocks| async move {
+        // A long log is always ready, and must not keep a worker thread from heartbeats.
+        tokio::task::yield_now().await;
         let block = blocks.next().await?;
         Some((block, blocks))
     })
