@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use stack_api::access::{AccessRequest, AccessResponse};
 use stack_api::ingress::{IngressRequest, IngressResponse};
 use stack_api::routes::{self, Route};
 use stack_api::session::{
@@ -20,6 +21,7 @@ use stack_api::session::{
 };
 use stack_api::views::NetworkView;
 use stack_api::{Client, ClientError, ErrorCode};
+use stack_model::access::AccessDocument;
 use stack_model::ingress::IngressDocument;
 use stack_model::{Digest, HostState, NodeDescription, NodeId, Report};
 use tokio::sync::{Notify, watch};
@@ -575,6 +577,27 @@ impl Session {
         Ok(response.document)
     }
 
+    /// Waits for an access document that differs from `known`. `None` if none arrived within the long poll.
+    ///
+    /// # Errors
+    /// Fails if no leader responds, or it rejects or does not support the request.
+    pub async fn access(&self, known: Option<&AccessDocument>) -> Result<Option<AccessDocument>, ClientError> {
+        self.until_admitted().await;
+        let controllers = known.map(|known| known.controllers.clone()).unwrap_or_default();
+        let request =
+            AccessRequest { node: self.config.node, generation: known.map(|known| known.generation), controllers };
+        let response: AccessResponse =
+            self.call(routes::NODE_ACCESS, None::<&()>, Some(&request), WATCH_TIMEOUT).await?;
+        Ok(response.document)
+    }
+
+    /// Makes later requests use the node's current certificate and CA.
+    pub fn reconnect(&self) {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let address = known.current.take().map(|(address, _)| address);
+        known.current = address.and_then(|address| Some((address, (self.config.connect)(address).ok()?)));
+    }
+
     /// Queries the leader about the names and tags of the cluster's images.
     ///
     /// # Errors
@@ -624,6 +647,9 @@ impl Session {
                     let transient = error.is_transient();
                     if transient {
                         self.turn_from(address, hint);
+                    } else if error.refused().is_some_and(|body| body.code == ErrorCode::Unauthenticated) {
+                        // The client may still have the certificate from before a renewal.
+                        self.reconnect();
                     }
                     tried += 1;
                     if hint.is_none() || tried > 2 {

@@ -81,6 +81,23 @@ pub struct BuildImageRequest {
     /// Filled in by the controller: the cluster's credentials, by registry.
     #[serde(default)]
     pub credentials: BTreeMap<String, RegistryCredential>,
+    /// Filled in by the controller, unless the caller is an admin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confinement: Option<BuildConfinement>,
+}
+
+/// The limits of a deployer's build. The host enforces them, because base images can add instructions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BuildConfinement {
+    /// Builds share cached steps and cache mounts only within one namespace.
+    pub cache_namespace: String,
+    /// `RUN` may use the host's network.
+    pub host_network: bool,
+    /// `ADD` may fetch URLs, which the daemon does in the host's network.
+    pub downloads: bool,
+    /// The cluster's images that the build may read. All others must come from their registries.
+    pub images: BTreeSet<Digest>,
 }
 
 impl BuildImageRequest {
@@ -97,6 +114,7 @@ impl BuildImageRequest {
             cache_from: Vec::new(),
             cache_to: Vec::new(),
             credentials: BTreeMap::new(),
+            confinement: None,
             ..self.clone()
         };
         // Strings, numbers and string maps always serialize to JSON.

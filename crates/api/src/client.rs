@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -22,8 +22,9 @@ use crate::stale_read::{self, OLD_STATE_HEADER, StaleRead};
 use crate::task_log::{LOG_RECORDS, TaskLog};
 use crate::tasks::FRAMES;
 use crate::tasks::frames::{Frame, FrameReader, MAX_PAYLOAD};
+use crate::token::AccessToken;
 use crate::views::{ImageView, PullLine};
-use crate::{CONTROLLERS_HEADER, JSON_LINES, REQUEST_ID_HEADER, TIMEOUT_HEADER};
+use crate::{CONTROLLERS_HEADER, JSON_LINES, RENEW_HEADER, REQUEST_ID_HEADER, TIMEOUT_HEADER, pinned};
 
 /// The client's TLS credentials and trusted CA, as PEM.
 #[derive(Clone)]
@@ -124,6 +125,8 @@ pub struct Client {
     request_id: Option<Arc<str>>,
     /// The controller addresses from the latest response; shared by all clones.
     present: Arc<Mutex<Option<Vec<SocketAddr>>>>,
+    /// A controller has asked for the renewal of the certificate; shared by all clones.
+    is_renewal_due: Arc<AtomicBool>,
     /// If set, stale reads are allowed and reported to this callback.
     on_stale: Option<OnStale>,
 }
@@ -193,14 +196,39 @@ impl Client {
     /// # Errors
     /// Fails if the identity is missing or invalid.
     pub fn new(endpoint: Endpoint, identity: Option<&Identity>) -> Result<Self, ClientError> {
+        let missing = || ClientError::Identity { reason: "none was provided".to_owned() };
+        Self::with_tls(endpoint, &|| tls_config(identity.ok_or_else(missing)?), &http::HeaderMap::new())
+    }
+
+    /// Creates a client for the controllers in an access token.
+    ///
+    /// # Errors
+    /// Fails if the TLS library rejects its settings.
+    pub fn with_token(token: &AccessToken) -> Result<Self, ClientError> {
+        let reject = |error: &dyn std::fmt::Display| ClientError::Identity { reason: error.to_string() };
+        let mut bearer =
+            http::HeaderValue::from_str(&format!("Bearer {}", token.reveal())).map_err(|error| reject(&error))?;
+        bearer.set_sensitive(true);
+        let tls = || {
+            let mut config = pinned::builder(token.ca().clone()).map_err(|error| reject(&error))?.with_no_client_auth();
+            config.alpn_protocols = vec![b"h2".to_vec()];
+            Ok(config)
+        };
+        let headers = http::HeaderMap::from_iter([(http::header::AUTHORIZATION, bearer)]);
+        Self::with_tls(Endpoint::Controllers(token.controllers().to_vec()), &tls, &headers)
+    }
+
+    fn with_tls(
+        endpoint: Endpoint,
+        tls: &dyn Fn() -> Result<rustls::ClientConfig, ClientError>,
+        headers: &http::HeaderMap,
+    ) -> Result<Self, ClientError> {
         let builder = || reqwest::Client::builder().no_proxy().connect_timeout(Duration::from_secs(3));
         let broken = |error: reqwest::Error| ClientError::Identity { reason: error.to_string() };
         let remote = |name: &str, address: SocketAddr| -> Result<Target, ClientError> {
-            let Some(identity) = identity else {
-                return Err(ClientError::Identity { reason: "none was provided".to_owned() });
-            };
             let http = builder()
-                .tls_backend_preconfigured(tls_config(identity)?)
+                .tls_backend_preconfigured(tls()?)
+                .default_headers(headers.clone())
                 .resolve(name, address)
                 .tcp_keepalive(Duration::from_secs(5))
                 .http2_initial_stream_window_size(STREAM_WINDOW)
@@ -234,6 +262,7 @@ impl Client {
             preferred: Arc::new(AtomicUsize::new(UNKNOWN)),
             request_id: None,
             present: Arc::default(),
+            is_renewal_due: Arc::default(),
             on_stale: None,
         })
     }
@@ -270,6 +299,12 @@ impl Client {
         let reached = self.targets.get(index)?.address?;
         let present = self.present.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
         present.contains(&reached).then_some(present)
+    }
+
+    /// Whether a controller has asked for the renewal of the certificate, with [`routes::RENEW_OPERATOR`].
+    #[must_use]
+    pub fn is_renewal_due(&self) -> bool {
+        self.is_renewal_due.load(Ordering::Relaxed)
     }
 
     /// Calls a route and parses the JSON response. `values` fill in the path parameters.
@@ -639,6 +674,7 @@ impl Client {
     }
 
     fn learn(&self, response: &reqwest::Response) {
+        self.is_renewal_due.fetch_or(response.headers().contains_key(RENEW_HEADER), Ordering::Relaxed);
         let message = response.headers().get(CONTROLLERS_HEADER).and_then(|message| message.to_str().ok());
         let Some(message) = message else { return };
         let present: Vec<SocketAddr> = message.split(',').filter_map(|address| address.trim().parse().ok()).collect();

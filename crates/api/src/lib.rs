@@ -1,6 +1,7 @@
 //! The contract between `stack`, the controllers and the hosts: routes, bodies, the error body, a typed client and the
 //! OpenAPI document. Both ends are built from this crate, so they cannot disagree.
 
+pub mod access;
 pub mod backups;
 pub mod bodies;
 pub mod builds;
@@ -18,6 +19,7 @@ pub mod old_state {
 }
 pub mod openapi;
 pub mod operation;
+pub mod pinned;
 pub mod recovery;
 pub mod releases;
 pub mod routes;
@@ -26,6 +28,7 @@ pub mod shipping;
 pub mod standby;
 pub mod task_log;
 pub mod tasks;
+pub mod token;
 pub mod views;
 pub mod volumes;
 
@@ -44,6 +47,8 @@ pub const TIMEOUT_HEADER: &str = "x-stack-timeout";
 /// In responses to operators: the current controller addresses, comma-separated.
 pub const CONTROLLERS_HEADER: &str = "x-stack-controllers";
 
+/// In responses to operators whose certificate is past half of its lifetime, or is from an earlier CA.
+pub const RENEW_HEADER: &str = "x-stack-renew";
 /// The content type of JSON lines.
 pub const JSON_LINES: &str = "application/x-ndjson";
 

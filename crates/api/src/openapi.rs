@@ -23,7 +23,7 @@ pub fn document() -> Value {
         "openapi": "3.1.0",
         "info": {
             "title": "stack",
-            "description": "The REST API of controllers and hosts. Every network connection uses mutual TLS.",
+            "description": "The REST API of controllers and hosts. Clients authenticate with a certificate (mutual TLS), or with `Authorization: Bearer` and an access token.",
             "version": env!("CARGO_PKG_VERSION"),
             "license": {"name": "Apache-2.0"}
         },

@@ -1,5 +1,7 @@
 //! All routes. Servers mount these patterns, and the client fills them in.
 
+use stack_model::access::Right;
+
 /// The name in every controller's certificate, in addition to its node name.
 pub const CONTROLLER_SERVER_NAME: &str = "controller.stack";
 
@@ -28,6 +30,17 @@ pub enum Caller {
     Controller,
 }
 
+/// What an operator needs for a route. The stack is that of the object in the path. Without one, the right on any stack is enough, and
+/// the operation filters its results or checks its objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Permission {
+    /// Any valid credential.
+    SignedIn,
+    OnStack(Right),
+    /// The right on all stacks.
+    OnCluster(Right),
+}
+
 /// One route.
 #[derive(Debug, Clone, Copy)]
 pub struct Route {
@@ -37,6 +50,10 @@ pub struct Route {
     pub path: &'static str,
     /// Who may call it.
     pub caller: Caller,
+    /// What a [`Caller::Operator`] needs.
+    pub permission: Permission,
+    /// The name of its constant.
+    pub name: &'static str,
     /// A one-line description.
     pub summary: &'static str,
     /// The schema of the request body.
@@ -51,7 +68,7 @@ pub use self::table::*;
 
 /// All routes, in the order of the document.
 pub fn all() -> impl Iterator<Item = &'static Route> {
-    GENERAL.iter().chain(OF_TASKS).chain(OF_CHANGES)
+    GENERAL.iter().chain(OF_TASKS).chain(OF_CHANGES).chain(OF_ACCESS)
 }
 
 /// The path with its `{names}` replaced in order, each percent-encoded.

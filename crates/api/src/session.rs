@@ -331,6 +331,8 @@ pub enum RegistryQuestion {
         /// The digest of the token.
         token: Digest,
     },
+    /// Authorises a request of a user who is no admin. Returns `Done` or `Denied`; for the catalogue, its `Names`.
+    Authorize { proof: stack_model::access::Proof, access: RegistryAccess },
     /// Lists repositories. Returns `Names` as registry API paths: `team/app`.
     Repositories {
         /// Return names after this one.
@@ -396,6 +398,28 @@ pub enum RegistryQuestion {
     },
 }
 
+/// What a request to the registry does. Repositories are paths of the registry API.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum RegistryAccess {
+    Catalogue,
+    /// Reads tags or manifests, or the content of a blob.
+    Pull {
+        repository: String,
+        blob: Option<Digest>,
+    },
+    /// Asks whether a blob exists, which precedes both pulls and pushes.
+    Probe {
+        repository: String,
+    },
+    /// Uploads or removes something. If the body is a manifest, `manifest` is its digest and `references` are those in it.
+    Push {
+        repository: String,
+        manifest: Option<Digest>,
+        references: Vec<Digest>,
+    },
+}
+
 /// The response to a [`RegistryQuestion`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
@@ -405,6 +429,8 @@ pub enum RegistryAnswer {
         /// Whether it may also push. `None` if the credentials are invalid.
         writes: Option<bool>,
     },
+    /// The user lacks a right.
+    Denied { reason: String },
     /// A sorted list of names.
     Names { names: Vec<String> },
     /// Manifests, sorted by digest.

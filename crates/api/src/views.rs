@@ -82,6 +82,12 @@ pub struct TokensView {
     /// The controller addresses to join through.
     #[schema(value_type = Vec<String>)]
     pub controllers: Vec<SocketAddr>,
+    /// `None` if the token does not expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub worker_expires_at: Option<Timestamp>,
+    /// `None` if the token does not expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub controller_expires_at: Option<Timestamp>,
 }
 
 /// One node.

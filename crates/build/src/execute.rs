@@ -37,6 +37,8 @@ pub struct Job {
     pub network: Option<StepNetwork>,
     /// Whether steps may run privileged.
     pub privileged: bool,
+    /// Part of every cache key.
+    pub cache_namespace: Option<String>,
     /// Remote caches.
     pub imported: Arc<Imported>,
     /// The layers of the `--cache-from` images. Set only with [`crate::Caches::is_exclusive`], which restricts cache
@@ -225,6 +227,7 @@ pub async fn build(builder: &Builder, mut request: Request, listener: Listener) 
         graph: Arc::new(graph),
         resources: request.resources,
         privileged: request.privileged && builder.permits_privileged,
+        cache_namespace: request.confinement.map(|confinement| confinement.cache_namespace),
         imported: Arc::new(imported),
         listener,
         held: Mutex::new(held),

@@ -86,6 +86,21 @@ pub struct Request {
     pub privileged: bool,
     /// Replaces the default network of `RUN`.
     pub network: Option<StepNetwork>,
+    /// The limits for a client that must not reach the host or other clients.
+    pub confinement: Option<Confinement>,
+}
+
+/// The limits of a build.
+#[derive(Debug, Clone)]
+pub struct Confinement {
+    /// Cache keys omit secrets, so a shared cache would hand out results that were made with those of others.
+    pub cache_namespace: String,
+    /// Whether `RUN` may use the host's network.
+    pub host_network: bool,
+    /// Whether `ADD` may fetch URLs and Git repositories.
+    pub downloads: bool,
+    /// The local images that it may read. All others must be confirmed by their registries.
+    pub images: std::collections::BTreeSet<stack_oci::Digest>,
 }
 
 /// An engine network for `RUN`.

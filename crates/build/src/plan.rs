@@ -1,7 +1,8 @@
 //! Resolves base images and turns the Dockerfile into a graph of steps.
 
 use stack_dockerfile::{
-    BaseImage, Dockerfile, Graph, Ignore, ImageConfiguration, Images, MissingImage, Plan, other_frontend, plan,
+    BaseImage, Dockerfile, Graph, Ignore, ImageConfiguration, Images, MissingImage, Network, Plan, Step,
+    other_frontend, plan,
 };
 use stack_images::content::Lease;
 use stack_images::{Image, Reference};
@@ -11,7 +12,7 @@ use crate::cache::Hold;
 use crate::client::Texts;
 use crate::error::BuildError;
 use crate::layout::{self, OCI_LAYOUT};
-use crate::{Builder, Event, Listener, RESULT, Request};
+use crate::{Builder, Confinement, Event, Listener, RESULT, Request};
 
 /// A graph and the guards that retain its base images.
 pub struct Planned {
@@ -47,6 +48,9 @@ pub async fn planned(builder: &Builder, request: &mut Request, listener: &Listen
         }
         None => None,
     };
+    if let Some(confinement) = &request.confinement {
+        request.options.arguments.insert("BUILDKIT_CACHE_MOUNT_NS".to_owned(), confinement.cache_namespace.clone());
+    }
     let mut images = Images::new();
     let (mut leases, mut held) = (Vec::new(), Vec::new());
     loop {
@@ -55,6 +59,7 @@ pub async fn planned(builder: &Builder, request: &mut Request, listener: &Listen
             .map_err(|error| BuildError::Dockerfile(error.render(&file, &stack_dockerfile::decode(&text))))?
         {
             Plan::Build(graph) => {
+                request.confinement.iter().try_for_each(|confinement| check_steps(confinement, &graph))?;
                 if !graph.warnings.is_empty() {
                     let found = Event::Warnings { file, text, warnings: graph.warnings.clone() };
                     // The client may have disconnected.
@@ -85,6 +90,23 @@ pub async fn planned(builder: &Builder, request: &mut Request, listener: &Listen
     }
 }
 
+/// Pure. Rejects the steps that reach the host's network.
+fn check_steps(confinement: &Confinement, graph: &Graph) -> Result<(), BuildError> {
+    for node in &graph.nodes {
+        let what = match &node.step {
+            Step::Run(step) if step.network == Network::Host && !confinement.host_network => {
+                "the host's network needs the exception `host-namespace:network`"
+            }
+            Step::Download(_) | Step::Git(_) if !confinement.downloads => {
+                "`ADD` of a URL needs the exception `download`; `RUN` can download without one"
+            }
+            _ => continue,
+        };
+        return Err(BuildError::NotSupported { line: node.span.line, what: what.to_owned() });
+    }
+    Ok(())
+}
+
 /// Gets the image for a `FROM` or `COPY --from`, locally or from its registry.
 async fn base(
     builder: &Builder,
@@ -95,7 +117,11 @@ async fn base(
     let MissingImage { request: requested, span, similar_stage } = missing;
     let images = builder.engine.images();
     let is_native = images.platform().architecture == requested.platform.architecture;
-    if let Some(digest) = requested.reference.strip_prefix(RESULT) {
+    let pinned = requested.reference.parse::<Reference>().ok().and_then(|reference| reference.digest().cloned());
+    // The host may have cached a private image of somebody else.
+    let trusts_cache =
+        request.confinement.as_ref().is_none_or(|limits| pinned.is_some_and(|digest| limits.images.contains(&digest)));
+    if let Some(digest) = requested.reference.strip_prefix(RESULT).filter(|_| trusts_cache) {
         let image = images.get(digest).map_err(stack_images::CommitError::from)?;
         if has_platform(&image, &requested.platform) {
             return Ok(image);
@@ -107,6 +133,7 @@ async fn base(
         return Err(BuildError::NotSupported { line: span.line, what });
     }
     if !request.pull
+        && trusts_cache
         && let Ok(image) = images.get(&requested.reference)
         && (is_native || has_platform(&image, &requested.platform))
     {
@@ -118,7 +145,7 @@ async fn base(
         .map_err(|error| BuildError::Dockerfile(format!("{}: {error}", requested.reference)))?;
     // For a multi-platform image stored in the cluster, the index is available locally.
     let listed = reference.digest().and_then(|index| images.listed_platform(index, &requested.platform));
-    if let Some(image) = listed.and_then(|listed| images.get(listed.as_str()).ok()) {
+    if let Some(image) = listed.filter(|_| trusts_cache).and_then(|listed| images.get(listed.as_str()).ok()) {
         return Ok(image);
     }
     let credentials = request.client.credentials(reference.registry()).await;
@@ -126,6 +153,9 @@ async fn base(
     // Drop progress events if the client is slow.
     let reported = |progress| drop(listener.try_send(Event::Pull { reference: reference.familiar(), progress }));
     let pull = async {
+        if !trusts_cache && reference.digest().is_some() {
+            images.manifest(&reference, credentials).await?;
+        }
         if is_native {
             return images.pull(&reference, credentials, &reported).await;
         }

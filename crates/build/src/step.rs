@@ -136,6 +136,7 @@ impl<'a> Work<'a> {
             let content = source.as_ref().map(|source| &source.shape.digest);
             parts.push(content.or(self.id(*from)).map_or("", Digest::as_str));
         }
+        parts.extend(self.job.cache_namespace.as_deref());
         key(&parts)
     }
 

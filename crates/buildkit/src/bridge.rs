@@ -144,6 +144,7 @@ pub async fn run(shared: &Shared, job: &Arc<Job>, attributes: Attributes) -> Res
         caches,
         privileged: job.options.privileged,
         network: None,
+        confinement: None,
     };
     let (built, failed_at) = drive(shared, Some(job), request).await;
     for text in &job.options.caches.unused {

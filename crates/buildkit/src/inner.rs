@@ -73,6 +73,7 @@ pub async fn build(
         caches: Caches::default(),
         privileged: false,
         network: None,
+        confinement: None,
     };
     bridge::drive(shared, job, request).await.0
 }

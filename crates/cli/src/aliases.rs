@@ -17,6 +17,7 @@ const ALIASES: &[(&str, &[&str], &str)] = &[
     ("", &["rmi"], "`stack image rm NAME` removes an image"),
     ("", &["load", "import"], "`stack image load` and `stack image import` read archives"),
     ("", &["stats"], "`stack top` shows the usage of services, tasks and nodes"),
+    ("", &["whoami"], "`stack user whoami` shows the current credential"),
     ("", &["info"], "`stack cluster info` describes the cluster"),
     ("", &["kill"], "`stack stop NAME` stops tasks; `stack restart NAME` replaces them"),
     ("", &["swarm", "init", "join"], "`stack cluster init` creates a cluster; `stack cluster join` joins one"),

@@ -1,5 +1,6 @@
 //! Command-line definitions for clap. No side effects.
 
+mod access;
 mod backups;
 mod changes;
 mod clusters;
@@ -15,6 +16,9 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, Parser, Subcommand};
 
+pub use self::access::{
+    AuditArguments, AuditKindName, GrantArguments, KindName, OwnerCommand, RoleName, TokenCommand, UserCommand,
+};
 pub use self::backups::{BackupChoice, BackupCommand, BackupSource};
 pub use self::changes::ChangeCommand;
 pub use self::clusters::{ClusterCommand, TokenRole};
@@ -134,6 +138,17 @@ pub enum Command {
     /// Manage access to clusters
     #[command(subcommand)]
     Context(ContextCommand),
+    /// Manage users and their roles
+    #[command(subcommand)]
+    User(UserCommand),
+    /// Manage access tokens for CI and scripts
+    #[command(subcommand)]
+    Token(TokenCommand),
+    /// Manage which stack owns a volume, image, network, secret or config
+    #[command(subcommand)]
+    Owner(OwnerCommand),
+    /// Show who changed or accessed what, and who was denied
+    Audit(AuditArguments),
     /// Run a test cluster on this machine
     #[command(subcommand)]
     Dev(DevCommand),
@@ -646,7 +661,7 @@ pub enum ContextCommand {
     },
     /// Print a context with a new certificate, for another machine
     Export {
-        /// Name of the operator, for logs
+        /// Name of the user; a new name becomes an admin
         operator: String,
     },
     /// Add a context from `stack context export`

@@ -7,9 +7,11 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use stack_api::{Client, Endpoint, Identity};
+use stack_api::bodies::{CertificateRequest, CertificateResponse};
+use stack_api::{Client, Endpoint, Identity, routes};
 
 use crate::failure::{ExitCode, Failure};
+use crate::request::QUICK;
 
 /// The default socket of the local daemon.
 pub const DEFAULT_SOCKET: &str = "/run/stack/stackd.sock";
@@ -58,6 +60,14 @@ impl Context {
         };
         Ok(client)
     }
+}
+
+pub fn key_failure(error: rcgen::Error) -> Failure {
+    Failure::new(ExitCode::Failed, format!("cannot use the key for a certificate: {error}"))
+}
+
+pub fn signing_request(key: &rcgen::KeyPair) -> Result<String, Failure> {
+    rcgen::CertificateParams::default().serialize_request(key).and_then(|request| request.pem()).map_err(key_failure)
 }
 
 /// The contexts of one user.
@@ -183,6 +193,18 @@ impl Contexts {
             self.write(&name, &context)?;
         }
         Ok(())
+    }
+
+    /// Replaces the certificate of a context by a new one for the same key.
+    pub async fn renew(&self, name: &str, client: &Client) -> Result<(), Failure> {
+        let mut context = self.read(name)?;
+        let Context::Remote { ca_certificate, certificate, key, .. } = &mut context else { return Ok(()) };
+        let certificate_request = signing_request(&rcgen::KeyPair::from_pem(key).map_err(key_failure)?)?;
+        let request = CertificateRequest { name: None, certificate_request };
+        let response: CertificateResponse =
+            client.call(routes::RENEW_OPERATOR, &[], None::<&()>, Some(&request), QUICK).await?;
+        (*ca_certificate, *certificate) = (response.ca_certificate, response.certificate);
+        self.write(name, &context)
     }
 
     /// The context for a command: the named one, else the current one, else the local daemon.

@@ -55,6 +55,7 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
     let session = Session::new(arguments.context, arguments.socket);
     let outcome = execute(&session, arguments.command).await;
     session.learn();
+    session.renew_certificate().await;
     outcome
 }
 
@@ -89,6 +90,10 @@ async fn execute(session: &Session, command: Command) -> Result<ExitCode, Failur
         Command::Configs(command) => commands::files::run(session, FileKind::Config, command).await,
         Command::Registry(command) => commands::registry::run(session, command).await,
         Command::Context(command) => commands::context::run(session, command).await,
+        Command::User(command) => commands::access::user(session, command).await,
+        Command::Token(command) => commands::access::token(session, command).await,
+        Command::Owner(command) => commands::access::owner(session, command).await,
+        Command::Audit(arguments) => commands::access::audit(session, arguments).await,
         Command::Dev(command) => commands::dev::run(command).await,
         Command::Pages { directory } => commands::pages::write(&directory),
         Command::Demo => commands::demo::run().await,

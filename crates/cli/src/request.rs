@@ -1,10 +1,12 @@
 //! The session of one CLI invocation: its context and request id.
 
 use std::cell::OnceCell;
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use stack_api::token::AccessToken;
 use stack_api::views::NodeView;
 use stack_api::{Client, StaleRead, routes};
 
@@ -47,6 +49,8 @@ impl Timeouts {
 pub struct Session {
     context: Option<String>,
     socket: Option<PathBuf>,
+    /// `STACK_TOKEN`, unless a context or a socket was named. There is no flag, because other users can see arguments.
+    token: Option<OsString>,
     /// The user's contexts.
     pub contexts: Contexts,
     request_id: String,
@@ -57,7 +61,15 @@ pub struct Session {
 impl Session {
     /// Creates a session without connecting.
     pub fn new(context: Option<String>, socket: Option<PathBuf>) -> Self {
-        Self { context, socket, contexts: Contexts::of_user(), request_id: new_request_id(), client: OnceCell::new() }
+        let token = std::env::var_os("STACK_TOKEN").filter(|_| context.is_none() && socket.is_none());
+        Self {
+            context,
+            socket,
+            token,
+            contexts: Contexts::of_user(),
+            request_id: new_request_id(),
+            client: OnceCell::new(),
+        }
     }
 
     /// A client for the selected cluster.
@@ -65,8 +77,15 @@ impl Session {
         if let Some(client) = self.client.get() {
             return Ok(client.clone());
         }
-        let context = self.contexts.choose(self.context.as_deref(), self.socket.as_deref())?;
-        let client = context.client()?.with_request_id(&self.request_id);
+        let client = match &self.token {
+            // An empty variable is an error too: a job without its secret must not act with the rights of the machine.
+            Some(text) => {
+                let invalid = |error| Failure::new(ExitCode::Usage, format!("`STACK_TOKEN`: {error}"));
+                Client::with_token(&text.to_string_lossy().parse::<AccessToken>().map_err(invalid)?)?
+            }
+            None => self.contexts.choose(self.context.as_deref(), self.socket.as_deref())?.client()?,
+        };
+        let client = client.with_request_id(&self.request_id);
         Ok(self.client.get_or_init(|| client).clone())
     }
 
@@ -83,9 +102,21 @@ impl Session {
     /// Updates the context with the controller addresses that the cluster reported, so that later commands can still
     /// connect after the current controllers are replaced.
     pub fn learn(&self) {
-        let Some(present) = self.client.get().and_then(Client::current_controllers) else { return };
+        let Some(present) = self.client.get().filter(|_| self.token.is_none()).and_then(Client::current_controllers)
+        else {
+            return;
+        };
         if let Err(failure) = self.contexts.learn(self.context.as_deref(), self.socket.as_deref(), &present) {
             tracing::debug!("{}", failure.message);
+        }
+    }
+
+    /// Renews the certificate of the context, if a controller has asked for that.
+    pub async fn renew_certificate(&self) {
+        let Some(client) = self.client.get().filter(|client| client.is_renewal_due()) else { return };
+        let Some(name) = self.context.clone().or_else(|| self.contexts.current()) else { return };
+        if let Err(failure) = self.contexts.renew(&name, client).await {
+            crate::output::warning(&format!("could not renew the certificate of context {name}: {}", failure.message));
         }
     }
 

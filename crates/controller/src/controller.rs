@@ -60,15 +60,18 @@ pub enum StartError {
 /// Issues a new certificate to this controller if its own expired while it was off, as long as it is still a member.
 fn stay_certified(store: &Store, credentials: &Credentials, state_directory: &Path) {
     let state = store.state();
-    let Some(cluster) = state.identity.as_ref().filter(|_| state.nodes.contains_key(&credentials.identity().node))
-    else {
+    if !state.nodes.contains_key(&credentials.identity().node) {
         return;
-    };
+    }
     let life = time::Duration::try_from(store.tuning().certificate_lifetime).unwrap_or(time::Duration::days(90));
-    match renewal::certify_itself(credentials, state_directory, cluster, life) {
-        Ok(true) => tracing::info!("the node's certificate had expired: this controller issued itself a new one"),
+    match renewal::certify_itself(credentials, state_directory, &state, life) {
+        Ok(true) => {
+            tracing::info!("the node's certificate was no longer valid: this controller issued itself a new one")
+        }
         Ok(false) => {}
-        Err(error) => tracing::error!(%error, "the node's certificate has expired, and issuing a new one failed"),
+        Err(error) => {
+            tracing::error!(%error, "the node's certificate is no longer valid, and issuing a new one failed")
+        }
     }
 }
 
@@ -115,7 +118,8 @@ impl Controller {
         let (control, task) = Control::start(store.clone(), Arc::clone(&metrics), stop.clone());
         let service = ServiceLayer::new(store.clone(), config.resolver, control);
         tokio::spawn(stop.clone().run_until_cancelled_owned(image_updates::watch(service.clone())));
-        let router = http::router(&service, &store);
+        tokio::spawn(stop.clone().run_until_cancelled_owned(service.write_audit_log()));
+        let router = http::router(&service);
         Ok(Self { store, service, router, metrics, stop, control: Mutex::new(Some(task)) })
     }
 
@@ -246,6 +250,7 @@ pub(crate) async fn prepare(state_directory: &Path) -> Result<(), BootstrapError
         return Err(BootstrapError::AlreadyMember { cluster_id: identity.cluster_id });
     }
     remove_leftovers(state_directory)
+        .and_then(|()| Credentials::forget_document(state_directory))
         .map_err(|source| BootstrapError::Directory { path: state_directory.to_owned(), source })
 }
 
@@ -334,6 +339,7 @@ pub async fn join_cluster(state_directory: &Path, target: &JoinTarget) -> Result
         return Err(JoinClusterError::AlreadyMember { cluster_id: identity.cluster_id });
     }
     remove_leftovers(state_directory)
+        .and_then(|()| Credentials::forget_document(state_directory))
         .map_err(|source| JoinClusterError::Directory { path: state_directory.to_owned(), source })?;
     let candidate = Candidate::take(state_directory)?;
     let identity = join(target, &candidate, None).await?;

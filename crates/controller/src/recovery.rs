@@ -13,7 +13,7 @@ use crate::controller::{
     BootstrapError, FirstHost, JoinClusterError, add_first, first_identity, prepare, remove_leftovers,
 };
 use crate::identity::authority::CertificateAuthority;
-use crate::identity::join::{Candidate, JoinError, JoinTarget, join};
+use crate::identity::join::{self, Candidate, JoinError, JoinTarget, join};
 use crate::identity::{Credentials, CredentialsError, JoinToken, NodeIdentity};
 use crate::raft::renewed::SalvageError;
 use crate::raft::types::{Member, RaftId};
@@ -115,7 +115,9 @@ pub async fn restore(
     let cluster = state.identity.clone().ok_or(BootstrapError::NoCluster)?;
     prepare(state_directory).await?;
     let ca = CertificateAuthority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id)?;
-    let identity = first_identity(&ca, cluster.cluster_id, host.address, tuning)?;
+    let mut identity = first_identity(&ca, cluster.cluster_id, host.address, tuning)?;
+    identity.certificate.push_str(&stack_planner::access::ca::chain(&state));
+    identity.ca_certificate = stack_planner::access::ca::trusted(&state);
     recover_without_controllers(&mut state, store::now(), None);
     state.restored_at = Some(state.time);
     let member = Member { node: identity.node, address: host.address };
@@ -135,13 +137,14 @@ pub async fn join_again(
     target: &JoinTarget,
 ) -> Result<Option<NodeIdentity>, JoinClusterError> {
     let token: JoinToken = target.token.parse().map_err(JoinError::Token)?;
-    let ca = Credentials::new(previous.clone())?.ca_digest()?;
-    if ca != *token.authority() {
+    if !join::is_same_cluster(previous, &token, &target.controllers).await {
         return Ok(None);
     }
     let candidate = Candidate::again(state_directory, previous)?;
     let identity = join(target, &candidate, Some(previous)).await?;
     Credentials::new(identity.clone())?;
+    Credentials::forget_document(state_directory)
+        .map_err(|source| JoinClusterError::Directory { path: state_directory.to_owned(), source })?;
     identity.save(state_directory)?;
     Candidate::forget(state_directory);
     if let Some(raft_id) = previous.raft_id.filter(|raft_id| identity.raft_id != Some(*raft_id))
@@ -159,6 +162,7 @@ pub fn forget_membership(state_directory: &Path) -> std::io::Result<()> {
         result => result,
     };
     gone(std::fs::remove_file(state_directory.join("identity.json")))?;
+    Credentials::forget_document(state_directory)?;
     gone(std::fs::remove_dir_all(state_directory.join("agent")))?;
     remove_leftovers(state_directory)
 }

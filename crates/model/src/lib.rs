@@ -1,8 +1,10 @@
 //! Pure. The cluster's data types: specifications (from users), tasks and assignments (from the leader), reports (from
 //! hosts). They have no behaviour besides parsing and printing.
 
+pub mod access;
 pub mod address_pools;
 pub mod assignment;
+pub mod audit;
 pub mod constraint;
 pub mod event;
 pub mod files;

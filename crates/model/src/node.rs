@@ -111,8 +111,10 @@ pub const COPIES_BLOCKS: u32 = 9;
 pub const RELEASES: u32 = 10;
 /// The first protocol in which hosts run the ingress proxy, and controllers obtain its certificates.
 pub const INGRESS: u32 = 11;
+/// The first protocol with users, roles, the audit log and CA rotation.
+pub const ACCESS: u32 = 12;
 /// The [`NodeDescription::protocol`] of this release.
-pub const PROTOCOL: u32 = 11;
+pub const PROTOCOL: u32 = 12;
 
 /// The properties that a node reports when it registers. Set by its agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -11,14 +11,14 @@ mod tasks;
 use serde::{Deserialize, Serialize};
 use stack_model::node::{MOVES_VOLUMES, REPORTS_VOLUMES};
 use stack_model::release::ReleaseKind;
-use stack_model::{Contents, NodeRole, Origin, ProposalId, RequestId, Slot, Task, TaskId, Timestamp};
+use stack_model::{Contents, Origin, ProposalId, RequestId, Slot, Task, TaskId, Timestamp};
 
 use crate::command::Command;
 use crate::moves::VolumeChange;
 use crate::rejected::Rejected;
 use crate::release::ReleaseOptions;
 use crate::state::State;
-use crate::{guests, images, moves, networks, reconciliation, restart, runs, secrets, stable, volumes};
+use crate::{access, guests, images, moves, networks, reconciliation, restart, runs, secrets, stable, volumes};
 use announcements::announce;
 use nodes::{add_node, remove_node, set_role};
 use releases::{check_unlocked, control_rollout, release, set_lock, update_file};
@@ -77,6 +77,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
     }
     let (before, proposal) = (state.clone(), entry.proposal);
     let decided = reconciliation::decided_by(state, &command);
+    let audit_entries = access::audit::entries(state, &entry, &command);
     let outcome = execute(state, entry, command)
         .map(|applied| Applied { changed: reconciliation::note_decided(state, decided) || applied.changed, ..applied });
     if outcome.is_ok() {
@@ -84,6 +85,10 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
         crate::ingress::track(&before, state);
         announce(&before, state);
         stamps::record(&before, state);
+        access::track(&before, state);
+    }
+    if outcome.as_ref().is_ok_and(|applied| applied.changed) {
+        audit_entries.into_iter().for_each(|entry| state.audit.append(entry));
     }
     let Some(proposal) = proposal else { return outcome };
     state.answers.remember(proposal, state.time, outcome.clone());
@@ -104,12 +109,15 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
     match command {
         Command::Initialize { .. } => Err(Rejected::AlreadyInitialized),
         Command::RotateToken { role, token } => {
-            if let Some(identity) = &mut state.identity {
-                match role {
-                    NodeRole::Controller => identity.controller_token = token,
-                    NodeRole::Worker => identity.worker_token = token,
-                }
-            }
+            access::set_join_token(state, role, token);
+            Ok(changed(state))
+        }
+        Command::ChangeAccess { change } => {
+            let is_changed = access::change(state, change, entry.by.as_ref())?;
+            Ok(if is_changed { changed(state) } else { unchanged(state) })
+        }
+        Command::Audit { entries } => {
+            entries.into_iter().for_each(|entry| state.audit.append(entry));
             Ok(changed(state))
         }
         Command::PutStack { spec, expected_revision, contents } => {

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use stack_model::address_pools::AddressPools;
+use stack_model::audit::AuditEntry;
 use stack_model::job::RunOutcome;
 use stack_model::release::RolloutAction;
 use stack_model::spec::{NetworkSpec, StackSpec};
@@ -15,6 +16,7 @@ use stack_model::{
     Timestamp,
 };
 
+use crate::access::AccessChange;
 use crate::guests::Said;
 use crate::images::{ImageTarget, NewManifest, RegistryToken};
 use crate::ingress::IngressChange;
@@ -36,7 +38,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The cluster's id, CA and join tokens. Written when the cluster is created and when a token is rotated.
+/// The cluster's id, CA and join tokens. Written when the cluster is created, and when a token or the CA is rotated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterIdentity {
@@ -253,6 +255,10 @@ pub enum Command {
     SetRegistryToken { name: String, token: Option<RegistryToken> },
     /// Creates (`Some`) or removes (`None`) a signature rule.
     SetTrust { name: String, rule: Option<TrustRule> },
+    /// Changes users, owners or the CA.
+    ChangeAccess { change: AccessChange },
+    /// Appends accesses and denials to the audit log. Changes are appended by `apply` itself.
+    Audit { entries: Vec<AuditEntry> },
     /// Changes the settings of the ingress.
     ChangeIngress { change: IngressChange },
     /// Records a step of the leader in obtaining a certificate.
@@ -328,6 +334,8 @@ impl Command {
             Self::ReportCopies { .. } => "report_copies",
             Self::SetRegistryToken { .. } => "set_registry_token",
             Self::SetTrust { .. } => "set_trust",
+            Self::ChangeAccess { .. } => "change_access",
+            Self::Audit { .. } => "audit",
             Self::ChangeIngress { .. } => "change_ingress",
             Self::ChangeCertificate { .. } => "change_certificate",
             Self::CreateFile { .. } => "create_file",

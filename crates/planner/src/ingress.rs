@@ -94,6 +94,12 @@ impl Ingress {
     }
 }
 
+/// The stack whose routes have a host name.
+#[must_use]
+pub fn owner<'a>(state: &'a State, host: &str) -> Option<&'a StackName> {
+    state.ingress.routes().find(|(.., route)| route.host.eq_ignore_ascii_case(host)).map(|(key, ..)| &key.stack)
+}
+
 pub(crate) fn change(state: &mut State, change: IngressChange) -> Result<(), Rejected> {
     let (revision, now, ingress) = (state.revision, state.time, &mut state.ingress);
     let find = |ingress: &Ingress, host: &str| {

@@ -4,6 +4,7 @@
 //! [`assignment`](assignment()) is the view of one node. Time, ids and randomness are arguments, so the same entries lead to the
 //! same state on every controller and in tests.
 
+pub mod access;
 pub mod apply;
 pub mod assignment;
 pub mod backups;

@@ -83,6 +83,8 @@ pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
             size("a maintenance page", page.len(), MAX_PAGE)
         }
         Command::ChangeIngress { .. }
+        | Command::ChangeAccess { .. }
+        | Command::Audit { .. }
         | Command::ChangeCertificate { .. }
         | Command::Initialize { .. }
         | Command::RotateToken { .. }

@@ -2,7 +2,7 @@
 //! proposal against the oldest controller.
 
 use stack_model::node::{
-    CHANGES_ROLES, COPIES_BLOCKS, EDITS, FORGETS_VOLUMES, INGRESS, KEEPS_IMAGES, MOVES_VOLUMES, PREPARES,
+    ACCESS, CHANGES_ROLES, COPIES_BLOCKS, EDITS, FORGETS_VOLUMES, INGRESS, KEEPS_IMAGES, MOVES_VOLUMES, PREPARES,
     READS_BACKUPS, RELEASES, REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES, SWARM_OPTIONS,
 };
 use stack_model::{Availability, Node, StackSpec};
@@ -25,6 +25,7 @@ const ANY: MinProtocol = needs(0, "");
 pub const RELATIVE_MOUNTS: MinProtocol = needs(SHIPS_FILES, "relative mounts");
 
 pub const ROUTES: MinProtocol = needs(INGRESS, "the ingress");
+pub const USERS: MinProtocol = needs(ACCESS, "users, roles and CA rotation");
 
 const fn needs(version: u32, feature: &'static str) -> MinProtocol {
     MinProtocol { version, feature }
@@ -96,6 +97,7 @@ impl Command {
             Self::SetRegistryToken { name: _, token: _ } => needs(KEEPS_IMAGES, "registry tokens"),
             Self::SetTrust { name: _, rule: _ } => needs(KEEPS_IMAGES, "verifying image signatures"),
             Self::ChangeIngress { change: _ } | Self::ChangeCertificate { change: _ } => ROUTES,
+            Self::ChangeAccess { change: _ } | Self::Audit { entries: _ } => USERS,
             Self::LabelFile { kind: _, name: _, labels: _, expected_revision: _ } => {
                 needs(EDITS, "changing the labels of secrets and configs")
             }

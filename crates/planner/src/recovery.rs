@@ -39,6 +39,9 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
     if !state.ingress.is_untouched() {
         state.ingress.generation = revision;
     }
+    if !state.access.is_untouched() {
+        state.access.generation = revision;
+    }
     if reconciles {
         let until = Some(state.time + if survivor.is_some() { RECONNECT } else { RETURN });
         let pending = state.nodes.keys().copied().collect();

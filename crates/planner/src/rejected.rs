@@ -183,6 +183,8 @@ pub enum Rejected {
     NotPossible { action: String, reason: String },
     #[error("no route has the host name `{host}`")]
     UnknownRoute { host: String },
+    #[error("there is no user or token `{name}`")]
+    UnknownUser { name: String },
     #[error("there is no stack `{stack}`")]
     UnknownStack { stack: StackName },
     #[error("there is no service `{service}`")]

@@ -14,6 +14,8 @@ use stack_model::{
     RequestId, ServiceKey, Slot, StackName, Stamp, Task, TaskId, TaskSpec, Timestamp, registry_name, registry_of,
 };
 
+use crate::access::Access;
+use crate::access::audit::AuditLog;
 use crate::command::ClusterIdentity;
 use crate::dedup::Results;
 use crate::guests::Said;
@@ -77,6 +79,9 @@ pub struct State {
     pub images: Images,
     /// HTTP routes and their certificates.
     pub ingress: Ingress,
+    /// Users, owners, and earlier CAs.
+    pub access: Access,
+    pub audit: AuditLog,
     /// The highest VNI of any removed network, so that it is not reused soon.
     pub last_vni: u32,
     /// When a backup was restored. Hosts then have [`RETURN`] to rejoin before they count as lost.
@@ -477,6 +482,10 @@ struct StoredState {
     images: Images,
     #[serde(default, skip_serializing_if = "Ingress::is_untouched")]
     ingress: Ingress,
+    #[serde(default, skip_serializing_if = "Access::is_untouched")]
+    access: Access,
+    #[serde(default, skip_serializing_if = "AuditLog::is_empty")]
+    audit: AuditLog,
     #[serde(default)]
     last_vni: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -517,6 +526,8 @@ impl From<StoredState> for State {
             reconciliation: stored.reconciliation,
             images: stored.images,
             ingress: stored.ingress,
+            access: stored.access,
+            audit: stored.audit,
             last_vni: stored.last_vni,
             restored_at: stored.restored_at,
             answers: stored.answers,
@@ -560,6 +571,8 @@ impl From<State> for StoredState {
             reconciliation: state.reconciliation,
             images: state.images,
             ingress: state.ingress,
+            access: state.access,
+            audit: state.audit,
             last_vni: state.last_vni,
             restored_at: state.restored_at,
             answers: state.answers,

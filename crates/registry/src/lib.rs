@@ -23,5 +23,6 @@ mod uploads;
 mod upstream;
 
 pub use catalogue::{Access, Catalogue, CatalogueError, Found, Login, Page, Target};
-pub use listener::{CertificateAccess, PeerAddress, Tls, serve};
+pub use listener::{PeerAddress, PeerCertificates, Tls, serve};
 pub use registry::{Registry, RegistryError, Settings};
+pub use route::{Intent, intent};

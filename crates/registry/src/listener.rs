@@ -24,8 +24,6 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::catalogue::Access;
-
 /// TLS handshake timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent TLS handshakes. Further connections are closed immediately.
@@ -48,16 +46,15 @@ const WINDOWS: (u32, u32) = (512 << 10, 1 << 20);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerAddress(pub SocketAddr);
 
-/// Authorizes a client by its certificate chain, leaf first.
-pub type CertificateAccess = dyn Fn(&[CertificateDer<'static>]) -> Option<Access> + Send + Sync;
+/// The verified certificate chain of a client, leaf first. A layer around the router may grant it an [`Access`](crate::Access).
+#[derive(Debug, Clone)]
+pub struct PeerCertificates(pub Arc<[CertificateDer<'static>]>);
 
 /// TLS settings.
 #[derive(Clone)]
 pub struct Tls {
     /// Called for each connection, so that certificates can be rotated. The ALPN protocols must be `h2` and `http/1.1`.
     pub config: Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>,
-    /// The access level for a verified client certificate. `None` means that the client must log in.
-    pub access: Arc<CertificateAccess>,
 }
 
 /// Serves a router over TLS until cancelled. Returns once all connections are closed.
@@ -78,9 +75,8 @@ pub async fn serve(listener: TcpListener, tls: Tls, router: Router, stop: Cancel
             let shaken = stop.run_until_cancelled(tls_handshake(stream, address, &acceptor)).await;
             drop(handshake);
             let Some(stream) = shaken.flatten() else { return };
-            let access = stream.get_ref().1.peer_certificates().and_then(|certificates| (tls.access)(certificates));
-            let router = match access {
-                Some(access) => router.layer(Extension(access)),
+            let router = match stream.get_ref().1.peer_certificates() {
+                Some(chain) => router.layer(Extension(PeerCertificates(chain.into()))),
                 None => router,
             };
             serve_connection(stream, router.layer(Extension(PeerAddress(address))), stop).await;

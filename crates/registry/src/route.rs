@@ -1,5 +1,6 @@
 //! Pure. Parses distribution API paths. Repository names may contain slashes, so paths are matched from the end.
 
+use axum::http::Method;
 use stack_oci::Digest;
 use stack_oci::reference::{is_repository, is_tag};
 
@@ -25,6 +26,47 @@ pub(crate) enum Route {
     Upload { repository: String, id: String },
     /// `NAME/referrers/DIGEST`.
     Referrers { repository: String, subject: Digest },
+}
+
+/// What a request does, for access control by repository.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Intent {
+    Base,
+    Catalogue,
+    /// Reads tags or manifests, or the content of a blob.
+    Pull {
+        repository: String,
+        blob: Option<Digest>,
+    },
+    /// Asks whether a blob exists.
+    Probe {
+        repository: String,
+    },
+    /// Uploads a blob, or removes a manifest.
+    Push {
+        repository: String,
+    },
+    PutManifest {
+        repository: String,
+    },
+}
+
+/// `None` for an invalid request, and for the removal of a blob, which all repositories share.
+#[must_use]
+pub fn intent(method: &Method, path: &str) -> Option<Intent> {
+    Some(match (route(path).ok()?, method) {
+        (Route::Base, _) => Intent::Base,
+        (Route::Catalogue, _) => Intent::Catalogue,
+        (Route::Blob { repository, .. }, &Method::HEAD) => Intent::Probe { repository },
+        (Route::Blob { repository, digest }, &Method::GET) => Intent::Pull { repository, blob: Some(digest) },
+        (Route::Blob { .. }, _) => return None,
+        (Route::Manifest { repository, .. }, &Method::PUT) => Intent::PutManifest { repository },
+        (Route::Manifest { repository, .. }, &Method::DELETE)
+        | (Route::Uploads { repository } | Route::Upload { repository, .. }, _) => Intent::Push { repository },
+        (Route::Manifest { repository, .. } | Route::Tags { repository } | Route::Referrers { repository, .. }, _) => {
+            Intent::Pull { repository, blob: None }
+        }
+    })
 }
 
 /// Parses a digest. Algorithms other than SHA-256 get a specific error.

@@ -7,18 +7,18 @@ use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
-use axum::{Extension, Json, Router};
+use axum::{Json, Router};
 use futures::{StreamExt as _, TryStreamExt as _};
 use stack_agent::Loaded;
 use stack_agent::images::copies::{content, pin_name};
+use stack_api::ErrorCode;
 use stack_api::backups::RestoredImagesView;
 use stack_api::routes::operations;
-use stack_api::{ErrorCode, routes};
 use stack_backup::ByteStream;
 use stack_controller::controller::Controller;
-use stack_controller::http::RequestId;
+use stack_controller::http::guard;
 use stack_controller::recovery::{document, state_of};
-use stack_controller::service::{Actor, Context, Failure, Snapshot, cluster_images};
+use stack_controller::service::{Context, Failure, Snapshot, cluster_images};
 use stack_images::{ImageStore, UPLOAD_PIN, Wanted};
 use stack_model::Digest;
 use stack_planner::images::{self, NewManifest};
@@ -54,14 +54,15 @@ impl ClusterImages {
             let (_, stream) = images.backup().await.map_err(|error| internal(&error))?;
             Ok::<_, Failure>(Body::from_stream(stream))
         };
-        let write = async |State(images): State<Self>, Extension(peer), Extension(RequestId(id)), body: Body| {
-            let context = images.controller.service().authorize(Actor::Peer(peer), routes::RESTORE_IMAGES, id).await?;
+        let write = async |State(images): State<Self>, context: Context, body: Body| {
             let blobs = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
             images.restore(&context, blobs).await.map(|manifests| Json(RestoredImagesView { manifests }))
         };
         let endpoints =
             [handle(operations::CLUSTER_BACKUP_WITH_IMAGES, read), handle(operations::RESTORE_IMAGES, write)];
-        stack_routing::router(endpoints).with_state(self)
+        let guarded =
+            endpoints.map(|endpoint| guard::with_context(endpoint.with_state(self.clone()), self.controller.service()));
+        stack_routing::router(guarded)
     }
 
     /// The state and the blobs of its images, with their approximate size.

@@ -15,6 +15,7 @@ use stack_images::LayerForm;
 use stack_network::encryption::{Implementation, TunnelsConfig};
 
 use crate::backups::{self, Backups};
+use crate::encryption_at_rest;
 
 /// The default configuration file.
 pub const DEFAULT_FILE: &str = "/etc/stack/stackd.toml";
@@ -87,6 +88,7 @@ struct File {
     registry_anonymous_pull: bool,
     registry_upstreams: Vec<String>,
     encryption: Encryption,
+    encryption_at_rest: encryption_at_rest::Settings,
     ingress: Ingress,
     runtimes: BTreeMap<String, Runtime>,
     user_namespaces: Users,
@@ -227,6 +229,7 @@ pub struct Configuration {
     pub node_timeout: Option<Duration>,
     /// Scheduled backups of the cluster state. Controllers only.
     pub backups: Option<Backups>,
+    pub encryption_at_rest: encryption_at_rest::Settings,
 }
 
 /// The registry that this host serves.
@@ -244,6 +247,8 @@ pub struct RegistryServer {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigurationError {
+    #[error("{}: `encryption_at_rest`: {reason}", path.display())]
+    EncryptionAtRest { path: PathBuf, reason: &'static str },
     #[error("cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: std::io::Error },
     #[error("{}: {source}", path.display())]
@@ -394,6 +399,8 @@ impl Configuration {
         };
         let backups = backups.read(&state_directory);
         let backups = backups.map_err(|reason| ConfigurationError::Backups { path: path.to_owned(), reason })?;
+        let checked = file.encryption_at_rest.check(&state_directory);
+        checked.map_err(|reason| ConfigurationError::EncryptionAtRest { path: path.to_owned(), reason })?;
         let anywhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), stack_api::DEFAULT_PORT);
         Ok(Self {
             state_directory,
@@ -436,6 +443,7 @@ impl Configuration {
             heartbeat: time("heartbeat", file.heartbeat)?,
             node_timeout: time("node_timeout", file.node_timeout)?,
             backups,
+            encryption_at_rest: file.encryption_at_rest,
         })
     }
 }

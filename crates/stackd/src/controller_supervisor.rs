@@ -11,7 +11,7 @@ use stack_agent::doctor::DoctorContext;
 use stack_agent::session::CloneAddress;
 use stack_agent::usage::Usage;
 use stack_agent::{Builds, Loaded, Networks};
-use stack_api::routes::{self, Caller, operations};
+use stack_api::routes::{self, Route, operations};
 use stack_controller::controller::{Controller, ControllerConfig, StartError};
 use stack_controller::http::guard;
 use stack_controller::identity::Credentials;
@@ -24,10 +24,13 @@ use crate::membership;
 use crate::metrics;
 use crate::recovery;
 use crate::registry;
+use crate::registry_access::Gate;
 use crate::resolver::EngineResolver;
 use crate::sharing;
 use crate::switch::Switch;
 
+/// The registry API on the cluster port. Every user passes the guard, and is then checked by repository.
+const REGISTRY: Route = Route { name: "REGISTRY", path: "/v2", ..routes::CALLER };
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 /// A controller that ran this long is restarted immediately after a failure.
@@ -68,9 +71,9 @@ pub struct Served {
 impl Daemon {
     /// Starts serving the member routes, and the controller routes if `controller` is given.
     pub fn serve_member(self: &Arc<Self>, served: &Served, controller: Option<&Arc<Controller>>) {
-        let store = controller.map(|controller| controller.store().clone());
+        let service = controller.map(|controller| controller.service().clone());
         let metrics = metrics::route(Arc::clone(&served.registry), controller.cloned(), served.ingress.clone());
-        let mut router = guard::protect(metrics.clone(), routes::METRICS.caller, store.clone());
+        let mut router = guard::protect(metrics.clone(), routes::METRICS, service.clone());
         let context = DoctorContext {
             node: served.credentials.identity().node,
             cluster_id: served.credentials.identity().cluster_id.clone(),
@@ -84,23 +87,23 @@ impl Daemon {
             store: self.engine.images().clone(),
             loaded: served.loaded.clone(),
         });
-        let for_operators =
-            registry::for_operators(&served.images).merge(images.map(ClusterImages::router).unwrap_or_default());
-        let pushing = guard::protect(for_operators, Caller::Operator, store.clone());
+        let gate = Gate { credentials: Arc::clone(&served.credentials), loaded: served.loaded.clone() };
+        let pushing = guard::protect(registry::for_operators(&served.images, gate), REGISTRY, service.clone());
+        let pushing = pushing.merge(images.map(ClusterImages::router).unwrap_or_default());
         router = router.merge(pushing.clone());
         let own = stack_routing::router([
             handle(operations::HOST_LEAVE, recovery::removed),
             handle(operations::HOST_CONFIRM_UPGRADE, recovery::confirm_upgrade),
         ]);
         let own = own.with_state(Arc::clone(self)).merge(crate::ingress::routes(served.ingress.clone()));
-        router = router.merge(guard::protect(own, routes::HOST_LEAVE.caller, store.clone()));
+        router = router.merge(guard::protect(own, routes::HOST_LEAVE, service.clone()));
         let networks = served.networks.clone();
         let engine = self.engine.clone();
         let Served { loaded, builds, usage, relative, .. } = served;
         for endpoint in stack_agent::http::host_routes(engine, networks, context, loaded, builds, usage, relative) {
             let route = endpoint.route;
             let part = endpoint.into_router().layer(axum::middleware::map_request(sharing::attach_peer_identity));
-            router = router.merge(guard::protect(part, route.caller, store.clone()));
+            router = router.merge(guard::protect(part, route, service.clone()));
         }
         router = match controller {
             Some(controller) => router.merge(controller.router()),

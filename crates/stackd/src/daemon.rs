@@ -150,6 +150,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     make(&configuration.run_directory, 0o755)?;
     let _lock = lock(&configuration.state_directory)?;
     format::open(&configuration.state_directory)?;
+    crate::encryption_at_rest::open(&configuration.state_directory, &configuration.encryption_at_rest).await?;
     let engine = Engine::open(EngineConfig {
         containers: ContainersConfig {
             root: configuration.state_directory.clone(),
@@ -412,7 +413,7 @@ impl Daemon {
         listener: TcpListener,
     ) -> Result<(), Failure> {
         let node = identity.node;
-        let credentials = Arc::new(Credentials::new(identity.clone())?);
+        let credentials = Arc::new(Credentials::open(identity.clone(), &self.configuration.state_directory)?);
         let mut registry = Registry::default();
         self.engine.register_metrics(&mut registry);
         if self.configuration.backups.is_some() {
@@ -633,6 +634,12 @@ impl Daemon {
         );
         let session = Arc::new(session);
         self.member_tasks.spawn(ingress.run(node, Arc::clone(&session), networks, self.member_tasks.token()));
+        let access = crate::access::follow(
+            Arc::clone(&session),
+            Arc::clone(credentials),
+            self.configuration.state_directory.clone(),
+        );
+        self.member_tasks.spawn(self.member_tasks.token().run_until_cancelled_owned(access));
         loaded.sharing().begin(&session);
         self.engine.images().share_with(Arc::new(loaded.sharing().clone()));
         let images = self.engine.images().clone();

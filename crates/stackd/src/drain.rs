@@ -70,7 +70,8 @@ impl Drop for InFlight {
 }
 
 async fn count(State(drain): State<Drain>, request: Request, next: Next) -> Response {
-    let is_client = matches!(request.extensions().get(), Some(Peer::Operator { .. } | Peer::LocalSocket));
+    let is_client =
+        matches!(request.extensions().get(), Some(Peer::Operator { .. } | Peer::Token { .. } | Peer::LocalSocket));
     let _in_flight = if is_client { Some(drain.admit().await) } else { None };
     next.run(request).await
 }

@@ -10,8 +10,10 @@ use stack_model::FORMAT;
 
 /// The file that records the format version.
 const MARK: &str = "format.json";
+/// [`FORMAT`], with encrypted files. A directory has it only while `encryption_at_rest` is on.
+const ENCRYPTED_FORMAT: u32 = 3;
 /// The directory that holds pre-upgrade backups of the state files.
-const KEPT: &str = "before-upgrade";
+pub const KEPT: &str = "before-upgrade";
 
 /// The format of a state directory and the release that last wrote it. Format 1 has no such file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +25,7 @@ struct Mark {
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
     #[error(
-        "{path} has format {format}, written by stackd {release}. This release reads formats up to {FORMAT} and \
+        "{path} has format {format}, written by stackd {release}. This release reads formats up to {ENCRYPTED_FORMAT} and \
          has changed nothing: install {release} or a later release"
     )]
     Newer {
@@ -62,7 +64,7 @@ pub fn open(directory: &Path) -> Result<(), FormatError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => return Err(disk("read", &path)(error)),
     };
-    if let Some(Mark { format, release }) = found.clone().filter(|mark| mark.format > FORMAT) {
+    if let Some(Mark { format, release }) = found.clone().filter(|mark| mark.format > ENCRYPTED_FORMAT) {
         return Err(FormatError::Newer { path: directory.to_owned(), format, release });
     }
     // A new host has no state files to back up.
@@ -78,12 +80,22 @@ pub fn open(directory: &Path) -> Result<(), FormatError> {
              cluster confirm-upgrade`"
         );
     }
-    let mark = Mark { format: FORMAT, release: stack_program::VERSION.to_owned() };
-    if found.as_ref() == Some(&mark) {
-        return Ok(());
-    }
-    let written = || stack_durable::write(&path, stack_durable::PRIVATE, &serde_json::to_vec(&mark)?);
-    written().map_err(disk("write", &path))
+    write_mark(directory, format.max(FORMAT))
+}
+
+/// Records whether the directory may have encrypted files.
+pub fn set_encrypted(directory: &Path, is_encrypted: bool) -> Result<(), FormatError> {
+    write_mark(directory, if is_encrypted { ENCRYPTED_FORMAT } else { FORMAT })
+}
+
+fn write_mark(directory: &Path, format: u32) -> Result<(), FormatError> {
+    let path = directory.join(MARK);
+    let write = || {
+        let text = serde_json::to_vec(&Mark { format, release: stack_program::VERSION.to_owned() })?;
+        let is_current = fs::read(&path).is_ok_and(|present| present == text);
+        if is_current { Ok(()) } else { stack_durable::write(&path, stack_durable::PRIVATE, &text) }
+    };
+    write().map_err(disk("write", &path))
 }
 
 /// Backs up the state files before an upgrade: everything except container, image and volume data.

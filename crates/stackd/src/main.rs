@@ -1,5 +1,6 @@
 //! `stackd`: the daemon for every host. It only wires up the engine, agent, controller and sockets.
 
+mod access;
 mod backup_images;
 mod backups;
 mod configuration;
@@ -9,6 +10,7 @@ mod description;
 mod docker_cluster;
 mod docker_link;
 mod drain;
+mod encryption_at_rest;
 mod engine_id;
 mod format;
 mod ingress;
@@ -20,6 +22,7 @@ mod metrics;
 mod recovery;
 mod registration;
 mod registry;
+mod registry_access;
 mod resolver;
 mod role;
 mod sharing;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{OriginalUri, Request};
+use axum::middleware::from_fn_with_state;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
@@ -15,7 +16,7 @@ use stack_agent::Loaded;
 use stack_agent::images::copies::{content, pin_name};
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion};
 use stack_api::{ClientError, ErrorCode};
-use stack_controller::identity::{Credentials, Peer, authority, server_names};
+use stack_controller::identity::{Credentials, authority, server_names};
 use stack_images::{ImageStore, Wanted};
 use stack_model::{Digest, ManifestSummary, NodeId};
 use stack_planner::images::{mirrored_name, names_of_path};
@@ -26,6 +27,7 @@ use tower::ServiceExt as _;
 
 use crate::configuration::RegistryServer;
 use crate::daemon::{Failure, chain};
+use crate::registry_access::{self, Gate};
 
 /// Retry delay for requesting the certificate.
 const RETRY: Duration = Duration::from_secs(2);
@@ -291,9 +293,9 @@ fn parts(target: &Target) -> (Option<String>, Option<Digest>) {
     }
 }
 
-/// The registry API for operators on the cluster port. The caller must have verified their certificate.
-pub fn for_operators(registry: &Registry) -> Router {
-    let router = registry.router().layer(axum::Extension(Access::Write));
+/// The registry API for operators on the cluster port. The caller must have authenticated them.
+pub fn for_operators(registry: &Registry, gate: Gate) -> Router {
+    let router = registry.router().layer(from_fn_with_state(gate, registry_access::on_cluster_port));
     let answer = move |OriginalUri(address): OriginalUri, mut request: Request| {
         let router = router.clone();
         async move {
@@ -327,6 +329,7 @@ pub async fn listen(
     let listener = tokio::net::TcpListener::bind(address).await;
     let listener = listener.map_err(|error| format!("the registry cannot listen on {address}: {error}"))?;
     tracing::info!(%address, "the registry is listening");
+    let mut renewals = credentials.renewals();
     Ok(async move {
         let first = match given {
             Some(config) => config,
@@ -337,23 +340,17 @@ pub async fn listen(
         };
         let current = Arc::new(RwLock::new(first));
         let shown = Arc::clone(&current);
-        let tls = Tls {
-            config: Arc::new(move || Arc::clone(&shown.read().unwrap_or_else(PoisonError::into_inner))),
-            access: Arc::new(|certificates| {
-                let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).ok()?.as_secs();
-                match Peer::now(certificates.first()?, i64::try_from(now).ok()?) {
-                    Ok(Peer::Operator { .. }) => Some(Access::Write),
-                    _ => None,
-                }
-            }),
-        };
+        let tls = Tls { config: Arc::new(move || Arc::clone(&shown.read().unwrap_or_else(PoisonError::into_inner))) };
+        let gate = Gate { credentials: Arc::clone(&credentials), loaded: loaded.clone() };
+        let router = registry.router().layer(from_fn_with_state(gate, registry_access::on_registry_port));
         let renewal = async {
             let mut last = Ok(pem.unwrap_or_default());
             loop {
                 let next = match &files {
                     Some(files) => reloaded(&credentials, files, &mut last).await,
                     None => {
-                        tokio::time::sleep(RENEWED).await;
+                        // Clients that trust only the new CA of a rotation need a certificate of it.
+                        let _ = tokio::time::timeout(RENEWED, renewals.changed()).await;
                         certified(&credentials, &loaded).await
                     }
                 };
@@ -361,7 +358,7 @@ pub async fn listen(
             }
         };
         tokio::select! {
-            () = stack_registry::serve(listener, tls, registry.router(), stop) => {}
+            () = stack_registry::serve(listener, tls, router, stop) => {}
             () = renewal => {}
         }
     }

@@ -41,6 +41,19 @@ impl ImageResolver for EngineResolver {
         .boxed()
     }
 
+    fn confirm<'call>(
+        &'call self,
+        reference: &'call str,
+        credential: Option<&'call RegistryCredential>,
+    ) -> BoxFuture<'call, Result<(), String>> {
+        async move {
+            let parsed: Reference = reference.parse().map_err(|error| chain(&error))?;
+            let credentials = credential.map(stack_agent::runtime::engine_host::credentials);
+            self.0.images().manifest(&parsed, credentials.as_ref()).await.map(drop).map_err(|error| chain(&error))
+        }
+        .boxed()
+    }
+
     fn signatures<'call>(
         &'call self,
         reference: &'call str,

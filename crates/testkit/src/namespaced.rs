@@ -138,6 +138,7 @@ impl NamespacedCluster {
             .env("STACK_CONFIG_DIR", self.directory.path().join("config"))
             .env_remove("STACK_CONTEXT")
             .env_remove("STACK_SOCKET")
+            .env_remove("STACK_TOKEN")
             .current_dir(self.directory.path())
             .stdin(Stdio::null());
         command

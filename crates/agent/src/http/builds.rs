@@ -13,8 +13,8 @@ use axum::extract::State;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use stack_api::builds::{
-    BuildCacheView, BuildContext, BuildContextView, BuildFilesView, BuildImageRequest, BuildLine, KnownBuild,
-    PruneBuildsRequest,
+    BuildCacheView, BuildConfinement, BuildContext, BuildContextView, BuildFilesView, BuildImageRequest, BuildLine,
+    KnownBuild, PruneBuildsRequest,
 };
 use stack_api::error::full_text;
 use stack_api::views::{ImageView, PrunedView};
@@ -202,6 +202,14 @@ pub(crate) async fn build(
         caches: caches.caches(),
         privileged: false,
         network: None,
+        confinement: request.confinement.map(
+            |BuildConfinement { cache_namespace, host_network, downloads, images }| stack_build::Confinement {
+                cache_namespace,
+                host_network,
+                downloads,
+                images,
+            },
+        ),
     };
     tokio::spawn(async move {
         let (events, mut heard) = mpsc::channel(LINES);

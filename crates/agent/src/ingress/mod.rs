@@ -58,7 +58,7 @@ impl Ingress {
     #[must_use]
     pub fn open(process: Process, is_enabled: bool, directory: &Path) -> Self {
         let file = directory.join("ingress.json");
-        let stored = std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let stored = stack_keyring::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let status = watch::Sender::new(ProxyStatus { disabled: !is_enabled, ..ProxyStatus::default() });
         Self {
             process: Arc::new(process),
@@ -141,7 +141,7 @@ impl Ingress {
                 Ok(Some(document)) => {
                     let (document, file) = (Arc::new(document), self.file.clone());
                     self.document.send_replace(Arc::clone(&document));
-                    let save = move || stack_durable::write(&file, 0o600, &serde_json::to_vec(&document)?);
+                    let save = move || stack_keyring::write(&file, serde_json::to_vec(&document)?);
                     if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
                         tracing::warn!(%error, "could not store the routes; after a reboot they need a controller");
                     }

@@ -251,7 +251,7 @@ fn path(directory: &Path) -> PathBuf {
 
 fn load(directory: &Path) -> io::Result<Keys> {
     let path = path(directory);
-    match std::fs::read(&path) {
+    match stack_keyring::read(&path) {
         Ok(bytes) => match serde_json::from_slice::<Keys>(&bytes) {
             Ok(keys) if matches!(keys.keys.len(), 1 | 2) => {
                 let (noted, now) = (Timestamp::from(std::fs::metadata(&path)?.modified()?), now());
@@ -278,7 +278,7 @@ fn load(directory: &Path) -> io::Result<Keys> {
 
 /// Saves atomically, readable only by root.
 fn save(directory: &Path, keys: &Keys) -> io::Result<()> {
-    stack_durable::write(&path(directory), stack_durable::PRIVATE, &serde_json::to_vec(keys)?)
+    stack_keyring::write(&path(directory), serde_json::to_vec(keys)?)
 }
 
 /// Pure. The host's desired tunnels. `None` if it has no encrypted network or no key.

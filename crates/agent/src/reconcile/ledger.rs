@@ -231,7 +231,7 @@ impl SharedLedger {
 /// Reads a document. `None` if it is missing, or damaged and moved aside.
 fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LedgerError> {
     match std::fs::read(path) {
-        Ok(bytes) => match serde_json::from_slice(&bytes) {
+        Ok(bytes) => match decode(path, bytes) {
             Ok(document) => Ok(Some(document)),
             Err(error) => {
                 let aside = path.with_extension("json.damaged");
@@ -250,8 +250,12 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LedgerError> {
 }
 
 /// Writes a document. The file is readable only by its owner, because assignments contain credentials.
+fn decode<T: DeserializeOwned>(path: &Path, bytes: Vec<u8>) -> std::io::Result<T> {
+    Ok(serde_json::from_slice(&stack_keyring::of(path).decrypt(bytes)?)?)
+}
+
 fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), LedgerError> {
-    let write = || stack_durable::write(path, stack_durable::PRIVATE, &serde_json::to_vec(value)?);
+    let write = || stack_keyring::write(path, serde_json::to_vec(value)?);
     write().map_err(|source| LedgerError::File { action: "write", path: path.to_owned(), source })
 }
 

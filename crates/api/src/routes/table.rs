@@ -1,11 +1,19 @@
 //! The route table. Each line has a name, method, path, `?Query`, the permitted caller, request `=>` response, and a summary.
 //!
+//! For operators, the caller is what they need: `SignedIn`, `View`, `Deploy` or `Exec` on a stack, `ViewAll`, or `Admin`.
+//!
 //! A body is `none`, a JSON document `Name`, a JSON array `[Name]`, or in parentheses a type of [`crate::operation`].
 
+use stack_model::access::{Grant, Right};
+use stack_model::audit::AuditEntry;
 use stack_model::ingress::{DnsSettings, IngressSettings};
 use stack_model::{HostState, Report};
 
-use super::{Caller, Route};
+use super::{Caller, Permission, Route};
+use crate::access::{
+    AccessRequest, AccessResponse, AddUserRequest, AuditQuery, CaView, CallerView, CreateTokenRequest, CreatedToken,
+    GrantQuery, Ownership, RemoveUserQuery, TemporaryTokenRequest, UserView,
+};
 use crate::backups::{BackupTargetRequest, RestoredImagesView, StoredBackupView, VerifiedBackupView};
 use crate::bodies::{
     CertificateRequest, CertificateResponse, CheckImagesRequest, CreateFileRequest, CreateImageTokenRequest,
@@ -96,6 +104,46 @@ macro_rules! schema_name {
     };
 }
 
+/// There is no rule for `Operator`, so a new route does not compile until it names a right.
+macro_rules! access {
+    (SignedIn) => {
+        (Caller::Operator, Permission::SignedIn)
+    };
+    (View) => {
+        (Caller::Operator, Permission::OnStack(Right::View))
+    };
+    (Deploy) => {
+        (Caller::Operator, Permission::OnStack(Right::Deploy))
+    };
+    (Exec) => {
+        (Caller::Operator, Permission::OnStack(Right::Exec))
+    };
+    (ViewAll) => {
+        (Caller::Operator, Permission::OnCluster(Right::View))
+    };
+    (Admin) => {
+        (Caller::Operator, Permission::OnCluster(Right::Admin))
+    };
+    (Anyone) => {
+        (Caller::Anyone, Permission::SignedIn)
+    };
+    (Local) => {
+        (Caller::Local, Permission::OnCluster(Right::Admin))
+    };
+    (Node) => {
+        (Caller::Node, Permission::OnCluster(Right::Admin))
+    };
+    (Member) => {
+        (Caller::Member, Permission::OnCluster(Right::Admin))
+    };
+    (Renewing) => {
+        (Caller::Renewing, Permission::OnCluster(Right::Admin))
+    };
+    (Controller) => {
+        (Caller::Controller, Permission::OnCluster(Right::Admin))
+    };
+}
+
 macro_rules! routes {
     ($($group:ident {
         $($name:ident = $method:literal $path:literal $(?$query:ident)? $caller:ident $request:tt => $response:tt, $summary:literal;)*
@@ -106,7 +154,9 @@ macro_rules! routes {
                 pub const $name: Route = Route {
                     method: $method,
                     path: $path,
-                    caller: Caller::$caller,
+                    caller: access!($caller).0,
+                    permission: access!($caller).1,
+                    name: stringify!($name),
                     summary: $summary,
                     request: schema_name!($request),
                     response: schema_name!($response),
@@ -144,91 +194,91 @@ routes! {
         CLUSTER_LEAVE = "POST" "/v1/cluster/leave" Local LeaveRequest => none, "Remove this host from its cluster";
         JOIN = "POST" "/v1/join" Anyone JoinRequest => JoinResponse, "Join the cluster with a token";
         CERTIFICATE = "POST" "/v1/certificate" Renewing CertificateRequest => CertificateResponse, "Renew the node's own certificate";
-        OPERATORS = "POST" "/v1/operators" Operator CertificateRequest => CertificateResponse, "Issue a certificate for an operator's context";
-        CLUSTER = "GET" "/v1/cluster" Operator none => ClusterView, "Inspect the cluster";
-        CLUSTER_BACKUP = "GET" "/v1/cluster/backup" Operator none => ClusterBackup, "Export the cluster state, including keys and secrets";
-        CLUSTER_BACKUP_WITH_IMAGES = "GET" "/v1/cluster/backup/full" Operator none => (Binary), "Export the cluster state and its image blobs";
-        RESTORE_IMAGES = "PUT" "/v1/cluster/backup/images" Operator (Binary) => RestoredImagesView, "Store the image blobs from a cluster backup";
-        CONFIRM_UPGRADE = "POST" "/v1/cluster/confirm-upgrade" Operator none => [ConfirmedView], "Remove the pre-upgrade state backups on all hosts";
-        TOKENS = "GET" "/v1/cluster/tokens" Operator none => TokensView, "Get the join tokens";
-        ROTATE_TOKEN = "POST" "/v1/cluster/tokens/{role}/rotate" Operator none => TokensView, "Replace a join token";
-        STACKS = "GET" "/v1/stacks" Operator none => [StackView], "List stacks";
-        STACK = "GET" "/v1/stacks/{stack}" Operator none => StackDetail, "Inspect a stack";
-        DEPLOY = "PUT" "/v1/stacks/{stack}" Operator DeployRequest => DeployResponse, "Deploy a stack";
-        REMOVE_STACK = "DELETE" "/v1/stacks/{stack}" Operator none => Written, "Remove a stack";
-        PREVIEW_MOUNT = "POST" "/v1/stacks/{stack}/mounts/preview" Operator MountRequest => MountPreview, "Compare the files of a relative mount with the cluster";
-        PLAN = "POST" "/v1/stacks/{stack}/plan" Operator DeployRequest => PlanView, "Preview a deploy";
-        STACK_STATUS = "GET" "/v1/stacks/{stack}/status" ?StatusQuery Operator none => StackStatus, "Get a stack's status, optionally as a long poll";
-        SERVICES = "GET" "/v1/services" ?StackQuery Operator none => [ServiceView], "List services, optionally filtered by stack";
-        NODES = "GET" "/v1/nodes" Operator none => [NodeView], "List nodes";
-        NODE = "GET" "/v1/nodes/{node}" Operator none => NodeView, "Inspect a node by name or id";
-        UPDATE_NODE = "PATCH" "/v1/nodes/{node}" Operator UpdateNodeRequest => NodeView, "Drain, activate or label a node";
-        SET_ROLE = "PUT" "/v1/nodes/{node}/role" Operator SetRoleRequest => Written, "Promote or demote a node";
-        REMOVE_NODE = "DELETE" "/v1/nodes/{node}" ?RemoveNodeQuery Operator none => RemovedNodeView, "Remove a node from the cluster";
-        NODE_IMAGES = "GET" "/v1/nodes/{node}/images" Operator none => [ImageView], "List the images on a host";
-        NODE_IMAGE_LOAD = "POST" "/v1/nodes/{node}/images/load" Operator (Binary) => [ImageView], "Load an archive on one host";
-        NODE_IMAGE_IMPORT = "POST" "/v1/nodes/{node}/images/import" ?ImportQuery Operator (Binary) => ImageView, "Import a root filesystem as an image on one host";
-        NODE_IMAGE_PULL = "POST" "/v1/nodes/{node}/images/pull" Operator PullRequest => (WithProgress<ImageView, PullLine>), "Pull an image on one host";
-        NODE_IMAGE_REMOVE = "DELETE" "/v1/nodes/{node}/images" ?ImageQuery Operator none => [ImageView], "Remove an image from one host";
-        NODE_IMAGE_PRUNE = "POST" "/v1/nodes/{node}/images/prune" Operator PruneImagesRequest => PrunedView, "Remove the unused images of one host";
-        NODE_IMAGE_HISTORY = "GET" "/v1/nodes/{node}/images/history" ?ImageQuery Operator none => [HistoryView], "Get an image's build history";
-        NODE_IMAGE_CHECK = "POST" "/v1/nodes/{node}/images/check" Operator CheckImagesRequest => CheckedView, "Check and repair the images of one host";
-        NODE_BUILD_CONTEXT = "POST" "/v1/nodes/{node}/build/context" Operator (Binary) => BuildContextView, "Send a build context listing to one host";
-        NODE_BUILD_FILES = "POST" "/v1/nodes/{node}/build/files" Operator (Binary) => BuildFilesView, "Upload build context files to one host";
-        NODE_BUILD = "POST" "/v1/nodes/{node}/build" Operator BuildImageRequest => (JsonLines<BuildLine>), "Build an image on one host";
-        NODE_BUILD_AGENT = "POST" "/v1/nodes/{node}/build/agent" Operator AgentAnswer => none, "Respond to a build's SSH agent request";
-        NODE_BUILD_CACHE = "GET" "/v1/nodes/{node}/build/cache" Operator none => [BuildCacheView], "List the build cache on a host";
-        NODE_BUILD_PRUNE = "POST" "/v1/nodes/{node}/build/prune" Operator PruneBuildsRequest => PrunedView, "Prune the build cache of one host";
-        IMAGES = "GET" "/v1/images" Operator none => [ClusterImageView], "List the images stored in the cluster";
-        KEPT_IMAGES = "POST" "/v1/images/kept" Operator KeptImagesRequest => [KeptImageView], "Look up cluster images and their builds by name";
-        REMOVE_IMAGE = "DELETE" "/v1/images" ?ImageQuery Operator none => Written, "Remove an image from the cluster";
-        PRUNE_IMAGES = "POST" "/v1/images/prune" Operator PruneImagesRequest => Written, "Remove unused cluster images";
-        IMAGE_TOKENS = "GET" "/v1/image-tokens" Operator none => [ImageTokenView], "List the cluster registry's tokens";
-        CREATE_IMAGE_TOKEN = "POST" "/v1/image-tokens/{name}" Operator CreateImageTokenRequest => Written, "Create a token for the cluster's registry";
-        REMOVE_IMAGE_TOKEN = "DELETE" "/v1/image-tokens/{name}" Operator none => Written, "Remove a token of the cluster's registry";
-        TRUST = "GET" "/v1/trust" Operator none => [TrustView], "List the image signature rules";
-        SET_TRUST = "PUT" "/v1/trust/{name}" Operator SetTrustRequest => Written, "Create an image signature rule";
-        REMOVE_TRUST = "DELETE" "/v1/trust/{name}" Operator none => Written, "Remove an image signature rule";
-        INGRESS = "GET" "/v1/ingress" ?StackQuery Operator none => IngressView, "Show the routes, certificates and proxies of the ingress";
-        INGRESS_LOG = "GET" "/v1/ingress/log" ?AccessLogQuery Operator none => AccessLogView, "Read the last requests to all proxies";
-        SET_INGRESS = "PUT" "/v1/ingress/settings" Operator IngressSettings => Written, "Change the settings of all proxies";
-        SET_ACME = "PUT" "/v1/ingress/acme" Operator AcmeRequest => Written, "Create the cluster's ACME account";
-        SET_INGRESS_DNS = "PUT" "/v1/ingress/dns" Operator DnsSettings => Written, "Set the provider for DNS-01 challenges";
-        REMOVE_INGRESS_DNS = "DELETE" "/v1/ingress/dns" Operator none => Written, "Remove the provider for DNS-01 challenges";
-        START_MAINTENANCE = "PUT" "/v1/ingress/maintenance/{host}" Operator MaintenanceRequest => Written, "Show a maintenance page for a host name";
-        END_MAINTENANCE = "DELETE" "/v1/ingress/maintenance/{host}" Operator none => Written, "End the maintenance of a host name";
-        RENEW_CERTIFICATE = "POST" "/v1/ingress/renew/{host}" Operator none => Written, "Order the certificate of a host name now";
-        REGISTRIES = "GET" "/v1/registries" Operator none => [RegistryView], "List the registries with stored credentials";
-        SET_REGISTRY = "PUT" "/v1/registries/{registry}" Operator SetRegistryRequest => Written, "Set a registry's credential";
-        REMOVE_REGISTRY = "DELETE" "/v1/registries/{registry}" Operator none => Written, "Remove a registry's credential";
-        NETWORKS = "GET" "/v1/networks" Operator none => [NetworkView], "List overlay networks";
-        NETWORK = "GET" "/v1/networks/{network}" Operator none => NetworkView, "Inspect a network";
-        PUT_NETWORK = "PUT" "/v1/networks/{network}" Operator PutNetworkRequest => Written, "Create or update a network outside of any stack";
-        REMOVE_NETWORK = "DELETE" "/v1/networks/{network}" Operator none => Written, "Remove a manually created network";
-        VOLUMES = "GET" "/v1/volumes" ?VolumesQuery Operator none => [VolumeView], "List stack volumes and their hosts";
-        FORGET_VOLUME = "DELETE" "/v1/volumes/{volume}" Operator none => Written, "Discard a volume's data so that its tasks can start elsewhere";
-        VOLUME = "GET" "/v1/volumes/{volume}" Operator none => VolumeDetail, "Inspect a volume";
-        REMOVE_VOLUME = "DELETE" "/v1/volumes/{volume}/data" ?VolumeNodeQuery Operator none => [RemovedVolumeView], "Remove the data of a volume from its hosts";
-        BACKUP_VOLUME = "GET" "/v1/volumes/{volume}/data" ?BackupQuery Operator none => (Binary), "Export a volume as a tar archive";
-        RESTORE_VOLUME = "PUT" "/v1/volumes/{volume}/data" ?RestoreQuery Operator (Binary) => RestoredVolumeView, "Replace a volume's data with a tar archive";
-        MOVE_VOLUME = "POST" "/v1/volumes/{volume}/move" Operator MoveVolumeRequest => Written, "Move a volume to another host";
-        PROMOTE_VOLUME = "POST" "/v1/volumes/{volume}/promote" Operator PromoteRequest => PromotedView, "Fail over to the standby copy of a volume whose host is lost";
-        UNUSED_VOLUMES = "GET" "/v1/unused-volumes" Operator none => [UnusedVolumeView], "List unused volumes";
-        VOLUME_BACKUPS = "GET" "/v1/volumes/{volume}/backups" ?VolumeNodeQuery Operator none => [StoredBackupView], "List a volume's backups";
-        RUN_BACKUP = "POST" "/v1/volumes/{volume}/backups" Operator none => LastBackupView, "Back up a volume now";
-        VOLUME_BACKUP = "GET" "/v1/volumes/{volume}/backups/{backup}" ?VolumeNodeQuery Operator none => (Binary), "Download a volume backup";
-        VERIFY_BACKUP = "POST" "/v1/backups/verify" Operator (Binary) => VerifiedBackupView, "Read a volume archive in full and verify its digest";
-        DOCTOR = "POST" "/v1/doctor" Operator none => ExaminationView, "Check every host and the connections between them";
-        SECRETS = "GET" "/v1/secrets" Operator none => [FileView], "List secrets, without their content";
-        SECRET = "GET" "/v1/secrets/{name}" Operator none => FileView, "Inspect a secret, without its content";
-        CREATE_SECRET = "POST" "/v1/secrets/{name}" Operator CreateFileRequest => Written, "Create a secret";
-        LABEL_SECRET = "PATCH" "/v1/secrets/{name}" Operator LabelFileRequest => Written, "Set the labels of a manually created secret";
-        REMOVE_SECRET = "DELETE" "/v1/secrets/{name}" Operator none => Written, "Remove a manually created secret";
-        CONFIGS = "GET" "/v1/configs" Operator none => [FileView], "List configs";
-        CONFIG = "GET" "/v1/configs/{name}" Operator none => FileView, "Inspect a config";
-        CREATE_CONFIG = "POST" "/v1/configs/{name}" Operator CreateFileRequest => Written, "Create a config";
-        LABEL_CONFIG = "PATCH" "/v1/configs/{name}" Operator LabelFileRequest => Written, "Set the labels of a manually created config";
-        REMOVE_CONFIG = "DELETE" "/v1/configs/{name}" Operator none => Written, "Remove a manually created config";
+        OPERATORS = "POST" "/v1/operators" Admin CertificateRequest => CertificateResponse, "Issue a certificate for an operator's context";
+        CLUSTER = "GET" "/v1/cluster" SignedIn none => ClusterView, "Inspect the cluster";
+        CLUSTER_BACKUP = "GET" "/v1/cluster/backup" Admin none => ClusterBackup, "Export the cluster state, including keys and secrets";
+        CLUSTER_BACKUP_WITH_IMAGES = "GET" "/v1/cluster/backup/full" Admin none => (Binary), "Export the cluster state and its image blobs";
+        RESTORE_IMAGES = "PUT" "/v1/cluster/backup/images" Admin (Binary) => RestoredImagesView, "Store the image blobs from a cluster backup";
+        CONFIRM_UPGRADE = "POST" "/v1/cluster/confirm-upgrade" Admin none => [ConfirmedView], "Remove the pre-upgrade state backups on all hosts";
+        TOKENS = "GET" "/v1/cluster/tokens" Admin none => TokensView, "Get the join tokens";
+        ROTATE_TOKEN = "POST" "/v1/cluster/tokens/{role}/rotate" Admin none => TokensView, "Replace a join token";
+        STACKS = "GET" "/v1/stacks" View none => [StackView], "List stacks";
+        STACK = "GET" "/v1/stacks/{stack}" View none => StackDetail, "Inspect a stack";
+        DEPLOY = "PUT" "/v1/stacks/{stack}" Deploy DeployRequest => DeployResponse, "Deploy a stack";
+        REMOVE_STACK = "DELETE" "/v1/stacks/{stack}" Deploy none => Written, "Remove a stack";
+        PREVIEW_MOUNT = "POST" "/v1/stacks/{stack}/mounts/preview" Deploy MountRequest => MountPreview, "Compare the files of a relative mount with the cluster";
+        PLAN = "POST" "/v1/stacks/{stack}/plan" Deploy DeployRequest => PlanView, "Preview a deploy";
+        STACK_STATUS = "GET" "/v1/stacks/{stack}/status" ?StatusQuery View none => StackStatus, "Get a stack's status, optionally as a long poll";
+        SERVICES = "GET" "/v1/services" ?StackQuery View none => [ServiceView], "List services, optionally filtered by stack";
+        NODES = "GET" "/v1/nodes" SignedIn none => [NodeView], "List nodes";
+        NODE = "GET" "/v1/nodes/{node}" SignedIn none => NodeView, "Inspect a node by name or id";
+        UPDATE_NODE = "PATCH" "/v1/nodes/{node}" Admin UpdateNodeRequest => NodeView, "Drain, activate or label a node";
+        SET_ROLE = "PUT" "/v1/nodes/{node}/role" Admin SetRoleRequest => Written, "Promote or demote a node";
+        REMOVE_NODE = "DELETE" "/v1/nodes/{node}" ?RemoveNodeQuery Admin none => RemovedNodeView, "Remove a node from the cluster";
+        NODE_IMAGES = "GET" "/v1/nodes/{node}/images" View none => [ImageView], "List the images on a host";
+        NODE_IMAGE_LOAD = "POST" "/v1/nodes/{node}/images/load" Admin (Binary) => [ImageView], "Load an archive on one host";
+        NODE_IMAGE_IMPORT = "POST" "/v1/nodes/{node}/images/import" ?ImportQuery Admin (Binary) => ImageView, "Import a root filesystem as an image on one host";
+        NODE_IMAGE_PULL = "POST" "/v1/nodes/{node}/images/pull" Admin PullRequest => (WithProgress<ImageView, PullLine>), "Pull an image on one host";
+        NODE_IMAGE_REMOVE = "DELETE" "/v1/nodes/{node}/images" ?ImageQuery Admin none => [ImageView], "Remove an image from one host";
+        NODE_IMAGE_PRUNE = "POST" "/v1/nodes/{node}/images/prune" Admin PruneImagesRequest => PrunedView, "Remove the unused images of one host";
+        NODE_IMAGE_HISTORY = "GET" "/v1/nodes/{node}/images/history" ?ImageQuery Admin none => [HistoryView], "Get an image's build history";
+        NODE_IMAGE_CHECK = "POST" "/v1/nodes/{node}/images/check" Admin CheckImagesRequest => CheckedView, "Check and repair the images of one host";
+        NODE_BUILD_CONTEXT = "POST" "/v1/nodes/{node}/build/context" Deploy (Binary) => BuildContextView, "Send a build context listing to one host";
+        NODE_BUILD_FILES = "POST" "/v1/nodes/{node}/build/files" Deploy (Binary) => BuildFilesView, "Upload build context files to one host";
+        NODE_BUILD = "POST" "/v1/nodes/{node}/build" Deploy BuildImageRequest => (JsonLines<BuildLine>), "Build an image on one host";
+        NODE_BUILD_AGENT = "POST" "/v1/nodes/{node}/build/agent" Deploy AgentAnswer => none, "Respond to a build's SSH agent request";
+        NODE_BUILD_CACHE = "GET" "/v1/nodes/{node}/build/cache" Admin none => [BuildCacheView], "List the build cache on a host";
+        NODE_BUILD_PRUNE = "POST" "/v1/nodes/{node}/build/prune" Admin PruneBuildsRequest => PrunedView, "Prune the build cache of one host";
+        IMAGES = "GET" "/v1/images" View none => [ClusterImageView], "List the images stored in the cluster";
+        KEPT_IMAGES = "POST" "/v1/images/kept" Deploy KeptImagesRequest => [KeptImageView], "Look up cluster images and their builds by name";
+        REMOVE_IMAGE = "DELETE" "/v1/images" ?ImageQuery Deploy none => Written, "Remove an image from the cluster";
+        PRUNE_IMAGES = "POST" "/v1/images/prune" Admin PruneImagesRequest => Written, "Remove unused cluster images";
+        IMAGE_TOKENS = "GET" "/v1/image-tokens" Admin none => [ImageTokenView], "List the cluster registry's tokens";
+        CREATE_IMAGE_TOKEN = "POST" "/v1/image-tokens/{name}" Admin CreateImageTokenRequest => Written, "Create a token for the cluster's registry";
+        REMOVE_IMAGE_TOKEN = "DELETE" "/v1/image-tokens/{name}" Admin none => Written, "Remove a token of the cluster's registry";
+        TRUST = "GET" "/v1/trust" Admin none => [TrustView], "List the image signature rules";
+        SET_TRUST = "PUT" "/v1/trust/{name}" Admin SetTrustRequest => Written, "Create an image signature rule";
+        REMOVE_TRUST = "DELETE" "/v1/trust/{name}" Admin none => Written, "Remove an image signature rule";
+        INGRESS = "GET" "/v1/ingress" ?StackQuery View none => IngressView, "Show the routes, certificates and proxies of the ingress";
+        INGRESS_LOG = "GET" "/v1/ingress/log" ?AccessLogQuery View none => AccessLogView, "Read the last requests to all proxies";
+        SET_INGRESS = "PUT" "/v1/ingress/settings" Admin IngressSettings => Written, "Change the settings of all proxies";
+        SET_ACME = "PUT" "/v1/ingress/acme" Admin AcmeRequest => Written, "Create the cluster's ACME account";
+        SET_INGRESS_DNS = "PUT" "/v1/ingress/dns" Admin DnsSettings => Written, "Set the provider for DNS-01 challenges";
+        REMOVE_INGRESS_DNS = "DELETE" "/v1/ingress/dns" Admin none => Written, "Remove the provider for DNS-01 challenges";
+        START_MAINTENANCE = "PUT" "/v1/ingress/maintenance/{host}" Deploy MaintenanceRequest => Written, "Show a maintenance page for a host name";
+        END_MAINTENANCE = "DELETE" "/v1/ingress/maintenance/{host}" Deploy none => Written, "End the maintenance of a host name";
+        RENEW_CERTIFICATE = "POST" "/v1/ingress/renew/{host}" Deploy none => Written, "Order the certificate of a host name now";
+        REGISTRIES = "GET" "/v1/registries" Admin none => [RegistryView], "List the registries with stored credentials";
+        SET_REGISTRY = "PUT" "/v1/registries/{registry}" Admin SetRegistryRequest => Written, "Set a registry's credential";
+        REMOVE_REGISTRY = "DELETE" "/v1/registries/{registry}" Admin none => Written, "Remove a registry's credential";
+        NETWORKS = "GET" "/v1/networks" View none => [NetworkView], "List overlay networks";
+        NETWORK = "GET" "/v1/networks/{network}" View none => NetworkView, "Inspect a network";
+        PUT_NETWORK = "PUT" "/v1/networks/{network}" Deploy PutNetworkRequest => Written, "Create or update a network outside of any stack";
+        REMOVE_NETWORK = "DELETE" "/v1/networks/{network}" Deploy none => Written, "Remove a manually created network";
+        VOLUMES = "GET" "/v1/volumes" ?VolumesQuery View none => [VolumeView], "List stack volumes and their hosts";
+        FORGET_VOLUME = "DELETE" "/v1/volumes/{volume}" Deploy none => Written, "Discard a volume's data so that its tasks can start elsewhere";
+        VOLUME = "GET" "/v1/volumes/{volume}" View none => VolumeDetail, "Inspect a volume";
+        REMOVE_VOLUME = "DELETE" "/v1/volumes/{volume}/data" ?VolumeNodeQuery Deploy none => [RemovedVolumeView], "Remove the data of a volume from its hosts";
+        BACKUP_VOLUME = "GET" "/v1/volumes/{volume}/data" ?BackupQuery Deploy none => (Binary), "Export a volume as a tar archive";
+        RESTORE_VOLUME = "PUT" "/v1/volumes/{volume}/data" ?RestoreQuery Deploy (Binary) => RestoredVolumeView, "Replace a volume's data with a tar archive";
+        MOVE_VOLUME = "POST" "/v1/volumes/{volume}/move" Deploy MoveVolumeRequest => Written, "Move a volume to another host";
+        PROMOTE_VOLUME = "POST" "/v1/volumes/{volume}/promote" Deploy PromoteRequest => PromotedView, "Fail over to the standby copy of a volume whose host is lost";
+        UNUSED_VOLUMES = "GET" "/v1/unused-volumes" Admin none => [UnusedVolumeView], "List unused volumes";
+        VOLUME_BACKUPS = "GET" "/v1/volumes/{volume}/backups" ?VolumeNodeQuery View none => [StoredBackupView], "List a volume's backups";
+        RUN_BACKUP = "POST" "/v1/volumes/{volume}/backups" Deploy none => LastBackupView, "Back up a volume now";
+        VOLUME_BACKUP = "GET" "/v1/volumes/{volume}/backups/{backup}" ?VolumeNodeQuery Deploy none => (Binary), "Download a volume backup";
+        VERIFY_BACKUP = "POST" "/v1/backups/verify" Deploy (Binary) => VerifiedBackupView, "Read a volume archive in full and verify its digest";
+        DOCTOR = "POST" "/v1/doctor" Admin none => ExaminationView, "Check every host and the connections between them";
+        SECRETS = "GET" "/v1/secrets" View none => [FileView], "List secrets, without their content";
+        SECRET = "GET" "/v1/secrets/{name}" View none => FileView, "Inspect a secret, without its content";
+        CREATE_SECRET = "POST" "/v1/secrets/{name}" Deploy CreateFileRequest => Written, "Create a secret";
+        LABEL_SECRET = "PATCH" "/v1/secrets/{name}" Deploy LabelFileRequest => Written, "Set the labels of a manually created secret";
+        REMOVE_SECRET = "DELETE" "/v1/secrets/{name}" Deploy none => Written, "Remove a manually created secret";
+        CONFIGS = "GET" "/v1/configs" View none => [FileView], "List configs";
+        CONFIG = "GET" "/v1/configs/{name}" View none => FileView, "Inspect a config";
+        CREATE_CONFIG = "POST" "/v1/configs/{name}" Deploy CreateFileRequest => Written, "Create a config";
+        LABEL_CONFIG = "PATCH" "/v1/configs/{name}" Deploy LabelFileRequest => Written, "Set the labels of a manually created config";
+        REMOVE_CONFIG = "DELETE" "/v1/configs/{name}" Deploy none => Written, "Remove a manually created config";
         NODE_REGISTER = "POST" "/v1/node/register" Node RegisterRequest => RegisterResponse, "Register a node";
         NODE_ROLE = "POST" "/v1/node/role" Node RoleRequest => RoleResponse, "Issue the certificate for a node's new role";
         NODE_LEAVE = "POST" "/v1/node/leave" Node LeavingRequest => RemovedNodeView, "Remove the calling node from the cluster";
@@ -286,20 +336,20 @@ routes! {
         HOST_INGRESS_LOG = "POST" "/v1/host/ingress/log" Controller AccessLogQuery => [AccessLogLine], "Read the last requests to this host's proxy";
         HOST_EXAMINE = "POST" "/v1/host/examine" Controller ExamineRequest => HostExamination, "Check this host and its connections to other hosts";
         OPENAPI = "GET" "/v1/openapi.json" Anyone none => (Opaque), "This OpenAPI document";
-        METRICS = "GET" "/metrics" Operator none => (Metrics), "Prometheus metrics";
+        METRICS = "GET" "/metrics" ViewAll none => (Metrics), "Prometheus metrics";
     }
     OF_TASKS {
-        TASKS = "GET" "/v1/tasks" ?TaskQuery Operator none => [TaskView], "List tasks, optionally filtered by stack, service or node";
-        TASK = "GET" "/v1/tasks/{task}" Operator none => TaskView, "Inspect a task";
-        TASK_LOGS = "GET" "/v1/tasks/{task}/logs" ?LogQuery Operator none => (JsonLines<LogLine>), "Stream a task's logs as JSON lines";
-        TASK_EXEC = "POST" "/v1/tasks/{task}/exec" Operator (Frames<ExecRequest>) => (Frames<Ended>), "Run a command in a task (bidirectional frame stream)";
-        TASK_ATTACH = "POST" "/v1/tasks/{task}/attach" Operator (Frames<AttachRequest>) => (Frames<Ended>), "Attach to a task's main process (bidirectional frame stream)";
-        TASK_FORWARD = "POST" "/v1/tasks/{task}/forward" Operator (Frames<ForwardRequest>) => (Frames<Ended>), "Connect to a port of a task (bidirectional frame stream)";
-        TASK_PATH = "GET" "/v1/tasks/{task}/path" ?PathQuery Operator none => PathView, "Stat a path in a task";
-        TASK_FILES = "GET" "/v1/tasks/{task}/files" ?PathQuery Operator none => (Binary), "Download files from a task as a tar archive";
-        TASK_PUT_FILES = "PUT" "/v1/tasks/{task}/files" ?PutFilesQuery Operator (Binary) => none, "Extract a tar archive into a directory of a task";
-        RUN = "POST" "/v1/stacks/{stack}/run" Operator (Frames<RunRequest>) => (Frames<Ended>), "Run a one-off command in a new container configured like a service (bidirectional frame stream)";
-        USAGE = "GET" "/v1/usage" Operator none => [NodeUsage], "Current and last-hour resource usage of the tasks on all nodes";
+        TASKS = "GET" "/v1/tasks" ?TaskQuery View none => [TaskView], "List tasks, optionally filtered by stack, service or node";
+        TASK = "GET" "/v1/tasks/{task}" View none => TaskView, "Inspect a task";
+        TASK_LOGS = "GET" "/v1/tasks/{task}/logs" ?LogQuery View none => (JsonLines<LogLine>), "Stream a task's logs as JSON lines";
+        TASK_EXEC = "POST" "/v1/tasks/{task}/exec" Exec (Frames<ExecRequest>) => (Frames<Ended>), "Run a command in a task (bidirectional frame stream)";
+        TASK_ATTACH = "POST" "/v1/tasks/{task}/attach" Exec (Frames<AttachRequest>) => (Frames<Ended>), "Attach to a task's main process (bidirectional frame stream)";
+        TASK_FORWARD = "POST" "/v1/tasks/{task}/forward" Exec (Frames<ForwardRequest>) => (Frames<Ended>), "Connect to a port of a task (bidirectional frame stream)";
+        TASK_PATH = "GET" "/v1/tasks/{task}/path" ?PathQuery Exec none => PathView, "Stat a path in a task";
+        TASK_FILES = "GET" "/v1/tasks/{task}/files" ?PathQuery Exec none => (Binary), "Download files from a task as a tar archive";
+        TASK_PUT_FILES = "PUT" "/v1/tasks/{task}/files" ?PutFilesQuery Exec (Binary) => none, "Extract a tar archive into a directory of a task";
+        RUN = "POST" "/v1/stacks/{stack}/run" Exec (Frames<RunRequest>) => (Frames<Ended>), "Run a one-off command in a new container configured like a service (bidirectional frame stream)";
+        USAGE = "GET" "/v1/usage" View none => [NodeUsage], "Current and last-hour resource usage of the tasks on all nodes";
         HOST_TASK_LOGS = "GET" "/v1/host/tasks/{task}/logs" ?LogQuery Controller none => (JsonLines<LogLine>), "Stream the logs of a task on this host";
         HOST_TASK_EXEC = "POST" "/v1/host/tasks/{task}/exec" Controller (Frames<ExecRequest>) => (Frames<Ended>), "Run a command in a task on this host";
         HOST_TASK_FORWARD = "POST" "/v1/host/tasks/{task}/forward" Controller (Frames<ForwardRequest>) => (Frames<Ended>), "Connect to a port of a task on this host";
@@ -311,23 +361,43 @@ routes! {
         HOST_TASK_ATTACH = "POST" "/v1/host/tasks/{task}/attach" Controller (Frames<AttachRequest>) => (Frames<Ended>), "Attach to the main process of a task on this host";
     }
     OF_CHANGES {
-        SCALE = "POST" "/v1/scale" Operator ScaleRequest => Written, "Change replica counts";
-        RESTART = "POST" "/v1/restart" Operator RestartRequest => Written, "Replace the tasks of services with identical ones";
-        STOP = "POST" "/v1/stop" Operator ServicesRequest => Written, "Stop services until they are started or deployed";
-        START = "POST" "/v1/start" Operator ServicesRequest => Written, "Start stopped services";
-        EDIT_STACK = "PATCH" "/v1/stacks/{stack}" Operator EditStackRequest => Written, "Create, change or remove one service";
-        STACK_HISTORY = "GET" "/v1/stacks/{stack}/history" Operator none => [VersionView], "List a stack's recent versions";
-        ROLLBACK = "POST" "/v1/stacks/{stack}/rollback" ?RollbackQuery Operator RollbackRequest => RollbackResponse, "Roll back a stack or service to a previous version";
-        RELEASE = "POST" "/v1/stacks/{stack}/releases" Operator ReleaseRequest => DeployResponse, "Deploy a stack or some of its services, with the settings of a release";
-        ROLLOUT = "POST" "/v1/stacks/{stack}/rollout" Operator RolloutRequest => Written, "Pause, resume, promote or abort a rollout";
-        STACK_DIFF = "GET" "/v1/stacks/{stack}/diff" ?DiffQuery Operator none => DiffView, "Compare two versions of a stack";
-        LOCK = "PUT" "/v1/stacks/{stack}/lock" Operator LockRequest => Written, "Reject releases of a stack until it is unlocked";
-        UNLOCK = "DELETE" "/v1/stacks/{stack}/lock" Operator none => Written, "Unlock a stack";
-        JOBS = "GET" "/v1/jobs" ?StackQuery Operator none => [ScheduledJobView], "List scheduled jobs with their recent runs";
-        RUN_JOB = "POST" "/v1/jobs/run" Operator RunJobRequest => Written, "Run a scheduled job now";
-        EVICTIONS = "GET" "/v1/nodes/{node}/evictions" Operator none => [EvictionView], "List what the drain of a node waits for";
-        UPDATE_SECRET = "PUT" "/v1/secrets/{name}" Operator UpdateFileRequest => Written, "Replace the content of a manually created secret, and update its services";
-        UPDATE_CONFIG = "PUT" "/v1/configs/{name}" Operator UpdateFileRequest => Written, "Replace the content of a manually created config, and update its services";
-        EVENTS = "GET" "/v1/events" ?EventQuery Operator none => (JsonLines<EventView>), "Stream cluster events as JSON lines";
+        SCALE = "POST" "/v1/scale" Deploy ScaleRequest => Written, "Change replica counts";
+        RESTART = "POST" "/v1/restart" Deploy RestartRequest => Written, "Replace the tasks of services with identical ones";
+        STOP = "POST" "/v1/stop" Deploy ServicesRequest => Written, "Stop services until they are started or deployed";
+        START = "POST" "/v1/start" Deploy ServicesRequest => Written, "Start stopped services";
+        EDIT_STACK = "PATCH" "/v1/stacks/{stack}" Deploy EditStackRequest => Written, "Create, change or remove one service";
+        STACK_HISTORY = "GET" "/v1/stacks/{stack}/history" View none => [VersionView], "List a stack's recent versions";
+        ROLLBACK = "POST" "/v1/stacks/{stack}/rollback" ?RollbackQuery Deploy RollbackRequest => RollbackResponse, "Roll back a stack or service to a previous version";
+        RELEASE = "POST" "/v1/stacks/{stack}/releases" Deploy ReleaseRequest => DeployResponse, "Deploy a stack or some of its services, with the settings of a release";
+        ROLLOUT = "POST" "/v1/stacks/{stack}/rollout" Deploy RolloutRequest => Written, "Pause, resume, promote or abort a rollout";
+        STACK_DIFF = "GET" "/v1/stacks/{stack}/diff" ?DiffQuery View none => DiffView, "Compare two versions of a stack";
+        LOCK = "PUT" "/v1/stacks/{stack}/lock" Deploy LockRequest => Written, "Reject releases of a stack until it is unlocked";
+        UNLOCK = "DELETE" "/v1/stacks/{stack}/lock" Deploy none => Written, "Unlock a stack";
+        JOBS = "GET" "/v1/jobs" ?StackQuery View none => [ScheduledJobView], "List scheduled jobs with their recent runs";
+        RUN_JOB = "POST" "/v1/jobs/run" Deploy RunJobRequest => Written, "Run a scheduled job now";
+        EVICTIONS = "GET" "/v1/nodes/{node}/evictions" ViewAll none => [EvictionView], "List what the drain of a node waits for";
+        UPDATE_SECRET = "PUT" "/v1/secrets/{name}" Deploy UpdateFileRequest => Written, "Replace the content of a manually created secret, and update its services";
+        UPDATE_CONFIG = "PUT" "/v1/configs/{name}" Deploy UpdateFileRequest => Written, "Replace the content of a manually created config, and update its services";
+        EVENTS = "GET" "/v1/events" ?EventQuery View none => (JsonLines<EventView>), "Stream cluster events as JSON lines";
+    }
+    OF_ACCESS {
+        CALLER = "GET" "/v1/access" SignedIn none => CallerView, "Get the caller's name and grants";
+        RENEW_OPERATOR = "POST" "/v1/access/certificate" SignedIn CertificateRequest => CertificateResponse, "Renew the caller's certificate, for the same key";
+        USERS = "GET" "/v1/users" Admin none => [UserView], "List users";
+        ADD_USER = "POST" "/v1/users/{name}" Admin AddUserRequest => CertificateResponse, "Create a user, with a certificate";
+        REMOVE_USER = "DELETE" "/v1/users/{name}" ?RemoveUserQuery Admin none => Written, "Revoke a user, or one of its certificates";
+        SET_GRANT = "PUT" "/v1/users/{name}/grants" Admin Grant => Written, "Set the role of a user or token for a stack pattern";
+        REMOVE_GRANT = "DELETE" "/v1/users/{name}/grants" ?GrantQuery Admin none => Written, "Remove the role of a user or token for a stack pattern";
+        REVOKE_LEGACY = "DELETE" "/v1/legacy-certificates" Admin none => Written, "Revoke all certificates of earlier releases that have no record";
+        ACCESS_TOKENS = "GET" "/v1/tokens" Admin none => [UserView], "List access tokens, without their secrets";
+        CREATE_ACCESS_TOKEN = "POST" "/v1/tokens/{name}" Admin CreateTokenRequest => CreatedToken, "Create an access token";
+        REMOVE_ACCESS_TOKEN = "DELETE" "/v1/tokens/{name}" Admin none => Written, "Revoke an access token";
+        TEMPORARY_TOKEN = "POST" "/v1/cluster/tokens/{role}/temporary" Admin TemporaryTokenRequest => TokensView, "Replace a join token by one that expires";
+        OWNERS = "GET" "/v1/owners" View none => [Ownership], "List the owners of volumes, images, and manually created objects";
+        SET_OWNER = "PUT" "/v1/owners" Admin Ownership => Written, "Give an object to a stack, or take it away";
+        AUDIT = "GET" "/v1/audit" ?AuditQuery Admin none => [AuditEntry], "Query the audit log";
+        CA = "GET" "/v1/cluster/ca" SignedIn none => CaView, "Get the CA and the progress of its rotation";
+        ROTATE_CA = "POST" "/v1/cluster/ca/rotate" Admin none => CaView, "Begin to replace the CA";
+        NODE_ACCESS = "POST" "/v1/node/access" Node AccessRequest => AccessResponse, "Long-poll for the users, controllers and CAs that a node accepts";
     }
 }

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Subcommand;
 use stack_api::views::TokensView;
@@ -120,9 +121,27 @@ pub enum ClusterCommand {
         /// Replace the token and invalidate the old one
         #[arg(long)]
         rotate: bool,
+        /// Lifetime of the new token, such as `1h` [default: unlimited]
+        #[arg(long, requires = "rotate", value_name = "TIME", value_parser = humantime::parse_duration)]
+        expires: Option<Duration>,
         /// Print only the token
         #[arg(long, short)]
         quiet: bool,
+    },
+    /// Print the certificate of the cluster's CA
+    Ca {
+        /// Output format
+        #[arg(long, value_enum, default_value_t)]
+        format: Format,
+    },
+    /// Replace the CA, all certificates of hosts and the join tokens, without restarting tasks
+    RotateCa {
+        /// Do not wait for completion
+        #[arg(long)]
+        detach: bool,
+        /// Timeout
+        #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
+        timeout: Duration,
     },
     /// Show controllers, voters and the leader
     Info {
@@ -147,6 +166,13 @@ impl TokenRole {
         match self {
             Self::Worker => "worker",
             Self::Controller => "controller",
+        }
+    }
+
+    pub const fn expiry(self, tokens: &TokensView) -> Option<stack_model::Timestamp> {
+        match self {
+            Self::Worker => tokens.worker_expires_at,
+            Self::Controller => tokens.controller_expires_at,
         }
     }
 

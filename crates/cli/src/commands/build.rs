@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
+use stack_api::access::CallerView;
 use stack_api::bodies::DeployRequest;
 use stack_api::views::{ImageSource, PlanView};
 use stack_api::{Client, ClientError, ErrorCode, routes};
+use stack_model::access::Role;
 use stack_model::spec::PullPolicy;
-use stack_model::{Digest, FileContents, ServiceName, ServiceSpec, StackSpec};
+use stack_model::{Digest, FileContents, ServiceName, ServiceSpec, StackName, StackSpec};
 use stack_stackfile::{Build, Dockerfile, NamedSource};
 
 use crate::arguments::BuildArguments;
@@ -16,7 +18,7 @@ use crate::commands::build_host::Host;
 use crate::commands::build_order::full_name;
 use crate::failure::{ExitCode, Failure};
 use crate::output;
-use crate::request::{SLOW, Session};
+use crate::request::{QUICK, SLOW, Session};
 use crate::stack_files::{self, with_home};
 
 /// `stack build`.
@@ -119,7 +121,7 @@ pub async fn for_deploy(
     builds: &[Build],
     choice: Choice,
 ) -> Result<BTreeMap<String, Digest>, Failure> {
-    let builds = chosen(client, builds, choice).await?;
+    let builds = chosen(client, &spec.name, builds, choice).await?;
     let mut digests = BTreeMap::new();
     if builds.is_empty() {
         return Ok(digests);
@@ -146,13 +148,18 @@ fn users_of<'a>(spec: &'a mut StackSpec, build: &'a Build) -> impl Iterator<Item
 }
 
 /// Selects the builds that a deploy needs. A named image is not built if it already exists in its registry.
-pub async fn chosen(client: &Client, builds: &[Build], choice: Choice) -> Result<Vec<Build>, Failure> {
+pub async fn chosen(
+    client: &Client,
+    stack: &StackName,
+    builds: &[Build],
+    choice: Choice,
+) -> Result<Vec<Build>, Failure> {
     let mut chosen = Vec::new();
     for build in builds {
         let is_wanted = match choice {
             Choice::None => false,
             Choice::All => true,
-            Choice::Missing => !build.is_named || build.always || !is_available(client, build).await?,
+            Choice::Missing => !build.is_named || build.always || !is_available(client, stack, build).await?,
         };
         if !is_wanted {
             continue;
@@ -172,7 +179,7 @@ pub async fn for_plan(
     spec: &mut StackSpec,
     builds: &[Build],
 ) -> Result<BTreeMap<ServiceName, String>, Failure> {
-    let builds = chosen(client, builds, Choice::Missing).await?;
+    let builds = chosen(client, &spec.name, builds, Choice::Missing).await?;
     let mut changed = BTreeMap::new();
     if builds.is_empty() {
         return Ok(changed);
@@ -219,7 +226,7 @@ pub fn show_in_plan(plan: &mut PlanView, changed: &BTreeMap<ServiceName, String>
 
 /// Whether the image is available without building: from a registry, or from the cluster if there is no local
 /// Dockerfile.
-async fn is_available(client: &Client, build: &Build) -> Result<bool, Failure> {
+async fn is_available(client: &Client, stack: &StackName, build: &Build) -> Result<bool, Failure> {
     let has_dockerfile = match &build.dockerfile {
         Dockerfile::File(path) => with_home(path).is_file(),
         Dockerfile::Inline(_) => true,
@@ -227,7 +234,13 @@ async fn is_available(client: &Client, build: &Build) -> Result<bool, Failure> {
     if build.refusal.is_some() || !has_dockerfile {
         return Ok(true);
     }
-    let name = "stack-build-images";
+    let name = match client.invoke::<CallerView>(routes::CALLER, &[], QUICK).await {
+        Ok(caller) if caller.grants.iter().all(|grant| grant.role != Role::Admin || !grant.stack.is_all()) => {
+            stack.as_str()
+        }
+        // Under another name, the plan does not depend on the deployed stack. Only admins may use any name.
+        Ok(_) | Err(_) => "stack-build-images",
+    };
     let service = json!({"container": {"image": {"reference": build.image}}, "mode": {"replicated": {"replicas": 0}}});
     let spec: StackSpec = serde_json::from_value(json!({"name": name, "services": {"image": service}}))
         .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot look up the image: {error}")))?;
@@ -236,8 +249,10 @@ async fn is_available(client: &Client, build: &Build) -> Result<bool, Failure> {
         client.call(routes::PLAN, &[name], None::<&()>, Some(&request), SLOW).await;
     match plan {
         Ok(plan) => Ok(plan.images.iter().all(|image| image.source == ImageSource::Registry)),
-        // The image does not exist, or the registry is unreachable.
-        Err(ClientError::Refused(body)) if matches!(body.code, ErrorCode::Upstream | ErrorCode::Unprocessable) => {
+        // The image does not exist, the registry is unreachable, or the caller may not use that image.
+        Err(ClientError::Refused(body))
+            if matches!(body.code, ErrorCode::Upstream | ErrorCode::Unprocessable | ErrorCode::Forbidden) =>
+        {
             Ok(false)
         }
         Err(error) => Err(error.into()),

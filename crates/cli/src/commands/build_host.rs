@@ -212,6 +212,7 @@ impl<'a> Host<'a> {
             cache_from: build.cache_from.clone(),
             cache_to: build.cache_to.clone(),
             credentials: BTreeMap::new(),
+            confinement: None,
         };
         let bases = bases(build, &request, &self.node);
         let kept = self.kept(request.names.iter().chain(&bases)).await?;

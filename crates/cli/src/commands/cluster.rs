@@ -5,12 +5,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use stack_api::access::TemporaryTokenRequest;
 use stack_api::bodies::{InitRequest, JoinClusterRequest};
 use stack_api::routes;
 use stack_api::views::{ClusterView, LocalView, MemberView, TokensView};
 use stack_model::NodeRole;
 
-use super::cluster_backup;
+use super::{access, ca, cluster_backup};
 use crate::arguments::ClusterCommand;
 use crate::context::Context;
 use crate::failure::{ExitCode, Failure};
@@ -67,14 +68,30 @@ pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode,
         ClusterCommand::Recover { yes } => cluster_backup::recover(session, yes).await?,
         ClusterCommand::ConfirmUpgrade => return cluster_backup::confirm_upgrade(session).await,
         ClusterCommand::Leave { force } => cluster_backup::leave(session, force).await?,
-        ClusterCommand::Token { role, rotate, quiet } => {
+        ClusterCommand::Ca { format } => ca::show(session, format).await?,
+        ClusterCommand::RotateCa { detach, timeout } => ca::rotate(session, detach, timeout).await?,
+        ClusterCommand::Token { role, rotate, expires, quiet } => {
             let client = session.client()?;
             let role_name = role.as_str();
-            let tokens: TokensView = if rotate {
+            let tokens: TokensView = if let Some(lifetime) = expires {
+                let request = TemporaryTokenRequest { expires_in_seconds: access::seconds(lifetime) };
+                client.call(routes::TEMPORARY_TOKEN, &[role_name], None::<&()>, Some(&request), QUICK).await?
+            } else if rotate {
                 client.invoke(routes::ROTATE_TOKEN, &[role_name], QUICK).await?
             } else {
                 client.invoke(routes::TOKENS, &[], QUICK).await?
             };
+            match role.expiry(&tokens) {
+                Some(expiry) if expiry <= output::now() => {
+                    return Err(Failure::new(
+                        ExitCode::Failed,
+                        format!("the token has expired at {}", access::time(expiry)),
+                    )
+                    .with_hint(format!("`stack cluster token {role_name} --rotate --expires 1h` creates a new one")));
+                }
+                Some(expiry) if !quiet => output::note(&format!("the token expires at {}", access::time(expiry))),
+                Some(_) | None => {}
+            }
             let token = role.of(&tokens);
             output::data(token);
             if !quiet && let Some(controller) = tokens.controllers.first() {

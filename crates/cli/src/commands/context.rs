@@ -4,11 +4,12 @@ use std::io::Read;
 use std::path::Path;
 
 use serde::Serialize;
+use stack_api::Client;
 use stack_api::bodies::{CertificateRequest, CertificateResponse};
-use stack_api::{Client, routes};
+use stack_api::routes::{self, Route};
 
 use crate::arguments::ContextCommand;
-use crate::context::Context;
+use crate::context::{Context, key_failure, signing_request};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::{QUICK, Session};
@@ -46,11 +47,7 @@ pub async fn run(session: &Session, command: ContextCommand) -> Result<ExitCode,
             output::progress(&format!("context {name} points to {}", context.address()));
         }
         ContextCommand::Export { operator } => {
-            let context = new_operator(&session.client()?, &operator).await?;
-            output::json(&context)?;
-            output::hint(
-                "this contains a private key: keep it secret; import it with `stack context import NAME FILE`",
-            );
+            print_context(&new_operator(&session.client()?, &operator).await?)?;
         }
         ContextCommand::Import { name, file } => {
             let text = read_text(&file)?;
@@ -79,12 +76,26 @@ pub async fn run(session: &Session, command: ContextCommand) -> Result<ExitCode,
 
 /// Creates a context with a new certificate for `operator`. The private key is generated locally and never sent.
 pub async fn new_operator(client: &Client, operator: &str) -> Result<Context, Failure> {
-    let broken = |error: rcgen::Error| Failure::new(ExitCode::Failed, format!("cannot generate a key: {error}"));
-    let key = rcgen::KeyPair::generate().map_err(broken)?;
-    let request = rcgen::CertificateParams::default().serialize_request(&key).map_err(broken)?;
-    let request =
-        CertificateRequest { name: Some(operator.to_owned()), certificate_request: request.pem().map_err(broken)? };
-    let response: CertificateResponse = client.call(routes::OPERATORS, &[], None::<&()>, Some(&request), QUICK).await?;
+    let request = |certificate_request| CertificateRequest { name: Some(operator.to_owned()), certificate_request };
+    certified_context(client, routes::OPERATORS, &[], request).await
+}
+
+pub(super) fn print_context(context: &Context) -> Result<(), Failure> {
+    output::json(context)?;
+    output::hint("this contains a private key: keep it secret; import it with `stack context import NAME FILE`");
+    Ok(())
+}
+
+/// Generates a key, and sends its signing request in the body that `body` makes of it.
+pub(super) async fn certified_context<B: Serialize + Sync>(
+    client: &Client,
+    route: Route,
+    values: &[&str],
+    body: impl FnOnce(String) -> B,
+) -> Result<Context, Failure> {
+    let key = rcgen::KeyPair::generate().map_err(key_failure)?;
+    let request = body(signing_request(&key)?);
+    let response: CertificateResponse = client.call(route, values, None::<&()>, Some(&request), QUICK).await?;
     Ok(Context::Remote {
         controllers: response.controllers,
         ca_certificate: response.ca_certificate,

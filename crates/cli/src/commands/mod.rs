@@ -1,5 +1,6 @@
 //! Command implementations, one module per topic.
 
+pub mod access;
 pub mod backup;
 pub mod build;
 mod build_host;
@@ -7,6 +8,7 @@ mod build_legacy;
 mod build_order;
 mod build_output;
 pub mod builder;
+mod ca;
 pub mod changes;
 pub mod check;
 pub mod cluster;

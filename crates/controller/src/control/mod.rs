@@ -20,6 +20,7 @@ use rand::Rng as _;
 use stack_api::session::Life;
 use stack_model::node::KEEPS_IMAGES;
 use stack_model::{Digest, NodeId, Readiness, Report, Timestamp};
+use stack_planner::access::{AccessChange, ca};
 use stack_planner::{Applied, Command, Ids};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -165,6 +166,7 @@ impl Control {
                 tasks.spawn(self.clone().keep_standbys());
                 tasks.spawn(self.clone().back_up_volumes());
                 tasks.spawn(self.clone().keep_certificates());
+                tasks.spawn(self.clone().finish_ca_rotations());
             }
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -309,6 +311,26 @@ impl Control {
                     let name = state.nodes.get(id).map_or("", |node| node.name.as_str());
                     tracing::info!(node = %id, name, ?readiness, "a node's readiness has changed");
                 }
+            }
+        }
+    }
+
+    /// Retires the previous CA once all hosts that are up have a certificate of the new one.
+    async fn finish_ca_rotations(self) {
+        let mut states = self.inner.store.watch();
+        let mut problem = LogThrottle::default();
+        while let Ok(number) =
+            states.wait_for(|state| ca::can_finish(state)).await.map(|state| state.access.ca.rotations)
+        {
+            let result = self
+                .inner
+                .store
+                .propose(&Command::ChangeAccess { change: AccessChange::FinishCaRotation { number } })
+                .await;
+            log_failures(&mut problem, result.as_ref().err(), "could not finish the rotation of the CA");
+            match result {
+                Ok(_) => tracing::info!(number, "the rotation of the CA is complete"),
+                Err(_) => tokio::time::sleep(TICK).await,
             }
         }
     }

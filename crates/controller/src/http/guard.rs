@@ -1,72 +1,129 @@
-//! Access control. Every rejection is logged with its reason and the caller's address.
+//! Access control. Every rejection is logged with its reason and the caller's address, and controllers audit it.
 
-use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::{FromRequestParts as _, Query, RawPathParams, Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use rand::Rng as _;
-use stack_api::routes::{Caller, Route};
-use stack_api::{CONTROLLERS_HEADER, ErrorCode, REQUEST_ID_HEADER};
+use stack_api::routes::{self, Route};
+use stack_api::{CONTROLLERS_HEADER, ErrorCode, RENEW_HEADER, REQUEST_ID_HEADER};
 use stack_routing::Endpoint;
 use tracing::Instrument as _;
 
+use super::connection::{self, Connection, Revocation, Users};
+use super::throttle::Throttle;
 use super::{RequestId, unread_body};
 use crate::identity::Peer;
 use crate::service::views::controller_addresses;
-use crate::service::{Actor, Failure, ServiceLayer, access};
-use crate::store::Store;
+use crate::service::{Actor, Context, Failure, Remote, ServiceLayer, access};
 
 /// The maximum size of an error message produced by an HTTP library.
 const MAX_REASON: usize = 64 * 1024;
 
-/// The remote address of a connection; `None` for the local socket.
-#[derive(Debug, Clone, Copy)]
-pub struct PeerAddress(pub Option<SocketAddr>);
-
-/// Adds access control to a router whose routes do not go through the service layer.
-pub fn protect(router: Router, caller: Caller, store: Option<Store>) -> Router {
-    router.route_layer(from_fn_with_state((caller, store), admit))
+/// Adds the access control of `route` to a router whose handlers are not operations of the service layer. A host without a
+/// controller has no `service`, and uses its access document.
+pub fn protect(router: Router, route: Route, service: Option<ServiceLayer>) -> Router {
+    match service {
+        Some(service) => router.route_layer(from_fn_with_state(Guard::new(route, service), enter)),
+        None => router.route_layer(from_fn_with_state(route, admit)),
+    }
 }
 
-async fn admit(State((caller, store)): State<(Caller, Option<Store>)>, request: Request, next: Next) -> Response {
+/// Authorises each request before its body is read, and gives the handler its [`Context`].
+pub fn with_context(endpoint: Endpoint<()>, service: &ServiceLayer) -> Endpoint<()> {
+    let Endpoint { route, handler } = endpoint;
+    Endpoint { route, handler: handler.route_layer(from_fn_with_state(Guard::new(route, service.clone()), enter)) }
+}
+
+async fn admit(State(route): State<Route>, request: Request, next: Next) -> Response {
     let client = Client::of(&request);
-    let response = match access::authorize(store.as_ref(), &Actor::Peer(client.peer.clone()), caller).await {
-        Ok(()) => next.run(request).await,
+    let document = client.connection.as_ref().and_then(|connection| connection.trust.borrow().document().cloned());
+    let users = client.connection.as_ref().map(|connection| Users::Document(connection.trust.clone()));
+    let response = match access::authorize_on_worker(document.as_deref(), &client.peer, client.remote().as_ref(), route)
+    {
+        Ok(actor) => client.run(&actor, users, request, next).await,
         Err(denied) => denied.into_response(),
     };
-    client.finish(store.as_ref(), response)
+    client.log_denial(&response);
+    response
 }
 
-/// Authorises each request before its body is read, and gives the handler its [`crate::service::Context`].
-pub(super) fn with_context(endpoint: Endpoint<()>, service: &ServiceLayer, store: &Store) -> Endpoint<()> {
-    let Endpoint { route, handler } = endpoint;
-    Endpoint { route, handler: handler.route_layer(from_fn_with_state((route, service.clone(), store.clone()), enter)) }
+#[derive(Clone)]
+struct Guard {
+    route: Route,
+    service: ServiceLayer,
+    failed_joins: Arc<Mutex<Throttle>>,
 }
 
-async fn enter(
-    State((route, service, store)): State<(Route, ServiceLayer, Store)>,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    let client = Client::of(&request);
+impl Guard {
+    fn new(route: Route, service: ServiceLayer) -> Self {
+        Self { route, service, failed_joins: Arc::default() }
+    }
+
+    /// Calls `use_it` for a join over the network.
+    fn throttle<T>(&self, client: &Client, use_it: impl FnOnce(&mut Throttle, std::net::IpAddr) -> T) -> Option<T> {
+        let connection = client.connection.as_ref().filter(|_| self.route.name == routes::JOIN.name)?;
+        Some(use_it(&mut self.failed_joins.lock().unwrap_or_else(PoisonError::into_inner), connection.address.ip()))
+    }
+}
+
+#[derive(serde::Deserialize)]
+struct StackFilter {
+    stack: Option<String>,
+}
+
+async fn enter(State(guard): State<Guard>, request: Request, next: Next) -> Response {
+    let (client, Guard { route, service, .. }) = (Client::of(&request), &guard);
     let id = request.extensions().get::<RequestId>().cloned().or_else(|| RequestId::from_headers(request.headers()));
-    let response =
-        match service.authorize(Actor::Peer(client.peer.clone()), route, id.map(|id| id.0).unwrap_or_default()).await {
-            Ok(context) => {
-                request.extensions_mut().insert(context);
-                next.run(request).await
-            }
-            Err(denied) => denied.into_response(),
-        };
-    client.finish(Some(&store), response)
+    let (mut parts, body) = request.into_parts();
+    let mut context = service.context(Actor::Peer(client.peer.clone()), *route, id.map(|id| id.0).unwrap_or_default());
+    let admitted = async {
+        if let Some(delay) =
+            guard.throttle(&client, |throttle, address| throttle.delay(address, Instant::now())).flatten()
+        {
+            let message = "too many attempts to join with a wrong token have come from this address";
+            return Err(
+                Failure::new(ErrorCode::Forbidden, message).with_hint(format!("retry in {} s", delay.as_secs() + 1))
+            );
+        }
+        context.authenticate(client.remote()).await?;
+        context.authorize_route().await?;
+        if !context.actor().is_operator() {
+            return Ok(());
+        }
+        // A request whose path or query is malformed must not skip the checks that depend on them.
+        let malformed = |reason| Failure::new(ErrorCode::BadRequest, reason);
+        let path =
+            RawPathParams::from_request_parts(&mut parts, &()).await.map_err(|error| malformed(error.body_text()))?;
+        let Query(StackFilter { stack }) =
+            Query::try_from_uri(&parts.uri).map_err(|error| malformed(error.body_text()))?;
+        context.authorize_object(path.iter().next(), stack.as_deref()).await
+    };
+    let mut response = match admitted.await {
+        Ok(()) => {
+            parts.extensions.insert(context.clone());
+            let request = Request::from_parts(parts, body);
+            let users = Some(Users::Store(service.store().clone()));
+            client.run(context.actor(), users, request, next).await
+        }
+        Err(denied) => denied.into_response(),
+    };
+    if let Some(reason) = client.log_denial(&response) {
+        guard.throttle(&client, |throttle, address| throttle.note_failure(address, Instant::now()));
+        context.audit_denial(client.uri.path(), reason);
+    } else if matches!(context.actor(), Actor::User(_)) {
+        add_context_headers(service, &context, &mut response);
+    }
+    response
 }
 
 struct Client {
     peer: Peer,
-    address: Option<SocketAddr>,
+    connection: Option<Connection>,
     uri: Uri,
 }
 
@@ -74,33 +131,56 @@ impl Client {
     fn of(request: &Request) -> Self {
         Self {
             peer: request.extensions().get::<Peer>().cloned().unwrap_or(Peer::Anonymous),
-            address: request.extensions().get::<PeerAddress>().and_then(|address| address.0),
+            connection: request.extensions().get().cloned(),
             uri: request.uri().clone(),
         }
     }
 
-    fn finish(self, store: Option<&Store>, mut response: Response) -> Response {
-        if let Some(Failure(body)) = response.extensions().get()
-            && matches!(body.code, ErrorCode::Forbidden | ErrorCode::Unauthenticated)
-        {
-            let address = self.address.map_or_else(|| "local socket".to_owned(), |address| address.to_string());
-            tracing::warn!(peer = %self.peer, address, path = self.uri.path(), reason = body.message, "refused");
-        } else if let (Peer::Operator { .. }, Some(store)) = (&self.peer, store) {
-            add_controllers_header(store, &mut response);
+    fn remote(&self) -> Option<Remote> {
+        let connection = self.connection.as_ref()?;
+        Some(Remote { address: connection.address, certificate: connection.certificate.clone() })
+    }
+
+    /// Runs the handler. The streams of a user last only as long as the credential.
+    async fn run(&self, actor: &Actor, users: Option<Users>, mut request: Request, next: Next) -> Response {
+        request.extensions_mut().insert(actor.clone());
+        let (Actor::User(principal), Some(users)) = (actor, users) else { return next.run(request).await };
+        self.connection.iter().for_each(|connection| connection.authenticated.cancel());
+        let is_long_poll = self.uri.query().is_some() && request.method() == Method::GET;
+        let revocation = Revocation::of(users.clone(), Arc::clone(principal));
+        let response = next.run(request.map(|body| revocation.limit(body))).await;
+        if is_long_poll && !users.still_admit(principal) {
+            let message = format!("the rights of {principal} were revoked during the request");
+            return Failure::new(ErrorCode::Unauthenticated, message).into_response();
         }
-        response
+        response.map(|body| revocation.limit(body))
+    }
+
+    /// Returns the reason if the response is a denial.
+    fn log_denial<'a>(&self, response: &'a Response) -> Option<&'a str> {
+        let is_denial =
+            |Failure(body): &&Failure| matches!(body.code, ErrorCode::Forbidden | ErrorCode::Unauthenticated);
+        let Failure(body) = response.extensions().get().filter(is_denial)?;
+        let address = self.connection.as_ref().map(|connection| connection.address.to_string());
+        let address = address.as_deref().unwrap_or("local socket");
+        tracing::warn!(peer = %self.peer, address, path = self.uri.path(), reason = body.message, "refused");
+        Some(&body.message)
     }
 }
 
-/// Adds the controller addresses to responses for operators, so that their CLI contexts stay up to date. A partitioned
-/// controller omits the header.
-fn add_controllers_header(store: &Store, response: &mut Response) {
+/// Keeps CLI contexts up to date: with the controller addresses, and with a request to renew the certificate. A partitioned
+/// controller omits both.
+fn add_context_headers(service: &ServiceLayer, context: &Context, response: &mut Response) {
+    let store = service.store();
     if store.allows_stale_reads() || store.leader().is_none() {
         return;
     }
     let addresses: Vec<String> = controller_addresses(&store.state()).iter().map(ToString::to_string).collect();
     if let Ok(value) = HeaderValue::from_str(&addresses.join(",")) {
         response.headers_mut().insert(CONTROLLERS_HEADER, value);
+    }
+    if context.is_renewal_due() {
+        response.headers_mut().insert(RENEW_HEADER, HeaderValue::from_static("due"));
     }
 }
 
@@ -110,6 +190,11 @@ pub async fn follow(request: Request, next: Next) -> Response {
     let id = RequestId::from_headers(request.headers())
         .unwrap_or_else(|| RequestId(format!("{:016x}", rand::rng().random::<u64>())));
     request.extensions_mut().insert(id.clone());
+    if request.extensions().get() == Some(&Peer::Anonymous)
+        && let Some(peer) = connection::take_token(request.headers_mut())
+    {
+        request.extensions_mut().insert(peer);
+    }
     let peer = request.extensions().get::<Peer>().cloned().unwrap_or(Peer::Anonymous);
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let span = tracing::info_span!("request", id = %id.0, %peer, %method, path);

@@ -9,16 +9,18 @@ use axum::{Extension, Router};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use rustls_pki_types::CertificateDer;
 use stack_api::client::{CONNECTION_WINDOW, STREAM_WINDOW};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::guard::{self, PeerAddress};
-use crate::identity::{Credentials, CredentialsError, Peer};
+use super::connection::Connection;
+use super::guard;
+use crate::identity::{Credentials, CredentialsError, Peer, PeerCertificate, Trust};
 
 /// The TLS handshake timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,8 +36,23 @@ const MAX_STREAMS: u32 = 1024;
 /// The grace period for open connections when the listener shuts down.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
-fn finished(router: Router, peer: Peer, address: Option<SocketAddr>) -> Router {
-    router.layer(axum::middleware::from_fn(guard::follow)).layer(Extension(peer)).layer(Extension(PeerAddress(address)))
+fn finished(router: Router, peer: Peer) -> Router {
+    router.layer(axum::middleware::from_fn(guard::follow)).layer(Extension(peer))
+}
+
+/// Returns once the CA of a connection's certificate has another status, so that the peer connects again and is judged anew.
+async fn trust_changed(
+    mut trust: watch::Receiver<Arc<Trust>>,
+    chain: &[CertificateDer<'static>],
+    known: Option<&PeerCertificate>,
+) {
+    while known.is_some() && trust.changed().await.is_ok() {
+        let current = Arc::clone(&trust.borrow_and_update());
+        if current.identify(chain).ok().map(|(_, certificate)| certificate).as_ref() != known {
+            return;
+        }
+    }
+    std::future::pending().await
 }
 
 /// Serves one connection. `known` is true if the peer has a certificate or uses the local socket; the streams of such a
@@ -96,25 +113,45 @@ pub async fn serve_tls(
             continue;
         };
         let (acceptor, router, stop) = (acceptor.clone(), router.clone(), stop.clone());
-        let strangers = Arc::clone(&strangers);
+        let (strangers, mut trust) = (Arc::clone(&strangers), credentials.trust());
         connections.spawn(async move {
-            let shaken = tokio::select! {
-                () = stop.cancelled() => None,
-                shaken = tls_handshake(stream, address, &acceptor) => shaken,
-            };
+            let shaken = stop.run_until_cancelled(tls_handshake(stream, address, &acceptor)).await;
             drop(handshake);
-            let Some((stream, peer)) = shaken else { return };
-            let is_stranger = matches!(peer, Peer::Anonymous | Peer::Ended(_));
-            let served = serve_connection(stream, finished(router, peer, Some(address)), !is_stranger, stop);
-            if !is_stranger {
-                return served.await;
-            }
-            let Ok(_one) = strangers.try_acquire() else {
-                tracing::warn!(%address, "refused: too many peers without a valid certificate are connected");
-                return;
+            let Some(stream) = shaken.flatten() else { return };
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+            let current = Arc::clone(&trust.borrow_and_update());
+            let (peer, certificate) = match (!chain.is_empty()).then(|| current.identify(&chain)).transpose() {
+                Ok(identified) => {
+                    identified.map_or((Peer::Anonymous, None), |(peer, certificate)| (peer, Some(certificate)))
+                }
+                Err(error) => return tracing::warn!(%address, reason = %error, "refused: the certificate is not valid"),
             };
-            if tokio::time::timeout(ANONYMOUS_LIFETIME, served).await.is_err() {
-                tracing::debug!(%address, "closed an unauthenticated connection after its timeout");
+            let is_stranger = matches!(peer, Peer::Anonymous | Peer::Ended(_));
+            let (authenticated, close) = (CancellationToken::new(), stop.child_token());
+            let connection = Connection {
+                address,
+                certificate: certificate.clone(),
+                trust: trust.clone(),
+                authenticated: authenticated.clone(),
+            };
+            let Ok(permit) = is_stranger.then(|| strangers.try_acquire()).transpose() else {
+                return tracing::warn!(%address, "refused: too many peers without a valid certificate are connected");
+            };
+            let limit = async {
+                if permit.is_some()
+                    && tokio::time::timeout(ANONYMOUS_LIFETIME, authenticated.cancelled()).await.is_err()
+                {
+                    return tracing::debug!(%address, "closed an unauthenticated connection after its timeout");
+                }
+                drop(permit);
+                trust_changed(trust, &chain, certificate.as_ref()).await;
+                close.cancel();
+                std::future::pending().await
+            };
+            let router = finished(router, peer).layer(Extension(connection));
+            tokio::select! {
+                () = serve_connection(stream, router, !is_stranger, close.clone()) => {}
+                () = limit => {}
             }
         });
     }
@@ -129,7 +166,7 @@ pub async fn serve_tls(
 pub async fn serve_local(listener: UnixListener, router: Router, stop: CancellationToken) {
     let connections = TaskTracker::new();
     while let Some((stream, _address)) = accept(&stop, || listener.accept()).await {
-        let router = finished(router.clone(), Peer::LocalSocket, None);
+        let router = finished(router.clone(), Peer::LocalSocket);
         connections.spawn(serve_connection(stream, router, true, stop.clone()));
     }
     drop(listener);
@@ -158,35 +195,18 @@ async fn tls_handshake(
     stream: TcpStream,
     address: SocketAddr,
     acceptor: &TlsAcceptor,
-) -> Option<(tokio_rustls::server::TlsStream<TcpStream>, Peer)> {
+) -> Option<tokio_rustls::server::TlsStream<TcpStream>> {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%address, %error, "a connection was closed");
         return None;
     }
-    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => stream,
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+        Ok(Ok(stream)) => return Some(stream),
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
             tracing::warn!(%address, reason = %error, "refused: the TLS handshake failed");
-            return None;
         }
-        Ok(Err(error)) => {
-            tracing::debug!(%address, %error, "a TLS handshake was aborted");
-            return None;
-        }
-        Err(_elapsed) => {
-            tracing::debug!(%address, "a TLS handshake timed out");
-            return None;
-        }
-    };
-    let peer = match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
-        None => Peer::Anonymous,
-        Some(certificate) => match Peer::now(certificate, time::OffsetDateTime::now_utc().unix_timestamp()) {
-            Ok(peer) => peer,
-            Err(error) => {
-                tracing::warn!(%address, reason = %error, "refused: the certificate has no valid subject");
-                return None;
-            }
-        },
-    };
-    Some((stream, peer))
+        Ok(Err(error)) => tracing::debug!(%address, %error, "a TLS handshake was aborted"),
+        Err(_elapsed) => tracing::debug!(%address, "a TLS handshake timed out"),
+    }
+    None
 }

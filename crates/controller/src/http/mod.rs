@@ -1,6 +1,7 @@
 //! The REST API of a controller: one router, served over mutual TLS and on the local socket. The operations are in
 //! [`crate::service`].
 
+mod connection;
 mod extract;
 pub mod guard;
 mod internal;
@@ -8,39 +9,40 @@ pub mod listener;
 mod node_auth;
 mod routes;
 mod stale_read;
+mod throttle;
 mod unread_body;
 
 use axum::Extension;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware::from_fn_with_state;
-use stack_api::routes::Caller;
+use stack_api::routes::{Caller, HOST_LEAVE, Route};
 use stack_routing::{BodyLimit, Endpoint, post};
 
 pub use self::extract::RequestId;
 use crate::service::ServiceLayer;
-use crate::store::{self, Store};
+use crate::store;
 
 /// The default limit of a JSON body.
 const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
 
+/// Stands for the routes between controllers, which are not part of the API.
+const INTERNAL: Route = Route { name: "INTERNAL", path: "/internal", caller: Caller::Controller, ..HOST_LEAVE };
+
 /// All routes of a controller.
-pub(crate) fn router(service: &ServiceLayer, store: &Store) -> Router {
-    let stale = public_routes(&service.with_stale_reads(), &store.with_stale_reads());
-    let stale = stale_read::Old::new(store.clone(), stale);
+pub(crate) fn router(service: &ServiceLayer) -> Router {
+    let store = service.store();
+    let stale = stale_read::Old::new(store.clone(), public_routes(&service.with_stale_reads()));
     let internal = Router::new()
         .route(store::PROPOSE, post(internal::propose).layer(DefaultBodyLimit::max(store::MAX_COMMAND)))
         .route(store::READ_INDEX, post(internal::read_index));
     let internal = internal.with_state(store.clone()).merge(store.raft_router());
-    public_routes(service, store).layer(from_fn_with_state(stale, stale_read::respond)).merge(guard::protect(
-        internal,
-        Caller::Controller,
-        Some(store.clone()),
-    ))
+    let internal = guard::protect(internal, INTERNAL, Some(service.clone()));
+    public_routes(service).layer(from_fn_with_state(stale, stale_read::respond)).merge(internal)
 }
 
-fn public_routes(service: &ServiceLayer, store: &Store) -> Router {
-    let endpoints = routes::all().map(|endpoint: Endpoint<()>| guard::with_context(endpoint, service, store));
+fn public_routes(service: &ServiceLayer) -> Router {
+    let endpoints = routes::all().map(|endpoint: Endpoint<()>| guard::with_context(endpoint, service));
     stack_routing::router(endpoints)
         .layer((Extension(BodyLimit(MAX_BODY_BYTES)), DefaultBodyLimit::max(MAX_BODY_BYTES)))
 }

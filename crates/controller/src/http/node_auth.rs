@@ -4,6 +4,7 @@
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
 use serde::de::DeserializeOwned;
+use stack_api::access::AccessRequest;
 use stack_api::ingress::IngressRequest;
 use stack_api::session::{
     AllNetworksQuery, AssignmentQuery, CopiesRequest, GuestsRequest, HeartbeatRequest, ImagesRequest, LeavingRequest,
@@ -34,6 +35,7 @@ macro_rules! named {
 }
 
 named!(
+    AccessRequest,
     AllNetworksQuery,
     AssignmentQuery,
     CopiesRequest,

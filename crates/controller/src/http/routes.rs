@@ -11,9 +11,9 @@ use stack_routing::{Endpoint, handle};
 use super::extract::{Body, FrameStream, Headers, Named, Query, Raw, Timeout, Upload};
 use super::node_auth::{OwnBody, OwnQuery};
 use crate::service::{
-    Context, backup, builds, changes, cluster, cluster_images, doctor, events, history, ingress, jobs, networks, nodes,
-    one_off, proxy, registry, releases, roles, secrets, session, sharing, shipping, stacks, standby, task_streams,
-    tasks, usage, volume_backups, volume_data, volumes,
+    Context, audit, backup, builds, ca, changes, cluster, cluster_images, doctor, events, history, ingress, jobs,
+    networks, nodes, one_off, proxy, registry, releases, roles, secrets, session, sharing, shipping, stacks, standby,
+    task_streams, tasks, usage, users, volume_backups, volume_data, volumes,
 };
 use crate::store::MAX_COMMAND;
 
@@ -47,16 +47,24 @@ fn forward<Q: 'static, B: 'static, R: 'static>(public: Operation<Q, B, R>, host:
 }
 
 pub(super) fn all() -> impl Iterator<Item = Endpoint<()>> {
-    [membership(), stacks_and_tasks(), nodes_and_images(), networks_and_volumes(), secrets_and_configs(), sessions()]
-        .into_iter()
-        .flatten()
+    [
+        membership(),
+        access(),
+        stacks_and_tasks(),
+        nodes_and_images(),
+        networks_and_volumes(),
+        secrets_and_configs(),
+        sessions(),
+    ]
+    .into_iter()
+    .flatten()
 }
 
 fn membership() -> Vec<Endpoint<()>> {
     vec![
         json!(JOIN => cluster::join, Body(body)),
         json!(CERTIFICATE => cluster::renew, Body(body)),
-        json!(OPERATORS => cluster::operator, Body(body)),
+        json!(OPERATORS => users::export, Body(body)),
         json!(CLUSTER => cluster::show),
         json!(CLUSTER_BACKUP => backup::backup),
         json!(CONFIRM_UPGRADE => backup::confirm_upgrade),
@@ -65,6 +73,29 @@ fn membership() -> Vec<Endpoint<()>> {
         json!(DOCTOR => doctor::examine),
         stream!(EVENTS => events::read, Query(query)),
         handle(api::OPENAPI, async || Json(stack_api::openapi::document())),
+    ]
+}
+
+fn access() -> Vec<Endpoint<()>> {
+    use stack_model::access::UserKind::{Certificate, Token};
+    vec![
+        json!(CALLER => users::caller),
+        json!(RENEW_OPERATOR => users::renew, Body(body)),
+        json!(USERS => users::list(Certificate)),
+        json!(ADD_USER => users::add, Named(name), Body(body)),
+        json!(REMOVE_USER => users::remove, Named(name), Query(query)),
+        json!(SET_GRANT => users::set_grant, Named(name), Body(body)),
+        json!(REMOVE_GRANT => users::remove_grant, Named(name), Query(query)),
+        json!(REVOKE_LEGACY => users::revoke_legacy),
+        json!(ACCESS_TOKENS => users::list(Token)),
+        json!(CREATE_ACCESS_TOKEN => users::create_token, Named(name), Body(body)),
+        json!(REMOVE_ACCESS_TOKEN => users::remove_token, Named(name)),
+        json!(TEMPORARY_TOKEN => cluster::rotate_to_temporary, Named(role), Body(body)),
+        json!(OWNERS => users::owners),
+        json!(SET_OWNER => users::set_owner, Body(body)),
+        json!(AUDIT => audit::query, Query(query)),
+        json!(CA => ca::show),
+        json!(ROTATE_CA => ca::rotate),
     ]
 }
 
@@ -114,7 +145,7 @@ fn nodes_and_images() -> Vec<Endpoint<()>> {
         json!(EVICTIONS => nodes::evictions, Named(node)),
         json!(SET_ROLE => roles::set, Named(node), Body(body)),
         json!(REMOVE_NODE => nodes::remove, Named(node), Query(query)),
-        forward(api::NODE_IMAGES, api::HOST_IMAGES),
+        json!(NODE_IMAGES => nodes::images, Named(node)),
         forward(api::NODE_IMAGE_LOAD, api::HOST_IMAGE_LOAD),
         forward(api::NODE_IMAGE_IMPORT, api::HOST_IMAGE_IMPORT),
         forward(api::NODE_IMAGE_REMOVE, api::HOST_IMAGE_REMOVE),
@@ -202,6 +233,7 @@ fn sessions() -> Vec<Endpoint<()>> {
         json!(NODE_ASSIGNMENT => session::assignment, OwnQuery(query)),
         json!(NODE_NETWORKS => session::networks, OwnBody(body)),
         json!(NODE_INGRESS => ingress::document, OwnBody(body)),
+        json!(NODE_ACCESS => ca::document, OwnBody(body)),
         json!(NODE_GUESTS => session::guests, OwnBody(body)),
         json!(NODE_ALL_NETWORKS => session::all_networks, OwnQuery(query)),
         json!(NODE_IMAGE_SOURCES => sharing::respond, OwnBody(body)),

@@ -16,7 +16,7 @@ use stack_api::stale_read::{OLD_STATE_HEADER, StaleRead};
 use tower::ServiceExt as _;
 
 use super::RequestId;
-use super::guard::PeerAddress;
+use super::connection::Connection;
 use crate::identity::Peer;
 use crate::store::{READ_INDEX, Store};
 
@@ -68,7 +68,10 @@ impl Old {
 
 pub(super) async fn respond(State(old): State<Old>, request: Request, next: Next) -> Response {
     let is_read = request.method() == Method::GET || request.uri().path() == routes::DOCTOR.path;
-    let is_operator = matches!(request.extensions().get::<Peer>(), Some(Peer::Operator { .. } | Peer::LocalSocket));
+    let is_operator = matches!(
+        request.extensions().get::<Peer>(),
+        Some(Peer::Operator { .. } | Peer::Token { .. } | Peer::LocalSocket)
+    );
     if !is_read || !is_operator || !request.headers().contains_key(OLD_STATE_HEADER) {
         return next.run(request).await;
     }
@@ -109,7 +112,7 @@ fn anew(request: Request) -> Request {
     let known = &parts.extensions;
     let extensions = request.extensions_mut();
     known.get::<Peer>().cloned().map(|peer| extensions.insert(peer));
-    known.get::<PeerAddress>().copied().map(|address| extensions.insert(address));
+    known.get::<Connection>().cloned().map(|connection| extensions.insert(connection));
     known.get::<RequestId>().cloned().map(|id| extensions.insert(id));
     request
 }

@@ -1,4 +1,4 @@
-//! The cluster's CA. It is created once and signs the certificates of nodes and operators.
+//! The cluster's CA, which signs the certificates of nodes and operators.
 
 use std::fmt;
 
@@ -11,14 +11,20 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use sha2::{Digest as _, Sha256};
 use stack_api::routes;
-use stack_model::{NodeId, NodeRole};
+use stack_model::{Digest, NodeId, NodeRole};
+use stack_planner::access::ca::MAX_EARLIER_CAS;
 use time::{Duration, OffsetDateTime};
 use zeroize::Zeroizing;
+
+use super::peer::{CA_NAME, RECORDED};
 
 /// The CA's validity period. It is long because every member pins its certificate.
 const CA_LIFETIME: Duration = Duration::days(20 * 365);
 /// New certificates are backdated by this much to tolerate clock skew.
 const BACKDATE: Duration = Duration::hours(1);
+
+/// The object identifier of the title in a subject.
+const TITLE: [u64; 4] = [2, 5, 4, 12];
 
 /// An error issuing a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -47,11 +53,13 @@ pub enum Subject {
         /// Host names and addresses that clients use.
         names: Vec<String>,
     },
-    /// A person or a program with full rights.
+    /// An admin with a legacy certificate, which has no record. Issued while a controller runs an earlier release.
     Operator {
         /// The name shown in logs.
         name: String,
     },
+    /// A user whose certificate is valid only with its record.
+    User { name: String },
 }
 
 /// The CA with its private key.
@@ -84,17 +92,45 @@ fn name(common: &str, unit: &str, organization: &str) -> DistinguishedName {
     name
 }
 
+fn ca_parameters(common_name: &str, cluster_id: &str, now: OffsetDateTime) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = name(common_name, "authority", cluster_id);
+    // Its successors are intermediate CAs for clients that still trust it.
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(u8::try_from(MAX_EARLIER_CAS).unwrap_or(u8::MAX)));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params.serial_number = Some(serial());
+    params.not_before = now - BACKDATE;
+    params.not_after = now + CA_LIFETIME;
+    params
+}
+
+/// Rejects a name of a user or token that is not safe to log.
+pub fn check_name(name: &str) -> Result<(), IssueError> {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-' | b'@');
+    if name.is_empty() || name.len() > 64 || !name.bytes().all(allowed) {
+        return Err(IssueError::Name { name: name.escape_debug().take(80).collect() });
+    }
+    Ok(())
+}
+
 impl CertificateAuthority {
     /// Creates the CA for a new cluster. Also returns its private key as PEM (PKCS #8).
     pub fn create(cluster_id: &str, now: OffsetDateTime) -> Result<(Self, Zeroizing<String>), IssueError> {
-        let key = KeyPair::generate().map_err(IssueError::Sign)?;
-        let mut params = CertificateParams::default();
-        params.distinguished_name = name("stack cluster authority", "authority", cluster_id);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        Self::generate(&ca_parameters(CA_NAME, cluster_id, now), cluster_id)
+    }
+
+    /// Creates the CA of a rotation. Also returns its private key, and this CA's certificate for it.
+    pub fn successor(&self, number: u64, now: OffsetDateTime) -> Result<(Self, Zeroizing<String>, String), IssueError> {
+        let mut params = ca_parameters(&format!("{CA_NAME} {number}"), &self.cluster_id, now);
+        let (next, key) = Self::generate(&params, &self.cluster_id)?;
         params.serial_number = Some(serial());
-        params.not_before = now - BACKDATE;
-        params.not_after = now + CA_LIFETIME;
+        params.use_authority_key_identifier_extension = true;
+        let cross_certificate = params.signed_by(next.issuer.key(), &self.issuer).map_err(IssueError::Sign)?;
+        Ok((next, key, cross_certificate.pem()))
+    }
+
+    fn generate(params: &CertificateParams, cluster_id: &str) -> Result<(Self, Zeroizing<String>), IssueError> {
+        let key = KeyPair::generate().map_err(IssueError::Sign)?;
         let certificate = params.self_signed(&key).map_err(IssueError::Sign)?;
         let key_pem = Zeroizing::new(key.serialize_pem());
         Ok((Self::load(&certificate.pem(), &key_pem, cluster_id)?, key_pem))
@@ -146,12 +182,12 @@ impl CertificateAuthority {
                 params.distinguished_name = name(common, "registry", &self.cluster_id);
                 params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
             }
-            Subject::Operator { name: operator } => {
-                let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-' | b'@');
-                if operator.is_empty() || operator.len() > 64 || !operator.bytes().all(allowed) {
-                    return Err(IssueError::Name { name: operator.chars().take(80).collect() });
-                }
+            Subject::Operator { name: operator } | Subject::User { name: operator } => {
+                check_name(operator)?;
                 params.distinguished_name = name(operator, "operator", &self.cluster_id);
+                if matches!(subject, Subject::User { .. }) {
+                    params.distinguished_name.push(DnType::CustomDnType(TITLE.to_vec()), RECORDED);
+                }
                 params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
             }
         }
@@ -176,6 +212,12 @@ pub fn node_of(request_pem: &str) -> Result<NodeId, IssueError> {
     let digest = Sha256::digest(rcgen::PublicKeyData::der_bytes(&request.public_key));
     let bits = digest.iter().take(16).fold(0_u128, |bits, byte| bits << 8 | u128::from(*byte));
     Ok(NodeId::from_bits(bits))
+}
+
+/// The digest of the public key in a signing request, as in [`PeerCertificate::key`](super::PeerCertificate::key).
+pub fn key_of(request_pem: &str) -> Result<Digest, IssueError> {
+    let request = CertificateSigningRequestParams::from_pem(request_pem).map_err(IssueError::Request)?;
+    Ok(Digest::of(rcgen::PublicKeyData::der_bytes(&request.public_key)))
 }
 
 /// Creates a signing request for a key. Both are PEM.

@@ -7,20 +7,23 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use rustls::client::ResolvesClientCert;
-use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{ClientConfig, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::{ClientConfig, ServerConfig, SignatureScheme};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
+use stack_model::access::{AccessDocument, Directory};
 use stack_model::{NodeId, NodeRole};
+use tokio::sync::watch;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::peer::{Peer, PeerError};
-use super::token::ca_digest;
-use super::verifier::AllowExpired;
+use super::peer::{self, Peer, PeerError};
+use super::trust::{Trust, Verifier, certificates};
 
 const FILE: &str = "identity.json";
+/// The last access document. Without it, a reboot would undo revocations until a leader is reached.
+const DOCUMENT_FILE: &str = "access.json";
 
 /// A member's identity, stored in its state directory (one file, mode 0600).
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,11 +36,11 @@ pub struct NodeIdentity {
     /// The Raft id, for a controller.
     #[serde(default)]
     pub raft_id: Option<u64>,
-    /// The node's certificate, PEM.
+    /// The node's certificate, and after a rotation its chain to earlier CAs. PEM.
     pub certificate: String,
     /// The node's private key, PEM (PKCS #8).
     pub key: String,
-    /// The cluster's CA certificate, PEM.
+    /// The cluster's CA certificate, and during a rotation the previous one. PEM.
     pub ca_certificate: String,
     /// The advertised address that this host joined with.
     #[serde(default)]
@@ -95,7 +98,7 @@ impl NodeIdentity {
     /// Loads the identity, or returns `None` if this host is not in a cluster.
     pub fn load(state_directory: &Path) -> Result<Option<Self>, CredentialsError> {
         let path = state_directory.join(FILE);
-        match std::fs::read(&path) {
+        match stack_keyring::read(&path) {
             Ok(bytes) => {
                 serde_json::from_slice(&bytes).map(Some).map_err(|source| CredentialsError::Damaged { path, source })
             }
@@ -109,7 +112,7 @@ impl NodeIdentity {
         let path = state_directory.join(FILE);
         let write = || {
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(state_directory)?;
-            stack_durable::write(&path, stack_durable::PRIVATE, &serde_json::to_vec_pretty(self)?)
+            stack_keyring::write(&path, serde_json::to_vec_pretty(self)?)
         };
         write().map_err(|source| CredentialsError::File { action: "write", path: path.clone(), source })
     }
@@ -121,6 +124,12 @@ impl NodeIdentity {
         let (_, certificate) = X509Certificate::from_der(&der).map_err(|_unreadable| PeerError::Unreadable)?;
         let validity = certificate.validity();
         Ok((validity.not_before.timestamp(), validity.not_after.timestamp()))
+    }
+
+    /// The number of the rotation that created the certificate's CA.
+    pub fn ca_number(&self) -> Result<u64, CredentialsError> {
+        let chain = certificates(&self.certificate, "the node's certificate")?;
+        Ok(peer::issuer_number(chain.first().ok_or(PeerError::Unreadable)?)?)
     }
 
     /// Converts to the identity type of the API client.
@@ -165,7 +174,8 @@ impl ResolvesClientCert for Current {
 pub struct Credentials {
     identity: RwLock<Arc<NodeIdentity>>,
     current: Arc<Current>,
-    roots: Arc<RootCertStore>,
+    trust: watch::Sender<Arc<Trust>>,
+    renewals: watch::Sender<()>,
     /// Serializes identity changes, so that the file has one writer at a time.
     changing: Mutex<()>,
 }
@@ -187,34 +197,87 @@ fn certified(identity: &NodeIdentity) -> Result<Arc<CertifiedKey>, CredentialsEr
     let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes())
         .map_err(|_unreadable| CredentialsError::Pem { what: "the node's private key" })?;
     // Include the CA certificate, so that a joining host can check it against its token.
-    let chain = vec![certificate, authority(identity)?];
+    let mut chain = certificates(&identity.certificate, "the node's certificate")?;
+    let cas = certificates(&identity.ca_certificate, "the CA certificate")?;
+    chain.extend(cas.into_iter().filter(|ca| !chain.contains(ca)).collect::<Vec<_>>());
     let key = CertifiedKey::new(chain, provider().key_provider.load_private_key(key)?);
     key.keys_match()?;
     Ok(Arc::new(key))
 }
 
-fn authority(identity: &NodeIdentity) -> Result<CertificateDer<'static>, CredentialsError> {
-    CertificateDer::from_pem_slice(identity.ca_certificate.as_bytes())
-        .map_err(|_unreadable| CredentialsError::Pem { what: "the CA certificate" })
-}
-
 impl Credentials {
     /// Validates the certificate, the key and the CA certificate.
     pub fn new(identity: NodeIdentity) -> Result<Self, CredentialsError> {
-        let mut roots = RootCertStore::empty();
-        roots.add(authority(&identity)?)?;
-        let current = Arc::new(Current(RwLock::new(certified(&identity)?)));
+        Self::with_document(identity, None)
+    }
+
+    /// Like [`Self::new`], with the access document that this host has stored.
+    pub fn open(identity: NodeIdentity, state_directory: &Path) -> Result<Self, CredentialsError> {
+        let path = state_directory.join(DOCUMENT_FILE);
+        let document = match std::fs::read(&path) {
+            Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
+                tracing::error!(path = %path.display(), %error, "the file is corrupt: no user is admitted until a leader sends it");
+                let directory = Directory { rejects_legacy: true, ..Directory::default() };
+                Some(AccessDocument { directory, ..AccessDocument::default() })
+            }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(source) => return Err(CredentialsError::File { action: "read", path, source }),
+        };
+        Self::with_document(identity, document.map(Arc::new))
+    }
+
+    fn with_document(identity: NodeIdentity, document: Option<Arc<AccessDocument>>) -> Result<Self, CredentialsError> {
         Ok(Self {
+            trust: watch::Sender::new(Arc::new(Trust::new(&identity.ca_certificate, document)?)),
+            current: Arc::new(Current(RwLock::new(certified(&identity)?))),
             identity: RwLock::new(Arc::new(identity)),
-            current,
-            roots: Arc::new(roots),
+            renewals: watch::Sender::new(()),
             changing: Mutex::new(()),
         })
     }
 
-    /// The digest of the CA certificate, as used in join tokens.
-    pub fn ca_digest(&self) -> Result<[u8; 32], CredentialsError> {
-        authority(&self.identity()).map(|ca| ca_digest(&ca))
+    /// Removes the stored access document, when a host leaves its cluster or joins one.
+    pub fn forget_document(state_directory: &Path) -> io::Result<()> {
+        match std::fs::remove_file(state_directory.join(DOCUMENT_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
+    #[must_use]
+    pub fn trust(&self) -> watch::Receiver<Arc<Trust>> {
+        self.trust.subscribe()
+    }
+
+    /// Changes when this host gets a new certificate or other CAs.
+    #[must_use]
+    pub fn renewals(&self) -> watch::Receiver<()> {
+        self.renewals.subscribe()
+    }
+
+    /// Whether this host's certificate is from an earlier CA than the current one.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.identity().ca_number().is_ok_and(|number| number != self.trust.borrow().current_ca())
+    }
+
+    /// Uses and stores a document from the leader.
+    ///
+    /// # Errors
+    /// Its users and controllers apply even if it cannot be stored: a full disk must not delay a revocation.
+    pub fn accept(&self, state_directory: &Path, document: Arc<AccessDocument>) -> Result<(), CredentialsError> {
+        {
+            let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+            if self.trust.borrow().document() != Some(&document) {
+                self.trust.send_replace(Arc::new(Trust::new(&document.ca_certificates, Some(Arc::clone(&document)))?));
+            }
+        }
+        if self.identity().ca_certificate != document.ca_certificates {
+            self.change(state_directory, |identity| identity.ca_certificate.clone_from(&document.ca_certificates))?;
+        }
+        let path = state_directory.join(DOCUMENT_FILE);
+        let write = || stack_durable::write(&path, stack_durable::PRIVATE, &serde_json::to_vec(&document)?);
+        write().map_err(|source| CredentialsError::File { action: "write", path: path.clone(), source })
     }
 
     /// The current identity.
@@ -237,23 +300,33 @@ impl Credentials {
         let mut identity = (*self.identity()).clone();
         change(&mut identity);
         let key = certified(&identity)?;
+        let previous = self.identity();
+        let has_new_cas = identity.ca_certificate != previous.ca_certificate;
+        let is_renewed = has_new_cas || identity.certificate != previous.certificate;
+        let document = self.trust.borrow().document().cloned();
+        let trust = has_new_cas.then(|| Trust::new(&identity.ca_certificate, document)).transpose()?;
         identity.save(state_directory)?;
+        if let Some(trust) = trust {
+            self.trust.send_replace(Arc::new(trust));
+        }
         *self.current.0.write().unwrap_or_else(PoisonError::into_inner) = key;
         *self.identity.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(identity);
+        if is_renewed {
+            self.renewals.send_replace(());
+        }
         Ok(())
     }
 
     /// The listener's TLS configuration. A peer may have no certificate or an expired one, but an invalid one fails the
     /// handshake.
     pub fn server_config(&self) -> Result<ServerConfig, CredentialsError> {
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider())
-            .allow_unauthenticated()
-            .build()?;
-        let verifier = Arc::new(AllowExpired(verifier));
+        let verifier = Arc::new(Verifier(self.trust()));
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::<Current>::clone(&self.current));
+        // A resumed session would keep the certificates from before a renewal.
+        config.send_tls13_tickets = 0;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(config)
     }
@@ -261,9 +334,7 @@ impl Credentials {
     /// The TLS configuration for this host's registry. Client certificates are optional; those issued by the cluster
     /// are verified. `chain` and `key` are PEM.
     pub fn registry_config(&self, chain: &str, key: &str) -> Result<ServerConfig, CredentialsError> {
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider())
-            .allow_unauthenticated()
-            .build()?;
+        let verifier = Arc::new(Verifier(self.trust()));
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes())
             .collect::<Result<Vec<_>, _>>()
             .map_err(|_unreadable| CredentialsError::Pem { what: "the registry's certificate" })?;
@@ -281,7 +352,8 @@ impl Credentials {
     pub fn client_config(&self) -> Result<ClientConfig, CredentialsError> {
         let mut config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_root_certificates(Arc::clone(&self.roots))
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(Verifier(self.trust())))
             .with_client_cert_resolver(Arc::<Current>::clone(&self.current));
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(config)

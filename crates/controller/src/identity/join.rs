@@ -1,27 +1,21 @@
 //! Joining a cluster. The host verifies the cluster by the digest in its token, the cluster verifies the host by the secret.
 
 use std::error::Error as _;
-use std::io::{self, Write as _};
+use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use rand::Rng as _;
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
 use stack_api::bodies::{JoinRequest, JoinResponse};
-use stack_api::{ErrorBody, routes};
+use stack_api::{Client, Endpoint, ErrorBody, routes};
 use stack_model::{NodeDescription, NodeRole};
-use subtle::ConstantTimeEq as _;
 
 use super::authority::{self, IssueError};
-use super::credentials::{NodeIdentity, provider};
+use super::credentials::NodeIdentity;
 use super::token::{JoinToken, TokenError, ca_digest};
 
 /// The parameters of a join.
@@ -73,59 +67,6 @@ pub enum JoinError {
     },
 }
 
-/// Trusts only the CA with the pinned digest.
-#[derive(Debug)]
-struct Pinned {
-    digest: [u8; 32],
-}
-
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let is_pinned = |certificate: &&CertificateDer<'_>| bool::from(ca_digest(certificate).ct_eq(&self.digest));
-        let ca = intermediates
-            .iter()
-            .find(is_pinned)
-            .ok_or(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
-        let mut roots = RootCertStore::empty();
-        roots.add(ca.clone().into_owned())?;
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
-            .build()
-            .map_err(|error| rustls::Error::General(error.to_string()))?;
-        verifier.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, certificate, signed, &algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signed, &algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
-    }
-}
-
 fn is_wrong_cluster(error: &reqwest::Error) -> bool {
     let mut source = error.source();
     while let Some(error) = source {
@@ -170,7 +111,7 @@ impl Candidate {
     fn take_with(state_directory: &Path, previous: Option<&str>) -> Result<Self, JoinError> {
         let path = state_directory.join(Self::FILE);
         let fail = |source| JoinError::Keep { path: path.clone(), source };
-        match std::fs::read(&path) {
+        match stack_keyring::read(&path) {
             // A truncated file was never used, so it can be replaced.
             Ok(bytes) => match serde_json::from_slice::<Self>(&bytes) {
                 Ok(kept)
@@ -189,12 +130,7 @@ impl Candidate {
             None => authority::new_key()?.0.to_string(),
         };
         let candidate = Self { key, raft_id: rand::rng().random_range(1..u64::MAX) };
-        let write = || {
-            let mut file =
-                std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
-            file.write_all(&serde_json::to_vec(&candidate)?)?;
-            file.sync_all()
-        };
+        let write = || stack_keyring::write(&path, serde_json::to_vec(&candidate)?);
         write().map_err(fail)?;
         Ok(candidate)
     }
@@ -255,6 +191,19 @@ pub async fn join(
     Err(last)
 }
 
+/// Whether a token is for the cluster of a former member. A backup may predate a rotation of the CA, and a host may have missed one.
+pub async fn is_same_cluster(previous: &NodeIdentity, token: &JoinToken, controllers: &[SocketAddr]) -> bool {
+    let known = format!("{}{}", previous.certificate, previous.ca_certificate);
+    if CertificateDer::pem_slice_iter(known.as_bytes()).flatten().any(|ca| ca_digest(&ca) == *token.authority()) {
+        return true;
+    }
+    // A newer CA is cross-signed, so its controllers pass this host's own verification.
+    let Ok(client) = Client::new(Endpoint::Controllers(controllers.to_vec()), Some(&previous.client_identity())) else {
+        return false;
+    };
+    client.invoke::<serde::de::IgnoredAny>(routes::OPENAPI, &[], Duration::from_secs(15)).await.is_ok()
+}
+
 async fn ask(
     token: &JoinToken,
     controller: SocketAddr,
@@ -263,19 +212,15 @@ async fn ask(
 ) -> Result<JoinResponse, JoinError> {
     let unreachable = |reason: String| JoinError::Unreachable { controller, reason };
     let unclear = |reason: String| JoinError::Answer { controller, reason };
-    let tls = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| unreachable(error.to_string()))?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Pinned { digest: *token.authority() }));
+    let tls = stack_api::pinned::builder(token.ca()).map_err(|error| unreachable(error.to_string()))?;
     let mut tls = match previous {
         Some(previous) => {
-            let certificate = CertificateDer::from_pem_slice(previous.certificate.as_bytes());
+            let chain = CertificateDer::pem_slice_iter(previous.certificate.as_bytes()).collect();
             let key = PrivateKeyDer::from_pem_slice(previous.key.as_bytes());
-            let (Ok(certificate), Ok(key)) = (certificate, key) else {
+            let (Ok(chain), Ok(key)) = (chain, key) else {
                 return Err(unclear("the previous certificate of this host cannot be read".to_owned()));
             };
-            tls.with_client_auth_cert(vec![certificate], key).map_err(|error| unreachable(error.to_string()))?
+            tls.with_client_auth_cert(chain, key).map_err(|error| unreachable(error.to_string()))?
         }
         None => tls.with_no_client_auth(),
     };

@@ -9,11 +9,12 @@ pub mod peer;
 pub mod renewal;
 mod server_names;
 pub mod token;
-mod verifier;
+mod trust;
 
 pub use authority::{CertificateAuthority, IssueError, Subject};
 pub use credentials::{Credentials, CredentialsError, NodeIdentity};
 pub use join::{JoinError, JoinTarget};
-pub use peer::{Peer, PeerError};
+pub use peer::{Peer, PeerCertificate, PeerError};
 pub use server_names::server_names;
 pub use token::{JoinToken, TokenError};
+pub use trust::Trust;

@@ -7,7 +7,8 @@ use std::time::Duration;
 use rand::Rng as _;
 use stack_api::bodies::{CertificateRequest, CertificateResponse};
 use stack_api::{Client, ClientError, Endpoint, routes};
-use stack_planner::ClusterIdentity;
+use stack_planner::State;
+use stack_planner::access::ca;
 use tokio_util::sync::CancellationToken;
 
 use super::authority::{self, CertificateAuthority, IssueError, Subject};
@@ -60,25 +61,47 @@ pub async fn renew(credentials: &Credentials, state_directory: &std::path::Path)
     Ok(())
 }
 
-/// Reissues a controller's own expired certificate, using the CA key in its copy of the state. Otherwise no host would
-/// accept the controller, and there may be no other controller to ask. Returns whether a certificate was issued.
+/// Renews a certificate that the controllers reject, because it has expired or its CA was retired while this host was off. They
+/// recognise the host by its key, so the key stays. The host's own controller is asked last: its state may predate the rotation.
+pub async fn recover(credentials: &Credentials, state_directory: &std::path::Path) -> Result<(), RenewError> {
+    let identity = credentials.identity();
+    let (own, others): (Vec<_>, Vec<_>) =
+        identity.controllers.iter().partition(|address| Some(**address) == identity.address);
+    let request = CertificateRequest { name: None, certificate_request: authority::request_for(&identity.key)? };
+    let controllers = if others.is_empty() { own } else { others };
+    let client = Client::new(Endpoint::Controllers(controllers), Some(&identity.client_identity()))?;
+    let response: CertificateResponse =
+        client.call(routes::CERTIFICATE, &[], None::<&()>, Some(&request), TIMEOUT).await?;
+    credentials.change(state_directory, |renewed| {
+        renewed.certificate = response.certificate;
+        renewed.key.clone_from(&identity.key);
+        renewed.ca_certificate = response.ca_certificate;
+        renewed.controllers = response.controllers;
+    })?;
+    Ok(())
+}
+
+/// Reissues a controller's own certificate if it has expired or its CA is retired, using the CA key in its copy of the state.
+/// Otherwise no host would accept the controller, and there may be no other controller to ask. The key stays, because the state
+/// may predate a rotation. Returns whether a certificate was issued.
 pub fn certify_itself(
     credentials: &Credentials,
     state_directory: &std::path::Path,
-    cluster: &ClusterIdentity,
+    state: &State,
     life: time::Duration,
 ) -> Result<bool, RenewError> {
     let (now, identity) = (time::OffsetDateTime::now_utc(), credentials.identity());
-    if identity.validity()?.1 > now.unix_timestamp() {
-        return Ok(false);
-    }
-    let (key, request) = authority::new_key()?;
-    let ca = CertificateAuthority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id)?;
+    let (own_ca, history) = (identity.ca_number()?, &state.access.ca);
+    let is_retired = own_ca + u64::from(history.is_rotating) < history.rotations;
+    let has_expired = identity.validity()?.1 <= now.unix_timestamp() && own_ca <= history.rotations;
+    let Some(cluster) = state.identity.as_ref().filter(|_| is_retired || has_expired) else { return Ok(false) };
+    let authority = CertificateAuthority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id)?;
     let subject = Subject::Node { id: identity.node, role: identity.role };
-    let certificate = ca.issue(&request, &subject, now, life)?;
-    credentials.change(state_directory, |identity| {
-        identity.certificate = certificate;
-        identity.key = key.to_string();
+    let certificate = authority.issue(&authority::request_for(&identity.key)?, &subject, now, life)?;
+    credentials.change(state_directory, |renewed| {
+        renewed.certificate = certificate + &ca::chain(state);
+        renewed.key.clone_from(&identity.key);
+        renewed.ca_certificate = ca::trusted(state);
     })?;
     Ok(true)
 }

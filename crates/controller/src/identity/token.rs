@@ -62,6 +62,14 @@ impl JoinToken {
         &self.authority
     }
 
+    /// The same digest, for [`stack_api::pinned`].
+    #[must_use]
+    pub fn ca(&self) -> stack_model::Digest {
+        let hex: String = self.authority.iter().map(|byte| format!("{byte:02x}")).collect();
+        // 32 bytes always make a valid digest.
+        stack_model::Digest::from_hex(&hex).unwrap_or_else(|_| stack_model::Digest::of(b""))
+    }
+
     /// The full token string, including the secret.
     #[must_use]
     pub fn reveal(&self) -> String {

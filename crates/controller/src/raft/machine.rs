@@ -118,7 +118,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         let (meta, directory) = (self.meta.clone(), Arc::clone(&self.directory));
         let file = tokio::task::spawn_blocking(move || {
             let body = write().map_err(io::Error::other)?;
-            snapshot::write(&directory, &meta, &body)
+            snapshot::write(&directory, &meta, body)
         })
         .await
         .map_err(io::Error::other)??;

@@ -1,5 +1,6 @@
 //! Everything that uses openraft. The rest of the crate proposes bytes and gets a result.
 
+pub mod conversion;
 pub mod log;
 pub mod machine;
 pub mod network;

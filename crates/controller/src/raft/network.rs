@@ -265,13 +265,15 @@ impl Connection {
         snapshot: &SnapshotFile,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let unreadable = |error: std::io::Error| StreamingError::Network(NetworkError::new(&error));
-        let file = tokio::fs::File::from_std(snapshot.reader().map_err(unreadable)?);
+        let snapshot = snapshot.clone();
+        let portable = tokio::task::spawn_blocking(move || snapshot.portable()).await;
+        let portable = portable.map_err(std::io::Error::other).flatten().map_err(unreadable)?;
         let vote = serde_json::to_string(&vote).map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
         let mut headers = http::HeaderMap::new();
         let value =
             http::HeaderValue::from_str(&vote).map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
         headers.insert(VOTE_HEADER, value);
-        let body = reqwest::Body::wrap_stream(ReaderStream::with_capacity(file, 256 * 1024));
+        let body = reqwest::Body::wrap_stream(ReaderStream::with_capacity(std::io::Cursor::new(portable), 256 * 1024));
         let timeout = self.network.snapshot_timeout;
         let bytes = self.post(RPCTypes::InstallSnapshot, SNAPSHOT, headers, body, timeout).await?;
         serde_json::from_slice(&bytes).map_err(|error| StreamingError::Network(NetworkError::new(&error)))

@@ -10,13 +10,11 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures::StreamExt as _;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stack_api::{ErrorBody, ErrorCode};
 use stack_routing::post;
-use tokio::io::AsyncWriteExt as _;
 
 use super::types::{Snapshot, Types, Vote};
 use super::{Raft, network, snapshot, wire};
@@ -96,32 +94,15 @@ async fn install(State(served): State<Served>, headers: HeaderMap, body: Body) -
     let Some(vote) = vote else {
         return reject(ErrorCode::BadRequest, format!("the header {} is missing or unreadable", network::VOTE_HEADER));
     };
-    let (file, path) = match snapshot::temporary(&served.snapshots) {
-        Ok(temporary) => temporary,
-        Err(error) => return reject(ErrorCode::Unavailable, error),
-    };
-    let result = receive(&served, vote, file, path.clone(), body).await;
-    // The file has either been renamed or is no longer needed.
-    if let Err(error) = tokio::fs::remove_file(&path).await
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        tracing::warn!(path = %path.display(), %error, "cannot remove a received snapshot");
-    }
-    match result {
-        Ok(response) => response,
-        Err(error) => reject(ErrorCode::Unavailable, error),
-    }
+    receive(&served, vote, body).await.unwrap_or_else(|error| reject(ErrorCode::Unavailable, error))
 }
 
-async fn receive(served: &Served, vote: Vote, file: std::fs::File, path: PathBuf, body: Body) -> io::Result<Response> {
-    let mut file = tokio::fs::File::from_std(file);
-    let mut stream = body.into_data_stream();
-    while let Some(part) = stream.next().await {
-        file.write_all(&part.map_err(io::Error::other)?).await?;
-    }
-    file.flush().await?;
-    drop(file);
-    let (meta, snapshot) =
-        tokio::task::spawn_blocking(move || snapshot::received(&path)).await.map_err(io::Error::other)??;
+async fn receive(served: &Served, vote: Vote, body: Body) -> io::Result<Response> {
+    // Installing it needs the whole state in memory anyway.
+    let portable = axum::body::to_bytes(body, usize::MAX).await.map_err(io::Error::other)?;
+    let directory = Arc::clone(&served.snapshots);
+    let (meta, snapshot) = tokio::task::spawn_blocking(move || snapshot::received(&directory, &portable))
+        .await
+        .map_err(io::Error::other)??;
     Ok(respond(served.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await))
 }

@@ -1,6 +1,7 @@
 //! Snapshot files: `TERM-LEADER-INDEX.snapshot`, written to a temporary file, synced and renamed, so they are always complete.
 //!
-//! A file has one line of JSON (Raft's metadata, length and CRC-32 of the body) and the body.
+//! A file has one line of JSON (Raft's metadata, length and CRC-32 of the body) and the body, which may be encrypted. Other controllers
+//! have other keys, so they get the same format with a plain body.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
@@ -43,8 +44,14 @@ impl SnapshotFile {
         &self.path
     }
 
-    /// Reopens the file from the start, for sending to another controller.
-    pub fn reader(&self) -> io::Result<File> {
+    /// The snapshot as it is sent to another controller.
+    pub fn portable(&self) -> io::Result<Vec<u8>> {
+        let (meta, body) = self.read()?;
+        Ok([header_line(&meta, &body)?, body].concat())
+    }
+
+    /// Reopens the file from the start.
+    fn reader(&self) -> io::Result<File> {
         // Reopening through /proc gives an independent offset, and works even after an unlink.
         use std::os::fd::AsRawFd;
         File::open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))
@@ -60,15 +67,26 @@ impl SnapshotFile {
     /// # Errors
     /// Fails on an I/O error or a checksum mismatch.
     pub fn read(&self) -> io::Result<(SnapshotMeta, Vec<u8>)> {
-        let mut reader = io::BufReader::new(self.reader()?);
-        let header = read_header(&mut reader)?;
-        let mut body = Vec::new();
-        reader.read_to_end(&mut body)?;
-        if body.len() as u64 != header.length || crc32fast::hash(&body) != header.crc32 {
-            return Err(damaged(&self.path, "its checksum does not match"));
-        }
-        Ok((header.meta, body))
+        let (meta, body) = parse(io::BufReader::new(self.reader()?), &self.path)?;
+        Ok((meta, stack_keyring::of(&self.path).decrypt(body)?))
     }
+}
+
+fn parse(mut reader: impl io::BufRead, path: &Path) -> io::Result<(SnapshotMeta, Vec<u8>)> {
+    let header = read_header(&mut reader)?;
+    let mut body = Vec::new();
+    reader.read_to_end(&mut body)?;
+    if body.len() as u64 != header.length || crc32fast::hash(&body) != header.crc32 {
+        return Err(damaged(path, "its checksum does not match"));
+    }
+    Ok((header.meta, body))
+}
+
+fn header_line(meta: &SnapshotMeta, body: &[u8]) -> io::Result<Vec<u8>> {
+    let mut line =
+        serde_json::to_vec(&Header { meta: meta.clone(), length: body.len() as u64, crc32: crc32fast::hash(body) })?;
+    line.push(b'\n');
+    Ok(line)
 }
 
 fn damaged(path: &Path, reason: &str) -> io::Error {
@@ -134,7 +152,7 @@ pub(super) fn latest(directory: &Path) -> io::Result<Option<SnapshotFile>> {
 }
 
 /// Creates a temporary file in the snapshot directory.
-pub(super) fn temporary(directory: &Path) -> io::Result<(File, PathBuf)> {
+fn temporary(directory: &Path) -> io::Result<(File, PathBuf)> {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
     let number = COUNTER.fetch_add(1, Ordering::Relaxed);
     let path = directory.join(format!("{}-{number}{TEMPORARY}", std::process::id()));
@@ -143,15 +161,27 @@ pub(super) fn temporary(directory: &Path) -> io::Result<(File, PathBuf)> {
 }
 
 /// Writes a snapshot and makes it the newest one.
-pub(super) fn write(directory: &Path, meta: &SnapshotMeta, body: &[u8]) -> io::Result<SnapshotFile> {
-    let (mut file, path) = temporary(directory)?;
-    let header = Header { meta: meta.clone(), length: body.len() as u64, crc32: crc32fast::hash(body) };
-    let mut line = serde_json::to_vec(&header)?;
-    line.push(b'\n');
-    file.write_all(&line)?;
-    file.write_all(body)?;
+pub(super) fn write(directory: &Path, meta: &SnapshotMeta, body: Vec<u8>) -> io::Result<SnapshotFile> {
+    let (file, path) = write_temporary(directory, meta, body)?;
     file.sync_all()?;
     rename(directory, meta, &path)
+}
+
+fn write_temporary(directory: &Path, meta: &SnapshotMeta, body: Vec<u8>) -> io::Result<(File, PathBuf)> {
+    let body = stack_keyring::of(directory).encrypt(body)?;
+    let (mut file, path) = temporary(directory)?;
+    let written = file.write_all(&header_line(meta, &body)?).and_then(|()| file.write_all(&body));
+    // A full disk should get its space back. The next start removes the file otherwise.
+    written.inspect_err(|_| drop(std::fs::remove_file(&path)))?;
+    Ok((file, path))
+}
+
+/// Writes the newest snapshot again with the current key, which removes all others.
+pub(super) fn convert(directory: &Path) -> io::Result<()> {
+    prepare(directory)?;
+    let Some(file) = latest(directory)? else { return Ok(()) };
+    let (meta, body) = file.read()?;
+    write(directory, &meta, body).map(drop)
 }
 
 /// Installs a received snapshot as the newest one.
@@ -180,11 +210,12 @@ fn rename(directory: &Path, meta: &SnapshotMeta, path: &Path) -> io::Result<Snap
     Ok(snapshot)
 }
 
-/// Validates a fully received file and returns its metadata.
-pub(super) fn received(path: &Path) -> io::Result<(SnapshotMeta, SnapshotFile)> {
-    let file = SnapshotFile::open(path)?;
-    let (meta, _) = file.read()?;
-    Ok((meta, file))
+/// Validates a snapshot from another controller, and stores it in an unlinked file. Its plain form never reaches the disk.
+pub(super) fn received(directory: &Path, portable: &[u8]) -> io::Result<(SnapshotMeta, SnapshotFile)> {
+    let (meta, body) = parse(portable, Path::new("from the leader"))?;
+    let (file, path) = write_temporary(directory, &meta, body)?;
+    std::fs::remove_file(&path)?;
+    Ok((meta, SnapshotFile { file: Arc::new(file), path }))
 }
 
 #[cfg(test)]
@@ -203,8 +234,8 @@ mod tests {
             }),
             ..SnapshotMeta::default()
         };
-        let first = write(directory.path(), &meta(9), b"nine").unwrap();
-        write(directory.path(), &meta(10), b"ten").unwrap();
+        let first = write(directory.path(), &meta(9), b"nine".to_vec()).unwrap();
+        write(directory.path(), &meta(10), b"ten".to_vec()).unwrap();
         std::fs::write(directory.path().join("1-1.partial"), b"half").unwrap();
         prepare(directory.path()).unwrap();
         let found = latest(directory.path()).unwrap().unwrap();

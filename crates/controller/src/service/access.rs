@@ -1,21 +1,28 @@
 //! Authorisation: which actor may call an operation, and which may propose a command.
 
 use std::fmt;
+use std::sync::Arc;
 
 use stack_api::ErrorCode;
 use stack_api::routes::{self, Caller, Route};
+use stack_model::access::{AccessDocument, Directory, Principal};
 use stack_model::{NodeId, NodeRole};
+use stack_planner::access::AccessChange;
 use stack_planner::{Change, Command};
 
-use super::{Failure, session};
+use super::authentication::authenticate;
+use super::permissions::authorize_permission;
+use super::{Failure, Remote, session};
 use crate::identity::Peer;
 use crate::store::Store;
 
 /// The caller of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Actor {
-    /// A client of the REST API.
+    /// A client of the REST API that is no user: a node, the local socket, or a stranger.
     Peer(Peer),
+    /// A client of the REST API with a valid certificate or token.
+    User(Arc<Principal>),
     /// A client of the Docker API on this host. Access is controlled only by the socket's file permissions.
     DockerSocket { read_only: bool },
     /// The leader, which deploys the new digests of services with a timed `pull_policy`.
@@ -26,6 +33,7 @@ impl fmt::Display for Actor {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Peer(peer) => peer.fmt(formatter),
+            Self::User(principal) => principal.fmt(formatter),
             Self::DockerSocket { read_only: false } => formatter.write_str("the Docker socket"),
             Self::DockerSocket { read_only: true } => formatter.write_str("the read-only Docker socket"),
             Self::ImageUpdater => formatter.write_str("the image updater"),
@@ -37,11 +45,13 @@ impl Actor {
     /// The name recorded as the author in a stack's history.
     pub(super) fn name(&self) -> Option<&str> {
         match self {
-            Self::Peer(Peer::Operator { name }) => Some(name),
+            Self::User(principal) => Some(&principal.name),
             Self::Peer(Peer::LocalSocket) => Some("local"),
             Self::DockerSocket { .. } => Some("docker"),
             Self::ImageUpdater => Some("pull_policy"),
-            Self::Peer(Peer::Node { .. } | Peer::Anonymous | Peer::Ended(_)) => None,
+            Self::Peer(
+                Peer::Node { .. } | Peer::Operator { .. } | Peer::Token { .. } | Peer::Anonymous | Peer::Ended(_),
+            ) => None,
         }
     }
 
@@ -49,21 +59,18 @@ impl Actor {
     pub(super) fn node(&self) -> Option<(NodeId, NodeRole)> {
         match self {
             Self::Peer(peer) => peer.node(),
-            Self::DockerSocket { .. } | Self::ImageUpdater => None,
+            Self::User(_) | Self::DockerSocket { .. } | Self::ImageUpdater => None,
         }
+    }
+
+    pub(crate) const fn is_operator(&self) -> bool {
+        matches!(self, Self::User(_) | Self::Peer(Peer::LocalSocket) | Self::DockerSocket { .. } | Self::ImageUpdater)
     }
 
     fn is(&self, caller: Caller) -> bool {
         match caller {
             Caller::Anyone => true,
-            Caller::Operator => {
-                matches!(
-                    self,
-                    Self::Peer(Peer::Operator { .. } | Peer::LocalSocket)
-                        | Self::DockerSocket { .. }
-                        | Self::ImageUpdater
-                )
-            }
+            Caller::Operator => self.is_operator(),
             Caller::Local => *self == Self::Peer(Peer::LocalSocket),
             Caller::Node | Caller::Member => matches!(self, Self::Peer(Peer::Node { .. })),
             Caller::Renewing => self.node().is_some(),
@@ -72,21 +79,42 @@ impl Actor {
     }
 }
 
-/// Checks that an actor is allowed to call a route. A host without a controller has no `store`, and relies on the
-/// certificate alone.
-///
-/// # Errors
-/// Returns the reason for the denial.
-pub async fn authorize(store: Option<&Store>, actor: &Actor, caller: Caller) -> Result<(), Failure> {
-    if let (Some(store), Some((id, role))) = (store, actor.node())
-        && let Err(denied) = check_membership(store, id, role, caller)
+/// Checks that an actor is allowed to call a route of a controller.
+pub(super) async fn authorize(store: &Store, actor: &Actor, route: Route) -> Result<(), Failure> {
+    if let Some((id, role)) = actor.node()
+        && let Err(denied) = check_membership(store, id, role, route.caller)
     {
         // This controller may lag behind the one that admitted the node.
         store.read_barrier().await.map_err(|_| denied)?;
-        check_membership(store, id, role, caller)?;
+        check_membership(store, id, role, route.caller)?;
     }
+    authorize_caller(actor, route)
+}
+
+/// Pure. Authenticates and authorises a peer of a host without a controller. Until a leader has sent a `document`, only the
+/// certificate counts, as in earlier releases.
+pub(crate) fn authorize_on_worker(
+    document: Option<&AccessDocument>,
+    peer: &Peer,
+    remote: Option<&Remote>,
+    route: Route,
+) -> Result<Actor, Failure> {
+    let actor = authenticate(document.map_or(&Directory::default(), |document| &document.directory), peer, remote)?;
+    authorize_caller(&actor, route)?;
+    if let (Some(document), Some((id, _))) = (document, actor.node())
+        && route.caller == Caller::Controller
+        && !document.controllers.contains(&id)
+    {
+        return Err(Failure::new(ErrorCode::Forbidden, format!("node {id} is no longer a controller")));
+    }
+    Ok(actor)
+}
+
+fn authorize_caller(actor: &Actor, route: Route) -> Result<(), Failure> {
+    let caller = route.caller;
     if actor.is(caller) {
-        return Ok(());
+        let Actor::User(principal) = actor else { return Ok(()) };
+        return authorize_permission(principal, route.permission);
     }
     let permitted = match caller {
         Caller::Anyone => "anyone",
@@ -99,15 +127,17 @@ pub async fn authorize(store: Option<&Store>, actor: &Actor, caller: Caller) -> 
     Err(match actor {
         Actor::Peer(Peer::Anonymous) => Failure::new(
             ErrorCode::Unauthenticated,
-            format!("this route is restricted to {permitted}: a client certificate is required"),
+            format!("this route is restricted to {permitted}: a client certificate is required, or an access token"),
         )
-        .with_hint("create an operator certificate with `stack context`"),
+        .with_hint("create one with `stack user add` or `stack token create`"),
         Actor::Peer(Peer::Ended(holder)) => {
+            let retired = if holder.node().is_some() { ", or its CA was retired" } else { "" };
             let hint = match **holder {
                 Peer::Operator { .. } => "run `stack context export` on a controller to issue a new certificate",
                 _ => "the host's daemon renews the certificate automatically",
             };
-            Failure::new(ErrorCode::Unauthenticated, format!("the certificate of {holder} has expired")).with_hint(hint)
+            Failure::new(ErrorCode::Unauthenticated, format!("the certificate of {holder} has expired{retired}"))
+                .with_hint(hint)
         }
         _ => Failure::new(
             ErrorCode::Forbidden,
@@ -185,6 +215,11 @@ pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), 
         | Command::LabelFile { .. }
         | Command::RemoveFile { .. }
         | Command::SetRegistryCredential { .. } => is_operator,
+        Command::ChangeAccess { change: AccessChange::NoteNodeCertificate { node, .. } } => is_node(node),
+        Command::ChangeAccess {
+            change: AccessChange::FinishCaRotation { .. } | AccessChange::AdoptCertificate { .. },
+        } => false,
+        Command::ChangeAccess { .. } => is_operator,
         // `stack restart` of single tasks. All other changes are the leader's decisions.
         Command::Commit { plan } => {
             is_operator && plan.changes.iter().all(|change| matches!(change, Change::StopTask { .. }))
@@ -199,12 +234,13 @@ pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), 
         // A node makes this request on behalf of its registry's clients.
         Command::RemoveManifest { .. } => is_operator || actor.is(Caller::Node),
         // `cluster::join` has verified the join token.
-        Command::AddNode { .. } => matches!(actor, Actor::Peer(_)),
+        Command::AddNode { .. } => matches!(actor, Actor::Peer(_) | Actor::User(_)),
         Command::Initialize { .. }
         | Command::SetReadiness { .. }
         | Command::Report { .. }
         | Command::NoteClusterBackup { .. }
         | Command::ChangeCertificate { .. }
+        | Command::Audit { .. }
         | Command::PlaceCopies { .. } => false,
     };
     if is_permitted {
@@ -228,7 +264,7 @@ mod tests {
         let (node, task) = (NodeId::from_bits(1), stack_model::TaskId::from_bits(1));
         let commit = |change| Command::Commit { plan: Plan { changes: vec![change], wake_at: None } };
         let actors = [
-            Actor::Peer(Peer::Operator { name: "ci".to_owned() }),
+            Actor::Peer(Peer::LocalSocket),
             Actor::DockerSocket { read_only: false },
             Actor::DockerSocket { read_only: true },
             worker(1),

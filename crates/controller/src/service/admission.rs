@@ -2,9 +2,11 @@
 //! These checks are not part of `apply`, because controllers of different releases must agree on the result of each log entry.
 
 use stack_api::ErrorCode;
-use stack_model::node::{CHANGES_ROLES, INGRESS, RELEASES, REPORTS_VOLUMES, SWARM_OPTIONS};
+use stack_model::access::ObjectKind;
+use stack_model::node::{ACCESS, CHANGES_ROLES, INGRESS, RELEASES, REPORTS_VOLUMES, SWARM_OPTIONS};
 use stack_model::spec::Protocol;
 use stack_model::{Availability, Contents, NodeRole, StackSpec};
+use stack_planner::access::{AccessChange, owners};
 use stack_planner::protocol::{self, MinProtocol};
 use stack_planner::{Command, State, reconciliation};
 
@@ -25,6 +27,15 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
             let mut tasks = state.newer_tasks().filter(|task| task.node == *id);
             tasks.try_for_each(|task| Ok(reconciliation::check_replaceable(state, &task.service)?))
         }
+        Command::ChangeAccess { change } => access_change(state, change),
+        // It would accept every certificate of an operator as an admin's, and could not follow a rotation.
+        Command::AddNode { description, .. }
+            if description.protocol < ACCESS
+                && (state.access.directory.is_restrictive() || state.access.ca.rotations > 0) =>
+        {
+            let message = "this host runs an older release, which does not support users, roles and CA rotation";
+            Err(Failure::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` on it first"))
+        }
         Command::AddNode { role: NodeRole::Controller, description, .. } => new_controller(state, description.protocol),
         Command::SetRole { id, raft_id } => {
             let Some(node) = state.nodes.get(id) else { return Ok(()) };
@@ -39,6 +50,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::AddNode { .. }
         | Command::Initialize { .. }
         | Command::RotateToken { .. }
+        | Command::Audit { .. }
         | Command::Rollout { .. }
         | Command::RunJob { .. }
         | Command::AdmitOneOff { .. }
@@ -76,7 +88,53 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     }
 }
 
+/// A revocation or a role would be a false promise while any host ignores it.
+fn access_change(state: &State, change: &AccessChange) -> Result<(), Failure> {
+    match change {
+        AccessChange::AddUser { .. }
+        | AccessChange::RemoveUser { .. }
+        | AccessChange::RemoveCredential { .. }
+        | AccessChange::RejectLegacy
+        | AccessChange::SetGrant { .. }
+        | AccessChange::RemoveGrant { .. }
+        | AccessChange::BeginCaRotation(_) => require_on_nodes(state, protocol::USERS),
+        AccessChange::AddCertificate { .. }
+        | AccessChange::AdoptCertificate { .. }
+        | AccessChange::RenewCertificate { .. }
+        | AccessChange::SetOwner { .. }
+        | AccessChange::Claim { .. }
+        | AccessChange::NoteUpload { .. }
+        | AccessChange::RotateJoinToken { .. }
+        | AccessChange::FinishCaRotation { .. }
+        | AccessChange::NoteNodeCertificate { .. } => Ok(()),
+    }
+}
+
+/// Volume `db` of `shop_eu` and volume `eu_db` of `shop` have the same name. Stacks that share a volume in this way already keep it.
+fn check_volume_names(state: &State, spec: &StackSpec) -> Result<(), Failure> {
+    let stored = state.stacks.get(&spec.name).map(|stack| &stack.spec.volumes);
+    let new = spec
+        .volumes
+        .iter()
+        .filter(|(key, volume)| !volume.external && stored.is_none_or(|old| !old.contains_key(*key)));
+    for (key, volume) in new {
+        let name = spec.name.full_name(None, key);
+        if let Some(owner) = owners::owner(state, ObjectKind::Volume, &name).filter(|owner| **owner != spec.name)
+            && volume.name.as_ref().is_none_or(|given| *given == name)
+            && name.starts_with(&format!("{owner}_"))
+        {
+            let message = format!("volume `{key}` would be `{name}`, which belongs to stack `{owner}`");
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!(
+                "rename it, share it with `external: true`, or take it over: `stack owner set volume {name} {}`",
+                spec.name
+            )));
+        }
+    }
+    Ok(())
+}
+
 fn stack(state: &State, spec: &StackSpec, contents: &Contents) -> Result<(), Failure> {
+    check_volume_names(state, spec)?;
     require_on_nodes(state, protocol::for_nodes(spec))?;
     shipping::check(state, spec)?;
     check_cluster_ports(state, spec)?;
@@ -125,6 +183,7 @@ pub(super) fn new_controller(state: &State, protocol: u32) -> Result<(), Failure
     let has_releases = state.stacks.values().flat_map(|stack| &stack.versions).any(|version| version.release.is_some());
     let message = if (protocol < REPORTS_VOLUMES && has_inventories)
         || (protocol < RELEASES && has_releases)
+        || (protocol < ACCESS && !(state.access.is_untouched() && state.audit.is_empty()))
         || (protocol < INGRESS && state.ingress.generation > 0)
     {
         "this host runs an older release than all controllers, and cannot read their log"

@@ -12,7 +12,7 @@ use stack_model::{Digest, Milliseconds, NodeId, Reference, Timestamp};
 use stack_planner::{Command, State as Planned};
 
 use super::cluster_images::credentials;
-use super::images::kept_with_build;
+use super::images::{kept_with_build, stored_name};
 use super::nodes::find_node;
 use super::proxy::{self, Forwarded, Proxied};
 use super::sharing::is_available;
@@ -26,6 +26,10 @@ pub async fn kept(context: &Context, body: KeptImagesRequest) -> Result<Vec<Kept
     context.store.read_barrier().await?;
     let view = |state: &Planned, reference: &String| {
         let (digest, build) = kept_with_build(state, reference)?;
+        // A digest is enough to refer to a layer in a manifest of one's own.
+        if !context.may_pull(state, &stored_name(state, &reference.parse().ok()?)) {
+            return None;
+        }
         let available = is_available(state, digest);
         Some(KeptImageView { reference: reference.clone(), digest: digest.clone(), build: build.cloned(), available })
     };
@@ -66,7 +70,9 @@ pub async fn build(
 ) -> Result<Proxied<JsonLines<BuildLine>>, Failure> {
     let state = context.store.state();
     let node = find_node(&state, &node)?;
-    lend(context, node.id, &body).await?;
     body.credentials = credentials(&state);
+    context.confine_build(&mut body).await?;
+    context.audit("build", None, &format!("{} on {}", body.names.join(", "), node.name)).await;
+    lend(context, node.id, &body).await?;
     proxy::forward(context, node, (operations::HOST_BUILD, &[]), Forwarded::json(headers, &body)?).await
 }

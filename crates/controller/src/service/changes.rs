@@ -12,7 +12,7 @@ use stack_model::{Contents, RegistryCredential, ServiceName, ServiceSpec, StackN
 use stack_planner::release::ReleaseOptions;
 use stack_planner::{Applied, Change, Command, Plan, Rejected, State};
 
-use super::stacks::same_name;
+use super::stacks::{harden, same_name};
 use super::{Context, Deadline, Failure, cluster, images, preview, releases, written};
 
 /// Creates, changes or removes one service. The other services in `spec` must match their stored versions.
@@ -24,7 +24,7 @@ pub async fn edit(
 ) -> Result<Written, Failure> {
     same_name(&name, &body.spec)?;
     let state = context.read().await?;
-    let EditStackRequest { spec, expected_revision, service, force } = body;
+    let EditStackRequest { mut spec, expected_revision, service, force } = body;
     let present = preview::revision(&state, &name);
     if present != expected_revision {
         return Err(Rejected::Conflict { stack: name, expected: expected_revision, present }.into());
@@ -37,6 +37,7 @@ pub async fn edit(
             Failure::new(ErrorCode::BadRequest, "`spec` changes services other than the one named in `service`");
         return Err(failure.with_hint("deploy the whole stack with PUT"));
     }
+    harden(context, &state, &mut spec, Some(&service.iter().cloned().collect()));
     let edit =
         Edit { spec, service, options: ReleaseOptions { kind: ReleaseKind::Edit, force, ..ReleaseOptions::default() } };
     context.check(&state, &edit.clone().into_command(&state))?;

@@ -2,10 +2,12 @@
 
 use rand::Rng as _;
 use stack_api::ErrorCode;
+use stack_api::access::TemporaryTokenRequest;
 use stack_api::bodies::{CertificateRequest, CertificateResponse, JoinRequest, JoinResponse, SetRegistryRequest};
 use stack_api::views::{ClusterView, RegistryView, TokensView, Written};
 use stack_model::{NodeRole, registry_name};
-use stack_planner::{ClusterIdentity, Command, Secret};
+use stack_planner::access::{AccessChange, ca};
+use stack_planner::{ClusterIdentity, Command, Secret, State};
 use time::OffsetDateTime;
 
 use super::{Context, Failure, admission, views};
@@ -13,15 +15,15 @@ use crate::identity::authority;
 use crate::identity::token::{JoinToken, same_token};
 use crate::identity::{CertificateAuthority, Subject};
 
-fn identity(context: &Context) -> Result<ClusterIdentity, Failure> {
-    let state = context.store.state();
-    state.identity.clone().ok_or_else(|| {
+fn identity(state: &State) -> Result<&ClusterIdentity, Failure> {
+    state.identity.as_ref().ok_or_else(|| {
         Failure::new(ErrorCode::Unavailable, "this controller has not yet received the cluster's state: try again")
     })
 }
 
-fn authority_of(identity: &ClusterIdentity) -> Result<CertificateAuthority, Failure> {
-    Ok(CertificateAuthority::load(&identity.ca_certificate, &identity.ca_key.0, &identity.cluster_id)?)
+pub(super) fn authority(state: &State) -> Result<CertificateAuthority, Failure> {
+    let ClusterIdentity { ca_certificate, ca_key, cluster_id, .. } = identity(state)?;
+    Ok(CertificateAuthority::load(ca_certificate, &ca_key.0, cluster_id)?)
 }
 
 fn life(context: &Context) -> time::Duration {
@@ -29,8 +31,8 @@ fn life(context: &Context) -> time::Duration {
 }
 
 pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, Failure> {
-    context.store.read_barrier().await?;
-    let identity = identity(context)?;
+    let state = context.read().await?;
+    let identity = identity(&state)?;
     // Always compare both tokens, so that timing does not reveal which one matched.
     let worker = same_token(&body.token, &identity.worker_token.0);
     let controller = same_token(&body.token, &identity.controller_token.0);
@@ -42,11 +44,16 @@ pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, 
                 .with_hint("run `stack cluster token` on a controller to get the current token"));
         }
     };
+    if state.access.join_token_expiry(role).is_some_and(|expiry| expiry <= context.store.time()) {
+        return Err(Failure::new(ErrorCode::Forbidden, "the join token has expired").with_hint(format!(
+            "run `stack cluster token {} --rotate` on a controller to get a new one",
+            role.as_str()
+        )));
+    }
     if role == NodeRole::Controller && body.raft_id.is_none_or(|raft_id| raft_id == 0) {
         return Err(Failure::new(ErrorCode::BadRequest, "a controller needs a Raft id"));
     }
     let raft_id = body.raft_id.filter(|_| role == NodeRole::Controller);
-    let state = context.store.state();
     // Check here as well, because a repeated request from an existing member proposes no command.
     if role == NodeRole::Controller {
         admission::new_controller(&state, body.description.protocol)?;
@@ -71,9 +78,7 @@ pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, 
             known == raft_id
         }
     };
-    let subject = Subject::Node { id: body.node, role };
-    let now = OffsetDateTime::now_utc();
-    let certificate = authority_of(&identity)?.issue(&body.certificate_request, &subject, now, life(context))?;
+    let issued = issue(context, &body.certificate_request, &Subject::Node { id: body.node, role })?;
     if is_member {
         tracing::info!(node = %body.node, "a node retried its join request");
     } else {
@@ -83,10 +88,10 @@ pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, 
         tracing::info!(node = %body.node, role = role.as_str(), address = %body.address, "a node joined");
     }
     Ok(JoinResponse {
-        certificate,
-        ca_certificate: identity.ca_certificate,
+        certificate: issued.certificate,
+        ca_certificate: issued.ca_certificate,
         role,
-        cluster_id: identity.cluster_id,
+        cluster_id: identity.cluster_id.clone(),
         controllers: views::controller_addresses(&context.store.state()),
     })
 }
@@ -95,29 +100,38 @@ pub async fn renew(context: &Context, body: CertificateRequest) -> Result<Certif
     let Some((id, role)) = context.actor.node() else {
         return Err(Failure::new(ErrorCode::Forbidden, "only a node can renew its certificate here"));
     };
+    if let Some(presented) = context.certificate() {
+        let state = context.store.state();
+        let is_on_record = state.access.node_certificates.get(&id).is_some_and(|known| known.key == presented.key);
+        if presented.is_retired && !is_on_record {
+            return Err(Failure::new(ErrorCode::Forbidden, format!("the CA of node {id} was retired, and its key is not on record"))
+                .with_hint("run `stack cluster join` on this host with a current token; its containers, volumes and images are kept"));
+        }
+        // An isolated controller may have missed a rotation. The node would then lose the only key by which it can return.
+        if !context.store.is_in_touch() && authority::key_of(&body.certificate_request)? != presented.key {
+            return Err(Failure::new(ErrorCode::Unavailable, "this controller is not in contact with a quorum")
+                .without_effect());
+        }
+        if presented.ca > state.access.ca.rotations {
+            return Err(Failure::new(ErrorCode::Unavailable, "this controller lags behind the leader").without_effect());
+        }
+    }
     issue(context, &body.certificate_request, &Subject::Node { id, role })
 }
 
-pub async fn operator(context: &Context, body: CertificateRequest) -> Result<CertificateResponse, Failure> {
-    let name = body.name.ok_or_else(|| Failure::new(ErrorCode::BadRequest, "the operator has no name"))?;
-    tracing::info!(name, by = %context.actor, "issuing an operator certificate");
-    issue(context, &body.certificate_request, &Subject::Operator { name })
-}
-
 pub(super) fn issue(context: &Context, request: &str, subject: &Subject) -> Result<CertificateResponse, Failure> {
-    let identity = identity(context)?;
-    let certificate = authority_of(&identity)?.issue(request, subject, OffsetDateTime::now_utc(), life(context))?;
+    let state = context.store.state();
+    let certificate = authority(&state)?.issue(request, subject, OffsetDateTime::now_utc(), life(context))?;
     Ok(CertificateResponse {
-        certificate,
-        ca_certificate: identity.ca_certificate,
-        controllers: views::controller_addresses(&context.store.state()),
+        certificate: certificate + &ca::chain(&state),
+        ca_certificate: ca::trusted(&state),
+        controllers: views::controller_addresses(&state),
     })
 }
 
 pub async fn show(context: &Context) -> Result<ClusterView, Failure> {
-    context.store.read_barrier().await?;
-    let identity = identity(context)?;
-    let state = context.store.state();
+    let state = context.read().await?;
+    let identity = identity(&state)?.clone();
     let leader = context.store.leader().map(|leader| leader.node);
     Ok(ClusterView {
         cluster_id: identity.cluster_id,
@@ -138,8 +152,8 @@ pub async fn tokens(context: &Context) -> Result<TokensView, Failure> {
     tokens_now(context)
 }
 
-pub async fn rotate(context: &Context, role: String) -> Result<TokensView, Failure> {
-    let role = match role.as_str() {
+async fn new_token(context: &Context, role: &str) -> Result<(NodeRole, Secret), Failure> {
+    let role = match role {
         "worker" => NodeRole::Worker,
         "controller" => NodeRole::Controller,
         other => {
@@ -147,9 +161,24 @@ pub async fn rotate(context: &Context, role: String) -> Result<TokensView, Failu
             return Err(Failure::new(ErrorCode::BadRequest, message));
         }
     };
-    let ca = authority_of(&identity(context)?)?;
-    let token = Secret(JoinToken::new(ca.certificate(), rand::rng().random()).reveal());
+    let ca = authority(&*context.read().await?)?;
+    Ok((role, Secret(JoinToken::new(ca.certificate(), rand::rng().random()).reveal())))
+}
+
+pub async fn rotate(context: &Context, role: String) -> Result<TokensView, Failure> {
+    let (role, token) = new_token(context, &role).await?;
     context.propose(Command::RotateToken { role, token }).await?;
+    tokens_now(context)
+}
+
+pub async fn rotate_to_temporary(
+    context: &Context,
+    role: String,
+    body: TemporaryTokenRequest,
+) -> Result<TokensView, Failure> {
+    let (role, token) = new_token(context, &role).await?;
+    let expires_at = context.expiry_in(body.expires_in_seconds)?;
+    context.change_access(AccessChange::RotateJoinToken { role, token, expires_at }).await?;
     tokens_now(context)
 }
 

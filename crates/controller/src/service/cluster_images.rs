@@ -34,7 +34,7 @@ fn view(state: &Planned, reference: String, digest: &Digest) -> Option<ClusterIm
 pub async fn list(context: &Context) -> Result<Vec<ClusterImageView>, Failure> {
     let state = context.read().await?;
     let mut images = Vec::new();
-    for (name, repository) in &state.images.repositories {
+    for (name, repository) in state.images.repositories.iter().filter(|(name, _)| context.sees_image(&state, name)) {
         let path = path_of_name(name);
         images.extend(repository.tags.iter().filter_map(|(tag, digest)| view(&state, format!("{path}:{tag}"), digest)));
         let is_listed = |digest: &Digest| {
@@ -45,6 +45,7 @@ pub async fn list(context: &Context) -> Result<Vec<ClusterImageView>, Failure> {
         let untagged = repository.manifests.iter().filter(|digest| !is_listed(digest));
         images.extend(untagged.filter_map(|digest| view(&state, format!("{path}@{digest}"), digest)));
     }
+    images.iter_mut().for_each(|image| drop(image.service.take_if(|service| !context.sees(Some(&service.stack)))));
     Ok(images)
 }
 

@@ -22,7 +22,7 @@ impl Failure {
 
     /// Marks the request as having had no effect, so the client may try another controller.
     #[must_use]
-    fn without_effect(mut self) -> Self {
+    pub(super) fn without_effect(mut self) -> Self {
         self.0.nothing_done = true;
         self
     }
@@ -64,6 +64,7 @@ const fn code_of(rejected: &Rejected) -> ErrorCode {
         | Rejected::NotPossible { .. }
         | Rejected::FileInUse { .. } => ErrorCode::Conflict,
         Rejected::UnknownStack { .. }
+        | Rejected::UnknownUser { .. }
         | Rejected::UnknownRoute { .. }
         | Rejected::UnknownService { .. }
         | Rejected::UnknownNode { .. }

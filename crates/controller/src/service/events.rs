@@ -20,6 +20,7 @@ use crate::control::events::Recent;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 struct Reader {
+    context: Context,
     recent: Arc<Recent>,
     news: watch::Receiver<u64>,
     position: u64,
@@ -29,7 +30,8 @@ struct Reader {
 
 impl Reader {
     fn is_wanted(&self, event: &Event) -> bool {
-        self.stack.as_ref().is_none_or(|stack| event.kind.stack() == Some(stack))
+        self.context.sees(event.kind.stack())
+            && self.stack.as_ref().is_none_or(|stack| event.kind.stack() == Some(stack))
             && self.query.since.is_none_or(|since| event.time.0 >= since)
             && self.query.after.is_none_or(|after| event.revision > after)
     }
@@ -67,7 +69,7 @@ pub async fn read(context: &Context, query: EventQuery) -> Result<Response, Fail
     // Wait for the events of all confirmed revisions. A controller that is stopping responds with what it has.
     let _ = news.wait_for(|seen| *seen >= revision).await;
     let position = recent.first();
-    let reader = Reader { recent, news, position, stack, query };
+    let reader = Reader { context: context.clone(), recent, news, position, stack, query };
     let lines = futures::stream::unfold(reader, async |mut reader| {
         let lines = reader.next().await?;
         Some((Ok::<_, Infallible>(lines), reader))

@@ -113,7 +113,7 @@ pub async fn rollback(
 ) -> Result<RollbackResponse, Failure> {
     let state = context.read().await?;
     let stack = find(&state, &name)?;
-    let (to, spec) = former(stack, &name, &asked)?;
+    let (to, mut spec) = former(stack, &name, &asked)?;
     // The signing rules may have changed since that version was deployed.
     let images = spec.services.values().flat_map(|service| service.container.images()).filter_map(|image| {
         let digest = image.digest.clone()?;
@@ -131,6 +131,7 @@ pub async fn rollback(
         ..ReleaseOptions::default()
     };
     let services = asked.service.map(|service| partial_deploy::with_steps(&[service].into(), [&spec, &*stack.spec]));
+    super::stacks::harden(context, &state, &mut spec, services.as_ref());
     let revision = stack.revision;
     let command = releases::command(&state, (spec, Contents::new()), Some(revision), services, options);
     let applied = context.propose(command).await?;

@@ -9,9 +9,11 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use stack_api::bodies::ImageQuery;
 use stack_api::routes;
 use stack_api::views::{ImageSource, ImageView, ResolvedImage};
+use stack_model::access::{ObjectKind, Role};
 use stack_model::signature::Signature;
 use stack_model::spec::{PullPolicy, ServiceSpec};
 use stack_model::{Digest, Node, Readiness, Reference, RegistryCredential, StackName, StackSpec, registry_of};
+use stack_planner::access::owners;
 use stack_planner::{State, images};
 
 use super::signed::{self, KeptContent};
@@ -41,6 +43,15 @@ pub trait ImageResolver: Send + Sync + 'static {
         reference: &'call str,
         credential: Option<&'call RegistryCredential>,
     ) -> BoxFuture<'call, Result<Digest, ResolveImageError>>;
+
+    /// Asks the registry whether it serves the digest in a reference. The error is a human-readable reason.
+    fn confirm<'call>(
+        &'call self,
+        reference: &'call str,
+        _credential: Option<&'call RegistryCredential>,
+    ) -> BoxFuture<'call, Result<(), String>> {
+        Box::pin(async move { Err(format!("{reference} cannot be confirmed")) })
+    }
 
     /// Fetches an image's signatures from its registry, without verifying them. The error is a human-readable reason.
     fn signatures<'call>(
@@ -97,6 +108,16 @@ fn hides_registry(state: &State, reference: &str) -> Option<String> {
              {reference}` to use the registry again, or set `pull_policy: never` to keep using the cluster's copy"
         )
     })
+}
+
+/// The warning for an image that the deployers of another stack can replace.
+fn foreign_owner(state: &State, stack: &StackName, reference: &str) -> Option<String> {
+    let owner = owners::owner(state, ObjectKind::Image, &stored_name(state, &reference.parse().ok()?))?;
+    let mut grants = state.access.directory.users.values().flat_map(|user| &user.grants);
+    let is_exposed = grants.any(|grant| {
+        grant.role == Role::Deployer && grant.stack.matches(owner.as_str()) && !grant.stack.matches(stack.as_str())
+    });
+    is_exposed.then(|| format!("it belongs to stack `{owner}`, whose deployers can replace it"))
 }
 
 /// The image stored in the cluster under a name.
@@ -219,6 +240,10 @@ pub(super) async fn pin(
     let mut images: Vec<ResolvedImage> = resolved.into_values().collect();
     // Entries for the same reference are adjacent.
     images.dedup();
+    context.confirm_images(state, &spec.name, &images).await?;
+    for image in images.iter_mut().filter(|image| image.warning.is_none()) {
+        image.warning = foreign_owner(state, &spec.name, &image.reference);
+    }
     signed::check(context, state, &images).await?;
     Ok(images)
 }
@@ -246,6 +271,7 @@ pub(super) async fn pin_service(
         image.digest = Some(resolved.digest.clone());
         new.push(resolved);
     }
+    context.confirm_images(state, stack, &new).await?;
     signed::check(context, state, &new).await
 }
 

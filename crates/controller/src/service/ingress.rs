@@ -75,10 +75,16 @@ pub async fn show(context: &Context, query: StackQuery) -> Result<IngressView, F
     }
     let (ingress, stack) = (&state.ingress, query.stack.as_deref());
     let has_routes = ingress.services.keys().any(|key| stack.is_none_or(|stack| key.stack.as_str() == stack));
-    let proxies = if has_routes { proxies::statuses(&context.store, &state, stack).await } else { Vec::new() };
+    let mut proxies = if has_routes { proxies::statuses(&context.store, &state, stack).await } else { Vec::new() };
+    let mut routes = route_views(&state, stack, &proxies);
+    routes.retain(|route| context.sees(Some(&route.service.stack)));
+    for status in proxies.iter_mut().map(|proxy| &mut proxy.status).filter(|_| !context.sees(None)) {
+        status.certificate_errors.retain(|host, _| routes.iter().any(|view| view.route.host == *host));
+        status.accepts.retain(|upstream, _| routes.iter().any(|view| view.route.upstream(&view.service) == *upstream));
+    }
     Ok(IngressView {
         generation: ingress.generation,
-        routes: route_views(&state, stack, &proxies),
+        routes,
         proxies,
         settings: IngressSettings::clone(&ingress.settings),
         acme: ingress.account.as_ref().map(|account| account.settings.clone()),
@@ -174,6 +180,8 @@ pub async fn access_log(context: &Context, query: AccessLogQuery) -> Result<Acce
             Err(reason) => drop(view.missing.insert(node, reason)),
         }
     }
+    let stack_of = |line: &AccessLogLine| Some(line.service.as_ref()?.parse::<ServiceKey>().ok()?.stack);
+    view.lines.retain(|line| context.sees(stack_of(line).as_ref()));
     view.lines.sort_by_key(|line| line.time);
     view.lines.drain(..view.lines.len().saturating_sub(query.lines()));
     Ok(view)

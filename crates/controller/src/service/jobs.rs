@@ -13,7 +13,7 @@ pub async fn list(context: &Context, query: StackQuery) -> Result<Vec<ScheduledJ
     let stack = stack_name(query.stack.as_deref())?;
     let state = context.read().await?;
     let services = state.services.iter().filter(|(key, _)| stack.as_ref().is_none_or(|stack| key.stack == *stack));
-    let jobs = services.filter_map(|(key, service)| {
+    let jobs = services.filter(|(key, _)| context.sees(Some(&key.stack))).filter_map(|(key, service)| {
         let (schedule, runs) = (service.spec.schedule.clone()?, service.runs.as_ref()?);
         let view = |run: &JobRun| {
             let tasks = state.tasks_of(key).filter(|task| runs.run_of(task).is_some_and(|own| own.id == run.id));

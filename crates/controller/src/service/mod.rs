@@ -6,18 +6,22 @@
 //!
 //! | step | module | question |
 //! |---|---|---|
-//! | authorisation | [`access`] | may this actor propose this command? |
+//! | authorisation | [`access`], `permissions`, `confinement` | may this actor propose this command, with this content? |
 //! | validation | `validation` | are its values valid? |
 //! | admission | `admission` | is it safe in the current state, and can all hosts read it? |
 //! | proposal | `crate::store` | is it within the size limits, and can all controllers read it? Then Raft |
 
 pub mod access;
 mod admission;
+pub mod audit;
+mod authentication;
 pub mod backup;
 pub mod builds;
+pub mod ca;
 pub mod changes;
 pub mod cluster;
 pub mod cluster_images;
+mod confinement;
 mod deadline;
 pub mod doctor;
 mod doctor_volumes;
@@ -25,6 +29,7 @@ mod error;
 pub mod events;
 pub mod history;
 mod hosts;
+mod image_access;
 pub(crate) mod image_updates;
 mod images;
 pub mod ingress;
@@ -34,6 +39,7 @@ pub mod networks;
 pub mod nodes;
 pub mod one_off;
 mod partial_deploy;
+mod permissions;
 mod preview;
 pub mod proxy;
 pub mod registry;
@@ -49,20 +55,23 @@ pub mod standby;
 pub mod task_streams;
 pub mod tasks;
 pub mod usage;
+pub mod users;
 mod validation;
 pub(crate) mod views;
 pub mod volume_backups;
 pub mod volume_data;
 pub mod volumes;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use stack_api::routes::{Caller, Route};
 use stack_api::views::Written;
-use stack_model::{NodeId, Origin};
+use stack_model::{NodeId, Origin, StackName};
 use stack_planner::{Applied, Command, State};
 
 pub use self::access::Actor;
+use self::audit::Auditor;
+pub use self::authentication::Remote;
 pub use self::deadline::Deadline;
 pub use self::error::Failure;
 pub use self::images::{ImageResolver, ResolveImageError};
@@ -78,6 +87,7 @@ pub struct ServiceLayer {
     resolver: Arc<dyn ImageResolver>,
     control: Control,
     verified: Verified,
+    auditor: Auditor,
 }
 
 impl std::fmt::Debug for ServiceLayer {
@@ -88,7 +98,16 @@ impl std::fmt::Debug for ServiceLayer {
 
 impl ServiceLayer {
     pub(crate) fn new(store: Store, resolver: Arc<dyn ImageResolver>, control: Control) -> Self {
-        Self { store, resolver, control, verified: Verified::default() }
+        Self { store, resolver, control, verified: Verified::default(), auditor: Auditor::default() }
+    }
+
+    pub(crate) const fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Commits the queued entries of the audit log. Never returns.
+    pub(crate) fn write_audit_log(&self) -> impl Future<Output = ()> + use<> {
+        self.auditor.clone().run(self.store.clone())
     }
 
     /// Returns a handle whose reads do not wait for a quorum.
@@ -103,10 +122,26 @@ impl ServiceLayer {
     /// # Errors
     /// Fails if the actor may not call the operation.
     pub async fn authorize(&self, actor: Actor, route: Route, request_id: String) -> Result<Context, Failure> {
-        access::authorize(Some(&self.store), &actor, route.caller).await?;
-        access::authorize_read_only(&actor, route)?;
-        let Self { store, resolver, control, verified } = self.clone();
-        Ok(Context { store, resolver, control, verified, actor, caller: route.caller, request_id })
+        let context = self.context(actor, route, request_id);
+        context.authorize_route().await.inspect_err(|denied| context.audit_denial(route.path, &denied.0.message))?;
+        Ok(context)
+    }
+
+    /// A context that is not authorised yet.
+    pub(crate) fn context(&self, actor: Actor, route: Route, request_id: String) -> Context {
+        let Self { store, resolver, control, verified, auditor } = self.clone();
+        Context {
+            store,
+            resolver,
+            control,
+            verified,
+            auditor,
+            actor,
+            route,
+            request_id,
+            remote: None,
+            denied_stack: Arc::default(),
+        }
     }
 }
 
@@ -117,8 +152,13 @@ pub struct Context {
     resolver: Arc<dyn ImageResolver>,
     control: Control,
     verified: Verified,
+    auditor: Auditor,
     actor: Actor,
-    caller: Caller,
+    route: Route,
+    /// `None` for local sockets.
+    remote: Option<Remote>,
+    /// For the audit log.
+    denied_stack: Arc<OnceLock<StackName>>,
     /// Appears in the logs of every host that the request reaches.
     request_id: String,
 }
@@ -133,6 +173,15 @@ pub struct Snapshot {
 }
 
 impl Context {
+    pub(crate) const fn actor(&self) -> &Actor {
+        &self.actor
+    }
+
+    pub(crate) async fn authorize_route(&self) -> Result<(), Failure> {
+        access::authorize(&self.store, &self.actor, self.route).await?;
+        access::authorize_read_only(&self.actor, self.route)
+    }
+
     /// A linearizable read, unless the context came from [`ServiceLayer::with_stale_reads`].
     ///
     /// # Errors
@@ -151,6 +200,7 @@ impl Context {
     /// effects.
     fn check(&self, state: &State, command: &Command) -> Result<(), Failure> {
         access::authorize_command(&self.actor, command)?;
+        self.authorize_content(state, command)?;
         validation::check(state, command)?;
         admission::check(state, command)?;
         Ok(self.store.check(command)?)
@@ -164,7 +214,7 @@ impl Context {
         self.check(&self.store.state(), &command)?;
         // Agent requests are idempotent and retried by the agent. Giving them ids would evict user requests from the
         // deduplication table.
-        if self.caller == Caller::Node && !matches!(command, Command::RemoveNode { .. }) {
+        if self.route.caller == Caller::Node && !matches!(command, Command::RemoveNode { .. }) {
             return Ok(self.store.propose(&command).await?);
         }
         tracing::info!(actor = %self.actor, request = self.request_id, command = command.kind(), "proposing");

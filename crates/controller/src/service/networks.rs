@@ -10,7 +10,8 @@ use stack_api::views::{
     Written,
 };
 use stack_api::{ErrorCode, routes};
-use stack_model::{EndpointState, NetworkDocument, Node, Readiness};
+use stack_model::access::ObjectKind;
+use stack_model::{EndpointState, NetworkDocument, Node, Readiness, ServiceKey};
 use stack_planner::{Command, Network, network_document};
 
 use super::{Context, Failure, hosts};
@@ -20,7 +21,16 @@ const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn list(context: &Context) -> Result<Vec<NetworkView>, Failure> {
     let state = context.read().await?;
-    Ok(state.networks.iter().map(|(name, network)| view(&state, name, network)).collect())
+    let visible = state.networks.iter().filter(|(name, _)| context.sees_object(&state, ObjectKind::Network, name));
+    Ok(visible.map(|(name, network)| without_foreign_members(context, view(&state, name, network))).collect())
+}
+
+fn without_foreign_members(context: &Context, mut view: NetworkView) -> NetworkView {
+    let sees = |service: &str| context.sees(service.parse::<ServiceKey>().ok().map(|key| key.stack).as_ref());
+    view.services.retain(|service| sees(&service.service));
+    view.tasks.retain(|task| sees(&task.service));
+    view.guests.retain(|_| context.sees(None));
+    view
 }
 
 pub async fn inspect(context: &Context, name: String) -> Result<NetworkView, Failure> {
@@ -29,7 +39,7 @@ pub async fn inspect(context: &Context, name: String) -> Result<NetworkView, Fai
         .networks
         .get(&name)
         .ok_or_else(|| Failure::new(ErrorCode::NotFound, format!("there is no network `{name}`")))?;
-    let mut view = view(&state, &name, network);
+    let mut view = without_foreign_members(context, view(&state, &name, network));
     let nodes: BTreeMap<&str, &Node> = state.nodes.values().map(|node| (node.name.as_str(), node)).collect();
     let asked = view.hosts.iter().map(|host| nodes.get(host.node.as_str()).copied());
     let responses = join_all(asked.map(|node| ask_host(context, node))).await;
@@ -60,6 +70,7 @@ fn convergence(name: &str, generation: u64, response: Result<HostNetworksView, S
 }
 
 pub async fn put(context: &Context, name: String, body: PutNetworkRequest) -> Result<Written, Failure> {
+    context.claim(ObjectKind::Network, &name).await?;
     let command = Command::PutNetwork { name, spec: body.spec };
     context.write(command).await
 }

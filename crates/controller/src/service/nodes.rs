@@ -52,6 +52,25 @@ pub async fn update(context: &Context, text: String, body: UpdateNodeRequest) ->
     Ok(views::node(&state, node, leader(context)))
 }
 
+pub async fn images(context: &Context, text: String) -> Result<Vec<ImageView>, Failure> {
+    let state = context.store.state();
+    let (node, request) = (find_node(&state, &text)?, Forwarded::new(HeaderMap::new(), ""));
+    let response = proxy::send(context, node, (routes::HOST_IMAGES, &[]), request).await?;
+    let mut images: Vec<ImageView> = super::hosts::read_json(node, response).await?;
+    if !context.sees(None) {
+        let sees = |name: &String| {
+            name.parse().is_ok_and(|name| context.sees_image(&state, &super::images::stored_name(&state, &name)))
+        };
+        images.iter_mut().for_each(|image| image.references.retain(sees));
+        images.retain(|image| !image.references.is_empty());
+    }
+    // The digest of a configuration leads to those of the layers.
+    for image in images.iter_mut().filter(|image| !context.may_pull_digest(&state, &image.digest)) {
+        image.id = image.digest.clone();
+    }
+    Ok(images)
+}
+
 pub async fn evictions(context: &Context, text: String) -> Result<Vec<EvictionView>, Failure> {
     let state = context.read().await?;
     let node = find_node(&state, &text)?;

@@ -17,7 +17,7 @@ use stack_planner::{Service, State as ClusterState, matches_constraints, volumes
 
 use super::hosts;
 use super::nodes::find_node;
-use super::task_streams::{IncomingFrames, converse, opens_tasks, words};
+use super::task_streams::{IncomingFrames, converse, opens_tasks, program, words};
 use super::{Context, Failure};
 
 /// Where a one-off container runs.
@@ -93,6 +93,7 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
     let key = ServiceKey { stack, service: requested.service.clone() };
     let missing = || Failure::new(ErrorCode::NotFound, format!("there is no service {key}"));
     let service = state.services.get(&key).ok_or_else(missing)?;
+    context.require_exceptions(&state, &key.stack, |limits| limits.of_task(&key, &service.task_spec))?;
     let named = requested.node.as_deref().map(|node| find_node(&state, node)).transpose()?;
     let Placement { node, slot, joins, needs_admission } = place(&state, &key, service, named)?;
     let spec = Arc::clone(&service.task_spec);
@@ -110,6 +111,7 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
     }
     let (command, entrypoint) = (words(&requested.command), requested.entrypoint.as_deref().unwrap_or_default());
     tracing::info!(service = %key, node = node.name, container = %id, command, entrypoint, "run");
+    context.audit("run", Some(&key.stack), format!("{} {}", key.service, program(&requested.command)).trim_end()).await;
     let contents = spec.files.iter().filter_map(|file| state.contents.get_key_value(&file.content));
     let contents = contents.map(|(id, content)| (id.clone(), content.clone())).collect();
     let credentials: BTreeMap<_, _> = spec

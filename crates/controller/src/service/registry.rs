@@ -27,6 +27,7 @@ pub async fn respond(context: &Context, request: RegistryRequest) -> Result<Regi
         Some(KnownManifest { digest: digest.clone(), summary: (*stored.summary).clone() })
     };
     Ok(match request.question {
+        RegistryQuestion::Authorize { proof, access } => super::image_access::respond(context, &proof, access).await?,
         RegistryQuestion::Login { name, token } => {
             let login = state.images.tokens.get(&name);
             let right = login.filter(|login| bool::from(login.digest.hex().as_bytes().ct_eq(token.hex().as_bytes())));

@@ -1,13 +1,14 @@
 //! Secrets and configs.
 
 use hmac::{Hmac, KeyInit as _, Mac as _};
-use sha2::{Digest as _, Sha256};
+use sha2::Sha256;
 use stack_api::ErrorCode;
 use stack_api::bodies::CreateFileRequest;
 use stack_api::changes::LabelFileRequest;
 use stack_api::releases::UpdateFileRequest;
 use stack_api::views::{FileView, Written};
-use stack_model::{Content, ContentId, Contents, FileContents, FileKind, StackSpec};
+use stack_model::access::Right;
+use stack_model::{Content, ContentId, Contents, Digest, FileContents, FileKind, StackSpec};
 use stack_planner::{Command, State as ClusterState, secrets};
 
 use super::{Context, Failure, validation};
@@ -24,15 +25,25 @@ fn keyed_hash(key: &[u8; 32], parts: &[&[u8]]) -> [u8; 32] {
     hash.finalize().into_bytes().into()
 }
 
+/// The key of content ids. A rotation of the CA stores it, because new ids would replace every task with a secret.
+pub(super) fn content_key(state: &ClusterState) -> Result<Digest, Failure> {
+    let missing = || Failure::new(ErrorCode::Unavailable, "the cluster is not initialized".to_owned());
+    match &state.access.ca.content_key {
+        Some(key) => {
+            Digest::from_hex(&key.0).map_err(|_| Failure::new(ErrorCode::Internal, "the key of content ids is corrupt"))
+        }
+        None => {
+            let ca_key = &state.identity.as_ref().ok_or_else(missing)?.ca_key;
+            Ok(Digest::of(&[b"names of contents\0", ca_key.0.as_bytes()].concat()))
+        }
+    }
+}
+
 /// Computes a content id. It is keyed with a cluster secret, so that the id cannot be used to guess passwords.
 fn content_id(state: &ClusterState, kind: FileKind, content: &Content) -> Result<ContentId, Failure> {
-    let identity = state.identity.as_ref();
-    let identity =
-        identity.ok_or_else(|| Failure::new(ErrorCode::Unavailable, "the cluster is not initialized".to_owned()))?;
-    let mut key = Sha256::new();
-    key.update(b"names of contents\0");
-    key.update(identity.ca_key.0.as_bytes());
-    let key: [u8; 32] = key.finalize().into();
+    let hex = content_key(state)?;
+    let byte = |at: usize| hex.hex().get(2 * at..2 * at + 2).and_then(|pair| u8::from_str_radix(pair, 16).ok());
+    let key = std::array::from_fn(|at| byte(at).unwrap_or_default());
     Ok(ContentId::of_bytes(keyed_hash(&key, &[kind.as_str().as_bytes(), b"\0", &content.0])))
 }
 
@@ -90,15 +101,30 @@ fn views(state: &ClusterState, kind: FileKind) -> Vec<FileView> {
     all
 }
 
+fn visible(context: &Context, state: &ClusterState, kind: FileKind) -> Vec<FileView> {
+    let mut all = views(state, kind);
+    all.retain(|view| {
+        view.stack
+            .as_ref()
+            .map_or_else(|| context.sees_object(state, kind.into(), &view.name), |stack| context.sees(Some(stack)))
+    });
+    all.iter_mut().for_each(|view| view.used_by.retain(|stack| context.sees(Some(stack))));
+    all
+}
+
 pub async fn list(context: &Context, kind: FileKind) -> Result<Vec<FileView>, Failure> {
-    context.store.read_barrier().await?;
-    Ok(views(&context.store.state(), kind))
+    Ok(visible(context, &*context.read().await?, kind))
 }
 
 pub async fn inspect(context: &Context, kind: FileKind, name: String) -> Result<FileView, Failure> {
     let state = context.read().await?;
-    let found = views(&state, kind).into_iter().find(|view| view.name == name);
-    let mut view = found.ok_or_else(|| Failure::new(ErrorCode::NotFound, format!("there is no {kind} `{name}`")))?;
+    let Some(mut view) = visible(context, &state, kind).into_iter().find(|view| view.name == name) else {
+        match views(&state, kind).into_iter().find(|view| view.name == name).and_then(|view| view.stack) {
+            Some(stack) => context.require(Right::View, &stack)?,
+            None => context.require_object(&state, Right::View, kind.into(), &name)?,
+        }
+        return Err(Failure::new(ErrorCode::NotFound, format!("there is no {kind} `{name}`")));
+    };
     if kind == FileKind::Config {
         let content = state.contents.get(&view.content);
         view.text = content.and_then(|content| String::from_utf8(content.0.clone()).ok());
@@ -112,8 +138,8 @@ pub async fn create(
     name: String,
     body: CreateFileRequest,
 ) -> Result<Written, Failure> {
-    context.store.read_barrier().await?;
-    let id = content_id(&context.store.state(), kind, &body.content)?;
+    context.claim(kind.into(), &name).await?;
+    let id = content_id(&*context.read().await?, kind, &body.content)?;
     let command = Command::CreateFile { kind, name, labels: body.labels, id, content: body.content };
     context.write(command).await
 }

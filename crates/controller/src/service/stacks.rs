@@ -32,7 +32,12 @@ pub(super) fn stack_name(text: Option<&str>) -> Result<Option<StackName>, Failur
 
 pub async fn list(context: &Context) -> Result<Vec<StackView>, Failure> {
     let state = context.read().await?;
-    Ok(state.stacks.iter().map(|(name, stack)| views::stack(&state, name, stack)).collect())
+    Ok(state
+        .stacks
+        .iter()
+        .filter(|(name, _)| context.sees(Some(name)))
+        .map(|(name, stack)| views::stack(&state, name, stack))
+        .collect())
 }
 
 pub async fn inspect(context: &Context, name: StackName) -> Result<StackDetail, Failure> {
@@ -70,6 +75,24 @@ fn merged(
     Ok((partial_deploy::merge(deployed, file, &scope)?, Some(scope)))
 }
 
+/// Applies a deployer's default limits to the services in `scope`. Returns a note if it has set memory limits.
+pub(super) fn harden(
+    context: &Context,
+    state: &State,
+    spec: &mut StackSpec,
+    scope: Option<&BTreeSet<ServiceName>>,
+) -> Option<String> {
+    let limits = context.limits(state, &spec.name)?;
+    let services = spec.services.iter_mut().filter(|(name, _)| scope.is_none_or(|scope| scope.contains(*name)));
+    let (names, bytes): (Vec<_>, Vec<_>) =
+        services.filter_map(|(name, service)| Some((name.as_str(), limits.harden(service)?))).unzip();
+    Some(format!(
+        "a deployer's services need a memory limit, so {} MiB apply to {}",
+        bytes.first()? >> 20,
+        names.join(", ")
+    ))
+}
+
 /// The steps shared by a deploy and its preview. Returns the content of secrets and configs, and warnings about volume
 /// data.
 async fn prepare(
@@ -86,7 +109,7 @@ async fn prepare(
     // The proposal repeats these checks. Running them here rejects a bad request before any registry or bucket is
     // contacted.
     let command =
-        Command::PutStack { spec: Box::new(spec.clone()), expected_revision: None, contents: Contents::new() };
+        Command::PutStack { spec: Box::new(spec.clone()), expected_revision: None, contents: contents.clone() };
     context.check(state, &command)?;
     let data_warnings = shipping::check(state, &spec)?;
     volume_backups::check_targets(context, state, &spec, &contents).await?;
@@ -131,6 +154,8 @@ async fn commit(
 ) -> Result<DeployResponse, Failure> {
     let ReleaseSettings { services: named, message, commit, atomic, force, min_ready, digests } = options;
     let options = ReleaseOptions { message, commit, atomic, force, min_ready, retry, ..ReleaseOptions::default() };
+    let scope = (!named.is_empty()).then(|| partial_deploy::with_steps(&named, [&body.spec]));
+    let hardened = harden(context, state, &mut body.spec, scope.as_ref());
     let (contents, data_warnings) = prepare(context, state, &name, &mut body, &named).await?;
     let images = images::pin(context, state, &mut body.spec, &digests, deadline).await?;
     let (spec, _) = merged(state, &body.spec, &named)?;
@@ -177,7 +202,7 @@ async fn commit(
         changed: applied.changed,
         images,
         data_warnings,
-        notes: notes.filter(|_| applied.changed).collect(),
+        notes: notes.chain(hardened).filter(|_| applied.changed).collect(),
     })
 }
 
@@ -188,6 +213,7 @@ pub async fn plan(
     mut body: DeployRequest,
 ) -> Result<PlanView, Failure> {
     let state = context.read().await?;
+    harden(context, &state, &mut body.spec, None);
     let (contents, data_warnings) = prepare(context, &state, &name, &mut body, &BTreeSet::new()).await?;
     if let Some(origin) = body.origin.as_ref().filter(|_| !body.prune) {
         stack_planner::origin::check(&state, &body.spec, origin)?;
@@ -214,5 +240,7 @@ pub async fn status(context: &Context, name: StackName, query: StatusQuery) -> R
 pub async fn services(context: &Context, query: StackQuery) -> Result<Vec<ServiceView>, Failure> {
     let stack = stack_name(query.stack.as_deref())?;
     context.store.read_barrier().await?;
-    Ok(views::services(&context.store.state(), stack.as_ref()))
+    let mut services = views::services(&context.store.state(), stack.as_ref());
+    services.retain(|service| context.sees(Some(&service.key.stack)));
+    Ok(services)
 }

@@ -16,9 +16,11 @@ use stack_api::tasks::{
     AttachRequest, Ended, ExecRequest, FRAMES, ForwardRequest, Frame, Frames, PathQuery, PathView, PutFilesQuery,
 };
 use stack_api::{ErrorBody, ErrorCode};
+use stack_model::access::{Exception, ExceptionKind};
 use stack_model::node::OPENS_TASKS;
 use stack_model::{Node, Task, TaskId};
 
+use super::confinement::Violation;
 use super::nodes::find_node;
 use super::proxy::{self, Forwarded, Proxied};
 use super::{Context, Failure};
@@ -60,6 +62,12 @@ impl TaskLocation {
         Ok(Self { task: task.clone(), node: node.clone() })
     }
 
+    async fn audit(&self, context: &Context, action: &str, what: &str) {
+        let Task { id, service, .. } = &self.task;
+        let detail = format!("{} (task {}) {what}", service.service, id.short());
+        context.audit(action, Some(&service.stack), detail.trim_end()).await;
+    }
+
     async fn forward<Q, B, R>(
         &self,
         context: &Context,
@@ -84,6 +92,11 @@ pub(super) async fn converse<T>(
     Ok(until_end(response.0, &node.name))
 }
 
+/// The part of a command for the audit log. Its arguments may contain passwords.
+pub(super) fn program(command: &[String]) -> &str {
+    command.first().and_then(|word| word.split([' ', '=']).next()).unwrap_or_default()
+}
+
 /// Formats a command for the log.
 pub(super) fn words(command: &[String]) -> String {
     let text = format!("{command:?}");
@@ -99,6 +112,10 @@ pub async fn exec(context: &Context, id: TaskId, frames: IncomingFrames<ExecRequ
     let (command, user) = (words(&desired.command), desired.user.as_deref().unwrap_or_default());
     let TaskLocation { task, node } = &place;
     tracing::info!(task = %id, service = %task.service, node = node.name, command, user, privileged = desired.privileged, "exec");
+    let needs = Exception::any(ExceptionKind::Privileged);
+    let violation = desired.privileged.then(|| Violation { place: "`--privileged`".to_owned(), needs });
+    context.require_exceptions(&context.store.state(), &task.service.stack, |_| violation.into_iter().collect())?;
+    place.audit(context, "exec", program(&desired.command)).await;
     converse(context, node, (operations::HOST_TASK_EXEC, &[&id.to_string()]), body.body()).await
 }
 
@@ -107,6 +124,7 @@ pub async fn attach(context: &Context, id: TaskId, frames: IncomingFrames<Attach
     let (desired, body) = frames.begin().await?;
     let TaskLocation { task, node } = &place;
     tracing::info!(task = %id, service = %task.service, node = node.name, input = desired.input, "attach");
+    place.audit(context, "attach", "").await;
     converse(context, node, (operations::HOST_TASK_ATTACH, &[&id.to_string()]), body.body()).await
 }
 
@@ -119,6 +137,7 @@ pub async fn forward(
     let (desired, body) = frames.begin().await?;
     let TaskLocation { task, node } = &place;
     tracing::info!(task = %id, service = %task.service, node = node.name, port = desired.port, "port-forward");
+    place.audit(context, "port-forward", &desired.port.to_string()).await;
     converse(context, node, (operations::HOST_TASK_FORWARD, &[&id.to_string()]), body.body()).await
 }
 
@@ -135,6 +154,7 @@ pub async fn files(
     let place = TaskLocation::find(context, id).await?;
     let TaskLocation { task, node } = &place;
     tracing::info!(task = %id, service = %task.service, node = node.name, path = query.path, "copy from a task");
+    place.audit(context, "cp from", &query.path).await;
     place.forward(context, operations::HOST_TASK_FILES, request).await
 }
 
@@ -147,6 +167,7 @@ pub async fn put_files(
     let place = TaskLocation::find(context, id).await?;
     let TaskLocation { task, node } = &place;
     tracing::info!(task = %id, service = %task.service, node = node.name, path = query.path, "copy to a task");
+    place.audit(context, "cp to", &query.path).await;
     place.forward(context, operations::HOST_TASK_PUT_FILES, request).await
 }
 

@@ -34,7 +34,8 @@ pub async fn list(context: &Context, query: TaskQuery) -> Result<Vec<TaskView>, 
         Some(text) => Some(find_node(&state, text)?.id),
     };
     let desired = state.tasks.values().filter(|task| {
-        stack.as_ref().is_none_or(|stack| task.service.stack == *stack)
+        context.sees(Some(&task.service.stack))
+            && stack.as_ref().is_none_or(|stack| task.service.stack == *stack)
             && service.as_ref().is_none_or(|service| task.service == *service)
             && node.is_none_or(|node| task.node == node)
     });

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::Method;
 use futures::future::join_all;
 use stack_api::routes;
-use stack_api::tasks::usage::NodeUsage;
+use stack_api::tasks::usage::{HostUsage, NodeUsage};
 use stack_model::Readiness;
 use stack_model::node::OPENS_TASKS;
 
@@ -29,7 +29,10 @@ pub async fn all(context: &Context) -> Result<Vec<NodeUsage>, Failure> {
                 .map_err(|failure| failure.0.message)
         };
         let (usage, problem) = match response {
-            Ok(usage) => (Some(usage), None),
+            Ok(HostUsage { mut tasks, processors, cpu_millis, memory_bytes, memory_total_bytes }) => {
+                tasks.retain(|task| context.sees(Some(&task.service.stack)));
+                (Some(HostUsage { processors, cpu_millis, memory_bytes, memory_total_bytes, tasks }), None)
+            }
             Err(problem) => (None, Some(problem)),
         };
         NodeUsage { node: node.id, name: node.name.clone(), usage, problem }

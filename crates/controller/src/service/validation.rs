@@ -1,14 +1,22 @@
 //! Pure. Rejects commands with invalid values.
 
+use std::collections::BTreeSet;
+
 use stack_api::ErrorCode;
+use stack_model::access::ObjectKind;
 use stack_model::validation::{Violation, validate, validate_network};
 use stack_model::{Content, FileKind, Milliseconds, StackSpec};
+use stack_planner::access::{AccessChange, MAX_GRANTS};
 use stack_planner::ingress::IngressChange;
 use stack_planner::{Command, State, trust};
 
 use super::Failure;
+use crate::identity::authority::check_name;
 use crate::signatures::VerifyingKey;
 
+const RESERVED_NAMES: [&str; 8] =
+    ["local", "docker", "pull_policy", "anonymous", "audit", "join_token", "node", "registry"];
+const MAX_EXCEPTIONS: usize = 200;
 const MAX_FILE_NAME_BYTES: usize = 64;
 const MAX_NETWORK_NAME_BYTES: usize = 128;
 const MAX_DNS_DELAY: Milliseconds = Milliseconds::from_seconds(3600);
@@ -43,7 +51,9 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         Command::ChangeIngress { change: IngressChange::Dns(Some(dns)) } => {
             stack_certificates::dns::check(&dns.provider).map_err(bad_request)
         }
+        Command::ChangeAccess { change } => access_change(change),
         Command::SetRegistryToken { .. }
+        | Command::Audit { .. }
         | Command::ChangeIngress { .. }
         | Command::ChangeCertificate { .. }
         | Command::SetTrust { rule: None, .. }
@@ -82,6 +92,30 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::Commit { .. }
         | Command::SetRegistryCredential { .. } => Ok(()),
     }
+}
+
+fn access_change(change: &AccessChange) -> Result<(), Failure> {
+    let grants = match change {
+        AccessChange::AddUser { name, .. } if RESERVED_NAMES.contains(&name.as_str()) => {
+            return Err(bad_request(format!("the name `{name}` is reserved: the audit log uses it")));
+        }
+        AccessChange::AddUser { name, grants, .. } => check_name(name).map(|()| grants.as_slice())?,
+        AccessChange::SetGrant { grant, .. } => std::slice::from_ref(grant),
+        AccessChange::RemoveUser { name } => return Ok(check_name(name)?),
+        AccessChange::Claim { kind: ObjectKind::Image, name, .. } if name.parse::<stack_model::Reference>().is_ok() => {
+            return Ok(());
+        }
+        AccessChange::Claim { kind, name, .. } => return object_name(&kind.to_string(), name, MAX_NETWORK_NAME_BYTES),
+        _ => return Ok(()),
+    };
+    let patterns: BTreeSet<_> = grants.iter().map(|grant| &grant.stack).collect();
+    if !(1..=MAX_GRANTS).contains(&grants.len()) || patterns.len() < grants.len() {
+        return Err(bad_request(format!("a user needs 1 to {MAX_GRANTS} grants, each for another stack pattern")));
+    }
+    if grants.iter().any(|grant| grant.allow.len() > MAX_EXCEPTIONS) {
+        return Err(bad_request(format!("a grant can have at most {MAX_EXCEPTIONS} exceptions")));
+    }
+    Ok(())
 }
 
 /// Validates a stack. An invalid value is tolerated if a stored version of the stack already has it: an earlier release

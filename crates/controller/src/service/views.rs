@@ -24,6 +24,8 @@ pub(crate) fn controller_addresses(state: &State) -> Vec<SocketAddr> {
 pub(super) fn tokens(state: &State) -> Option<TokensView> {
     let identity = state.identity.as_ref()?;
     Some(TokensView {
+        worker_expires_at: state.access.worker_token_expires_at,
+        controller_expires_at: state.access.controller_token_expires_at,
         worker: identity.worker_token.0.clone(),
         controller: identity.controller_token.0.clone(),
         controllers: controller_addresses(state),

@@ -67,6 +67,12 @@ pub async fn read(
     (name, backup): (String, String),
     query: VolumeNodeQuery,
 ) -> Result<Proxied<Binary>, Failure> {
+    // Volumes of several stacks can share one destination.
+    if context.restricted().is_some()
+        && list(context, name.clone(), query.clone()).await?.iter().all(|own| own.name != backup)
+    {
+        return Err(Failure::new(ErrorCode::NotFound, format!("volume `{name}` has no backup `{backup}`")));
+    }
     let (node, body) = target(context, &name, query.node.as_deref()).await?;
     proxy::forward(context, &node, (operations::HOST_BACKUP, &[&backup]), Forwarded::json(HeaderMap::new(), &body)?)
         .await

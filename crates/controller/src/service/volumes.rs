@@ -10,6 +10,7 @@ use stack_api::volumes::{
     VolumeMoveView, VolumeNodeQuery, VolumeTaskView, VolumeUserView, VolumesQuery,
 };
 use stack_api::{ErrorCode, routes};
+use stack_model::access::ObjectKind;
 use stack_model::node::MOVES_VOLUMES;
 use stack_model::{Node, NodeId, Readiness, ServiceKey, StackSpec, Task};
 use stack_planner::moves::{Transfer, VolumeChange};
@@ -94,7 +95,8 @@ pub async fn list(context: &Context, query: VolumesQuery) -> Result<Vec<VolumeVi
         backup: last_backup(home),
         standby: super::standby::view(&state, &standbys, name),
     };
-    Ok(state.volumes.iter().filter(|(name, _)| !is_host_path(name)).map(view).collect())
+    let is_listed = |name: &str| !is_host_path(name) && context.sees_object(&state, ObjectKind::Volume, name);
+    Ok(state.volumes.iter().filter(|(name, _)| is_listed(name)).map(view).collect())
 }
 
 pub async fn forget(context: &Context, name: String) -> Result<Written, Failure> {

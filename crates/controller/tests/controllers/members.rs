@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::support::{CALL, Host, description, leader, operator, post, stack, three, tuning, until};
 use stack_api::bodies::JoinRequest;
-use stack_api::routes::{self, Caller, Route};
+use stack_api::routes::{self, Route};
 use stack_api::session::{
     AllNetworksQuery, AssignmentQuery, AssignmentResponse, GuestsRequest, GuestsResponse, HeartbeatRequest,
     HeartbeatResponse, RegisterRequest, RegisterResponse,
@@ -275,8 +275,7 @@ async fn a_node_can_act_only_for_itself() {
         let rejected = post::<_, serde_json::Value>(&client, route, &["one"], &()).await.unwrap_err();
         assert_eq!(code(&rejected), ErrorCode::Forbidden, "{}", route.path);
     }
-    let internal =
-        |path| Route { method: "POST", path, caller: Caller::Controller, summary: "", request: None, response: None };
+    let internal = |path| Route { path, ..routes::RENEW_OPERATOR };
     for path in ["/internal/propose", "/internal/read-index", "/raft/append", "/raft/vote", "/raft/snapshot"] {
         let rejected = post::<_, serde_json::Value>(&client, internal(path), &[], &()).await.unwrap_err();
         assert_eq!(code(&rejected), ErrorCode::Forbidden, "{path}");

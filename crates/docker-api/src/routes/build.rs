@@ -76,6 +76,7 @@ pub async fn build(
         caches,
         privileged: false,
         network,
+        confinement: None,
     };
     let (events, mut received) = mpsc::channel(LINES);
     let builder = daemon.builder.clone();

@@ -71,6 +71,7 @@ async fn fails(builder: &Builder, files: &[(&str, &[u8])]) -> (BuildError, Strin
         caches: Caches::default(),
         privileged: false,
         network: None,
+        confinement: None,
     };
     let (listener, mut events) = tokio::sync::mpsc::channel(16);
     let reported = tokio::spawn(async move {

@@ -42,6 +42,7 @@ pub(crate) use image_roots::ImageRoots;
 pub(crate) use launch::{Confining, Launched, Launcher, Networking, effective_endpoint, name_client, overlay_names};
 pub(crate) use phases::Phases;
 pub(crate) use probe::Prober;
+pub use record::is_record_file;
 pub(crate) use record::{MountedImage, Record, RecordedState, Records, exit_status, is_resource_exhaustion};
 pub(crate) use restart::next_backoff;
 pub use roots::{BoxFuture, OverlayDirectories, RootError, RootImage, Roots};

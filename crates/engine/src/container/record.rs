@@ -84,6 +84,12 @@ pub(crate) enum RecordedState {
     Removing,
 }
 
+/// Whether a file in a container's directory is its record or a part of one. Records contain environment variables.
+#[must_use]
+pub fn is_record_file(name: &str) -> bool {
+    name == "record.json" || name.starts_with(TEMPORARY_PREFIX)
+}
+
 /// The records of one engine.
 #[derive(Debug, Clone)]
 pub(crate) struct Records {
@@ -122,7 +128,7 @@ impl Records {
         let write = || -> io::Result<()> {
             let is_new = !path.exists();
             let file = Replacement::concurrent(&path, stack_durable::PRIVATE, TEMPORARY_PREFIX)?
-                .with(&serde_json::to_vec(record)?)?;
+                .with(&stack_keyring::of(&path).encrypt(serde_json::to_vec(record)?)?)?;
             file.file().sync_all()?;
             crash_point!("record.written");
             file.rename()?;
@@ -138,7 +144,7 @@ impl Records {
 
     /// A container's record. `None` if it is missing or unreadable.
     pub fn read(&self, id: &ContainerId) -> Option<Record> {
-        let bytes = fs::read(self.directory(id).join("record.json")).ok()?;
+        let bytes = stack_keyring::read(&self.directory(id).join("record.json")).ok()?;
         serde_json::from_slice(&bytes).ok()
     }
 
@@ -190,7 +196,7 @@ impl Records {
                 loaded.warnings.push(format!("{} does not belong to a container", directory.display()));
                 continue;
             };
-            let problem = match fs::read(&path) {
+            let problem = match stack_keyring::read(&path) {
                 Ok(bytes) => match serde_json::from_slice::<Record>(&bytes) {
                     Ok(mut record) if record.id == id => {
                         for (name, keeps_volumes) in REMOVING {

@@ -225,7 +225,14 @@ fn tls(client: &Identity) -> Tls {
     let mut config = config.with_single_cert(vec![made.cert.der().clone()], key).unwrap();
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let config = Arc::new(config);
-    Tls { config: Arc::new(move || Arc::clone(&config)), access: Arc::new(|_| Some(Access::Write)) }
+    Tls { config: Arc::new(move || Arc::clone(&config)) }
+}
+
+async fn admit_certificates(mut request: axum::extract::Request) -> axum::extract::Request {
+    if request.extensions().get::<stack_registry::PeerCertificates>().is_some() {
+        request.extensions_mut().insert(Access::Write);
+    }
+    request
 }
 
 fn client() -> reqwest::ClientBuilder {
@@ -247,7 +254,8 @@ impl TestRegistry {
         // Another test may have installed it.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let identity = identity();
-        let ended = tokio::spawn(serve(listener, tls(&identity), registry.router(), stop.clone()));
+        let router = registry.router().layer(axum::middleware::map_request(admit_certificates));
+        let ended = tokio::spawn(serve(listener, tls(&identity), router, stop.clone()));
         let client = client().build().unwrap();
         Self { address, registry, catalogue, store, client, identity, settings, root, stop, ended }
     }

@@ -40,6 +40,10 @@ pub fn document(state: &State) -> Value {
     let id = state.identity.as_ref().map(|identity| identity.cluster_id.as_str()).unwrap_or_default();
     let time = milliseconds(created(state).0);
     let addresses = stack_planner::networks::address_pools(state);
+    let mut ca = json!({"NodeCertExpiry": nanoseconds(CERTIFICATE)});
+    if state.access.ca.rotations > 0 {
+        ca["ForceRotate"] = state.access.ca.rotations.into();
+    }
     json!({
         "ID": id,
         // The version is constant, because these settings belong to the daemons and clients cannot change them.
@@ -52,12 +56,12 @@ pub fn document(state: &State) -> Value {
             "Orchestration": {"TaskHistoryRetentionLimit": stack_planner::HISTORY},
             "Raft": {},
             "Dispatcher": {},
-            "CAConfig": {"NodeCertExpiry": nanoseconds(CERTIFICATE)},
+            "CAConfig": ca,
             "TaskDefaults": {},
             "EncryptionConfig": {"AutoLockManagers": false},
         },
         "TLSInfo": tls(state),
-        "RootRotationInProgress": false,
+        "RootRotationInProgress": state.access.ca.is_rotating,
         "DefaultAddrPool": addresses.pools,
         "SubnetSize": addresses.subnet_size,
         "DataPathPort": 4789,

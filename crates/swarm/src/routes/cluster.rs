@@ -20,7 +20,7 @@ use crate::cluster_error;
 use crate::documents::cluster::{document, other_setting};
 use stack_api::bodies::{InitRequest, JoinClusterRequest};
 use stack_api::recovery::LeaveRequest;
-use stack_controller::service::{Actor, cluster};
+use stack_controller::service::{Actor, ca, cluster};
 use stack_docker_api::ApiError;
 use stack_docker_api::decode::{Parameters, json};
 use stack_docker_api::{Cluster as _, ClusterError, Part};
@@ -93,7 +93,7 @@ impl Joining {
             (is_separate, "DataPathAddr", "overlay networks use the advertised address"),
             (![0, 4789, 4792].contains(&self.data_path_port), "DataPathPort", "overlay networks use port 4792"),
             (!["", "active"].contains(&self.availability.as_str()), "Availability", "use `docker node update`"),
-            (self.auto_lock_managers, "AutoLockManagers", "encrypt the disks of the controllers"),
+            (self.auto_lock_managers, "AutoLockManagers", "set `encryption_at_rest` in stackd.toml"),
             (self.force_new_cluster, "ForceNewCluster", "use `stack cluster recover`"),
         ];
         match rejections.into_iter().find(|(is_given, ..)| *is_given) {
@@ -188,7 +188,7 @@ pub async fn leave(State(swarm): State<Swarm>, parameters: Parameters) -> Result
     }
 }
 
-/// `POST /swarm/update`: rotates tokens. Everything else is a daemon setting.
+/// `POST /swarm/update`: rotates tokens and the CA. Everything else is a daemon setting.
 pub async fn update(
     State(swarm): State<Swarm>,
     Client(actor): Client,
@@ -196,10 +196,14 @@ pub async fn update(
     parameters: Parameters,
     body: Bytes,
 ) -> Result<StatusCode, ApiError> {
-    let requested = json::read(&body)?;
+    let mut requested: BTreeMap<String, Value> = json::read(&body)?;
     let present = document(&snapshot.state);
     super::in_sequence(&parameters, present["Version"]["Index"].as_u64().unwrap_or_default())?;
+    let counter = requested.get_mut("CAConfig").and_then(|ca| ca.as_object_mut()?.remove("ForceRotate")?.as_u64());
     check_settings(&requested, &present)?;
+    if counter.is_some_and(|counter| counter > snapshot.state.access.ca.rotations) {
+        ca::rotate(&*swarm.begin(&actor, routes::ROTATE_CA).await?).await.map_err(cluster_error)?;
+    }
     for (flag, role) in [("rotateWorkerToken", "worker"), ("rotateManagerToken", "controller")] {
         if parameters.flag(flag) {
             let request = swarm.begin(&actor, routes::ROTATE_TOKEN).await?;

@@ -47,7 +47,7 @@ impl HostDisk {
         Self { directory: directory.to_owned(), open: Mutex::new(HashMap::new()) }
     }
 
-    fn path(&self, number: u64) -> PathBuf {
+    pub(in crate::raft) fn path(&self, number: u64) -> PathBuf {
         self.directory.join(format!("{number:020}.log"))
     }
 

@@ -13,7 +13,7 @@ use super::index::{Hole, Index, Location};
 use super::record::{self, DecodeRecordError, Record};
 
 const MAGIC: [u8; 8] = *b"STKRAFT1";
-const SEGMENT_HEADER: usize = 24;
+pub(in crate::raft) const SEGMENT_HEADER: usize = 24;
 /// The size above which a segment is closed and a new one is started.
 pub(super) const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 /// Space is preallocated with zeros in chunks of this size.

@@ -10,14 +10,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
+use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use stack_keyring::{Keyring, key_of};
 use tokio::sync::{oneshot, watch};
 
 use super::disk::{Disk, HostDisk};
 use super::index::{Index, Slot, Ticket};
 use super::journal::{Journal, OpenLogError, SEGMENT_BYTES};
 use super::record::{self, Record};
-use crate::raft::types::{Entry, LogId, RaftId, Types, Vote};
+use crate::raft::types::{Entry, LogId, Payload, RaftId, Types, Vote};
 
 /// The size of the cache of the newest encoded entries, in bytes.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
@@ -38,6 +40,8 @@ enum Work {
 
 struct Shared<D> {
     disk: Arc<D>,
+    /// Encrypts the payloads of entries. Votes, positions and members contain no secret.
+    keyring: Keyring,
     inner: Mutex<Inner>,
     /// Set once when the disk fails, after which no write is known to be durable.
     failed: watch::Sender<Option<Arc<str>>>,
@@ -101,17 +105,18 @@ impl LogStore {
             }
             Err(TryLockError::Error(source)) => return Err(rejected("take the lock")(source)),
         }
-        Self::open_on(Arc::new(HostDisk::new(directory)), Some(lock))
+        Self::open_on(Arc::new(HostDisk::new(directory)), Some(lock), stack_keyring::of(directory))
     }
 }
 
 impl<D: Disk> LogStore<D> {
     /// Opens the log on a disk. The lock is held until the log is closed.
-    pub fn open_on(disk: Arc<D>, lock: Option<File>) -> Result<Self, OpenLogError> {
+    pub fn open_on(disk: Arc<D>, lock: Option<File>, keyring: Keyring) -> Result<Self, OpenLogError> {
         let (journal, index) = Journal::open(Arc::clone(&disk))?;
         let (work, receiver) = mpsc::channel();
         let shared = Arc::new(Shared {
             disk,
+            keyring,
             inner: Mutex::new(Inner { index, work }),
             failed: watch::Sender::new(None),
             writer: Mutex::new(None),
@@ -301,7 +306,14 @@ impl Batch {
     }
 }
 
-fn load<D: Disk>(disk: &D, slots: Vec<Slot>) -> io::Result<Vec<Entry>> {
+fn map_payload(mut entry: Entry, change: impl FnOnce(Vec<u8>) -> io::Result<Vec<u8>>) -> io::Result<Entry> {
+    if let EntryPayload::Normal(Payload(payload)) = &mut entry.payload {
+        *payload = change(payload.to_vec())?.into();
+    }
+    Ok(entry)
+}
+
+fn load<D: Disk>(Shared { disk, keyring, .. }: &Shared<D>, slots: Vec<Slot>) -> io::Result<Vec<Entry>> {
     slots
         .into_iter()
         .map(|slot| {
@@ -318,7 +330,9 @@ fn load<D: Disk>(disk: &D, slots: Vec<Slot>) -> io::Result<Vec<Entry>> {
             };
             let entry = record::decode_entry(&encoded).map_err(io::Error::other)?;
             if entry.log_id == slot.log_id {
-                Ok(entry)
+                let is_encrypted =
+                    matches!(&entry.payload, EntryPayload::Normal(payload) if key_of(&payload.0).is_some());
+                if is_encrypted { map_payload(entry, |payload| Ok(keyring.decrypt(payload)?)) } else { Ok(entry) }
             } else {
                 Err(io::Error::new(
                     io::ErrorKind::InvalidData,
@@ -339,17 +353,17 @@ impl<D: Disk> RaftLogReader<Types> for LogStore<D> {
     ) -> Result<Vec<Entry>, io::Error> {
         let slots = self.shared.lock().index.range(range.start_bound(), range.end_bound());
         if slots.iter().all(|slot| slot.encoded.is_some()) {
-            return load(&*self.shared.disk, slots);
+            return load(&self.shared, slots);
         }
-        let disk = Arc::clone(&self.shared.disk);
-        let loaded = tokio::task::spawn_blocking(move || load(&*disk, slots)).await.map_err(io::Error::other)?;
+        let shared = Arc::clone(&self.shared);
+        let loaded = tokio::task::spawn_blocking(move || load(&shared, slots)).await.map_err(io::Error::other)?;
         match loaded {
             // The segment may have been removed between the index lookup and the read.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let purged = self.shared.lock().index.purged();
                 let start = Bound::Excluded(purged.map_or(0, |purged| purged.index));
                 let slots = self.shared.lock().index.range(start.as_ref(), range.end_bound());
-                load(&*self.shared.disk, slots)
+                load(&self.shared, slots)
             }
             loaded => loaded,
         }
@@ -395,7 +409,15 @@ impl<D: Disk> RaftLogStorage<Types> for LogStore<D> {
     {
         let encoded = entries
             .into_iter()
-            .map(|entry| Ok((entry.log_id, record::encode_entry(&entry).map_err(io::Error::other)?)))
+            .map(|entry| {
+                let keyring = &self.shared.keyring;
+                let entry = if keyring.current().is_some() {
+                    map_payload(entry, |plain| keyring.encrypt(plain))?
+                } else {
+                    entry
+                };
+                Ok((entry.log_id, record::encode_entry(&entry).map_err(io::Error::other)?))
+            })
             .collect::<io::Result<Vec<_>>>()?;
         self.submit(Done::Raft(callback), |index| {
             let mut records = Vec::with_capacity(encoded.len());
