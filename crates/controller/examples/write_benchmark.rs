@@ -6,66 +6,17 @@
 // A benchmark prints to stdout and panics on the first error.
 #![allow(clippy::print_stdout, clippy::unwrap_used, clippy::expect_used)]
 
-use std::net::SocketAddr;
-use std::path::Path;
-use std::sync::Arc;
+mod support;
+
 use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
-use stack_controller::http::listener;
-use stack_controller::{
-    Controller, ControllerConfig, Credentials, FirstHost, ImageResolver, JoinTarget, NodeIdentity, ResolveImageError,
-    Store, Tuning, bootstrap, join_cluster,
-};
-use stack_model::{Digest, NodeDescription, RegistryCredential};
+use stack_controller::{FirstHost, JoinTarget, Store, Tuning, bootstrap, join_cluster};
+use stack_model::NodeDescription;
 use stack_planner::Command;
 use tempfile::TempDir;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-struct NoRegistry;
-
-impl ImageResolver for NoRegistry {
-    fn resolve<'call>(
-        &'call self,
-        reference: &'call str,
-        _credential: Option<&'call RegistryCredential>,
-    ) -> BoxFuture<'call, Result<Digest, ResolveImageError>> {
-        let reference = reference.to_owned();
-        Box::pin(async move {
-            Err(ResolveImageError { reference, reason: "a benchmark has no registry".to_owned(), login_failed: false })
-        })
-    }
-}
-
-async fn start(directory: &Path, address: SocketAddr, identity: NodeIdentity, stop: &CancellationToken) -> Controller {
-    let credentials = Arc::new(Credentials::new(identity).unwrap());
-    let config = ControllerConfig {
-        state_directory: directory.to_owned(),
-        credentials: Arc::clone(&credentials),
-        address: None,
-        clock: Arc::new(stack_controller::store::now),
-        tuning: Tuning::default(),
-        resolver: Arc::new(NoRegistry),
-    };
-    let controller = Controller::start(config).await.unwrap();
-    let (router, stop) = (controller.router(), stop.clone());
-    let listener = TcpListener::bind(address).await.unwrap();
-    tokio::spawn(async move { listener::serve_tls(listener, &credentials, router, stop).await.unwrap() });
-    controller
-}
-
-async fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
-}
-
-async fn wait_until(mut met: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !met() {
-        assert!(Instant::now() < deadline, "the cluster did not come up");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
+use self::support::{free_address, start, wait_until};
 
 async fn measure(store: &Store, clients: usize, span: Duration) {
     let node = store.node();

@@ -10,6 +10,7 @@
 //! Then the faults stop and *liveness* is checked: within bounded virtual time the cluster reaches the desired state,
 //! or correctly reports why it cannot, and stays quiescent.
 
+mod access;
 mod agents;
 mod controllers;
 mod data;

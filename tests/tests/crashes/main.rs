@@ -237,8 +237,8 @@ fn every_point_belongs_to_a_group_that_must_reach_it() {
     let all: BTreeSet<&String> = points.iter().collect();
     assert!(all.len() > 50, "{all:?}");
     assert_eq!(all.len(), points.len(), "two points have one name");
-    // Only a cluster transfers volumes. See `e2e/moves.rs`.
-    let is_here = |point: &&String| !point.starts_with("transfer.");
+    // These need a cluster. See `e2e/moves.rs` and `e2e/access/encryption_at_rest.rs`.
+    let is_here = |point: &&String| !point.starts_with("transfer.") && !point.starts_with("keyring.");
     let without: Vec<_> = all.into_iter().filter(is_here).filter(|point| group_of(point).is_none()).collect();
     assert!(without.is_empty(), "add {without:?} to a group of `scenarios.rs`");
 }

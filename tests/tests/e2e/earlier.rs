@@ -82,6 +82,17 @@ fn released_client_works(cluster: &NamespacedCluster, earlier: &Path) {
     cluster.wait_ready("shop/web", 2);
 }
 
+/// The released daemon has issued the certificate of the current context.
+fn released_context_is_an_admin_until_revoked(cluster: &NamespacedCluster) {
+    cluster.stack_ok(&["cluster", "rotate-ca"]);
+    cluster.wait_ready("shop/web", 2);
+    let caller = cluster.json(&["user", "whoami"]);
+    crate::commands::on_ok(cluster, "node1", &["user", "rm", caller["name"].as_str().expect("a name")]);
+    cluster.wait("the revocation", || {
+        Some(text(&cluster.stack(&["ls"]))).filter(|said| said.contains("revoked")).ok_or(())
+    });
+}
+
 /// `protocol` is the version that hosts of the release report.
 fn update_host_by_host(release: &str, protocol: u64) {
     let earlier = stack_testenv::tool(&format!("releases/{release}"));
@@ -111,5 +122,6 @@ fn update_host_by_host(release: &str, protocol: u64) {
     // Features of the current release work now.
     cluster.stack_ok(&["cluster", "confirm-upgrade"]);
     released_client_works(&cluster, &earlier);
+    released_context_is_an_admin_until_revoked(&cluster);
     cluster.down();
 }

@@ -58,7 +58,7 @@ impl Drop for LoneDaemon {
     }
 }
 
-fn identity(cluster: &NamespacedCluster, host: &str) -> (NodeId, Identity) {
+pub fn identity(cluster: &NamespacedCluster, host: &str) -> (NodeId, Identity) {
     let path = cluster.host_directory(host).join("state/identity.json");
     let kept: Value = serde_json::from_slice(&std::fs::read(path).expect("an identity")).expect("JSON");
     let part = |name: &str| kept[name].as_str().expect("text").to_owned();

@@ -42,6 +42,7 @@ impl World {
         }
         check_transition(before, after, outcome)?;
         super::ingress::check(before, after)?;
+        super::access::check(before, after)?;
         for task in after.tasks.keys().filter(|task| !before.tasks.contains_key(*task)) {
             self.summary.tasks += 1;
             let is_adopted = after.tasks.get(task).is_some_and(|task| before.is_pending(task.node));

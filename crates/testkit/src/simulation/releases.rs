@@ -67,6 +67,7 @@ impl World {
                     CertificateChange::Put { issuer: Issuer::Acme, host: HOST.to_owned(), record: Box::new(record) };
                 Command::ChangeCertificate { change }
             }
+            32..=35 => self.access_command(),
             // Releases need time to end.
             _ => return Ok(()),
         };
