@@ -185,7 +185,7 @@ fn together(datagrams: &[Vec<u8>]) -> Vec<u8> {
 proptest! {
     #[test]
     fn gelf_datagrams_hold_the_message(
-        text in proptest::collection::vec(any::<u8>(), 0..MAX_OUTPUT),
+        text in proptest::collection::vec(any::<u8>(), 1..MAX_OUTPUT),
         kind in prop_oneof!["gzip", "zlib", "none"],
     ) {
         let options = [("gelf-address", "udp://host:12201"), ("gelf-compression-type", kind.as_str())];
@@ -193,6 +193,11 @@ proptest! {
         let message: serde_json::Value = serde_json::from_slice(&together(&datagrams)).unwrap();
         prop_assert_eq!(message["short_message"].as_str().unwrap(), String::from_utf8_lossy(&text));
     }
+}
+
+#[test]
+fn gelf_skips_an_empty_line() {
+    assert!(messages(&encoder("gelf", &[("gelf-address", "udp://host:12201")]), &[line(b"")]).is_empty());
 }
 
 #[test]
