@@ -27,7 +27,7 @@ pub struct Tuning {
     pub node_heartbeat: Duration,
     /// A node that is silent for this long is down.
     pub node_timeout: Duration,
-    /// A new leader declares no node down before this time has passed.
+    /// A new leader declares no node down before this time and `node_timeout` have passed.
     pub leader_grace: Duration,
     /// How long node reports are batched before they are proposed.
     pub report_delay: Duration,

@@ -285,7 +285,8 @@ impl Control {
         let tuning = self.inner.store.tuning();
         let ticks = |span: Duration| u64::try_from(span.as_millis() / TICK.as_millis()).unwrap_or(u64::MAX);
         let mut problem = LogThrottle::default();
-        let mut liveness = Liveness::new(ticks(tuning.node_timeout), ticks(tuning.leader_grace));
+        let mut liveness =
+            Liveness::new(ticks(tuning.node_timeout), ticks(tuning.leader_grace.max(tuning.node_timeout)));
         // Discard heartbeats from before this controller became leader.
         self.take_heard();
         let mut interval = tokio::time::interval(TICK);
