@@ -37,12 +37,14 @@ pub struct Failure {
     pub message: String,
     /// A suggested fix.
     pub hint: Option<String>,
+    /// The credential was rejected or lacks a right, so a retry cannot succeed.
+    pub is_denied: bool,
 }
 
 impl Failure {
     /// A failure without a hint.
     pub fn new(code: ExitCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), hint: None }
+        Self { code, message: message.into(), hint: None, is_denied: false }
     }
 
     pub fn with_hint(self, hint: impl Into<String>) -> Self {
@@ -80,7 +82,9 @@ impl From<ClientError> for Failure {
             }
             ClientError::Unexpected { .. } | ClientError::Identity { .. } => (ExitCode::Failed, None),
         };
-        Self { code, message: chain(&error), hint }
+        let is_denied =
+            error.refused().is_some_and(|body| matches!(body.code, ErrorCode::Unauthenticated | ErrorCode::Forbidden));
+        Self { code, message: chain(&error), hint, is_denied }
     }
 }
 

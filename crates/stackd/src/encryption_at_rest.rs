@@ -124,6 +124,8 @@ pub async fn open(directory: &Path, settings: &Settings) -> Result<(), Encryptio
     let path = directory.join(MARK);
     let mut in_use = match fs::read(&path) {
         Ok(text) => serde_json::from_slice::<Mark>(&text).map_err(|error| at(&path)(error.into()))?.keys,
+        // Without a key, the engine would take the records of its containers for corrupt ones.
+        Err(_) if format::is_encrypted(directory) && keyring.ids().next().is_none() => ["unknown".to_owned()].into(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => [PLAIN.to_owned()].into(),
         Err(error) => return Err(at(&path)(error)),
     };
@@ -139,10 +141,10 @@ pub async fn open(directory: &Path, settings: &Settings) -> Result<(), Encryptio
             let write = || stack_durable::write(&path, stack_durable::PRIVATE, &serde_json::to_vec(&Mark { keys })?);
             write().map_err(at(&path))
         };
-        // An earlier release would take encrypted records for corrupt ones, and discard their containers.
-        format::set_encrypted(directory, true)?;
         in_use.insert(target.clone());
         mark(in_use)?;
+        // An earlier release would take encrypted records for corrupt ones, and discard their containers.
+        format::set_encrypted(directory, true)?;
         crash_point!("keyring.announced");
         convert_state(directory, &keyring)?;
         crash_point!("keyring.converted");
@@ -244,6 +246,8 @@ mod tests {
         }
         let failing = Settings { key_command: Some(vec!["false".to_owned()]), ..Settings::default() };
         assert!(matches!(open(directory, &failing).await, Err(EncryptionError::Source { .. })));
+        fs::remove_file(directory.join(MARK)).expect("removed");
+        assert!(matches!(open(directory, &Settings::default()).await, Err(EncryptionError::MissingKey { .. })));
         assert_eq!(read(), encrypted);
 
         open(directory, &printing("ba")).await.expect("rotated");

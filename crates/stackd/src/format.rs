@@ -83,6 +83,11 @@ pub fn open(directory: &Path) -> Result<(), FormatError> {
     write_mark(directory, format.max(FORMAT))
 }
 
+pub fn is_encrypted(directory: &Path) -> bool {
+    let mark = fs::read(directory.join(MARK)).ok().and_then(|text| serde_json::from_slice::<Mark>(&text).ok());
+    mark.is_some_and(|mark| mark.format == ENCRYPTED_FORMAT)
+}
+
 /// Records whether the directory may have encrypted files.
 pub fn set_encrypted(directory: &Path, is_encrypted: bool) -> Result<(), FormatError> {
     write_mark(directory, if is_encrypted { ENCRYPTED_FORMAT } else { FORMAT })
@@ -192,7 +197,8 @@ mod tests {
         assert_eq!(fs::read_to_string(kept.join("identity.json")).unwrap(), "kept");
         assert!(confirm(directory).unwrap() && !confirm(directory).unwrap());
 
-        let newer = serde_json::to_vec(&Mark { format: FORMAT + 1, release: "9.1.0+abc".to_owned() }).unwrap();
+        let newer =
+            serde_json::to_vec(&Mark { format: ENCRYPTED_FORMAT + 1, release: "9.1.0+abc".to_owned() }).unwrap();
         fs::write(directory.join(MARK), &newer).unwrap();
         let rejected = open(directory).unwrap_err().to_string();
         assert!(rejected.contains("install 9.1.0+abc or a later release"), "{rejected}");

@@ -206,7 +206,7 @@ async fn follow(
             _ = look.tick() => {
                 let tasks = match tasks_of(client, meant).await {
                     Ok(tasks) => tasks,
-                    Err(failure) if first => return Err(failure.into()),
+                    Err(failure) if first || failure.is_denied => return Err(failure.into()),
                     Err(failure) if failure.code == ExitCode::NotFound => Vec::new(),
                     // A leader election is in progress; keep following the known tasks.
                     Err(_) => continue,

@@ -119,7 +119,9 @@ pub async fn connect(conversation: Conversation, requested: StreamOptions) -> Re
                 Ok(None) => return Err(Failure::new(ExitCode::Unreachable, "the controller closed the connection")),
                 Err(error) => {
                     let message = format!("the connection to the controller was lost: {}", chain(&error));
-                    return Err(Failure::new(ExitCode::Unreachable, message));
+                    let hint =
+                        "the revocation or expiry of a credential also ends its streams: see `stack user whoami`";
+                    return Err(Failure::new(ExitCode::Unreachable, message).with_hint(hint));
                 }
             }
         }

@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _};
 use stack_api::token::AccessToken;
 use stack_model::Digest;
-use stack_model::access::{Directory, Principal};
+use stack_model::access::{Directory, Grant, Principal};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -59,17 +59,22 @@ impl Users {
     /// Whether the credential is valid, with all the rights that it had.
     pub(super) fn still_admit(&self, principal: &Principal) -> bool {
         let current = self.directory().authenticate(&principal.proof, now());
-        current.is_ok_and(|current| principal.grants.iter().all(|grant| current.grants.contains(grant)))
+        let covers = |new: &Grant, old: &Grant| {
+            new.stack == old.stack && new.role >= old.role && new.exec >= old.exec && new.allow.is_superset(&old.allow)
+        };
+        current
+            .is_ok_and(|current| principal.grants.iter().all(|old| current.grants.iter().any(|new| covers(new, old))))
     }
 
-    async fn revoked(self, principal: Arc<Principal>) {
-        let (mut states, mut trust) = match &self {
+    /// Also returns when the source ends, such as the store of a stopped controller. It would not learn of a revocation.
+    async fn revoked(&self, principal: &Principal) {
+        let (mut states, mut trust) = match self {
             Self::Store(store) => (Some(store.watch()), None),
             Self::Document(trust) => (None, Some(trust.clone())),
         };
         loop {
             let generation = states.as_mut().map(|states| states.borrow_and_update().access.generation);
-            if !self.still_admit(&principal) {
+            if !self.still_admit(principal) {
                 return;
             }
             let changed = async {
@@ -83,7 +88,6 @@ impl Users {
             };
             let left = principal.expires_at.map(|expiry| expiry.since(now()).to_duration());
             let wait = left.filter(|left| !left.is_zero()).map_or(MAX_EXPIRY_WAIT, |left| left.min(MAX_EXPIRY_WAIT));
-            // A stopped controller would not learn of a revocation.
             if tokio::time::timeout(wait, changed).await == Ok(false) {
                 return;
             }
@@ -96,8 +100,17 @@ impl Users {
 pub(super) struct Revocation(Shared<BoxFuture<'static, ()>>);
 
 impl Revocation {
-    pub(super) fn of(users: Users, principal: Arc<Principal>) -> Self {
-        Self(users.revoked(principal).boxed().shared())
+    pub(super) fn of(users: Users, connection: Option<&Connection>, principal: Arc<Principal>) -> Self {
+        let document = connection.map(|connection| Users::Document(connection.trust.clone()));
+        let revoked = async move {
+            users.revoked(&principal).await;
+            // Streams outlive a restart of the controller within its daemon, which has the document of every host.
+            if let Some(document) = document.filter(|_| users.still_admit(&principal)) {
+                drop(users);
+                document.revoked(&principal).await;
+            }
+        };
+        Self(revoked.boxed().shared())
     }
 
     /// The stream ends with an error, so that a client cannot take a part for the whole.

@@ -147,7 +147,7 @@ impl Client {
         let (Actor::User(principal), Some(users)) = (actor, users) else { return next.run(request).await };
         self.connection.iter().for_each(|connection| connection.authenticated.cancel());
         let is_long_poll = self.uri.query().is_some() && request.method() == Method::GET;
-        let revocation = Revocation::of(users.clone(), Arc::clone(principal));
+        let revocation = Revocation::of(users.clone(), self.connection.as_ref(), Arc::clone(principal));
         let response = next.run(request.map(|body| revocation.limit(body))).await;
         if is_long_poll && !users.still_admit(principal) {
             let message = format!("the rights of {principal} were revoked during the request");

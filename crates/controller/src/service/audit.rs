@@ -116,7 +116,9 @@ impl Auditor {
                 continue;
             }
             // While a controller runs an earlier release, there is only the log of each host.
-            if store.state().controllers_support(ACCESS) && store.propose(&Command::Audit { entries }).await.is_err() {
+            if store.state().controllers_support(ACCESS)
+                && super::record(&store, &Command::Audit { entries }, None).await.is_err()
+            {
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }

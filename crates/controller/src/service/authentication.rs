@@ -90,7 +90,7 @@ impl Context {
                 change: AccessChange::AdoptCertificate { name: name.clone(), key, expires_at },
             };
             // The next request tries again.
-            let _ = tokio::time::timeout(QUORUM_TIMEOUT, self.store.propose_for(&command, "", Some(name), None)).await;
+            let _ = tokio::time::timeout(QUORUM_TIMEOUT, super::record(&self.store, &command, Some(name))).await;
         }
     }
 

@@ -7,8 +7,10 @@ use http::HeaderMap;
 use stack_api::builds::{BuildContext, BuildImageRequest, BuildLine, KeptImageView, KeptImagesRequest};
 use stack_api::operation::JsonLines;
 use stack_api::routes::operations;
+use stack_model::access::ObjectKind;
 use stack_model::node::KEEPS_IMAGES;
 use stack_model::{Digest, Milliseconds, NodeId, Reference, Timestamp};
+use stack_planner::access::owners;
 use stack_planner::{Command, State as Planned};
 
 use super::cluster_images::credentials;
@@ -24,6 +26,12 @@ const LEASE_DURATION: Duration = Duration::from_secs(60 * 60);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 pub async fn kept(context: &Context, body: KeptImagesRequest) -> Result<Vec<KeptImageView>, Failure> {
     context.store.read_barrier().await?;
+    // The client would otherwise take a hidden name for that of a registry, and build on another image.
+    let state = context.store.state();
+    let stored = body.references.iter().filter(|name| kept_with_build(&state, name).is_some());
+    for reference in stored.filter_map(|name| name.parse().ok()) {
+        context.require_image_read(&state, &stored_name(&state, &reference))?;
+    }
     let view = |state: &Planned, reference: &String| {
         let (digest, build) = kept_with_build(state, reference)?;
         // A digest is enough to refer to a layer in a manifest of one's own.
@@ -72,7 +80,10 @@ pub async fn build(
     let node = find_node(&state, &node)?;
     body.credentials = credentials(&state);
     context.confine_build(&mut body).await?;
-    context.audit("build", None, &format!("{} on {}", body.names.join(", "), node.name)).await;
+    let image = body.names.first().and_then(|name| name.parse::<Reference>().ok());
+    let stack =
+        image.and_then(|image| owners::owner(&context.store.state(), ObjectKind::Image, &image.name()).cloned());
+    context.audit("build", stack.as_ref(), &format!("{} on {}", body.names.join(", "), node.name)).await;
     lend(context, node.id, &body).await?;
     proxy::forward(context, node, (operations::HOST_BUILD, &[]), Forwarded::json(headers, &body)?).await
 }

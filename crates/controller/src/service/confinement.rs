@@ -3,6 +3,7 @@
 //! The patterns name all fields, without `..`, so a new field does not compile until it is classified here.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use stack_api::ErrorCode;
 use stack_model::access::{Exception, ExceptionKind as Kind, ObjectKind, Principal, Right};
@@ -14,7 +15,7 @@ use stack_model::spec::{
     AppArmorProfile, BackupSpec, ContainerSpec, Logging, Mount, MountSource, NamespaceMode, NetworkAttachment,
     NetworkMode, NetworkSpec, PublishedPort, Resources, SeccompProfile, SelinuxOptions, UserNamespaceMode, VolumeSpec,
 };
-use stack_model::swarm::{NAMESPACE, service_name};
+use stack_model::swarm::{NAMESPACE, READ_ONLY_SOCKET, service_name};
 use stack_model::{
     Contents, FileKind, ServiceKey, ServiceName, ServiceSpec, SharedFile, StackName, StackSpec, TaskSpec,
 };
@@ -587,7 +588,9 @@ fn container(found: &mut Found, spec: &ContainerSpec) {
 fn mount(found: &mut Found, Mount { source, read_only, target: _ }: &Mount) {
     match source {
         MountSource::Bind { path, propagation, writable_below, relabel, create_host_path: _, non_recursive: _ } => {
-            let is_read_only = *read_only && !writable_below && relabel.is_none();
+            // A read-only mount does not restrict a socket.
+            let is_socket = Path::new(path).extension().is_some_and(|end| end == "sock") && path != READ_ONLY_SOCKET;
+            let is_read_only = *read_only && !writable_below && relabel.is_none() && !is_socket;
             found.add(".volumes", [path_exception(if is_read_only { Kind::ReadOnlyBind } else { Kind::Bind }, path)]);
             found.add_if(
                 propagation.as_deref().is_some_and(|mode| mode.ends_with("shared")),

@@ -88,6 +88,14 @@ impl Context {
         self.restricted().is_none_or(|principal| may_pull_digest(principal, state, digest))
     }
 
+    pub(super) fn require_image_read(&self, state: &State, repository: &str) -> Result<(), Failure> {
+        let Some(principal) = self.restricted().filter(|principal| !may_pull(principal, state, repository)) else {
+            return Ok(());
+        };
+        let [needs, _] = spellings(Kind::Image, repository);
+        Err(denied(principal, "using this image", &needs))
+    }
+
     pub(super) fn require_image_write(&self, state: &State, repository: &str) -> Result<(), Failure> {
         let may_write = |principal| {
             owns(principal, state, repository) || has_image_exception(principal, Right::Deploy, Kind::Push, repository)
@@ -225,14 +233,7 @@ impl Context {
                 .cloned()
                 .unwrap_or_default()
         };
-        let pull = |repository: &str| {
-            let [needs, _] = spellings(Kind::Image, repository);
-            if self.may_pull(&state, repository) {
-                Ok(())
-            } else {
-                Err(denied(principal, "pulling this image", &needs))
-            }
-        };
+        let pull = |repository: &str| self.require_image_read(&state, repository);
         let may_ship = |path: &str| path == shipping::REPOSITORY && principal.may_somewhere(Right::Deploy);
         // Viewers see the digests of manifests. Listed in a manifest of their own, those would lead to all layers.
         if let RegistryAccess::Push { references, .. } = &access
@@ -306,7 +307,10 @@ pub(super) async fn respond(
         }
         Ok(answer) => {
             if let Some(repository) = pushed {
-                context.audit("image push", None, &repository).await;
+                let state = context.store.state();
+                let names = images::names_of_path(&repository);
+                let stack = names.iter().find_map(|name| owners::owner(&state, ObjectKind::Image, name));
+                context.audit("image push", stack, &repository).await;
             }
             Ok(answer)
         }

@@ -227,6 +227,15 @@ impl Context {
     }
 }
 
+/// Proposes what the controller has observed about a caller: an audit entry, or a legacy certificate. The caller has not requested
+/// it, and needs no right for it.
+async fn record(store: &Store, command: &Command, by: Option<&str>) -> Result<Applied, Failure> {
+    Ok(match by {
+        Some(_) => store.propose_for(command, "", by, None).await?,
+        None => store.propose(command).await?,
+    })
+}
+
 const fn written(applied: Applied) -> Written {
     Written { revision: applied.revision, changed: applied.changed }
 }

@@ -186,9 +186,11 @@ impl Context {
             return self.require_object(&state, Right::Deploy, kind, name);
         }
         let prefixes = owners::prefixes(kind, name);
-        let existing = prefixes.iter().rfind(|stack| state.stacks.contains_key(*stack));
-        let own = || prefixes.iter().find(|stack| principal.may(Right::Deploy, Some(stack.as_str())));
-        let Some(stack) = existing.or_else(own) else {
+        // The first deploy of `shop-eu` builds `shop-eu-web` before that stack exists, and `shop` may be somebody else's.
+        let existing = prefixes.iter().rposition(|stack| state.stacks.contains_key(stack));
+        let mut candidates = prefixes.iter().skip(existing.unwrap_or(0));
+        let own = candidates.find(|stack| principal.may(Right::Deploy, Some(stack.as_str())));
+        let Some(stack) = own.or_else(|| prefixes.get(existing?)) else {
             let message =
                 format!("{principal} lacks the right `deploy` on a stack whose name begins that of {kind} `{name}`");
             return Err(Failure::new(ErrorCode::Forbidden, message).with_hint("name it STACK_NAME"));

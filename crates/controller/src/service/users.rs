@@ -113,6 +113,11 @@ pub async fn export(context: &Context, body: CertificateRequest) -> Result<Certi
     if !context.store.state().controllers_support(ACCESS) {
         return cluster::issue(context, &body.certificate_request, &Subject::Operator { name });
     }
+    let directory = &context.read().await?.access.directory;
+    if directory.revoked_names.contains(&name) && !directory.users.contains_key(&name) {
+        return Err(Failure::new(ErrorCode::Conflict, format!("user `{name}` was revoked"))
+            .with_hint(format!("add it again, with a role: `stack user add {name} --role ROLE`")));
+    }
     let record = |name, key, expires_at| AccessChange::AddCertificate { name, key, expires_at };
     certify(context, name, &body.certificate_request, record).await
 }

@@ -10,8 +10,7 @@ use stack_api::session::{
 use stack_api::views::DeployResponse;
 use stack_api::{Client, Endpoint, ErrorCode, routes};
 use stack_controller::{JoinTarget, NodeIdentity, join_cluster};
-use stack_model::node::PROTOCOL;
-use stack_model::{Digest, ManifestSummary, NodeDescription, NodeId};
+use stack_model::{Digest, ManifestSummary, NodeId};
 use stack_planner::Command;
 
 struct Worker {
@@ -80,7 +79,7 @@ async fn a_node_may_have_the_images_that_it_is_asked_to_build_with() {
     let host = Host::first(tuning()).await;
     let store = host.controller().store();
     let id = *store.state().controllers.keys().next().unwrap();
-    let description = NodeDescription { protocol: PROTOCOL, ..description("first") };
+    let description = description("first");
     store.propose(&Command::DescribeNode { id, address: host.address, description }).await.unwrap();
     let (has, builds) = (Worker::join("has", &host).await, Worker::join("builds", &host).await);
     let text = br#"{"mediaType": "application/vnd.oci.image.manifest.v1+json"}"#;

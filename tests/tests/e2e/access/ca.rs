@@ -42,7 +42,9 @@ fn a_rotation_survives_kills_at_each_step_and_restarts_no_task() {
         restart_leader();
         cluster.wait("only the worker is pending", || {
             let ca = eventually(&cluster, "cluster ca --format json");
-            if ["node1", "node2", "node3"].iter().any(|node| ca.contains(node)) { Err(ca) } else { Ok(()) }
+            let ca: serde_json::Value = serde_json::from_str(&ca).expect("JSON");
+            assert_eq!(ca["is_rotating"], true, "{ca}\n{}", cluster.logs());
+            if ca["pending_nodes"] == serde_json::json!(["node4"]) { Ok(()) } else { Err(ca) }
         });
         restart_leader();
         cluster.dev(&["restart", "node4", "--daemon"]);
@@ -54,7 +56,7 @@ fn a_rotation_survives_kills_at_each_step_and_restarts_no_task() {
     let second = admin(&cluster, "cluster ca");
     assert_ne!(first, second);
     assert_ne!(admin(&cluster, "cluster token --quiet"), old_token);
-    assert_ne!(identities::identity(&cluster, "node4").1.key, old_key);
+    assert_ne!(identities::identity(&cluster, "node4").1.key, old_key, "{}", cluster.logs());
 
     let mut docker = std::process::Command::new("docker");
     let output = docker

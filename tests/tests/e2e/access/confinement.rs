@@ -26,15 +26,11 @@ const OF_CONTAINERS: &[(&str, &str, &str)] = &[
     ("cgroup: host", "", "host-namespace:cgroup"),
     ("userns_mode: host", "", "host-namespace:user"),
     ("volumes: ['/etc:/host']", "", "bind:/etc"),
-    ("volumes: ['/var/run/docker.sock:/docker.sock:ro']", "", "bind-ro:/var/run/docker.sock"),
+    ("volumes: ['/var/run/docker.sock:/docker.sock:ro']", "", "bind:/"),
+    ("x-stack-docker-socket: read-only", "", "bind-ro:/"),
     ("logging: {driver: syslog, options: {syslog-address: 'udp://127.0.0.1:9'}}", "", "log-driver:syslog"),
     ("volumes: ['v:/v']", "volumes: {v: {driver_opts: {type: none, o: bind, device: /etc}}}", "volume-options"),
     ("volumes: ['v:/v']", "volumes: {v: {external: true, name: rival_data}}", "volume:rival_data"),
-    (
-        "volumes: ['w:/w']",
-        "volumes: {w: {x-stack-backup: {to: /etc/backups, schedule: '0 3 * * *'}}}",
-        "backup:/etc/backups",
-    ),
     ("networks: [n]", "networks: {n: {external: true, name: rival_default}}", "network:rival_default"),
     ("secrets: [s]", "secrets: {s: {external: true, name: rival_file}}", "secret:rival_file"),
     ("configs: [c]", "configs: {c: {external: true, name: rival_file}}", "config:rival_file"),
@@ -42,6 +38,11 @@ const OF_CONTAINERS: &[(&str, &str, &str)] = &[
 
 /// These give a process in the container nothing, or an admin could not deploy them here either.
 const OF_STACKS: &[(&str, &str, &str)] = &[
+    (
+        "volumes: ['w:/w']",
+        "volumes: {w: {x-stack-backup: {to: /etc/backups, schedule: '0 3 * * *'}}}",
+        "backup:/etc/backups",
+    ),
     ("gpus: all", "", "device"),
     ("runtime: other", "", "runtime:other"),
     ("ports: ['22:22']", "", "port:22"),
@@ -59,7 +60,7 @@ fn each_denied_key_is_denied_in_deploy_update_rollback_and_run() {
     let rival = cluster.file("rival.yml", &idle("rival", "    volumes: ['data:/data']\nvolumes:\n  data:\n"));
     admin(&cluster, &format!("deploy {rival}"));
     admin(&cluster, &format!("secret create rival_file {rival}"));
-    admin(&cluster, &format!("config create rival_file {rival}"));
+    admin(&cluster, &format!("configs create rival_file {rival}"));
     let deployer = Bearer::create(&cluster, "ci --role deployer --stack shop* --exec");
     let mut wrong = Vec::new();
     for (number, case @ (key, top, exception)) in OF_CONTAINERS.iter().chain(OF_STACKS).enumerate() {

@@ -73,6 +73,7 @@ fn a_revocation_ends_streams_reaches_workers_and_is_audited() {
     let ana = Identity { ca_certificate: part("ca_certificate"), certificate: part("certificate"), key: part("key") };
     wait_for_host(&cluster, "node4", &ana, routes::METRICS, true);
     admin(&cluster, "user rm ana");
+    assert!(text(&cluster.stack(&words("context export ana"))).contains("was revoked"));
     for host in ["node1", "node2", "node3", "node4"] {
         wait_for_host(&cluster, host, &ana, routes::METRICS, false);
     }
@@ -134,7 +135,7 @@ fn the_registry_serves_a_token_only_the_repositories_of_its_stacks() {
     stack_testenv::require(&["skopeo"]);
     let cluster = cluster(2, 1, &["--set", "registry_listen=\"0.0.0.0:5000\""]);
     let shop = Bearer::create(&cluster, "shop --role deployer --stack shop");
-    let viewer = Bearer::create(&cluster, "viewer --role viewer --stack shop");
+    let viewer = Bearer::create(&cluster, "viewer --role viewer --stack shop --allow image:shop/*");
     let rival = Bearer::create(&cluster, "rival --role deployer --stack rival");
     let (image, copy) = ("shop/app:1", cluster.scratch().join("copy"));
     let at = |name: &str| format!("docker://{}:5000/{name}", cluster.host("node2").address);

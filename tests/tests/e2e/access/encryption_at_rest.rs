@@ -15,12 +15,13 @@ const STEPS: &str = "keyring.announced:1 keyring.file:1 keyring.file:3 keyring.l
 const SECRET: &str = "the-secret-of-the-shop";
 const VARIABLE: &str = "the-variable-of-the-shop";
 
-/// While the file `crash` exists, the daemon is killed at each step before it starts for good.
+/// Adds the file `section` to the configuration, which each boot of a host writes anew. While the file `crash` exists, the daemon is killed at each step before it starts for good.
 fn crashing_daemon(directory: &Path) -> PathBuf {
     let (program, place, programs) = (directory.join("stackd"), directory.display(), programs());
     let daemon = format!("{0}/stackd --shim {0}/stack-shim \"$@\"", programs.display());
     let script = format!(
-        "#!/bin/sh\nif [ -e {place}/crash ]; then for step in {STEPS}; do\n  echo \"${{step%:*}} ${{step#*:}}\" > {place}/armed\n  \
+        "#!/bin/sh\nfor argument; do case $argument in *.toml) file=$argument;; esac; done\n\
+         [ ! -e {place}/section ] || grep -q encryption_at_rest $file || cat {place}/section >> $file\nif [ -e {place}/crash ]; then for step in {STEPS}; do\n  echo \"${{step%:*}} ${{step#*:}}\" > {place}/armed\n  \
          STACK_CRASH_POINTS={place} {daemon}\n  [ $? -gt 128 ] && echo $step >> {place}/crash\ndone; fi\nexec {daemon}\n"
     );
     std::fs::write(&program, script).expect("written");
@@ -51,12 +52,8 @@ fn migration_and_rotation_survive_a_kill_at_each_step_and_leave_no_secret_in_cle
     assert_ne!(files_in_clear(&cluster), "");
 
     let (old, new) = ("a".repeat(32), "b".repeat(32));
-    let configuration = |host| cluster.host_directory(host).join("stackd.toml");
-    let plain = HOSTS.map(|host| std::fs::read_to_string(configuration(host)).expect("a configuration"));
-    for (host, plain) in HOSTS.into_iter().zip(&plain) {
-        let section = format!("{plain}\n[encryption_at_rest]\nkey_file = \"{}\"\n", keys.display());
-        std::fs::write(configuration(host), section).expect("written");
-    }
+    let section = place.path().join("section");
+    std::fs::write(&section, format!("\n[encryption_at_rest]\nkey_file = \"{}\"\n", keys.display())).expect("written");
     under_load(&cluster, || {
         for lines in [old.clone(), format!("{new}\n{old}")] {
             std::fs::write(&keys, lines).expect("written");
@@ -86,7 +83,7 @@ fn migration_and_rotation_survive_a_kill_at_each_step_and_leave_no_secret_in_cle
     for host in ["node2", "node3"] {
         cluster.dev(&["kill", host]);
     }
-    std::fs::write(configuration("node1"), &plain[0]).expect("written");
+    std::fs::remove_file(section).expect("removed");
     wipe(&cluster, "node1");
     on_ok(&cluster, "node1", &["cluster", "restore", "backup.age", "--passphrase-file", &passphrase]);
     assert_eq!(eventually(&cluster, "run --node node1 shop/app cat /run/secrets/password"), SECRET);

@@ -25,9 +25,9 @@ fn populate(cluster: &NamespacedCluster, stack: &str) -> String {
         "    volumes: ['data:/data']\n    x-stack-ingress: [{{host: {stack}.test, port: 80, tls: none}}]\nvolumes:\n  data:\n"
     );
     let file = cluster.file("matrix.yml", &idle(stack, &more));
-    admin(cluster, &format!("deploy {file}"));
-    for kind in ["secret", "config"] {
-        admin(cluster, &format!("{kind} create {stack}_file {file}"));
+    admin(cluster, &format!("deploy --detach {file}"));
+    for (command, kind) in [("secret", "secret"), ("configs", "config")] {
+        admin(cluster, &format!("{command} create {stack}_file {file}"));
         admin(cluster, &format!("owner set {kind} {stack}_file {stack}"));
     }
     cluster.wait_ready(&format!("{stack}/app"), 1)[0]["id"].as_str().expect("an id").to_owned()
@@ -139,7 +139,8 @@ fn every_route_requires_its_right_on_the_stack_of_its_object() {
     for (line, client, route, values, body, expected) in cases {
         let (outcome, response) = runtime.block_on(call(&client, route, &values, &body));
         // Routes of hosts and of the local socket need only be closed.
-        let is_closed = route.caller != Caller::Operator && outcome != Outcome::Authorized;
+        let is_closed = route.caller != Caller::Operator
+            && (outcome != Outcome::Authorized || response == format!("there is no {} {}", route.method, route.path));
         let shows_rival = outcome == Outcome::Authorized && line.contains("--stack") && response.contains("rival");
         if (outcome != expected && !is_closed) || shows_rival {
             wrong.push(format!("{line}: {} {values:?}: {outcome:?}, not {expected:?}: {response:.200}", route.name));

@@ -19,9 +19,9 @@ struct Bearer<'a> {
 }
 
 impl<'a> Bearer<'a> {
-    /// `line` has the arguments of `stack token create`.
+    /// `line` has the arguments of `stack token create`. The image of the tests belongs to no stack, so it needs an exception.
     fn create(cluster: &'a NamespacedCluster, line: &str) -> Self {
-        Self { cluster, token: admin(cluster, &format!("token create {line}")).trim().to_owned() }
+        Self { cluster, token: admin(cluster, &format!("token create {line} --allow image:busybox")).trim().to_owned() }
     }
 
     fn command(&self, line: &str) -> std::process::Command {

@@ -66,6 +66,7 @@ pub fn description(name: &str) -> NodeDescription {
         architecture: "amd64".to_owned(),
         cpu_millis: 4000,
         memory_bytes: 8 << 30,
+        protocol: stack_model::node::PROTOCOL,
         ..NodeDescription::default()
     }
 }
