@@ -77,6 +77,10 @@ impl From<ClientError> for Failure {
                 ExitCode::Unreachable,
                 Some("is `stackd` running here? For another cluster, see `stack context --help`".to_owned()),
             ),
+            ClientError::Unreachable { .. } if chain(&error).contains("UnknownIssuer") => {
+                let hint = "the token or context is for another cluster, or older than its last four CA rotations: create a new one";
+                (ExitCode::Unreachable, Some(hint.to_owned()))
+            }
             ClientError::Unreachable { .. } => {
                 (ExitCode::Unreachable, Some("`stack context ls` shows which cluster is selected".to_owned()))
             }

@@ -3,6 +3,7 @@
 //! Hosts reject documents older than those that they have. The revision therefore jumps past any that the previous
 //! controllers can reach, even if they come back and write.
 
+use stack_model::audit::{AuditEntry, AuditKind};
 use stack_model::node::REPORTS_VOLUMES;
 use stack_model::{Milliseconds, NodeId, Timestamp};
 
@@ -41,6 +42,18 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
     }
     if !state.access.is_untouched() {
         state.access.generation = revision;
+    }
+    if !state.audit.is_empty() {
+        // A collector continues after the last id that it has, which may be one of the lost entries.
+        state.audit.last_id = state.audit.last_id.max(now.0);
+        let action = if survivor.is_some() { "cluster recover" } else { "cluster restore" };
+        state.audit.append(AuditEntry::new(
+            AuditKind::Change,
+            state.time,
+            "local",
+            action,
+            &format!("from revision {backup}"),
+        ));
     }
     if reconciles {
         let until = Some(state.time + if survivor.is_some() { RECONNECT } else { RETURN });

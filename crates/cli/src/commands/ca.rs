@@ -57,6 +57,9 @@ pub async fn rotate(session: &Session, detach: bool, timeout: Duration) -> Resul
         }
     }
     output::progress("the cluster has a new CA and new join tokens, and the previous CA is retired");
+    output::note(
+        "existing access tokens still trust the CA of their creation, and fail with the fifth rotation after it: replace them",
+    );
     warn_about_down_nodes(&ca);
     Ok(())
 }

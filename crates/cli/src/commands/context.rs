@@ -55,7 +55,10 @@ pub async fn run(session: &Session, command: ContextCommand) -> Result<ExitCode,
                 .map_err(|error| Failure::new(ExitCode::Failed, format!("{}: {error}", file.display())))?;
             context.client()?;
             contexts.write(&name, &context)?;
-            output::progress(&format!("context {name} points to {}", context.address()));
+            output::progress(&format!(
+                "context {name} points to {}; `stack context use {name}` selects it",
+                context.address()
+            ));
         }
         ContextCommand::Use { name } => {
             contexts.set_current(name.as_deref())?;

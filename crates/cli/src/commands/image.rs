@@ -102,6 +102,8 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
             let nodes = nodes_for(&client, &nodes.node).await?;
             let query = ImageQuery { reference: reference.clone() };
             let mut removed = 0;
+            let is_forbidden =
+                |error: &ClientError| error.refused().is_some_and(|body| body.code == stack_api::ErrorCode::Forbidden);
             if everywhere {
                 // Remove the image from the cluster's registry first. Otherwise a host that still has it would
                 // replicate it again.
@@ -112,6 +114,7 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
                         output::data(&format!("cluster: removed {reference}"));
                         removed += 1;
                     }
+                    Err(error) if is_forbidden(&error) => return Err(error.into()),
                     // The reference matches no image or tag in the cluster's registry.
                     Err(error) if error.refused().is_some_and(|body| body.code.status() < 409) => {}
                     Err(error) => return Err(error.into()),
@@ -126,6 +129,8 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
                     match response {
                         // A missing image is an error only if the host was named explicitly.
                         Err(error) if everywhere && is_absent(&error) => Ok(Vec::new()),
+                        // The copies on hosts are left to `stack image prune`, which is for admins.
+                        Err(error) if removed > 0 && is_forbidden(&error) => Ok(Vec::new()),
                         other => other,
                     }
                 }
@@ -179,8 +184,11 @@ fn images_of<'a>(found: impl Iterator<Item = (&'a str, &'a ImageView)>, kept: &[
     for image in kept {
         let digest = short(&image.digest);
         let known = rows.iter_mut().find(|((names, other), _)| {
+            // The same image in another repository gets a row of its own, or its name would be listed nowhere.
+            let repository = image.reference.split([':', '@']).next().unwrap_or_default();
+            let is_same = *other == digest && (names == "<none>" || names.replace(':', "_").contains(repository));
             // A host identifies a multi-platform image by the manifest for its own platform.
-            *other == digest || names.split(", ").any(|name| name.ends_with(&format!("/{}", image.reference)))
+            is_same || names.split(", ").any(|name| name.ends_with(&format!("/{}", image.reference)))
         });
         match known {
             Some((_, (_, hosts))) => hosts.extend(image.hosts.iter().cloned()),

@@ -124,7 +124,7 @@ fn has_privileged(hooks: &[Hook]) -> bool {
     hooks.iter().any(|Hook { privileged, command: _, user: _, working_dir: _, environment: _ }| *privileged)
 }
 
-fn drops_net_raw(container: &ContainerSpec) -> bool {
+pub(super) fn drops_net_raw(container: &ContainerSpec) -> bool {
     container.cap_drop.iter().any(|name| is_all_capabilities(name) || capability(name) == "NET_RAW")
 }
 

@@ -14,6 +14,7 @@ use stack_planner::protocol::MinProtocol;
 use stack_planner::release::ReleaseOptions;
 use stack_planner::{Command, State};
 
+use super::confinement::drops_net_raw;
 use super::{
     Context, Deadline, Failure, admission, images, partial_deploy, preview, releases, secrets, shipping, views,
     volume_backups,
@@ -57,6 +58,8 @@ pub(super) fn same_name(name: &StackName, spec: &StackSpec) -> Result<(), Failur
     Err(Failure::new(ErrorCode::BadRequest, message))
 }
 
+const ADVICE: &str = "With `cap_drop: [NET_RAW]` and `mem_limit` in the file, admins and deployers deploy the same";
+
 /// The stack after a deploy of the services `named`, and the services that this changes. No names mean the whole stack.
 fn merged(
     state: &State,
@@ -75,19 +78,33 @@ fn merged(
     Ok((partial_deploy::merge(deployed, file, &scope)?, Some(scope)))
 }
 
-/// Applies a deployer's default limits to the services in `scope`. Returns a note if it has set memory limits.
+/// Applies a deployer's default limits to the services in `scope`. Returns a note if it has set memory limits, or if an admin
+/// lifts such limits.
 pub(super) fn harden(
     context: &Context,
     state: &State,
     spec: &mut StackSpec,
     scope: Option<&BTreeSet<ServiceName>>,
 ) -> Option<String> {
-    let limits = context.limits(state, &spec.name)?;
+    let Some(limits) = context.limits(state, &spec.name) else {
+        let stored = &state.stacks.get(&spec.name)?.spec.services;
+        let is_hardened = |service: &ServiceSpec| drops_net_raw(&service.container);
+        let deployed = spec.services.iter().filter(|(name, _)| scope.is_none_or(|scope| scope.contains(*name)));
+        let lifted =
+            deployed.filter(|(name, service)| !is_hardened(service) && stored.get(*name).is_some_and(is_hardened));
+        let names: Vec<_> = lifted.map(|(name, _)| name.as_str()).collect();
+        return (!names.is_empty()).then(|| {
+            format!(
+                "this gives NET_RAW back to {}: a deployer's default limits do not apply to an admin. {ADVICE}",
+                names.join(", ")
+            )
+        });
+    };
     let services = spec.services.iter_mut().filter(|(name, _)| scope.is_none_or(|scope| scope.contains(*name)));
     let (names, bytes): (Vec<_>, Vec<_>) =
         services.filter_map(|(name, service)| Some((name.as_str(), limits.harden(service)?))).unzip();
     Some(format!(
-        "a deployer's services need a memory limit, so {} MiB apply to {}",
+        "a deployer's services have no NET_RAW and need a memory limit, so {} MiB apply to {}. {ADVICE}",
         bytes.first()? >> 20,
         names.join(", ")
     ))

@@ -145,5 +145,11 @@ fn a_deployer_builds_and_ships_files_but_cannot_use_the_images_and_volumes_of_ot
     // The same step runs again, because the build cache is not shared.
     rival.ok(&format!("deploy {}", file("shop_eu", "build: context", "")));
     assert_ne!(rival.ok("exec shop_eu/app cat /built"), shop.ok("exec shop/app cat /built"));
+
+    let lifted = text(&cluster.stack(&["deploy", &file("shop_eu", "build: context", "")]));
+    assert!(lifted.contains("gives NET_RAW back to app"), "{lifted}");
+    rival.ok("rm shop_eu");
+    rival.denied(&format!("image rm {image}"), "needs");
+    rival.ok("image rm shop_eu-app");
     cluster.down();
 }

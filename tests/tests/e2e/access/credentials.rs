@@ -153,6 +153,7 @@ fn the_registry_serves_a_token_only_the_repositories_of_its_stacks() {
     let root = Bearer::create(&cluster, "root --role admin");
     cluster.wait("the worker knows the tokens", || copies(&root, &at("busybox:test"), &local));
     copies(&shop, &local, &at(image)).expect("a deployer pushes");
+    assert!(shop.ok("image ls").contains(image));
     let pulled = format!("{local}-pulled");
     cluster.wait("a viewer pulls", || copies(&viewer, &at(image), &pulled));
     for (bearer, from, to) in [

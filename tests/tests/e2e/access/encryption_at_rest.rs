@@ -87,5 +87,6 @@ fn migration_and_rotation_survive_a_kill_at_each_step_and_leave_no_secret_in_cle
     wipe(&cluster, "node1");
     on_ok(&cluster, "node1", &["cluster", "restore", "backup.age", "--passphrase-file", &passphrase]);
     assert_eq!(eventually(&cluster, "run --node node1 shop/app cat /run/secrets/password"), SECRET);
+    assert!(admin(&cluster, "audit --actor local --after 1000000").contains("cluster restore"));
     cluster.down();
 }
