@@ -118,7 +118,7 @@ async fn base(
     let images = builder.engine.images();
     let is_native = images.platform().architecture == requested.platform.architecture;
     let pinned = requested.reference.parse::<Reference>().ok().and_then(|reference| reference.digest().cloned());
-    // The host may have cached a private image of somebody else.
+    // The host may have cached a private image of another stack.
     let trusts_cache =
         request.confinement.as_ref().is_none_or(|limits| pinned.is_some_and(|digest| limits.images.contains(&digest)));
     if let Some(digest) = requested.reference.strip_prefix(RESULT).filter(|_| trusts_cache) {

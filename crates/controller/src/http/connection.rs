@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _};
 use stack_api::token::AccessToken;
 use stack_model::Digest;
-use stack_model::access::{Directory, Grant, Principal};
+use stack_model::access::{AuthenticationError, Directory, Grant, Principal, Proof};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -47,18 +47,19 @@ pub(super) enum Users {
 }
 
 impl Users {
-    fn directory(&self) -> Arc<Directory> {
+    fn authenticate(&self, proof: &Proof) -> Result<Principal, AuthenticationError> {
         match self {
-            Self::Store(store) => Arc::clone(&store.state().access.directory),
-            Self::Document(trust) => {
-                Arc::new(trust.borrow().document().map(|document| document.directory.clone()).unwrap_or_default())
-            }
+            Self::Store(store) => store.state().access.directory.authenticate(proof, now()),
+            Self::Document(trust) => match trust.borrow().document() {
+                Some(document) => document.directory.authenticate(proof, now()),
+                None => Directory::default().authenticate(proof, now()),
+            },
         }
     }
 
     /// Whether the credential is valid, with all the rights that it had.
     pub(super) fn still_admit(&self, principal: &Principal) -> bool {
-        let current = self.directory().authenticate(&principal.proof, now());
+        let current = self.authenticate(&principal.proof);
         let covers = |new: &Grant, old: &Grant| {
             new.stack == old.stack && new.role >= old.role && new.exec >= old.exec && new.allow.is_superset(&old.allow)
         };

@@ -44,7 +44,7 @@ fn may_pull_digest(principal: &Principal, state: &State, digest: &Digest) -> boo
     all.any(|(name, repository)| repository.manifests.contains(digest) && may_pull(principal, state, name))
 }
 
-/// Pure. The exception that running an image needs, because it is somebody else's or would be pulled with the cluster's login.
+/// Pure. The exception that running an image needs, because another stack owns it or its pull uses the cluster's login.
 pub(super) fn needed_for_name(limits: &Limits<'_>, text: &str) -> Option<Exception> {
     let (state, reference) = (limits.state, text.parse::<Reference>().ok()?);
     let repository = stored_name(state, &reference);

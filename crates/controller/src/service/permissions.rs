@@ -186,7 +186,7 @@ impl Context {
             return self.require_object(&state, Right::Deploy, kind, name);
         }
         let prefixes = owners::prefixes(kind, name);
-        // The first deploy of `shop-eu` builds `shop-eu-web` before that stack exists, and `shop` may be somebody else's.
+        // The first deploy of `shop-eu` builds `shop-eu-web` before that stack exists, and `shop` may belong to another team.
         let existing = prefixes.iter().rposition(|stack| state.stacks.contains_key(stack));
         let mut candidates = prefixes.iter().skip(existing.unwrap_or(0));
         let own = candidates.find(|stack| principal.may(Right::Deploy, Some(stack.as_str())));
