@@ -180,7 +180,7 @@ struct Unpacker {
     root_path: PathBuf,
     /// Cached parent directory of the previous entry, since archives list a directory's entries consecutively.
     parent: Option<(Vec<u8>, OwnedFd)>,
-    /// Directory mtimes, applied at the end because creating entries changes them.
+    /// Directory mtimes by canonical path, applied at the end because creating entries changes them.
     directory_times: BTreeMap<Vec<u8>, (i64, u32)>,
     /// Total size of the names in `directory_times`.
     remembered: usize,
@@ -424,7 +424,7 @@ impl Unpacker {
             Err(errno) => return Err(failure("open", &entry.path, errno)),
         };
         self.describe(entry, &directory)?;
-        let path = clean(&entry.path);
+        let path = self.canonical_path(entry, parent, name);
         self.remembered += path.len();
         if self.remembered > REMEMBERED_LIMIT {
             return Err(UnpackError::TooLarge { what: "bytes of directory names", limit: REMEMBERED_LIMIT as u64 });
@@ -460,7 +460,7 @@ impl Unpacker {
                     return Ok(());
                 }
                 remove(parent, name, &entry.path, 0)?;
-                self.forget_times(&entry.path);
+                self.forget_times(self.canonical_path(entry, parent, name));
                 link().map_err(|errno| failure("create the hard link", &entry.path, errno))
             }
             response => response.map_err(|errno| failure("create the hard link", &entry.path, errno)),
@@ -479,7 +479,7 @@ impl Unpacker {
         match make() {
             Err(Errno::EEXIST) => {
                 remove(parent, name, &entry.path, 0)?;
-                self.forget_times(&entry.path);
+                self.forget_times(self.canonical_path(entry, parent, name));
                 self.parent = None;
                 make().map_err(|errno| failure(action, &entry.path, errno))
             }
@@ -487,10 +487,19 @@ impl Unpacker {
         }
     }
 
+    /// An entry's path below the root without symlinks and `..`, because an archive can name one directory in many ways.
+    /// If the kernel cannot report it, for example above `PATH_MAX`, the path as written is returned.
+    fn canonical_path(&self, entry: &Entry, parent: &OwnedFd, name: &[u8]) -> Vec<u8> {
+        let parent = real_path(parent).ok();
+        match parent.as_deref().and_then(|parent| parent.strip_prefix(&self.root_path).ok()) {
+            Some(parent) => joined(parent.as_os_str().as_bytes(), name),
+            None => clean(&entry.path),
+        }
+    }
+
     /// Drops the pending mtimes of a replaced directory and its children, because a symlink in its place could point
     /// elsewhere.
-    fn forget_times(&mut self, path: &[u8]) {
-        let path = clean(path);
+    fn forget_times(&mut self, path: Vec<u8>) {
         let below = [path.as_slice(), b"/"].concat();
         let inside = self.directory_times.range(below.clone()..).take_while(|(found, _)| found.starts_with(&below));
         for found in inside.map(|(found, _)| found.clone()).chain([path]).collect::<Vec<_>>() {

@@ -342,6 +342,14 @@ fn symlink_replacing_a_directory_does_not_affect_others() {
     compare(&archive).unwrap();
 }
 
+#[test]
+fn mtime_of_a_directory_does_not_depend_on_how_it_is_named() {
+    let replaced_by_another_name = Archive::default().directory("c").file("d/f", b"").symlink("../c", "d");
+    compare(&replaced_by_another_name).unwrap();
+    let named_through_a_replaced_link = Archive::default().symlink("l", "d").directory("l/e").file("l", b"");
+    compare(&named_through_a_replaced_link).unwrap();
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
     #[test]
