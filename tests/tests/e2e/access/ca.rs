@@ -35,22 +35,26 @@ fn a_rotation_survives_kills_at_each_step_and_restarts_no_task() {
         (admin(&cluster, "cluster token --quiet"), identities::identity(&cluster, "node4").1.key);
 
     under_load(&cluster, || {
-        let restart_leader = || cluster.dev(&["restart", &leader(&cluster), "--daemon"]);
+        let kill_leader = || {
+            let leader = leader(&cluster);
+            cluster.dev(&["kill", &leader, "--daemon"]);
+            cluster.dev(&["restart", &leader, "--daemon"]);
+        };
         // The worker's daemon is off, so the rotation stays between its two log entries.
         cluster.dev(&["kill", "node4", "--daemon"]);
         admin(&cluster, "cluster rotate-ca --detach");
-        restart_leader();
+        kill_leader();
         cluster.wait("only the worker is pending", || {
             let ca = eventually(&cluster, "cluster ca --format json");
             let ca: serde_json::Value = serde_json::from_str(&ca).expect("JSON");
             assert_eq!(ca["is_rotating"], true, "{ca}\n{}", cluster.logs());
             if ca["pending_nodes"] == serde_json::json!(["node4"]) { Ok(()) } else { Err(ca) }
         });
-        restart_leader();
+        kill_leader();
         cluster.dev(&["restart", "node4", "--daemon"]);
-        restart_leader();
+        kill_leader();
         wait_until_all_have_the_current_ca(&cluster);
-        restart_leader();
+        kill_leader();
         wait_until_all_have_the_current_ca(&cluster);
     });
     let second = admin(&cluster, "cluster ca");

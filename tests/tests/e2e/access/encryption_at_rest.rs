@@ -20,7 +20,7 @@ fn crashing_daemon(directory: &Path) -> PathBuf {
     let (program, place, programs) = (directory.join("stackd"), directory.display(), programs());
     let daemon = format!("{0}/stackd --shim {0}/stack-shim \"$@\"", programs.display());
     let script = format!(
-        "#!/bin/sh\nfor argument; do case $argument in *.toml) file=$argument;; esac; done\n\
+        "#!/bin/sh\nexport CREDENTIALS_DIRECTORY={place}\nfor argument; do case $argument in *.toml) file=$argument;; esac; done\n\
          [ ! -e {place}/section ] || grep -q encryption_at_rest $file || cat {place}/section >> $file\nif [ -e {place}/crash ]; then for step in {STEPS}; do\n  echo \"${{step%:*}} ${{step#*:}}\" > {place}/armed\n  \
          STACK_CRASH_POINTS={place} {daemon}\n  [ $? -gt 128 ] && echo $step >> {place}/crash\ndone; fi\nexec {daemon}\n"
     );
@@ -68,7 +68,8 @@ fn migration_and_rotation_survive_a_kill_at_each_step_and_leave_no_secret_in_cle
     });
     assert_eq!(task_ids(&cluster, "shop/app", 3), tasks);
 
-    // All hosts boot unattended with the new key alone.
+    // All hosts boot unattended with the new key alone, which they now get as systemd passes a credential.
+    std::fs::write(&section, "\n[encryption_at_rest]\ncredential = \"keys\"\n").expect("written");
     std::fs::remove_file(&crash).expect("removed");
     std::fs::write(&keys, new).expect("written");
     for host in HOSTS {
