@@ -454,6 +454,8 @@ pub enum RegistryAnswer {
     Missing,
     /// The request succeeded.
     Done,
+    /// The manifest is stored, but too few hosts have a copy so far.
+    UnderReplicated,
 }
 
 /// `GET /v1/node/all-networks`.

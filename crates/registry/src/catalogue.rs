@@ -54,6 +54,14 @@ pub struct Found {
     pub summary: ManifestSummary,
 }
 
+/// Whether enough hosts have a copy of a pushed manifest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Replication {
+    Complete,
+    /// Replication continues in the background.
+    Pending,
+}
+
 /// Why a request to the cluster failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogueError {
@@ -106,7 +114,7 @@ pub trait Catalogue: Send + Sync + 'static {
         tag: Option<&'a str>,
         manifest: &'a Found,
         mirrored: bool,
-    ) -> BoxFuture<'a, Result<(), CatalogueError>>;
+    ) -> BoxFuture<'a, Result<Replication, CatalogueError>>;
 
     /// Removes a tag, or a manifest with all its tags in this repository. Returns false if it does not exist.
     fn remove<'a>(&'a self, repository: &'a str, target: &'a Target) -> BoxFuture<'a, Result<bool, CatalogueError>>;

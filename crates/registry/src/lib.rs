@@ -22,7 +22,7 @@ mod route;
 mod uploads;
 mod upstream;
 
-pub use catalogue::{Access, Catalogue, CatalogueError, Found, Login, Page, Target};
+pub use catalogue::{Access, Catalogue, CatalogueError, Found, Login, Page, Replication, Target};
 pub use listener::{PeerAddress, PeerCertificates, Tls, serve};
 pub use registry::{Registry, RegistryError, Settings};
 pub use route::{Intent, intent};

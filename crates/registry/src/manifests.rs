@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION, WARNING};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -16,10 +16,13 @@ use stack_oci::document::MANIFEST_LIMIT;
 use stack_oci::{Digest, ManifestSummary};
 
 use crate::blobs::{BlobLocation, described, text, unchanged, value};
-use crate::catalogue::{Found, Target};
+use crate::catalogue::{Found, Replication, Target};
 use crate::error::Rejection;
 use crate::registry::{Inner, Parameters};
 use crate::upstream::{Places, places};
+
+/// A `Warning` header in the form that the OCI distribution specification prescribes.
+const UNDER_REPLICATED: &str = "299 - \"too few hosts have a copy so far; replication continues in the background\"";
 
 fn unknown(repository: &str, target: &Target) -> Rejection {
     let target = match target {
@@ -131,10 +134,13 @@ impl Inner {
             .map_err(|error| Rejection::ManifestInvalid(full_text(&error)))?;
         let found = Found { digest, summary };
         self.take_manifest(repository, &found, text_of_manifest).await?;
-        self.catalogue.put(repository, tag, &found, false).await?;
+        let replication = self.catalogue.put(repository, tag, &found, false).await?;
         tracing::info!(repository, tag, digest = %found.digest, "a manifest was pushed");
         let location = value(&format!("/v2/{repository}/manifests/{}", found.digest));
         let mut response = (StatusCode::CREATED, described(&found.digest), [(LOCATION, location)]).into_response();
+        if replication == Replication::Pending {
+            response.headers_mut().insert(WARNING, value(UNDER_REPLICATED));
+        }
         if let Some(subject) = &found.summary.subject {
             response.headers_mut().insert(HeaderName::from_static("oci-subject"), value(subject.as_str()));
         }

@@ -311,7 +311,7 @@ impl Inner {
             let all: Vec<_> = tags.iter().map(|tag| Some(tag.as_str())).collect();
             let mut published = Ok(());
             for tag in if all.is_empty() { vec![None] } else { all } {
-                published = published.and(self.catalogue.put(name, tag, &found, true).await);
+                published = published.and(self.catalogue.put(name, tag, &found, true).await.map(drop));
             }
             match published {
                 Ok(()) => self.mirror.mark_published(name, &found, tags),

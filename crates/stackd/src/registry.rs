@@ -20,7 +20,7 @@ use stack_controller::identity::{Credentials, authority, server_names};
 use stack_images::{ImageStore, Wanted};
 use stack_model::{Digest, ManifestSummary, NodeId};
 use stack_planner::images::{mirrored_name, names_of_path};
-use stack_registry::{Access, Catalogue, CatalogueError, Found, Login, Page, Registry, Target, Tls};
+use stack_registry::{Access, Catalogue, CatalogueError, Found, Login, Page, Registry, Replication, Target, Tls};
 use stack_routing::any;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
@@ -221,7 +221,7 @@ impl Catalogue for ClusterCatalogue {
         tag: Option<&'a str>,
         manifest: &'a Found,
         mirrored: bool,
-    ) -> BoxFuture<'a, Result<(), CatalogueError>> {
+    ) -> BoxFuture<'a, Result<Replication, CatalogueError>> {
         async move {
             let rejected = || CatalogueError::Refused(format!("`{repository}` is not a valid image name"));
             let repository = match mirrored {
@@ -239,7 +239,8 @@ impl Catalogue for ClusterCatalogue {
                 build: None,
             };
             match self.ask(question).await? {
-                RegistryAnswer::Done => Ok(()),
+                RegistryAnswer::Done => Ok(Replication::Complete),
+                RegistryAnswer::UnderReplicated => Ok(Replication::Pending),
                 other => Err(unexpected(&other)),
             }
         }

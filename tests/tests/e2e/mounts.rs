@@ -119,6 +119,12 @@ fn a_reader_of_100_megabytes_fails_over_and_a_writer_moves_with_its_data() {
     std::io::copy(&mut random, &mut fs::File::create(&large).unwrap()).unwrap();
     project.stack_file("services: {web: {<<: *base, volumes: ['./site:/site']}}");
     project.run("deploy");
+    // On a busy machine replication can take longer than the deploy waits for it.
+    project.0.wait("a second copy of the files", || {
+        let images = project.0.stack_ok(&["image", "ls"]);
+        let is_replicated = |row: &str| row.contains("stack.internal/files") && row.matches("node").count() >= 2;
+        if images.lines().any(is_replicated) { Ok(()) } else { Err(images) }
+    });
     let first = project.node("web");
     project.0.dev(&["kill", &first]);
     project.0.wait("a failover", || if project.node("web") == first { Err(()) } else { Ok(()) });
@@ -140,6 +146,17 @@ fn a_reader_of_100_megabytes_fails_over_and_a_writer_moves_with_its_data() {
     assert_eq!(project.sh("web", "cat /site/*; ls -A /site | wc -l"), "2x2");
     project.0.dev(&["kill", &first]);
     project.wait_for(&["ps"], "volume `shop_site` is on");
+    project.0.down();
+}
+
+#[test]
+fn a_deploy_warns_if_only_one_host_has_the_shipped_files() {
+    let project = Project(cluster(2, 1, &["--set", "node_timeout=600s"]));
+    project.write("site/page", "1", 0o644);
+    project.stack_file("services: {web: {<<: *base, volumes: ['./site:/site:ro'], deploy: {replicas: 0}}}");
+    project.0.dev(&["kill", "node2"]);
+    let output = project.run("deploy");
+    assert!(output.contains("too few hosts have a copy"), "{output}");
     project.0.down();
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use futures::TryStreamExt as _;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
@@ -20,6 +21,14 @@ use crate::output;
 const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/stack/docker.sock"];
 /// Maximum size in bytes of a JSON document in an archive.
 const DOCUMENT_LIMIT: u64 = 4 << 20;
+
+/// The slowest replication that a push waits for.
+const MIN_REPLICATION_BYTES_PER_SECOND: u64 = 1 << 20;
+const MAX_REPLICATION_TIMEOUT: Duration = Duration::from_secs(600);
+
+fn replication_timeout(bytes: u64) -> Duration {
+    Duration::from_secs(bytes / MIN_REPLICATION_BYTES_PER_SECOND).min(MAX_REPLICATION_TIMEOUT)
+}
 
 fn fail(message: impl Into<String>) -> Failure {
     Failure::new(ExitCode::Failed, message)
@@ -215,10 +224,26 @@ impl Push<'_> {
             headers.insert(header::CONTENT_TYPE, kind);
         }
         let target = tag.map_or_else(|| listed.digest.to_string(), str::to_owned);
+        let deadline = Instant::now() + replication_timeout(summary.blobs.values().sum());
+        let mut is_replicated = self.put_manifest(&target, &headers, &text).await?;
+        while !is_replicated && Instant::now() < deadline {
+            output::progress("waiting for a copy on another host");
+            // By digest, because another client may have moved the tag meanwhile.
+            is_replicated = self.put_manifest(listed.digest.as_str(), &headers, &text).await?;
+        }
+        if !is_replicated {
+            output::warning("too few hosts have a copy of the upload so far: it is unavailable if its host fails now");
+            output::hint("replication continues in the background; `stack doctor` reports full disks");
+        }
+        Ok(Some(sent))
+    }
+
+    /// Returns whether enough hosts have a copy. The cluster waits a while for that before it responds.
+    async fn put_manifest(&self, target: &str, headers: &HeaderMap, text: &[u8]) -> Result<bool, Failure> {
         let path = format!("/v2/{}/manifests/{target}", self.repository);
-        let done = self.ask(Method::PUT, &path, headers, text.into()).await?;
-        match done.status() {
-            StatusCode::CREATED => Ok(Some(sent)),
+        let response = self.ask(Method::PUT, &path, headers.clone(), text.to_vec().into()).await?;
+        match response.status() {
+            StatusCode::CREATED => Ok(!response.headers().contains_key(header::WARNING)),
             status => Err(fail(format!("the cluster responded with {status} to the manifest upload"))),
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use stack_api::ErrorCode;
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion, RegistryRequest};
+use stack_model::node::ACCESS;
 use stack_model::{Digest, shipping};
 use stack_planner::Command;
 use stack_planner::images::{self, ImageTarget, NewManifest, Repository};
@@ -98,10 +99,10 @@ pub async fn respond(context: &Context, request: RegistryRequest) -> Result<Regi
                 build,
             };
             context.propose(Command::PutManifest { new: Box::new(new) }).await?;
-            if wait {
-                until_copied(context, &digest).await;
-            }
-            RegistryAnswer::Done
+            let is_replicated = !wait || wait_for_replicas(context, &digest).await;
+            // Nodes of earlier releases reject a response that they do not know.
+            let is_current = state.nodes.get(&request.node).is_some_and(|node| node.description.protocol >= ACCESS);
+            if is_replicated || !is_current { RegistryAnswer::Done } else { RegistryAnswer::UnderReplicated }
         }
         RegistryQuestion::Certificate { request: signing } => {
             let node = state.nodes.get(&request.node).ok_or_else(|| {
@@ -134,15 +135,17 @@ pub async fn respond(context: &Context, request: RegistryRequest) -> Result<Regi
     })
 }
 
-/// Waits until a second host has a copy, if any is eligible.
-async fn until_copied(context: &Context, digest: &Digest) {
+/// Waits until a second host has a copy, if any is eligible. Returns false after a timeout.
+async fn wait_for_replicas(context: &Context, digest: &Digest) -> bool {
     let copies = context.store.tuning().image_copies;
     let mut states = context.store.watch();
     let copied = states.wait_for(|state| {
         let desired = images::possible_copies(state, copies);
         state.images.manifests.get(digest).is_none_or(|stored| stored.holders.len() >= desired)
     });
-    if !matches!(tokio::time::timeout(REPLICATION_TIMEOUT, copied).await, Ok(Ok(_))) {
-        tracing::warn!(%digest, "an image is on only one host so far; replication continues in the background");
+    let is_replicated = matches!(tokio::time::timeout(REPLICATION_TIMEOUT, copied).await, Ok(Ok(_)));
+    if !is_replicated {
+        tracing::warn!(%digest, "too few hosts have a copy of an image so far; replication continues in the background");
     }
+    is_replicated
 }

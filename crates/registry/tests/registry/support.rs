@@ -18,7 +18,9 @@ use stack_images::content::Deferred;
 use stack_images::records::RecordStore;
 use stack_images::{ImageStore, Pin, RegistryConfig};
 use stack_oci::Digest;
-use stack_registry::{Access, Catalogue, CatalogueError, Found, Login, Page, Registry, Settings, Target, Tls, serve};
+use stack_registry::{
+    Access, Catalogue, CatalogueError, Found, Login, Page, Registry, Replication, Settings, Target, Tls, serve,
+};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -129,11 +131,12 @@ impl Catalogue for InMemoryCatalogue {
         tag: Option<&'a str>,
         manifest: &'a Found,
         _mirrored: bool,
-    ) -> BoxFuture<'a, Result<(), CatalogueError>> {
+    ) -> BoxFuture<'a, Result<Replication, CatalogueError>> {
         self.ask(|all| {
             let repository = all.entry(repository.to_owned()).or_default();
             repository.manifests.insert(manifest.digest.clone(), manifest.clone());
             repository.tags.extend(tag.map(|tag| (tag.to_owned(), manifest.digest.clone())));
+            Replication::Complete
         })
     }
 
