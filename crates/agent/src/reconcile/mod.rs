@@ -10,6 +10,7 @@ pub mod pass;
 pub mod plan;
 pub mod report;
 pub mod restart_state;
+mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
@@ -31,6 +32,7 @@ use crate::reconcile::metrics::AgentMetrics;
 use crate::reconcile::networks::Networks;
 use crate::reconcile::pass::pass;
 use crate::reconcile::plan::{PlanInputs, Step};
+use crate::reconcile::throttle::Throttle;
 
 /// How long a starting agent waits for a controller before it starts tasks from its ledger.
 const START_WITHOUT_CONTROLLER: Duration = Duration::from_secs(5);
@@ -98,8 +100,9 @@ impl<H: Host> Reconciler<H> {
         let mut running: JoinSet<Ended> = JoinSet::new();
         let mut busy: BTreeSet<TaskId> = BTreeSet::new();
         let mut pulled: BTreeMap<TaskId, Option<Digest>> = BTreeMap::new();
+        let throttle = Arc::new(Throttle::new(std::thread::available_parallelism().map_or(1, std::num::NonZero::get)));
         loop {
-            let wake_at = self.pass(started, &mut running, &mut busy, &mut pulled).await;
+            let wake_at = self.pass(started, &throttle, &mut running, &mut busy, &mut pulled).await;
             let pause = wake_at.map_or(MAX_PASS_INTERVAL, |at| at.since(now()).to_duration().min(MAX_PASS_INTERVAL));
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -157,6 +160,7 @@ impl<H: Host> Reconciler<H> {
     async fn pass(
         &self,
         started: Instant,
+        throttle: &Arc<Throttle>,
         running: &mut JoinSet<Ended>,
         busy: &mut BTreeSet<TaskId>,
         pulled: &mut BTreeMap<TaskId, Option<Digest>>,
@@ -197,13 +201,14 @@ impl<H: Host> Reconciler<H> {
         });
         for (step, span) in decided.steps.into_iter().zip(spans) {
             busy.insert(step.task());
-            let (host, networks) = (Arc::clone(&self.host), self.networks.clone());
+            let (host, networks, throttle) = (Arc::clone(&self.host), self.networks.clone(), Arc::clone(throttle));
             running.spawn(async move {
                 if let Step::Stop { task, unhealthy: false, .. } = step {
                     networks.wait_until_drained(task).await;
                 }
                 let begun = Instant::now();
-                let outcome = AssertUnwindSafe(host.execute(&step).instrument(span.clone())).catch_unwind().await;
+                let execute = || AssertUnwindSafe(host.execute(&step).instrument(span.clone())).catch_unwind();
+                let outcome = throttle.run(&step, execute).await;
                 // A panic must not prevent the task from being retried.
                 let outcome =
                     outcome.unwrap_or_else(|_panic| Err(StepFailure { message: PANICKED.to_owned(), may_heal: true }));

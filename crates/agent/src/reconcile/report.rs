@@ -108,6 +108,8 @@ fn status(
                 Phase::Running
             }
         }
+        // A start that waits for its turn would still run the container, so the slot is not free yet.
+        Some(ObservedState::Created | ObservedState::Exited { .. }) if stopping && is_busy => Phase::Stopping,
         Some(ObservedState::Exited { code, out_of_memory, started, finished }) => {
             status.exit_code = Some(*code);
             status.out_of_memory = *out_of_memory;
