@@ -49,6 +49,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1200);
 /// The controller answers a long poll within 30 s.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
+/// How often a host that states a capacity registers again. The leader drops the capacity until all controllers are upgraded.
+const CAPACITY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An unchanged report is resent at this interval. The leader only writes changes to the log.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
@@ -248,6 +250,7 @@ impl Session {
                         () = self.beat(every, request.life.is_none()) => {}
                         // The host's description has changed.
                         _ = keys.changed() => {}
+                        () = tokio::time::sleep(CAPACITY_INTERVAL), if !request.description.capacity.is_empty() => {}
                     }
                 }
                 Err(error) if request.life.is_some() && self.is_of_older_leader(&error) => {}

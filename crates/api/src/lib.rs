@@ -20,6 +20,7 @@ pub mod old_state {
 pub mod openapi;
 pub mod operation;
 pub mod pinned;
+pub mod rebalance;
 pub mod recovery;
 pub mod releases;
 pub mod routes;

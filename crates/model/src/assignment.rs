@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
 
+use crate::capacity::NamedResources;
 use crate::files::Contents;
 use crate::id::{NodeId, TaskId};
 use crate::inventory::VolumeClaim;
@@ -45,6 +46,10 @@ pub struct AssignedTask {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, Vec<String>>)]
     pub addresses: BTreeMap<String, Vec<IpAddr>>,
+    /// The task's units of named generic resources, by kind.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, Vec<String>>)]
+    pub resources: NamedResources,
     /// The user request that caused this, for logging.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,

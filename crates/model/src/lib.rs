@@ -5,6 +5,7 @@ pub mod access;
 pub mod address_pools;
 pub mod assignment;
 pub mod audit;
+pub mod capacity;
 pub mod constraint;
 pub mod event;
 pub mod files;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
@@ -24,7 +25,7 @@ macro_rules! name {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, utoipa::ToSchema)]
         #[schema(value_type = String)]
-        pub struct $name(String);
+        pub struct $name(Arc<str>);
 
         impl $name {
             #[must_use]
@@ -44,7 +45,7 @@ macro_rules! name {
 
             fn from_str(text: &str) -> Result<Self, NameError> {
                 match $check(text) {
-                    Ok(()) => Ok(Self(text.to_owned())),
+                    Ok(()) => Ok(Self(text.into())),
                     Err(reason) => Err(NameError { kind: $kind, text: text.chars().take(80).collect(), reason }),
                 }
             }
@@ -135,6 +136,14 @@ pub struct ServiceKey {
     pub stack: StackName,
     /// Its key in the stack file.
     pub service: ServiceName,
+}
+
+impl ServiceKey {
+    /// A key that sorts before all services of a stack, for range queries. It names no service.
+    #[must_use]
+    pub fn lower_bound(stack: StackName) -> Self {
+        Self { stack, service: ServiceName(Arc::default()) }
+    }
 }
 
 impl utoipa::PartialSchema for ServiceKey {

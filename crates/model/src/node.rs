@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::capacity::Capacity;
 use crate::id::NodeId;
 use crate::name::RequestId;
 use crate::stamp::Stamp;
@@ -113,6 +114,8 @@ pub const RELEASES: u32 = 10;
 pub const INGRESS: u32 = 11;
 /// The first protocol with users, roles, the audit log and CA rotation.
 pub const ACCESS: u32 = 12;
+/// The first protocol with generic resources, affinities, limits of tasks, and rebalancing.
+pub const PLACEMENT: u32 = 12;
 /// The [`NodeDescription::protocol`] of this release.
 pub const PROTOCOL: u32 = 12;
 
@@ -156,6 +159,9 @@ pub struct NodeDescription {
     /// Its keys for encrypted networks. `None` if it has not announced them yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<NodeEncryption>,
+    /// Recorded only once all controllers support [`PLACEMENT`].
+    #[serde(default, skip_serializing_if = "Capacity::is_empty")]
+    pub capacity: Capacity,
 }
 
 /// A host's announcement of its keys for encrypted networks.

@@ -5,7 +5,7 @@ mod container;
 mod network;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -254,6 +254,12 @@ pub struct Placement {
     /// The node must have one of these platforms; empty allows any. Set by Docker clients.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub platforms: Vec<crate::swarm::Platform>,
+    /// The node must have a task of each of these services of the stack.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub affinity: BTreeSet<ServiceName>,
+    /// The node must have no task of these services of the stack.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub anti_affinity: BTreeSet<ServiceName>,
 }
 
 /// One condition on a node: `node.role == controller`.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::assignment::DesiredState;
+use crate::capacity::NamedResources;
 use crate::files::TaskFile;
 use crate::id::{NodeId, TaskId};
 use crate::inventory::VolumeClaim;
@@ -172,6 +173,9 @@ pub struct Task {
     /// Its addresses on each of its networks, by full name. Set by `apply`.
     #[serde(default)]
     pub addresses: BTreeMap<String, Vec<IpAddr>>,
+    /// Its units of named generic resources.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub resources: NamedResources,
     /// The task should stop, but keeps running until no host sends it new connections. Set by `apply`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<Draining>,

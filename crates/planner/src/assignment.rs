@@ -41,6 +41,7 @@ pub fn assignment(state: &State, node: NodeId) -> Assignment {
                 held: task.held,
                 claim: task.claim.clone(),
                 addresses: task.addresses.clone(),
+                resources: task.resources.clone(),
                 request: task.request.clone(),
             },
         );

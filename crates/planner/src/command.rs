@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use stack_model::address_pools::AddressPools;
 use stack_model::audit::AuditEntry;
+use stack_model::capacity::NamedResources;
 use stack_model::job::RunOutcome;
 use stack_model::release::RolloutAction;
 use stack_model::spec::{NetworkSpec, StackSpec};
@@ -112,6 +113,8 @@ pub enum Command {
     },
     /// Locks a stack with a reason (`Some`), or unlocks it (`None`).
     SetLock { stack: StackName, reason: Option<String> },
+    /// Moves each of these tasks to another node, by starting its successor there first.
+    Rebalance { moves: BTreeMap<TaskId, NodeId> },
     /// Starts a run of a scheduled job now.
     RunJob { service: ServiceKey },
     /// Lets a one-off container join the networks of a service, even those that are not attachable.
@@ -303,6 +306,7 @@ impl Command {
             Self::Release { .. } => "release",
             Self::Rollout { .. } => "rollout",
             Self::SetLock { .. } => "set_lock",
+            Self::Rebalance { .. } => "rebalance",
             Self::RunJob { .. } => "run_job",
             Self::AdmitOneOff { .. } => "admit_one_off",
             Self::UpdateFile { .. } => "update_file",
@@ -373,6 +377,9 @@ pub struct NewTask {
     /// Start the task beside its predecessor in the slot, whatever the update order.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub surge: bool,
+    /// Its units of named generic resources.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub resources: NamedResources,
 }
 
 /// One atomic step of a plan.
@@ -434,4 +441,6 @@ pub enum Change {
     },
     /// Ends the active run of a scheduled job.
     EndRun { service: ServiceKey, run: u64, outcome: RunOutcome, reason: Option<String> },
+    /// Removes a move of a rebalance, because it is complete or was abandoned.
+    EndMove { service: ServiceKey, task: TaskId },
 }

@@ -26,7 +26,7 @@ fn unmet_dependency(state: &State, key: &ServiceKey, name: &ServiceName, depende
     }
     let slots = desired_slots(state, &other, service).into_iter().filter(|slot| !is_away(state, *slot));
     let reached = |slot: Slot| {
-        let mut tasks = state.tasks_of(&other).filter(|task| task.slot == slot && is_current(service, task));
+        let mut tasks = state.tasks_in(&other, slot).filter(|task| is_current(service, task));
         tasks.any(|task| has_reached(state, task, dependency.condition))
     };
     let missing = slots.filter(|slot| !reached(*slot)).collect::<Vec<_>>();
@@ -66,7 +66,7 @@ fn has_reached(state: &State, task: &Task, condition: DependencyCondition) -> bo
 
 /// Whether the slot's last task failed and no replacement is pending.
 fn has_failed(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> bool {
-    let tasks = state.tasks_of(key).filter(|task| task.slot == slot && is_current(service, task));
+    let tasks = state.tasks_in(key, slot).filter(|task| is_current(service, task));
     let last = tasks.max_by_key(|task| (task.revision, task.id));
     last.is_some_and(|task| matches!(task.status.phase, Phase::Failed | Phase::Rejected))
 }

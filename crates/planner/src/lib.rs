@@ -5,6 +5,7 @@
 //! same state on every controller and in tests.
 
 pub mod access;
+mod affinity;
 pub mod apply;
 pub mod assignment;
 pub mod backups;
@@ -17,11 +18,11 @@ mod gates;
 mod guests;
 pub mod history;
 pub mod images;
+mod incremental;
 pub mod ingress;
 pub mod inventory;
 mod jobs;
 pub mod limits;
-mod load;
 pub mod moves;
 mod network_document;
 pub mod networks;
@@ -30,6 +31,7 @@ mod placing;
 pub mod plan;
 mod ports;
 pub mod protocol;
+pub mod rebalance;
 pub mod reconciliation;
 pub mod recovery;
 mod rejected;
@@ -49,12 +51,14 @@ pub mod status;
 pub mod trust;
 pub mod verdict;
 pub mod volumes;
+pub mod watchers;
 
 pub use apply::{Applied, Entry, apply, is_changed};
 pub use assignment::assignment;
 pub use command::{Change, ClusterIdentity, Command, NewTask, Plan, Secret};
 pub use encryption::acknowledged_announcement;
 pub use guests::{Admission, Guest, Said, are_as_declared, guest_answers};
+pub use incremental::Planner;
 pub use network_document::network_document;
 pub use networks::{Network, is_acknowledgement_awaited};
 pub use plan::{Ids, plan};

@@ -91,6 +91,7 @@ pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
         | Command::RemoveStack { .. }
         | Command::Rollout { .. }
         | Command::RunJob { .. }
+        | Command::Rebalance { .. }
         | Command::AdmitOneOff { .. }
         | Command::UpdateFile { .. }
         | Command::Restart { .. }

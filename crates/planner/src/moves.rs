@@ -16,7 +16,7 @@ use stack_model::{Availability, NodeId, Readiness, ServiceKey, Slot, TaskId, Tim
 
 use crate::rejected::Rejected;
 use crate::rollout::{Needs, desired_slots};
-use crate::schedule::{self, Scheduler, TaskRequest};
+use crate::schedule::{self, Hints, Scheduler, TaskRequest};
 use crate::standby::Promotion;
 use crate::state::{Service, State};
 use crate::volumes::{self, VolumeHome};
@@ -512,8 +512,8 @@ pub fn best_target(state: &State, name: &str) -> Result<NodeId, Rejected> {
         return rejected("no service uses it: specify a host".to_owned());
     };
     let instead_of = state.tasks_in(key, slot).find(|task| task.is_active());
-    let desired = TaskRequest { key, service: &service.spec, task: &service.task_spec, instead_of };
-    Scheduler::new(&without_it).choose(desired, None, &[], None).or_else(rejected)
+    let desired = TaskRequest::new(key, service, instead_of);
+    Scheduler::exhaustive(&without_it).choose(&without_it, desired, Hints::default()).or_else(rejected)
 }
 
 /// Checks that a volume's tasks fit on the target of a move. Not part of [`crate::apply`], where controllers of
@@ -521,12 +521,12 @@ pub fn best_target(state: &State, name: &str) -> Result<NodeId, Rejected> {
 pub fn check_target(state: &State, name: &str, to: NodeId) -> Result<(), Rejected> {
     // Check this first, because its errors are more specific.
     begin(&mut state.clone(), name, to, Transfer::Archive)?;
-    let (scheduler, together) = (Scheduler::new(state), together(state, name));
+    let (mut scheduler, together) = (Scheduler::exhaustive(state), together(state, name));
     for (key, service, slot) in together.iter().flat_map(|name| volumes::services(state, name)) {
         let instead_of = state.tasks_in(key, slot).find(|task| task.is_active() && task.node != to);
-        let desired = TaskRequest { key, service: &service.spec, task: &service.task_spec, instead_of };
+        let desired = TaskRequest::new(key, service, instead_of);
         if instead_of.is_some()
-            && let Err(reason) = scheduler.choose(desired, Some(to), &[], None)
+            && let Err(reason) = scheduler.choose(state, desired, Hints { only: Some(to), ..Hints::default() })
         {
             let reason = format!("`{key}` could not start on {}: {reason}", node_name(state, to));
             return Err(Rejected::VolumeStays { volume: name.to_owned(), reason });

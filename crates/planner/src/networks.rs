@@ -495,7 +495,8 @@ fn fix_addresses(state: &State, networks: &mut OrdMap<String, Network>, stack: &
             desired.insert((name, key.clone()), number);
         }
     }
-    let names: Vec<String> = networks.keys().cloned().collect();
+    let has_fixed = networks.iter().filter(|(_, network)| !network.fixed.is_empty()).map(|(name, _)| name);
+    let names: BTreeSet<String> = has_fixed.chain(desired.keys().map(|(name, _)| name)).cloned().collect();
     for name in names {
         let Some(network) = networks.get(&name) else { continue };
         let fixed: OrdMap<ServiceKey, u32> = network
@@ -524,7 +525,9 @@ pub fn networks_of(state: &State, node: NodeId) -> impl Iterator<Item = (&String
 pub(crate) fn settle_service(state: &mut State, key: &ServiceKey) {
     let on: BTreeSet<String> =
         state.services.get(key).map(|service| service.task_spec.networks.keys().cloned().collect()).unwrap_or_default();
-    let names: Vec<String> = state.networks.keys().cloned().collect();
+    // Mutable access copies a network, so the others are left alone.
+    let attached = state.networks.iter().filter(|(_, network)| network.services.contains_key(key));
+    let names: BTreeSet<String> = attached.map(|(name, _)| name).chain(&on).cloned().collect();
     for name in names {
         let Some(network) = state.networks.get_mut(&name) else { continue };
         let has = network.services.get(key).copied();
@@ -614,8 +617,24 @@ pub(crate) fn join(
     node: NodeId,
     spec: &TaskSpec,
 ) -> Option<BTreeMap<String, Vec<IpAddr>>> {
-    // All or nothing: the state changes only once every network has provided an address.
-    let mut networks = state.networks.clone();
+    // All or nothing: a copy is kept only if a network might fail to provide an address, because it makes each change copy nodes.
+    let has_room =
+        |name| state.networks.get(name).is_some_and(|network| network.free() >= 2 && network.fixed.is_empty());
+    let previous = (!spec.networks.keys().all(has_room)).then(|| state.networks.clone());
+    let addresses = attach(&mut state.networks, id, service, node, spec);
+    if let (None, Some(previous)) = (&addresses, previous) {
+        state.networks = previous;
+    }
+    addresses
+}
+
+fn attach(
+    networks: &mut OrdMap<String, Network>,
+    id: TaskId,
+    service: &ServiceKey,
+    node: NodeId,
+    spec: &TaskSpec,
+) -> Option<BTreeMap<String, Vec<IpAddr>>> {
     let mut addresses = BTreeMap::new();
     for name in spec.networks.keys() {
         let network = networks.get_mut(name)?;
@@ -627,7 +646,6 @@ pub(crate) fn join(
             network.hosts.insert(node, number);
         }
     }
-    state.networks = networks;
     Some(addresses)
 }
 
@@ -647,6 +665,14 @@ pub(crate) fn leave(state: &mut State, id: TaskId, spec: &TaskSpec) {
 
 /// Deletes stack networks that have no members and that no deployed stack needs.
 pub(crate) fn sweep(state: &mut State) {
+    // Most empty networks are new, and their own stack needs them.
+    let is_candidate = |(name, network): (&String, &Network)| {
+        let Some(owner) = network.stack.as_ref().filter(|_| network.tasks.is_empty()) else { return false };
+        !state.services_of(owner).any(|(_, service)| service.task_spec.networks.contains_key(name))
+    };
+    if !state.networks.iter().any(is_candidate) {
+        return;
+    }
     let asked_for: BTreeSet<String> = state
         .stacks
         .values()

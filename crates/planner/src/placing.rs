@@ -6,9 +6,9 @@ use stack_model::{NodeId, ServiceKey, Slot, Task};
 
 use crate::command::NewTask;
 use crate::plan::Ids;
-use crate::schedule::{Scheduler, TaskRequest};
+use crate::schedule::{Hints, Scheduler, TaskRequest};
 use crate::state::{Service, State};
-use crate::{moves, reconciliation, rollout, volumes};
+use crate::{affinity, moves, reconciliation, rollout, volumes};
 
 /// The replacement for a task.
 pub(crate) enum Successor {
@@ -24,7 +24,7 @@ pub(crate) struct Placing<'a, 'b, 'c> {
     pub(crate) key: &'a ServiceKey,
     pub(crate) service: &'a Service,
     pub(crate) ids: &'b mut Ids<'c>,
-    pub(crate) scheduler: &'b mut Scheduler<'a>,
+    pub(crate) scheduler: &'b mut Scheduler,
     /// The cached reason why no node can take another task. Later placements only consume more resources, so it stays
     /// valid for this plan.
     pub(crate) no_fit_reason: Option<String>,
@@ -40,7 +40,7 @@ impl<'a> Placing<'a, '_, '_> {
     }
 
     /// The best node. Nodes in `avoid` are used only if no other fits.
-    fn choose(&self, slot: Slot, avoid: &[NodeId], instead_of: Option<&Task>) -> Result<NodeId, String> {
+    fn choose(&mut self, slot: Slot, avoid: &[NodeId], instead_of: Option<&Task>) -> Result<NodeId, String> {
         if let Some(reason) = volumes::apart(self.state, self.key, self.service, slot) {
             return Err(reason);
         }
@@ -52,13 +52,12 @@ impl<'a> Placing<'a, '_, '_> {
             Slot::Replica(_) => bound.as_ref().map(|(node, _volume)| *node),
             Slot::Node(node) => Some(node),
         };
-        let desired =
-            TaskRequest { key: self.key, service: &self.service.spec, task: &self.service.task_spec, instead_of };
+        let (state, desired) = (self.state, TaskRequest::new(self.key, self.service, instead_of));
         let unrecorded = volumes::unrecorded(self.state, self.service, slot);
         if !unrecorded.is_empty() {
             let lacks_one = |node: &NodeId| unrecorded.iter().any(|(_, holders)| !holders.contains(node));
             let others: Vec<NodeId> = self.state.nodes.keys().copied().filter(lacks_one).collect();
-            return self.scheduler.choose(desired, only, &others, None).map_err(|_| {
+            return self.scheduler.choose(state, desired, Hints { only, avoid: &others, home: None }).map_err(|_| {
                 let place = |(volume, holders): &(_, BTreeSet<NodeId>)| {
                     let names: Vec<String> = holders.iter().map(|node| moves::node_name(self.state, *node)).collect();
                     format!("volume `{volume}` is on {}", names.join(" and "))
@@ -78,28 +77,39 @@ impl<'a> Placing<'a, '_, '_> {
             .or_else(|| volumes::former_node(self.state, self.key, self.service, slot))
             .or_else(|| {
                 self.scheduler.sharing_node(&self.service.task_spec).filter(|_| volumes::is_alone(self.service))
-            });
-        let choice = match self.scheduler.choose(desired, only, avoid, home) {
-            Err(_) if !avoid.is_empty() => self.scheduler.choose(desired, only, &[], home),
+            })
+            .or_else(|| affinity::followed_node(state, self.key, slot));
+        let choice = match self.scheduler.choose(state, desired, Hints { only, avoid, home }) {
+            Err(_) if !avoid.is_empty() => self.scheduler.choose(state, desired, Hints { only, avoid: &[], home }),
             choice => choice,
         };
         choice.map_err(|reason| {
-            let problem = bound.and_then(|(node, volume)| Some((node, volume, self.scheduler.problem(desired, node)?)));
+            let problem =
+                bound.and_then(|(node, volume)| Some((node, volume, self.scheduler.problem(state, desired, node)?)));
             problem.map_or(reason, |(node, volume, problem)| volumes::waits(self.state, node, &volume, &problem))
         })
     }
 
-    fn place(&mut self, slot: Slot, node: NodeId, held: bool) -> NewTask {
-        self.scheduler.place(node, self.key, &self.service.task_spec);
+    /// With `instead_of`, the new task is held until that one has stopped.
+    fn place(&mut self, slot: Slot, node: NodeId, instead_of: Option<&Task>) -> NewTask {
+        let resources = self.scheduler.place(self.state, node, (self.key, self.service), instead_of);
         NewTask {
             id: self.ids.task(),
             service: self.key.clone(),
             slot,
             node,
             version: self.service.version,
-            held,
+            held: instead_of.is_some(),
             surge: false,
+            resources,
         }
+    }
+
+    /// Schedules a task on this node, if it fits.
+    pub(crate) fn start_on(&mut self, slot: Slot, node: NodeId) -> Option<NewTask> {
+        let hints = Hints { only: Some(node), ..Hints::default() };
+        self.scheduler.choose(self.state, TaskRequest::new(self.key, self.service, None), hints).ok()?;
+        Some(self.place(slot, node, None))
     }
 
     /// Schedules a task for an empty slot, or alongside the task that it replaces.
@@ -111,7 +121,7 @@ impl<'a> Placing<'a, '_, '_> {
             return Err(reason.clone());
         }
         match self.choose(slot, avoid, None) {
-            Ok(node) => Ok(self.place(slot, node, false)),
+            Ok(node) => Ok(self.place(slot, node, None)),
             Err(reason) => {
                 let is_free = volumes::bound(self.state, self.key, self.service, slot).is_none()
                     && volumes::unrecorded(self.state, self.service, slot).is_empty()
@@ -155,11 +165,11 @@ impl<'a> Placing<'a, '_, '_> {
         if !rollout::prepares(self.state, node) {
             return Ok(Successor::AfterStop);
         }
-        Ok(Successor::Start(self.place(old.slot, node, true)))
+        Ok(Successor::Start(self.place(old.slot, node, Some(old))))
     }
 
     /// Whether another eligible node has the images that a task cannot pull.
-    pub(crate) fn has_image_elsewhere(&self, task: &Task) -> bool {
+    pub(crate) fn has_image_elsewhere(&mut self, task: &Task) -> bool {
         if matches!(task.slot, Slot::Node(_))
             || volumes::bound(self.state, self.key, self.service, task.slot).is_some()
             || volumes::anonymous_node(self.state, self.key, task.slot) == Some(task.node)
@@ -168,12 +178,7 @@ impl<'a> Placing<'a, '_, '_> {
         }
         let lacks_it = |node: &NodeId| *node == task.node || !self.scheduler.has_image(*node, &task.spec);
         let avoid: Vec<NodeId> = self.state.nodes.keys().copied().filter(lacks_it).collect();
-        let desired = TaskRequest {
-            key: self.key,
-            service: &self.service.spec,
-            task: &self.service.task_spec,
-            instead_of: Some(task),
-        };
-        self.scheduler.choose(desired, None, &avoid, None).is_ok()
+        let desired = TaskRequest::new(self.key, self.service, Some(task));
+        self.scheduler.choose(self.state, desired, Hints { avoid: &avoid, ..Hints::default() }).is_ok()
     }
 }

@@ -1,13 +1,13 @@
 //! Pure. The leader's decisions: first what each service needs, then placement.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use stack_model::{Draining, ServiceKey, StackName, TaskId, Timestamp};
+use stack_model::{Draining, StackName, TaskId, Timestamp};
 
 use crate::command::{Change, Plan};
 use crate::schedule::Scheduler;
 use crate::service_plan::ServicePlan;
-use crate::state::{Service, State};
+use crate::state::State;
 use crate::verdict::{Evaluation, evaluate};
 use crate::{networks, runs};
 
@@ -22,32 +22,90 @@ impl Ids<'_> {
 
 /// Decides what to do now. The plan is empty if everything is converged or in progress; `wake_at` then gives the next
 /// time at which that can change.
+///
+/// It visits every task, and every node for each placement. [`crate::Planner`] has the same results at the cost of the change.
 pub fn plan(state: &State, now: Timestamp, ids: &mut Ids<'_>) -> Plan {
-    let now = now.max(state.time);
-    let mut plan = Plan::default();
-    let stable: BTreeMap<&ServiceKey, Service> =
-        state.services.iter().filter_map(|(key, service)| Some((key, service.as_stable()?))).collect();
-    let mut scheduler = Scheduler::new(state);
-    let mut changing: BTreeSet<&StackName> = BTreeSet::new();
-    for (key, service) in &state.services {
-        let before = plan.changes.len();
-        runs::plan(state, key, service, now, &mut plan);
-        // The tasks of a job depend on its run, so they are planned once that change is committed.
-        if plan.changes.len() == before {
-            ServicePlan::new(state, key, service, stable.get(key), &mut plan).build(now, ids, &mut scheduler);
-        }
-        changing.extend((plan.changes.len() > before).then_some(&key.stack));
-    }
-    // A release is evaluated after the pending changes of its stack, one of which may be an automatic rollback.
-    for (name, stack) in state.stacks.iter().filter(|(name, stack)| !changing.contains(name) && !stack.removing) {
-        match (stack.release_in_progress(), evaluate(state, stack, now)) {
-            (Some((version, _)), Some(Evaluation::Decided(verdict))) => {
-                plan.changes.push(Change::DecideRelease { stack: name.clone(), revision: version.revision, verdict });
+    let stacks = state.stacks.keys().chain(state.services.keys().map(|key| &key.stack)).cloned().collect();
+    plan_stacks(state, &stacks, now.max(state.time), ids, &mut Scheduler::exhaustive(state), usize::MAX).0
+}
+
+/// What planning found out about one stack.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StackOutcome {
+    /// It needs no changes, and that does not depend on the tasks of other stacks.
+    pub(crate) is_settled: bool,
+    pub(crate) wake_at: Option<Timestamp>,
+}
+
+/// Plans these stacks until there are `max_changes` changes. Also returns the outcomes of the stacks that it has reached.
+pub(crate) fn plan_stacks(
+    state: &State,
+    stacks: &BTreeSet<StackName>,
+    now: Timestamp,
+    ids: &mut Ids<'_>,
+    scheduler: &mut Scheduler,
+    max_changes: usize,
+) -> (Plan, Vec<(StackName, StackOutcome)>) {
+    let (mut plan, mut outcomes) = (Plan::default(), Vec::new());
+    let (mut verdicts, mut removals) = (Vec::new(), Vec::new());
+    for name in stacks {
+        let mut own = Plan::default();
+        let mut is_settled = plan_services(state, name, now, ids, scheduler, &mut own);
+        let later = verdicts.len() + removals.len();
+        match state.stacks.get(name) {
+            Some(stack) if stack.removing => {
+                let is_empty = state.services_of(name).next().is_none();
+                removals.extend(is_empty.then(|| Change::ForgetStack { stack: name.clone() }));
             }
-            (_, Some(Evaluation::Waiting { wake_at: Some(at), .. })) => plan.wake(at),
+            // A release is evaluated after the pending changes of its stack, one of which may be an automatic rollback.
+            Some(stack) if own.is_empty() => match (stack.release_in_progress(), evaluate(state, stack, now)) {
+                (Some((version, _)), Some(Evaluation::Decided(verdict))) => {
+                    verdicts.push(Change::DecideRelease { stack: name.clone(), revision: version.revision, verdict });
+                }
+                (_, Some(Evaluation::Waiting { wake_at: Some(at), .. })) => own.wake(at),
+                _ => {}
+            },
             _ => {}
         }
+        is_settled &= own.is_empty() && verdicts.len() + removals.len() == later;
+        outcomes.push((name.clone(), StackOutcome { is_settled, wake_at: own.wake_at }));
+        own.wake_at.into_iter().for_each(|at| plan.wake(at));
+        plan.changes.append(&mut own.changes);
+        if plan.changes.len() >= max_changes {
+            break;
+        }
     }
+    plan.changes.append(&mut verdicts);
+    plan_cluster(state, now, &mut plan);
+    plan.changes.append(&mut removals);
+    plan.changes.truncate(max_changes);
+    (plan, outcomes)
+}
+
+/// Returns whether all services of the stack are settled.
+fn plan_services(
+    state: &State,
+    stack: &StackName,
+    now: Timestamp,
+    ids: &mut Ids<'_>,
+    scheduler: &mut Scheduler,
+    plan: &mut Plan,
+) -> bool {
+    let mut is_settled = true;
+    for (key, service) in state.services_of(stack) {
+        let before = plan.changes.len();
+        runs::plan(state, key, service, now, plan);
+        // The tasks of a job depend on its run, so they are planned once that change is committed.
+        if plan.changes.len() == before {
+            let stable = service.as_stable();
+            is_settled &= ServicePlan::new(state, key, service, stable.as_ref(), plan).build(now, ids, scheduler);
+        }
+    }
+    is_settled
+}
+
+/// Ends the waits for hosts: of draining tasks, and after a restore.
+fn plan_cluster(state: &State, now: Timestamp, plan: &mut Plan) {
     let forgotten: BTreeSet<TaskId> = plan
         .changes
         .iter()
@@ -70,12 +128,6 @@ pub fn plan(state: &State, now: Timestamp, ids: &mut Ids<'_>) -> Plan {
         Some(until) => plan.wake(until),
         None => {}
     }
-    for (name, stack) in &state.stacks {
-        if stack.removing && !state.services.keys().any(|key| key.stack == *name) {
-            plan.changes.push(Change::ForgetStack { stack: name.clone() });
-        }
-    }
-    plan
 }
 
 impl Plan {
@@ -108,6 +160,7 @@ impl Plan {
             | Change::DecideRelease { .. }
             | Change::FireSchedule { .. }
             | Change::EndRun { .. }
+            | Change::EndMove { .. }
             | Change::ForgetStack { .. } => (starts, stops),
         })
     }

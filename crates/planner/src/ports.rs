@@ -43,6 +43,9 @@ pub(crate) fn fill(
     stack: &StackName,
     services: &mut BTreeMap<ServiceKey, ServiceSpec>,
 ) -> Result<(), Rejected> {
+    if services.values().all(|service| service.ports.is_empty()) {
+        return Ok(());
+    }
     let mut taken = published_ports(state, stack);
     for (key, service) in services.iter() {
         for port in &service.ports {

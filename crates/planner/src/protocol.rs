@@ -2,8 +2,8 @@
 //! proposal against the oldest controller.
 
 use stack_model::node::{
-    ACCESS, CHANGES_ROLES, COPIES_BLOCKS, EDITS, FORGETS_VOLUMES, INGRESS, KEEPS_IMAGES, MOVES_VOLUMES, PREPARES,
-    READS_BACKUPS, RELEASES, REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES, SWARM_OPTIONS,
+    ACCESS, CHANGES_ROLES, COPIES_BLOCKS, EDITS, FORGETS_VOLUMES, INGRESS, KEEPS_IMAGES, MOVES_VOLUMES, PLACEMENT,
+    PREPARES, READS_BACKUPS, RELEASES, REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES, SWARM_OPTIONS,
 };
 use stack_model::{Availability, Node, StackSpec};
 
@@ -25,6 +25,8 @@ const ANY: MinProtocol = needs(0, "");
 pub const RELATIVE_MOUNTS: MinProtocol = needs(SHIPS_FILES, "relative mounts");
 
 pub const ROUTES: MinProtocol = needs(INGRESS, "the ingress");
+const REBALANCING: MinProtocol = needs(PLACEMENT, "rebalancing");
+const GENERIC_RESOURCES: MinProtocol = needs(PLACEMENT, "generic resources");
 pub const USERS: MinProtocol = needs(ACCESS, "users, roles and CA rotation");
 
 const fn needs(version: u32, feature: &'static str) -> MinProtocol {
@@ -65,6 +67,7 @@ impl Command {
             }
             Self::Rollout { stack: _, action: _, release: _ } => needs(RELEASES, "controlling rollouts"),
             Self::SetLock { stack: _, reason: _ } => needs(RELEASES, "locking stacks"),
+            Self::Rebalance { moves: _ } => REBALANCING,
             Self::RunJob { service: _ } => needs(RELEASES, "scheduled jobs"),
             Self::AdmitOneOff { service: _, node: _, container: _ } => {
                 needs(RELEASES, "one-off containers on networks that are not attachable")
@@ -110,6 +113,10 @@ impl Change {
     fn min_protocol(&self) -> MinProtocol {
         const HELD_TASKS: MinProtocol = needs(PREPARES, "pulling an image before the previous task stops");
         match self {
+            Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if !start.resources.is_empty() => {
+                GENERIC_RESOURCES
+            }
+            Self::EndMove { .. } => REBALANCING,
             Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if start.surge => {
                 needs(RELEASES, "surge tasks")
             }
@@ -162,7 +169,10 @@ fn for_controllers(spec: &StackSpec) -> MinProtocol {
     let is_recent =
         services().any(|service| service.canary.is_some() || service.schedule.is_some() || service.refresh.is_some());
     let releases = is_recent.then_some(needs(RELEASES, "canaries, schedules or timed pull policies"));
-    highest([jobs, platforms, releases, Some(for_nodes(spec))].into_iter().flatten())
+    let has_affinities = services()
+        .any(|service| !(service.placement.affinity.is_empty() && service.placement.anti_affinity.is_empty()));
+    let affinities = has_affinities.then_some(needs(PLACEMENT, "affinities"));
+    highest([jobs, platforms, releases, affinities, Some(for_nodes(spec))].into_iter().flatten())
 }
 
 /// The minimum protocol that workers must support as well, because any of them may get a task of the stack.
@@ -170,12 +180,14 @@ fn for_controllers(spec: &StackSpec) -> MinProtocol {
 pub fn for_nodes(spec: &StackSpec) -> MinProtocol {
     let mounts = spec.relative_mounts().next().map(|_| RELATIVE_MOUNTS);
     let routes = spec.services.values().any(|service| !service.ingress.is_empty()).then_some(ROUTES);
+    let reserves = spec.services.values().any(|service| !service.container.generic_resources.is_empty());
     highest(
         spec.volumes
             .values()
             .map(|volume| needs(volume.protocol(), "these volume settings"))
             .chain(mounts)
-            .chain(routes),
+            .chain(routes)
+            .chain(reserves.then_some(GENERIC_RESOURCES)),
     )
 }
 

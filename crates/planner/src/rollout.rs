@@ -16,7 +16,7 @@ use crate::apply::can_roll_back;
 use crate::drain::is_on_drained_node;
 use crate::stable::Lanes;
 use crate::state::{Service, State, Update, UpdateState};
-use crate::{jobs, reconciliation, schedule, volumes};
+use crate::{affinity, jobs, rebalance, reconciliation, schedule, volumes};
 
 /// The number of finished tasks kept per slot, with their logs.
 pub const HISTORY: usize = 5;
@@ -100,6 +100,16 @@ pub(crate) struct Start {
 }
 
 impl Needs<'_> {
+    /// Whether no task has to be placed, replaced or stopped.
+    pub(crate) const fn is_settled(&self) -> bool {
+        self.starts.is_empty()
+            && self.turn.candidates.is_empty()
+            && self.evictions.is_empty()
+            && self.stops.is_empty()
+            && self.lack_images.is_empty()
+            && self.awaits_data.is_empty()
+    }
+
     pub(crate) fn wake(&mut self, at: Timestamp) {
         self.wake_at = Some(self.wake_at.map_or(at, |present| present.min(at)));
     }
@@ -284,7 +294,11 @@ pub(crate) fn needs<'a>(
             settled = false;
             continue;
         }
-        let standing = stand(state, service, *slot, tasks, now, &mut needs);
+        let standing = if rebalance::controls(state, service, tasks) {
+            SlotState::Busy
+        } else {
+            stand(state, service, *slot, tasks, now, &mut needs)
+        };
         match standing {
             SlotState::Settled(task) => {
                 failed |= task.is_none() && tasks.last().is_some_and(|last| last.status.phase == Phase::Failed);
@@ -365,7 +379,7 @@ pub(crate) fn stand<'a>(
     let fits = |task: &Task| {
         state.nodes.get(&task.node).is_some_and(|node| {
             node.availability != Availability::Drain && schedule::matches_constraints(node, &service.spec)
-        })
+        }) && !affinity::is_violated(state, service, task)
     };
     let active: Vec<&'a Task> = tasks.iter().copied().filter(|task| task.is_active()).collect();
     let good = |task: &&&'a Task| is_current(service, task) && fits(task) && !is_down(task.node);

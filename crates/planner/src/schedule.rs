@@ -1,16 +1,23 @@
 //! Pure. Filters and ranks nodes for a task. Every filter gives a reason when it rejects a node.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub(crate) mod balance;
+mod load;
+mod ranking;
+mod scheduler;
+
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
+use stack_model::capacity::GenericResource;
 use stack_model::spec::{Constraint, PublishMode, PublishedPort, Resources, ServiceSpec, UpdateOrder, UpdatePolicy};
-use stack_model::{Availability, Digest, Node, NodeId, Phase, Readiness, ServiceKey, Task, TaskSpec};
+use stack_model::{Availability, Node, Readiness, ServiceKey, ServiceName, Task, TaskSpec};
 
+pub(crate) use self::load::{Load, Usage};
+pub(crate) use self::scheduler::{Hints, Scheduler};
+use crate::affinity::sibling;
 use crate::encryption;
-use crate::load::Load;
-use crate::state::State;
-use crate::volumes;
+use crate::state::{Service, State};
 
 /// Why one node cannot take a task.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,6 +32,10 @@ pub(crate) enum Unschedulable {
     Memory(u64),
     Port(String),
     Replicas(u32),
+    MaxTasks,
+    GenericResource(String, u64),
+    Affinity(ServiceName),
+    AntiAffinity(ServiceName),
     Encryption(String),
     RejectedIt,
 }
@@ -49,6 +60,10 @@ impl Unschedulable {
             Self::Memory(bytes) => format!("{} {} of free memory", verb("lacks", "lack"), Bytes(*bytes)),
             Self::Port(port) => format!("{} port {port} in use", verb("has", "have")),
             Self::Replicas(limit) => format!("already {} {limit} of its tasks", verb("runs", "run")),
+            Self::MaxTasks => format!("{} `max_tasks`", verb("has reached its", "have reached their")),
+            Self::GenericResource(kind, amount) => format!("{} {amount} free `{kind}`", verb("lacks", "lack")),
+            Self::Affinity(service) => format!("{} no task of `{service}`", verb("runs", "run")),
+            Self::AntiAffinity(service) => format!("{} a task of `{service}`", verb("runs", "run")),
             Self::Encryption(reason) => {
                 format!("cannot join its encrypted networks ({reason})")
             }
@@ -174,8 +189,15 @@ pub(crate) struct TaskRequest<'a> {
     pub(crate) key: &'a ServiceKey,
     pub(crate) service: &'a ServiceSpec,
     pub(crate) task: &'a TaskSpec,
+    pub(crate) version: u64,
     /// The task being replaced, which is stopped before the new one starts.
     pub(crate) instead_of: Option<&'a Task>,
+}
+
+impl<'a> TaskRequest<'a> {
+    pub(crate) fn new(key: &'a ServiceKey, service: &'a Service, instead_of: Option<&'a Task>) -> Self {
+        Self { key, service: &service.spec, task: &service.task_spec, version: service.version, instead_of }
+    }
 }
 
 /// The first reason why `node`, with `load` on it, cannot take a task, or `None` if it can.
@@ -203,14 +225,14 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
     let leaving = desired.instead_of.filter(|leaving| leaving.node == node.id);
     let left = leaving.map_or_else(Resources::default, |leaving| leaving.spec.resources);
     let resources = &task.resources;
-    let cpu_millis = load.cpu_millis.saturating_sub(left.cpu_reservation_millis);
-    if cpu_millis.saturating_add(resources.cpu_reservation_millis) > node.description.cpu_millis
+    let cpu_millis = load.cpu_millis.saturating_sub(left.cpu_reservation_millis.into());
+    if cpu_millis + u128::from(resources.cpu_reservation_millis) > node.description.cpu_millis.into()
         && resources.cpu_reservation_millis > 0
     {
         return Some(Unschedulable::Cpu(resources.cpu_reservation_millis));
     }
-    let memory_bytes = load.memory_bytes.saturating_sub(left.memory_reservation_bytes);
-    if memory_bytes.saturating_add(resources.memory_reservation_bytes) > node.description.memory_bytes
+    let memory_bytes = load.memory_bytes.saturating_sub(left.memory_reservation_bytes.into());
+    if memory_bytes + u128::from(resources.memory_reservation_bytes) > node.description.memory_bytes.into()
         && resources.memory_reservation_bytes > 0
     {
         return Some(Unschedulable::Memory(resources.memory_reservation_bytes));
@@ -224,6 +246,20 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
     {
         return Some(Unschedulable::Replicas(limit));
     }
+    // A replacement is always possible, so that a node above a lowered limit can still be updated.
+    if leaving.is_none() && node.description.capacity.max_tasks.is_some_and(|limit| load.tasks() >= limit) {
+        return Some(Unschedulable::MaxTasks);
+    }
+    if let Some(missing) = missing_resource(node, load, task, leaving) {
+        return Some(missing);
+    }
+    let is_here = |name: &&ServiceName| load.of_service(&sibling(desired.key, name), None) > 0;
+    if let Some(name) = service.placement.affinity.iter().find(|name| !is_here(name)) {
+        return Some(Unschedulable::Affinity(name.clone()));
+    }
+    if let Some(name) = service.placement.anti_affinity.iter().find(is_here) {
+        return Some(Unschedulable::AntiAffinity(name.clone()));
+    }
     let mut networks = task.networks.keys().filter_map(|name| state.networks.get(name));
     if networks.any(encryption::is_encrypted) {
         return encryption::unable(node).map(Unschedulable::Encryption);
@@ -231,144 +267,37 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
     None
 }
 
-/// The scheduler's view of the nodes and their load, updated while a plan is built.
-pub(crate) struct Scheduler<'a> {
-    state: &'a State,
-    loads: BTreeMap<NodeId, Load>,
-    /// The number of addresses that this plan allocates on each network.
-    taken_addresses: BTreeMap<&'a str, u32>,
-    /// By image digest, the nodes that already run the image and need no pull.
-    images: BTreeMap<&'a Digest, BTreeSet<NodeId>>,
-    /// By full volume name, a node with a task that uses the volume.
-    shared_volumes: BTreeMap<&'a str, NodeId>,
+/// The first generic resource of which the node has too little for the task.
+fn missing_resource(node: &Node, load: &Load, task: &TaskSpec, leaving: Option<&Task>) -> Option<Unschedulable> {
+    let is_available = |kind: &str, amount: u64| match node.description.capacity.generic_resources.get(kind) {
+        Some(GenericResource::Discrete(supply)) => {
+            load.reserved(kind, leaving) + u128::from(amount) <= u128::from(*supply)
+        }
+        Some(GenericResource::Named(names)) => free_units(load, kind, names, leaving).count() as u64 >= amount,
+        None => false,
+    };
+    let (kind, amount) =
+        task.container.generic_resources.iter().find(|(kind, amount)| !is_available(kind, **amount))?;
+    Some(Unschedulable::GenericResource(kind.clone(), *amount))
 }
 
-impl<'a> Scheduler<'a> {
-    pub(crate) fn new(state: &'a State) -> Self {
-        let mut loads: BTreeMap<NodeId, Load> = state.nodes.keys().map(|id| (*id, Load::default())).collect();
-        let mut images: BTreeMap<&Digest, BTreeSet<NodeId>> = BTreeMap::new();
-        let mut shared_volumes = BTreeMap::new();
-        for task in state.tasks.values().filter(|task| task.holds_its_node()) {
-            shared_volumes.extend(volumes::shareable(&task.spec).map(|name| (name, task.node)));
-            loads.entry(task.node).or_default().add(&task.service, &task.spec);
-            if task.status.phase >= Phase::Starting
-                && let Some(digest) = &task.spec.container.image.digest
-            {
-                images.entry(digest).or_default().insert(task.node);
-            }
-        }
-        Self { state, loads, taken_addresses: BTreeMap::new(), images, shared_volumes }
-    }
+fn free_units<'a>(
+    load: &Load,
+    kind: &str,
+    names: &'a BTreeSet<String>,
+    leaving: Option<&Task>,
+) -> impl Iterator<Item = &'a String> {
+    names.iter().filter(move |name| !load.is_assigned(kind, name, leaving))
+}
 
-    /// A node where the task would share a volume with another task and see its writes.
-    pub(crate) fn sharing_node(&self, task: &TaskSpec) -> Option<NodeId> {
-        volumes::shareable(task).find_map(|name| self.shared_volumes.get(name).copied())
-    }
-
-    pub(crate) fn place(&mut self, node: NodeId, service: &ServiceKey, spec: &'a TaskSpec) {
-        self.loads.entry(node).or_default().add(service, spec);
-        self.shared_volumes.extend(volumes::shareable(spec).map(|name| (name, node)));
-        for name in spec.networks.keys() {
-            let comes_anew = self.state.networks.get(name).is_some_and(|network| !network.hosts.contains_key(&node));
-            *self.taken_addresses.entry(name).or_default() += 1 + u32::from(comes_anew);
-        }
-    }
-
-    /// Whether a node is known to have the image of a task.
-    pub(crate) fn has_image(&self, node: NodeId, task: &TaskSpec) -> bool {
-        let digest = task.container.image.digest.as_ref();
-        digest.and_then(|digest| self.images.get(digest)).is_some_and(|nodes| nodes.contains(&node))
-    }
-
-    /// Explains which of the task's networks has no address available for it, if any.
-    fn full_network(&self, desired: TaskRequest<'_>) -> Option<String> {
-        desired.task.networks.keys().find_map(|name| {
-            let Some(network) = self.state.networks.get(name) else {
-                return Some(format!("network `{name}` no longer exists: deploy the stack again"));
-            };
-            if let Some(fixed) = network.fixed.get(desired.key) {
-                let held = network.tasks.values().any(|number| number == fixed);
-                return held.then(|| format!("network `{name}`: the previous task still holds the static address"));
-            }
-            let taken = self.taken_addresses.get(name.as_str()).copied().unwrap_or(0);
-            // Two addresses are needed: one for the task, and one for its host, which may not be attached yet.
-            (network.free() < taken + 2)
-                .then(|| format!("network `{name}` has no free address: all {} are in use", network.capacity()))
-        })
-    }
-
-    /// Why a node cannot take another task of the service, phrased to follow the node's name in a message.
-    pub(crate) fn problem(&self, desired: TaskRequest<'_>, node: NodeId) -> Option<String> {
-        let idle = Load::default();
-        let found = self.state.nodes.get(&node)?;
-        let load = self.loads.get(&node).unwrap_or(&idle);
-        rejection(self.state, found, load, desired).map(|rejection| rejection.of(true))
-    }
-
-    /// The best node for another task of the service. Ranking criteria, in order: has the task's data, fewest of the
-    /// service's tasks in its spread groups, fewest of the service's tasks, has the image, fewest tasks overall. `only`
-    /// restricts the choice to one node, `avoid` excludes nodes, and `home` is the node with the task's volumes.
-    ///
-    /// # Errors
-    /// Explains, with counts, why no node fits.
-    pub(crate) fn choose(
-        &self,
-        desired: TaskRequest<'_>,
-        only: Option<NodeId>,
-        avoid: &[NodeId],
-        home: Option<NodeId>,
-    ) -> Result<NodeId, String> {
-        if let Some(reason) = self.full_network(desired) {
-            return Err(reason);
-        }
-        let idle = Load::default();
-        let load = |node: &Node| self.loads.get(&node.id).unwrap_or(&idle);
-        let of_service =
-            |node: &Node| load(node).of_service(desired.key, desired.instead_of.filter(|task| task.node == node.id));
-        // The number of the service's tasks in each group of each spread preference.
-        let groups: Vec<(&String, BTreeMap<Option<String>, u32>)> = desired
-            .service
-            .placement
-            .spread
-            .iter()
-            .map(|name| {
-                let mut groups = BTreeMap::new();
-                for node in self.state.nodes.values() {
-                    *groups.entry(attribute(node, name)).or_default() += of_service(node);
-                }
-                (name, groups)
-            })
-            .collect();
-        let mut rejections: BTreeMap<Unschedulable, usize> = BTreeMap::new();
-        let mut count = 0;
-        let mut best: Option<(Vec<u32>, NodeId)> = None;
-        for node in self.state.nodes.values().filter(|node| only.is_none_or(|only| node.id == only)) {
-            count += 1;
-            let rejected = rejection(self.state, node, load(node), desired)
-                .or_else(|| avoid.contains(&node.id).then_some(Unschedulable::RejectedIt));
-            if let Some(rejected) = rejected {
-                *rejections.entry(rejected).or_default() += 1;
-                continue;
-            }
-            let mut rank = vec![u32::from(home.is_some_and(|home| home != node.id))];
-            rank.extend(groups.iter().map(|(name, groups)| groups.get(&attribute(node, name)).copied().unwrap_or(0)));
-            let lacks_image = u32::from(!self.has_image(node.id, desired.task));
-            // If a node failed to run the task, the image may be the cause, so prefer nodes that have the image.
-            rank.push(if avoid.is_empty() { 0 } else { lacks_image });
-            rank.push(of_service(node));
-            rank.push(lacks_image);
-            rank.push(load(node).tasks());
-            if best.as_ref().is_none_or(|(best_rank, best_id)| (&rank, node.id) < (best_rank, *best_id)) {
-                best = Some((rank, node.id));
-            }
-        }
-        best.map(|(_, node)| node).ok_or_else(|| {
-            if count == 0 {
-                return "the cluster has no nodes".to_owned();
-            }
-            let reasons: Vec<String> =
-                rejections.iter().map(|(rejection, nodes)| rejection.text(*nodes, count)).collect();
-            format!("no node fits: {}", reasons.join(", "))
-        })
-    }
+/// Whether [`rejection`] reads the load of a node for this task.
+pub(crate) fn depends_on_load(node: &Node, TaskRequest { service, task, .. }: TaskRequest<'_>) -> bool {
+    let placement = &service.placement;
+    task.resources.cpu_reservation_millis > 0
+        || task.resources.memory_reservation_bytes > 0
+        || !task.ports.is_empty()
+        || !task.container.generic_resources.is_empty()
+        || placement.max_replicas_per_node.is_some()
+        || !(placement.affinity.is_empty() && placement.anti_affinity.is_empty())
+        || node.description.capacity.max_tasks.is_some()
 }

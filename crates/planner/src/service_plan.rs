@@ -10,7 +10,7 @@ use crate::plan::Ids;
 use crate::rollout::{self, Candidate, Start};
 use crate::schedule::Scheduler;
 use crate::state::{Service, State, Unplaced};
-use crate::{gates, moves, volumes};
+use crate::{gates, moves, rebalance, volumes};
 
 /// The part of a plan that concerns one service.
 pub(crate) struct ServicePlan<'a, 'p> {
@@ -34,16 +34,19 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
         Self { state, key, service, stable, plan, unplaced: None }
     }
 
-    pub(crate) fn build(mut self, now: Timestamp, ids: &mut Ids<'_>, scheduler: &mut Scheduler<'a>) {
+    /// Returns whether the service is settled: nothing is left whose outcome depends on the rest of the cluster.
+    pub(crate) fn build(mut self, now: Timestamp, ids: &mut Ids<'_>, scheduler: &mut Scheduler) -> bool {
         let Self { state, key, service, .. } = self;
         let has_gate = service.waits && !service.removing && !service.stopped;
         let gate = has_gate.then(|| gates::unmet(state, key, service)).flatten();
         let mut needs = rollout::needs(state, key, service, self.stable, gate.is_some(), now);
         let held = moves::hold(state, service, &mut needs, key);
         needs.wake_at.into_iter().for_each(|at| self.plan.wake(at));
+        let is_settled = needs.is_settled() && held.is_empty() && gate.is_none();
         let (changes, version) = (&mut self.plan.changes, service.version);
         if let Some(reason) = needs.roll_back {
-            return changes.push(Change::RollBack { service: key.clone(), version, reason });
+            changes.push(Change::RollBack { service: key.clone(), version, reason });
+            return false;
         }
         changes.extend(needs.update.map(|update| Change::SetUpdate { service: key.clone(), version, update }));
         changes.extend(needs.stops.into_iter().map(|stop| Change::StopTask { stop }));
@@ -78,6 +81,9 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
             }
             budget -= usize::from(self.replace(&mut placing, &candidate));
         }
+        if !service.moves.is_empty() {
+            rebalance::plan(placing.select(service), is_settled, now, self.plan);
+        }
         let changes = &mut self.plan.changes;
         changes.extend(needs.forgets.into_iter().map(|task| Change::ForgetTask { task }));
         if self.unplaced != service.unplaced {
@@ -86,6 +92,7 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
         if service.removing && state.tasks_of(key).next().is_none() {
             changes.push(Change::ForgetService { service: key.clone() });
         }
+        is_settled && service.moves.is_empty()
     }
 
     fn version(&self, is_stable: bool) -> &'a Service {

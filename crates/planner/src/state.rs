@@ -25,6 +25,7 @@ use crate::ingress::Ingress;
 use crate::inventory::VolumeCopy;
 use crate::moves::LastBackup;
 use crate::networks::Network;
+use crate::rebalance::TaskMove;
 use crate::reconciliation::Reconciliation;
 use crate::runs::Runs;
 use crate::stable::StableVersion;
@@ -94,6 +95,8 @@ pub struct State {
     tasks_of_node: OrdMap<NodeId, OrdSet<TaskId>>,
     /// Index over `tasks`.
     draining: OrdSet<TaskId>,
+    /// Index over `tasks`, by [`Task::newer`].
+    newer: OrdSet<TaskId>,
     /// Index over `services`, by [`ServiceKey::docker_id`].
     pub(crate) service_ids: OrdMap<String, ServiceKey>,
 }
@@ -185,6 +188,9 @@ pub struct Service {
     /// The digests that were rolled back most recently. A timed pull policy does not deploy them again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rolled_back_digests: Vec<Digest>,
+    /// The unfinished moves of a rebalance, by the task that is to leave.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub moves: BTreeMap<TaskId, TaskMove>,
 }
 
 /// How the current version of a service is rolled out.
@@ -226,6 +232,7 @@ impl Service {
             rollout: RolloutFlags::default(),
             runs: None,
             rolled_back_digests: Vec::new(),
+            moves: BTreeMap::new(),
         }
     }
 
@@ -355,7 +362,20 @@ impl State {
 
     /// The running tasks with [`Task::newer`].
     pub fn newer_tasks(&self) -> impl Iterator<Item = &Task> {
-        self.tasks.values().filter(|task| task.newer && task.is_active())
+        self.newer.iter().filter_map(|id| self.tasks.get(id)).filter(|task| task.is_active())
+    }
+
+    /// Makes a task with [`Task::newer`] an ordinary, outdated one.
+    pub(crate) fn clear_newer(&mut self, id: TaskId) {
+        self.newer.remove(&id);
+        if let Some(task) = self.tasks.get_mut(&id) {
+            (task.newer, task.spec_version) = (false, 0);
+        }
+    }
+
+    /// The services of one stack, in the order of their names.
+    pub fn services_of<'a>(&'a self, stack: &'a StackName) -> impl Iterator<Item = (&'a ServiceKey, &'a Service)> {
+        self.services.range(ServiceKey::lower_bound(stack.clone())..).take_while(move |(key, _)| key.stack == *stack)
     }
 
     /// Whether a service is known only from the tasks that hosts reported after a restore.
@@ -414,6 +434,9 @@ impl State {
         if task.draining.is_some() {
             self.draining.insert(task.id);
         }
+        if task.newer {
+            self.newer.insert(task.id);
+        }
         self.tasks_of_service.entry(task.service.clone()).or_default().insert((task.slot, task.id));
         self.tasks_of_node.entry(task.node).or_default().insert(task.id);
         self.tasks.insert(task.id, task);
@@ -422,6 +445,7 @@ impl State {
     pub(crate) fn remove_task(&mut self, id: TaskId) {
         let Some(task) = self.tasks.remove(&id) else { return };
         self.draining.remove(&id);
+        self.newer.remove(&id);
         if let Some(ids) = self.tasks_of_service.get_mut(&task.service) {
             ids.remove(&(task.slot, id));
             if ids.is_empty() {

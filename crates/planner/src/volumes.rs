@@ -182,14 +182,31 @@ pub(crate) fn former_node(state: &State, key: &ServiceKey, service: &Service, sl
 
 /// The host directories that a task writes to, excluding system directories.
 fn host_paths(spec: &TaskSpec) -> impl Iterator<Item = &str> {
-    const SYSTEM: [&str; 7] = ["/dev", "/etc", "/proc", "/run", "/sys", "/tmp", "/var/run"];
-    let is_system = |path: &str| SYSTEM.iter().any(|system| Path::new(path).starts_with(system));
     let written = spec.container.mounts.iter().filter(|mount| !mount.read_only);
     let paths = written.filter_map(|mount| match &mount.source {
         MountSource::Bind { path, .. } => Some(path.as_str()),
         MountSource::Volume { .. } | MountSource::Image { .. } | MountSource::Tmpfs { .. } => None,
     });
-    paths.filter(move |path| !is_system(path))
+    paths.filter(|path| !is_system(path))
+}
+
+/// Whether every host has this path.
+fn is_system(path: &str) -> bool {
+    const SYSTEM: [&str; 7] = ["/dev", "/etc", "/proc", "/run", "/sys", "/tmp", "/var/run"];
+    SYSTEM.iter().any(|system| Path::new(path).starts_with(system))
+}
+
+/// Whether a task reads or writes anything that another host may lack. Shipped files that it only reads are on every host.
+pub(crate) fn has_local_data(state: &State, spec: &TaskSpec) -> bool {
+    spec.container.mounts.iter().any(|mount| match &mount.source {
+        MountSource::Bind { path, .. } => !is_system(path),
+        MountSource::Volume { name: None, .. } => true,
+        MountSource::Volume { name: Some(key), .. } => spec.volumes.get(key).is_some_and(|volume| {
+            let is_shipped = volume.name.as_ref().is_some_and(|name| is_unwritten(&state.volumes, spec, name));
+            is_local(volume) && !(is_shipped && mount.read_only)
+        }),
+        MountSource::Image { .. } | MountSource::Tmpfs { .. } => false,
+    })
 }
 
 /// Whether a volume name in the state is a host path. Such names are internal to the planner.

@@ -15,7 +15,7 @@ use stack_images::LayerForm;
 use stack_network::encryption::{Implementation, TunnelsConfig};
 
 use crate::backups::{self, Backups};
-use crate::encryption_at_rest;
+use crate::{capacity, encryption_at_rest};
 
 /// The default configuration file.
 pub const DEFAULT_FILE: &str = "/etc/stack/stackd.toml";
@@ -78,6 +78,8 @@ struct File {
     credential_helpers: BTreeMap<String, String>,
     log_format: Option<LogFormat>,
     labels: BTreeMap<String, String>,
+    max_tasks: Option<u32>,
+    generic_resources: BTreeMap<String, toml::Value>,
     network: Network,
     images: Images,
     share_images: Option<bool>,
@@ -223,6 +225,8 @@ pub struct Configuration {
     pub log_format: LogFormat,
     /// This host's labels, available to constraints as `engine.labels.*`.
     pub labels: BTreeMap<String, String>,
+    /// What the host states for the scheduler, without the CDI devices that it finds.
+    pub capacity: stack_model::capacity::Capacity,
     /// The node heartbeat interval. Controllers only.
     pub heartbeat: Option<Duration>,
     /// How long a node may be silent before it is considered down. Controllers only.
@@ -263,6 +267,8 @@ pub enum ConfigurationError {
     DockerLink { path: PathBuf, link: PathBuf },
     #[error("{}: `cdi_directories` contains `{}`: expected absolute paths", path.display(), directory.display())]
     Directory { path: PathBuf, directory: PathBuf },
+    #[error("{}: {reason}", path.display())]
+    Capacity { path: PathBuf, reason: String },
     #[error("{}: `image_copies` is 0: expected at least 1", path.display())]
     Copies { path: PathBuf },
     #[error("{}: `registry_certificate` and `registry_key` must be set together", path.display())]
@@ -440,6 +446,8 @@ impl Configuration {
             rotation: Rotation { after, ..defaults },
             log_format: arguments.log_format.or(file.log_format).unwrap_or_default(),
             labels: file.labels,
+            capacity: capacity::configured(file.max_tasks, file.generic_resources)
+                .map_err(|reason| ConfigurationError::Capacity { path: path.to_owned(), reason })?,
             heartbeat: time("heartbeat", file.heartbeat)?,
             node_timeout: time("node_timeout", file.node_timeout)?,
             backups,

@@ -3,6 +3,7 @@
 mod access;
 mod backup_images;
 mod backups;
+mod capacity;
 mod configuration;
 mod controller_supervisor;
 mod daemon;

@@ -385,6 +385,49 @@ fn a_network_is_encrypted_by_our_key_or_by_dockers_option() {
 }
 
 #[test]
+fn affinities_are_checked_and_anti_affinities_hold_both_ways() {
+    let parse = |of_a: &str, b: &str| {
+        let text =
+            format!("services: {{a: {{image: 'a:1', deploy: {{placement: {{{of_a}}}}}}}, b: {{image: 'b:1', {b}}}}}\n");
+        project(text.leak()).parse()
+    };
+    let (spec, _) = parse("x-stack-anti-affinity: [b]", "").unwrap();
+    assert_eq!(spec["services"]["b"]["placement"]["anti_affinity"], serde_json::json!(["a"]));
+    for (of_a, b, problem) in [
+        ("x-stack-affinity: [c]", "", "`c` is not a service of this stack"),
+        ("x-stack-affinity: ['a b']", "", "is not a service name"),
+        ("x-stack-anti-affinity: [a]", "", "use `max_replicas_per_node`"),
+        ("x-stack-anti-affinity: [b]", "deploy: {mode: global}", "is global"),
+        ("x-stack-affinity: [b]", "deploy: {mode: replicated-job}", "is a job"),
+        ("x-stack-affinity: [b]", "deploy: {placement: {x-stack-affinity: [a]}}", "neither could be placed first"),
+        (
+            "x-stack-affinity: [b]",
+            "deploy: {placement: {x-stack-anti-affinity: [a]}}",
+            "both an affinity and an anti-affinity",
+        ),
+    ] {
+        let error = parse(of_a, b).unwrap_err();
+        assert!(error.contains(problem), "{error}");
+    }
+}
+
+#[test]
+fn generic_resources_are_reserved_for_the_service_but_not_for_its_steps() {
+    let parse = |list: &str| {
+        let deploy = format!("deploy: {{resources: {{reservations: {{generic_resources: [{list}]}}}}}}");
+        project(format!("services: {{a: {{image: 'a:1', pre_start: [{{command: [x]}}], {deploy}}}}}\n").leak()).parse()
+    };
+    let gpu = "{discrete_resource_spec: {kind: nvidia.com/gpu, value: 2}}";
+    let (spec, _) = parse(gpu).unwrap();
+    let reserved =
+        spec["services"].as_object().unwrap().values().map(|service| &service["container"]["generic_resources"]);
+    assert_eq!(serde_json::json!(reserved.collect::<Vec<_>>()), serde_json::json!([{"nvidia.com/gpu": 2}, null]));
+    assert!(parse(&format!("{gpu}, {gpu}")).unwrap_err().contains("is reserved twice"));
+    assert!(parse("{discrete_resource_spec: {kind: ssd}}").unwrap_err().contains("needs a kind and a value"));
+    assert!(parse("{discrete_resource_spec: {kind: ssd, value: 0}}").is_err());
+}
+
+#[test]
 fn device_requests_resolve_to_cdi_names() {
     let names = |service: &str| {
         let text = format!("services: {{a: {{image: 'a:1', {service}}}}}\n");

@@ -1,6 +1,7 @@
 //! A cluster without agents, for planner tests. Hosts follow their assignments instantly on [`Cluster::follow_assignments`],
 //! and time advances only on request.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -10,8 +11,8 @@ use stack_model::{
 };
 use stack_planner::command::{ClusterIdentity, Secret};
 use stack_planner::{
-    Applied, Command, Entry, Ids, Plan, Rejected, Service, ServiceStatus, State, apply, is_acknowledgement_awaited,
-    plan, service_status,
+    Applied, Command, Entry, Ids, Plan, Planner, Rejected, Service, ServiceStatus, State, apply,
+    is_acknowledgement_awaited, plan, service_status,
 };
 
 use crate::specs;
@@ -29,12 +30,37 @@ pub struct Cluster {
     /// The leader's clock.
     pub now: Timestamp,
     generated: u128,
+    planner: RefCell<Planner>,
 }
 
 /// The `number`th node's id.
 #[must_use]
 pub const fn node(number: u64) -> NodeId {
     NodeId::from_bits(number as u128) // a widening that `From` cannot do in a constant function
+}
+
+/// Plans incrementally, and compares the result with a full recomputation. `generated` counts the ids.
+///
+/// # Errors
+/// Describes the difference.
+pub fn checked_plan(
+    planner: &mut Planner,
+    state: &State,
+    now: Timestamp,
+    generated: &mut u128,
+) -> Result<Plan, String> {
+    let counter = |last: &mut u128| {
+        *last += 1;
+        *last
+    };
+    let mut reference_ids = *generated;
+    let reference = plan(state, now, &mut Ids(&mut || counter(&mut reference_ids)));
+    let incremental = planner.plan(state, now, &mut Ids(&mut || counter(generated)), usize::MAX);
+    if incremental == reference {
+        Ok(incremental)
+    } else {
+        Err(format!("the incremental plan is {incremental:?}, but the full one is {reference:?}"))
+    }
 }
 
 impl Cluster {
@@ -45,7 +71,8 @@ impl Cluster {
     /// Panics if the planner rejects an entry.
     #[must_use]
     pub fn of_nodes(count: u64) -> Self {
-        let mut cluster = Self { state: State::default(), now: Timestamp(1_000_000), generated: 0 };
+        let mut cluster =
+            Self { state: State::default(), now: Timestamp(1_000_000), generated: 0, planner: RefCell::default() };
         let secret = || Secret("secret".to_owned());
         cluster.must(Command::Initialize {
             identity: ClusterIdentity {
@@ -150,14 +177,13 @@ impl Cluster {
     }
 
     /// Computes the leader's plan without committing it.
+    ///
+    /// # Panics
+    /// Panics if it differs from a full recomputation.
     #[must_use]
     pub fn plan(&self) -> Plan {
-        let mut generated = self.generated;
-        let mut draw = || {
-            generated += 1;
-            generated
-        };
-        plan(&self.state, self.now, &mut Ids(&mut draw))
+        let planned = checked_plan(&mut self.planner.borrow_mut(), &self.state, self.now, &mut self.generated.clone());
+        planned.unwrap_or_else(|difference| panic!("{difference}"))
     }
 
     /// Computes and commits one plan.

@@ -51,6 +51,7 @@ fn assigned(spec: &TaskSpec) -> Arc<AssignedTask> {
         spec: Arc::new(spec.clone()),
         desired: DesiredState::Running,
         addresses: std::collections::BTreeMap::new(),
+        resources: std::collections::BTreeMap::new(),
     })
 }
 

@@ -94,6 +94,7 @@ impl LoneAgent {
             spec: Arc::new(task_spec(service)),
             desired: DesiredState::Running,
             addresses: BTreeMap::new(),
+            resources: BTreeMap::new(),
         };
         self.want.tasks.insert(task(number), assigned);
     }

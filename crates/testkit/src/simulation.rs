@@ -20,6 +20,7 @@ mod ingress;
 mod invariants;
 mod networks;
 mod operator;
+mod placement;
 mod releases;
 mod standby;
 mod workload;
@@ -106,6 +107,20 @@ pub fn run_releases(settings: Settings) -> Result<Summary, Violation> {
     match world.play_releases() {
         Ok(summary) => Ok(summary),
         Err(_) if !settings.traced => run_releases(Settings { traced: true, ..settings }),
+        Err(what) => Err(Violation { settings, at: world.now, what, trace: world.story() }),
+    }
+}
+
+/// Simulates a cluster whose services have generic resources and affinities, whose hosts limit their tasks, and which is rebalanced.
+///
+/// # Errors
+/// Returns the violated invariant and its trace.
+pub fn run_placement(settings: Settings) -> Result<Summary, Violation> {
+    let mut world = World::new(settings);
+    world.has_placement_rules = true;
+    match world.play() {
+        Ok(summary) => Ok(summary),
+        Err(_) if !settings.traced => run_placement(Settings { traced: true, ..settings }),
         Err(what) => Err(Violation { settings, at: world.now, what, trace: world.story() }),
     }
 }

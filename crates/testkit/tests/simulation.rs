@@ -1,6 +1,6 @@
 //! Simulated clusters from many seeds. `SIMULATION_SEED=n` repeats one, `SIMULATION_SEEDS=n` sets their number.
 
-use stack_testkit::simulation::{Settings, Summary, run, run_operator, run_releases, run_rollouts};
+use stack_testkit::simulation::{Settings, Summary, run, run_operator, run_placement, run_releases, run_rollouts};
 
 const SEEDS: u64 = 200;
 
@@ -69,6 +69,13 @@ fn releases_are_judged_correctly_and_never_stop_healing() {
     let totals = counters.map(|counter| runs.iter().map(counter).sum::<u64>());
     let is_varied = totals.iter().all(|total| *total >= seeds(5).end);
     assert!(is_varied || from_environment("SIMULATION_SEED").is_some(), "the seeds are too tame: {totals:?}");
+}
+
+#[test]
+fn capacities_and_affinities_hold_while_tasks_are_rebalanced() {
+    let play = |seed: u64| run_placement(Settings { seed, faults: seed % 2 == 1, traced: false });
+    let moves: u64 = seeds(40).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")).moves).sum();
+    assert!(moves >= seeds(5).end || from_environment("SIMULATION_SEED").is_some(), "only {moves} moves");
 }
 
 #[test]

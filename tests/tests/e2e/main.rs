@@ -33,6 +33,7 @@ mod mounts;
 mod moves;
 mod networks;
 mod operations;
+mod placement;
 mod recovery;
 mod registry;
 mod releases;

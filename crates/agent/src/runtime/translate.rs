@@ -50,6 +50,19 @@ pub fn filled(text: &str, task: TaskId, assigned: &AssignedTask, place: TaskHost
     placeholders(task, assigned, place).fill_file(text, &assigned.spec.container.environment)
 }
 
+/// Tells a task its generic resources as Swarm does: the names of its units, or else the amount.
+fn resource_variables(assigned: &AssignedTask) -> impl Iterator<Item = (String, String)> {
+    assigned.spec.container.generic_resources.iter().map(|(kind, amount)| {
+        let names = assigned.resources.get(kind).map(|names| names.iter().cloned().collect::<Vec<_>>().join(","));
+        (format!("DOCKER_RESOURCE_{}", kind.to_ascii_uppercase()), names.unwrap_or_else(|| amount.to_string()))
+    })
+}
+
+fn assigned_devices(assigned: &AssignedTask) -> impl Iterator<Item = String> {
+    let kinds = assigned.resources.iter().filter(|(kind, _)| stack_model::capacity::is_cdi_kind(kind));
+    kinds.flat_map(|(kind, names)| names.iter().map(move |name| format!("{kind}={name}")))
+}
+
 /// A task's container configuration. The image is referenced by the task's pinned digest.
 #[must_use]
 pub fn container_config(task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> ContainerConfig {
@@ -63,12 +76,13 @@ pub fn container_config(task: TaskId, assigned: &AssignedTask, place: TaskHost<'
         labels.entry(label.to_owned()).or_insert(value);
     }
     labels.extend(own_labels(task, assigned));
+    let variables = container.environment.iter().map(|(key, value)| (key.clone(), fill(value)));
     ContainerConfig {
         image,
         name: Some(placeholders.task_name()),
         entrypoint: container.entrypoint.clone(),
         command: container.command.clone(),
-        environment: container.environment.iter().map(|(key, value)| (key.clone(), fill(value))).collect(),
+        environment: variables.chain(resource_variables(assigned)).collect(),
         environment_removed: container.environment_removed.clone(),
         labels,
         user: container.user.clone(),
@@ -118,7 +132,7 @@ pub fn container_config(task: TaskId, assigned: &AssignedTask, place: TaskHost<'
             file_kind: container.selinux.file_kind.clone(),
         },
         devices: container.devices.clone(),
-        cdi_devices: container.cdi_devices.clone(),
+        cdi_devices: container.cdi_devices.iter().cloned().chain(assigned_devices(assigned)).collect(),
         device_cgroup_rules: container.device_cgroup_rules.clone(),
         masked_paths: container.system_paths_unconfined.then(Vec::new),
         read_only_paths: container.system_paths_unconfined.then(Vec::new),

@@ -38,6 +38,7 @@ use crate::jobs::{RunJobRequest, ScheduledJobView};
 use crate::operation::{
     Binary, Frames, Json, JsonArray, JsonLines, Labels, Metrics, Opaque, Operation, Plain, Query, WithProgress,
 };
+use crate::rebalance::{RebalanceRequest, RebalanceView, TaskMoveView};
 use crate::recovery::{ClusterBackup, ConfirmedView, LeaveRequest, RecoveryView, RestoreRequest};
 use crate::releases::{
     DiffQuery, DiffView, EvictionView, LockRequest, ReleaseRequest, RollbackQuery, RolloutRequest, UpdateFileRequest,
@@ -399,5 +400,7 @@ routes! {
         CA = "GET" "/v1/cluster/ca" SignedIn none => CaView, "Get the CA and the progress of its rotation";
         ROTATE_CA = "POST" "/v1/cluster/ca/rotate" Admin none => CaView, "Begin to replace the CA";
         NODE_ACCESS = "POST" "/v1/node/access" Node AccessRequest => AccessResponse, "Long-poll for the users, controllers and CAs that a node accepts";
+        REBALANCE = "POST" "/v1/rebalance" Admin RebalanceRequest => RebalanceView, "Move tasks to nodes with fewer of them";
+        TASK_MOVES = "GET" "/v1/rebalance" ViewAll none => [TaskMoveView], "List the unfinished moves of a rebalance";
     }
 }

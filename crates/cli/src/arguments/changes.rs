@@ -33,6 +33,24 @@ pub enum ChangeCommand {
         #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
         timeout: Duration,
     },
+    /// Move tasks to hosts with fewer of them, starting each successor first
+    Rebalance {
+        /// `STACK` or `STACK/SERVICE` [default: all]
+        #[arg(value_name = "NAME")]
+        names: Vec<String>,
+        /// Only show the moves
+        #[arg(long)]
+        dry_run: bool,
+        /// Do not wait for completion
+        #[arg(long, conflicts_with = "dry_run")]
+        detach: bool,
+        /// Timeout
+        #[arg(long, default_value = "1h", value_parser = humantime::parse_duration, value_name = "TIME")]
+        timeout: Duration,
+        /// Output format
+        #[arg(long, value_enum, default_value_t)]
+        format: Format,
+    },
     /// Stop services until `stack start` or the next deploy
     ///
     /// Replica counts, volumes, addresses and ports are preserved.

@@ -9,6 +9,9 @@ pub async fn run(session: &Session, command: ChangeCommand) -> Result<ExitCode, 
     match command {
         ChangeCommand::Scale { replicas, detach, timeout } => deploy::scale(session, &replicas, detach, timeout).await,
         ChangeCommand::Restart { names, detach, timeout } => restart::restart(session, &names, detach, timeout).await,
+        ChangeCommand::Rebalance { names, dry_run, detach, timeout, format } => {
+            super::rebalance::rebalance(session, &names, dry_run, (!detach).then_some(timeout), format).await
+        }
         ChangeCommand::Stop { names, detach, timeout } => stop::stop(session, &names, detach, timeout).await,
         ChangeCommand::Start { names, detach, timeout } => stop::start(session, &names, detach, timeout).await,
         ChangeCommand::History { stack, format } => history::list(session, &stack, format).await,

@@ -42,6 +42,7 @@ pub mod node_drain;
 pub mod pages;
 pub mod plan;
 mod port_forward;
+mod rebalance;
 pub mod registry;
 pub mod restart;
 pub mod rollout;

@@ -10,6 +10,7 @@ mod moves;
 pub(crate) mod proxies;
 pub mod sources;
 mod standby;
+pub(crate) mod wakeups;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -21,7 +22,7 @@ use stack_api::session::Life;
 use stack_model::node::KEEPS_IMAGES;
 use stack_model::{Digest, NodeId, Readiness, Report, Timestamp};
 use stack_planner::access::{AccessChange, ca};
-use stack_planner::{Applied, Command, Ids};
+use stack_planner::{Applied, Command, Ids, Planner};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -30,6 +31,7 @@ use self::events::Recent;
 use self::incarnations::{ClonedHost, Incarnations};
 use self::liveness::Liveness;
 use self::sources::Sources;
+use self::wakeups::Wakeups;
 use crate::log_throttle::{LogDecision, LogThrottle};
 use crate::metrics::Metrics;
 use crate::store::{MAX_COMMAND, ProposeError, Store};
@@ -74,6 +76,7 @@ struct Inner {
     reports: mpsc::Sender<(Report, Responder)>,
     /// Recent events. Every controller records them, not only the leader.
     recent: Arc<Recent>,
+    wakeups: Wakeups,
 }
 
 /// The handlers' interface to the leader's tasks. Cheap to clone.
@@ -105,6 +108,7 @@ impl Control {
             sources: Mutex::default(),
             reports,
             recent: Arc::default(),
+            wakeups: Wakeups::default(),
         });
         let control = Self { inner };
         let followed = control.clone();
@@ -112,13 +116,19 @@ impl Control {
             tokio::select! {
                 () = followed.clone().follow_leadership(receiver, stop) => {}
                 () = followed.inner.recent.follow(&followed.inner.store) => {}
+                () = followed.inner.wakeups.follow(&followed.inner.store) => {}
             }
+            followed.inner.wakeups.close();
         });
         (control, task)
     }
 
     pub(crate) fn recent(&self) -> Arc<Recent> {
         Arc::clone(&self.inner.recent)
+    }
+
+    pub(crate) fn wakeups(&self) -> &Wakeups {
+        &self.inner.wakeups
     }
 
     /// Records a node's heartbeat. Only counts while this controller is the leader.
@@ -153,6 +163,7 @@ impl Control {
     async fn follow_leadership(self, mut reports: mpsc::Receiver<(Report, Responder)>, stop: CancellationToken) {
         loop {
             let leads = self.inner.store.is_leader();
+            self.inner.wakeups.wake_all();
             // Dropping the set at the end of the iteration aborts all leader-only tasks.
             let mut tasks = JoinSet::new();
             if leads {
@@ -225,24 +236,27 @@ impl Control {
         }
     }
 
-    /// The planning loop. It plans from the whole state after every state change, timer or failed attempt.
+    /// The planning loop. It plans after every state change, timer or failed attempt.
     async fn plan_forever(self) {
         let mut states = self.inner.store.watch();
         let mut problem = LogThrottle::default();
+        let mut cache = Planner::default();
         loop {
             let state = Arc::clone(&states.borrow_and_update());
+            // After a panic its indexes may be inconsistent, so an empty one is left behind.
+            let mut planner = std::mem::take(&mut cache);
             let started = Instant::now();
             let at = self.inner.store.time();
             let planned = tokio::task::spawn_blocking(move || {
                 let mut random = rand::rng();
                 let mut draw = || random.random();
-                stack_planner::plan(&state, at, &mut Ids(&mut draw))
+                (planner.plan(&state, at, &mut Ids(&mut draw), MAX_CHANGES), planner)
             })
             .await;
             self.inner.metrics.plan_seconds.observe(started.elapsed().as_secs_f64());
             let plan = match planned {
-                Ok(mut plan) => {
-                    plan.changes.truncate(MAX_CHANGES);
+                Ok((plan, planner)) => {
+                    cache = planner;
                     plan
                 }
                 Err(error) => {

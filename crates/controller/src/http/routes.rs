@@ -12,8 +12,8 @@ use super::extract::{Body, FrameStream, Headers, Named, Query, Raw, Timeout, Upl
 use super::node_auth::{OwnBody, OwnQuery};
 use crate::service::{
     Context, audit, backup, builds, ca, changes, cluster, cluster_images, doctor, events, history, ingress, jobs,
-    networks, nodes, one_off, proxy, registry, releases, roles, secrets, session, sharing, shipping, stacks, standby,
-    task_streams, tasks, usage, users, volume_backups, volume_data, volumes,
+    networks, nodes, one_off, proxy, rebalance, registry, releases, roles, secrets, session, sharing, shipping, stacks,
+    standby, task_streams, tasks, usage, users, volume_backups, volume_data, volumes,
 };
 use crate::store::MAX_COMMAND;
 
@@ -120,6 +120,8 @@ fn stacks_and_tasks() -> Vec<Endpoint<()>> {
         json!(RUN_JOB => jobs::run, Body(body)),
         json!(SERVICES => stacks::services, Query(query)),
         json!(SCALE => changes::scale, Body(body)),
+        json!(REBALANCE => rebalance::begin, Body(body)),
+        json!(TASK_MOVES => rebalance::unfinished),
         json!(RESTART => changes::restart, Body(body)),
         json!(STOP => changes::set_stopped(true), Body(body)),
         json!(START => changes::set_stopped(false), Body(body)),

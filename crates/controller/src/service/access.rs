@@ -192,6 +192,7 @@ pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), 
         | Command::EditStack { .. }
         | Command::Release { .. }
         | Command::SetLock { .. }
+        | Command::Rebalance { .. }
         | Command::UpdateFile { .. }
         | Command::Rollout { .. }
         | Command::RunJob { .. }

@@ -10,6 +10,7 @@ use stack_planner::{Command, Secret, State};
 
 use super::session::{long_poll, only_the_leader};
 use super::{Context, Failure, cluster, secrets};
+use crate::control::wakeups::Scope;
 use crate::identity::JoinToken;
 
 fn view(state: &State) -> CaView {
@@ -72,5 +73,7 @@ pub async fn document(context: &Context, request: AccessRequest) -> Result<Acces
         (request.generation != Some(state.access.generation) || !state.controllers.keys().eq(&request.controllers))
             && state.controllers_support(ACCESS)
     };
-    Ok(AccessResponse { document: long_poll(context, node, has_changed).await?.map(|state| access::document(&state)) })
+    Ok(AccessResponse {
+        document: long_poll(context, (node, Scope::Cluster), has_changed).await?.map(|state| access::document(&state)),
+    })
 }

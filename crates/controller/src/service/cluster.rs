@@ -82,8 +82,8 @@ pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, 
     if is_member {
         tracing::info!(node = %body.node, "a node retried its join request");
     } else {
-        let command =
-            Command::AddNode { id: body.node, role, address: body.address, description: body.description, raft_id };
+        let description = super::session::readable(&context.store.state(), body.description);
+        let command = Command::AddNode { id: body.node, role, address: body.address, description, raft_id };
         context.propose(command).await?;
         tracing::info!(node = %body.node, role = role.as_str(), address = %body.address, "a node joined");
     }

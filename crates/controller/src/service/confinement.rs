@@ -489,6 +489,7 @@ fn container(found: &mut Found, spec: &ContainerSpec) {
         cap_add,
         devices,
         cdi_devices,
+        generic_resources,
         device_cgroup_rules,
         runtime,
         seccomp,
@@ -551,6 +552,9 @@ fn container(found: &mut Found, spec: &ContainerSpec) {
         if name.contains("..") { Exception::any(Kind::Device) } else { path_exception(Kind::Device, name) }
     };
     found.add(".devices", nodes.chain(cdi_devices).map(device));
+    // The scheduler may choose any device of the kind.
+    let kinds = generic_resources.keys().filter(|kind| stack_model::capacity::is_cdi_kind(kind));
+    found.add(".deploy.resources.reservations.generic_resources", kinds.map(|kind| device(&format!("{kind}=all"))));
     found.add_if(!device_cgroup_rules.is_empty(), ".device_cgroup_rules", Kind::Device, None);
     found.add(".runtime", runtime.iter().map(|name| Exception::of(Kind::Runtime, name)));
     for (is_changed, option) in [

@@ -20,6 +20,7 @@ use stack_planner::{Command, State, protocol};
 use super::session::{long_poll, only_the_leader};
 use super::{Context, Failure, admission};
 use crate::control::proxies;
+use crate::control::wakeups::Scope;
 
 const MAINTENANCE_PAGE: &str = "<!doctype html>\n<meta name=\"viewport\" content=\"width=device-width\">\n<title>Maintenance</title>\n\
     <body style=\"font-family: sans-serif; text-align: center; margin-top: 20vh\">\n<h1>Down for maintenance</h1>\n\
@@ -194,6 +195,9 @@ pub async fn document(
 ) -> Result<IngressResponse, Failure> {
     only_the_leader(context)?;
     context.store.read_barrier().await?;
-    let state = long_poll(context, node, |state| state.ingress.generation != known && !state.is_pending(node)).await?;
+    let state = long_poll(context, (node, Scope::Cluster), |state| {
+        state.ingress.generation != known && !state.is_pending(node)
+    })
+    .await?;
     Ok(IngressResponse { document: state.map(|state| ingress::document(&state)) })
 }

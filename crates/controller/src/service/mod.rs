@@ -42,6 +42,7 @@ mod partial_deploy;
 mod permissions;
 mod preview;
 pub mod proxy;
+pub mod rebalance;
 pub mod registry;
 pub mod releases;
 pub mod roles;

@@ -96,7 +96,11 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
     context.require_exceptions(&state, &key.stack, |limits| limits.of_task(&key, &service.task_spec))?;
     let named = requested.node.as_deref().map(|node| find_node(&state, node)).transpose()?;
     let Placement { node, slot, joins, needs_admission } = place(&state, &key, service, named)?;
-    let spec = Arc::clone(&service.task_spec);
+    let mut spec = Arc::clone(&service.task_spec);
+    // The scheduler does not know the container, so it cannot have resources that are exclusive.
+    if !spec.container.generic_resources.is_empty() {
+        Arc::make_mut(&mut spec).container.generic_resources.clear();
+    }
     let shipped = spec.container.relative_mounts.values().filter_map(|mount| Some(mount.shipped()?.image.clone()));
     let images: std::collections::BTreeSet<_> = shipped.collect();
     if !images.is_empty() && !state.tasks_of(&key).any(|task| task.node == node.id && task.spec == spec) {
@@ -130,6 +134,7 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
         held: false,
         claim: None,
         addresses: BTreeMap::new(),
+        resources: BTreeMap::new(),
         request: None,
     };
     let node_name = node.name.clone();

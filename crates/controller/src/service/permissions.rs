@@ -281,6 +281,7 @@ impl Context {
             | Command::Audit { .. }
             | Command::Initialize { .. }
             | Command::RotateToken { .. }
+            | Command::Rebalance { .. }
             | Command::AddNode { .. }
             | Command::DescribeNode { .. }
             | Command::UpdateNode { .. }

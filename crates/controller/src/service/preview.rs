@@ -31,7 +31,7 @@ pub(super) fn dry_run(
         last += 1;
         last
     };
-    let plan = stack_planner::plan(&after, now, &mut Ids(&mut draw));
+    let plan = stack_planner::Planner::default().plan(&after, now, &mut Ids(&mut draw), usize::MAX);
     let keys: BTreeSet<&ServiceKey> =
         state.services.keys().chain(after.services.keys()).filter(|key| key.stack == name).collect();
     let mut moves = Moves::default();
@@ -127,6 +127,7 @@ impl Moves {
             | Change::DecideRelease { .. }
             | Change::FireSchedule { .. }
             | Change::EndRun { .. }
+            | Change::EndMove { .. }
             | Change::ForgetStack { .. } => {}
         }
     }

@@ -11,8 +11,9 @@ use stack_api::session::{
 };
 use stack_api::views::{NetworkView, Written};
 use stack_api::{ErrorBody, ErrorCode};
-use stack_model::node::CHANGES_ROLES;
-use stack_model::{DesiredState, HostState, NodeId, NodeRole, Report};
+use stack_model::capacity::Capacity;
+use stack_model::node::{CHANGES_ROLES, PLACEMENT};
+use stack_model::{DesiredState, HostState, NodeDescription, NodeId, NodeRole, Report};
 use stack_planner::inventory::is_reporting;
 use stack_planner::networks::networks_of;
 use stack_planner::{
@@ -21,6 +22,7 @@ use stack_planner::{
 };
 
 use super::{Context, Failure, roles, views, written};
+use crate::control::wakeups::Scope;
 
 /// A long poll without a change returns after this time.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -69,28 +71,50 @@ pub(super) fn only_the_leader(context: &Context) -> Result<(), Failure> {
 /// Fails if the node was removed, or this controller is no longer the leader.
 pub(super) async fn long_poll(
     context: &Context,
-    node: NodeId,
+    (node, scope): (NodeId, Scope),
     has_changed: impl Fn(&State) -> bool,
 ) -> Result<Option<Arc<State>>, Failure> {
-    let mut states = context.store.watch();
-    let changed = states.wait_for(|state| has_changed(state) || !state.nodes.contains_key(&node));
-    let state = tokio::select! {
-        changed = changed => changed.map(|state| Arc::clone(&state)).ok(),
-        () = tokio::time::sleep(LONG_POLL_TIMEOUT) => None,
-        _ended = context.store.leadership_change(true) => None,
-    };
-    match state {
-        None => only_the_leader(context).map(|()| None),
-        Some(state) if state.nodes.contains_key(&node) => Ok(Some(state)),
-        Some(_) => Err(Failure::new(ErrorCode::Forbidden, format!("node {node} was removed from the cluster"))),
+    let deadline = tokio::time::Instant::now() + LONG_POLL_TIMEOUT;
+    loop {
+        // Subscribe first, so that no change is missed between the check and the wait.
+        let mut wakeup = context.control.wakeups().subscribe(node, scope);
+        if context.control.wakeups().is_closed() {
+            return Err(Failure::new(ErrorCode::Unavailable, "this controller is stopping"));
+        }
+        only_the_leader(context)?;
+        let state = context.store.state();
+        if !state.nodes.contains_key(&node) {
+            return Err(Failure::new(ErrorCode::Forbidden, format!("node {node} was removed from the cluster")));
+        }
+        if has_changed(&state) {
+            return Ok(Some(state));
+        }
+        drop(state);
+        if tokio::time::timeout_at(deadline, wakeup.changed()).await.is_err() {
+            return only_the_leader(context).map(|()| None);
+        }
     }
+}
+
+/// Leaves out what an earlier controller would drop. Placement depends on the capacity, so all states must agree on it.
+pub(super) fn readable(state: &State, mut description: NodeDescription) -> NodeDescription {
+    if !state.controllers_support(PLACEMENT) {
+        description.capacity = Capacity::default();
+    }
+    description
 }
 
 pub async fn register(context: &Context, body: RegisterRequest) -> Result<RegisterResponse, Failure> {
     only_the_leader(context)?;
     only_one_host(context, body.node, body.life.as_ref())?;
-    let command = Command::DescribeNode { id: body.node, address: body.address, description: body.description };
-    context.propose(command).await?;
+    let state = context.store.state();
+    let description = readable(&state, body.description);
+    // A host with a capacity registers every minute.
+    let is_known =
+        state.nodes.get(&body.node).is_some_and(|node| node.address == body.address && node.description == description);
+    if description.capacity.is_empty() || !is_known {
+        context.propose(Command::DescribeNode { id: body.node, address: body.address, description }).await?;
+    }
     context.control.heard(body.node);
     let interval = context.store.tuning().node_heartbeat;
     Ok(RegisterResponse {
@@ -122,7 +146,7 @@ pub async fn assignment(context: &Context, query: AssignmentQuery) -> Result<Ass
         let generation = state.generations.get(&query.node).copied().unwrap_or(0);
         if state.is_pending(query.node) { is_reporting(state, query.node) } else { generation > query.after }
     };
-    let Some(state) = long_poll(context, query.node, has_changed).await? else {
+    let Some(state) = long_poll(context, (query.node, Scope::Node), has_changed).await? else {
         return Ok(AssignmentResponse { assignment: None, reconcile: false });
     };
     let reconcile = state.is_pending(query.node);
@@ -159,7 +183,7 @@ pub async fn networks(context: &Context, body: NetworksRequest) -> Result<Networ
         let present = networks_of(state, body.node).map(|(name, network)| (name, &network.generation));
         !present.eq(&body.known) && !state.is_pending(body.node)
     };
-    let Some(state) = long_poll(context, body.node, has_changed).await? else {
+    let Some(state) = long_poll(context, (body.node, Scope::Node), has_changed).await? else {
         return Ok(NetworksResponse { news: None });
     };
     let networks = network_generations(&state, body.node);

@@ -11,6 +11,7 @@ use stack_planner::{Command, images};
 
 use super::session::{long_poll, only_the_leader};
 use super::{Context, Failure};
+use crate::control::wakeups::Scope;
 
 fn runs(task: &Task, image: &Digest) -> bool {
     task.spec.container.image_digests().any(|digest| digest == image)
@@ -97,7 +98,9 @@ pub async fn copies(context: &Context, request: CopiesRequest) -> Result<CopiesR
         let command = Command::ReportCopies { node, present: request.present.clone() };
         context.propose(command).await?;
     }
-    let Some(state) = long_poll(context, node, |state| state.images.generation != request.known).await? else {
+    let Some(state) =
+        long_poll(context, (node, Scope::Cluster), |state| state.images.generation != request.known).await?
+    else {
         return Ok(CopiesResponse { news: None });
     };
     let mut copies = images::copies_of(&state, node);

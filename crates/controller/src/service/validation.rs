@@ -63,6 +63,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::RunJob { .. }
         | Command::AdmitOneOff { .. }
         | Command::SetLock { .. }
+        | Command::Rebalance { .. }
         | Command::RemoveStack { .. }
         | Command::Scale { .. }
         | Command::Restart { .. }

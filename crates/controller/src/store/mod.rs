@@ -499,7 +499,6 @@ impl Store {
     }
 
     /// The checks that precede every proposal: size limits, and whether all controllers can read the command.
-    #[expect(clippy::result_large_err, reason = "a proposal error, returned at most once per request")]
     pub(crate) fn check(&self, command: &Command) -> Result<(), ProposeError> {
         let state = self.state();
         stack_planner::limits::check(&state, command)?;
@@ -869,7 +868,6 @@ impl Store {
     }
 }
 
-#[expect(clippy::result_large_err, reason = "a proposal error, returned at most once per request")]
 pub(crate) fn check_protocol(state: &State, required: MinProtocol) -> Result<(), ProposeError> {
     let Some(node) = state.outdated_controller(required) else { return Ok(()) };
     Err(ProposeError::OutdatedController { name: node.name.clone(), feature: required.feature })

@@ -150,6 +150,9 @@ pub struct ContainerSpec {
     /// Container Device Interface (CDI) devices: `vendor.com/class=name`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cdi_devices: Vec<String>,
+    /// The amount of each generic resource that the task reserves, by kind.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub generic_resources: BTreeMap<String, u64>,
     /// Device cgroup rules that allow access to additional devices: `c 10:* rwm`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub device_cgroup_rules: Vec<String>,

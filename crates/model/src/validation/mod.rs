@@ -5,6 +5,7 @@
 //! a stored specification stays loadable when a rule is added.
 
 mod ingress;
+mod placement;
 mod releases;
 pub mod rules;
 
@@ -13,6 +14,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 pub use self::ingress::{InvalidRoute, invalid_routes};
+pub use self::placement::{affinity, resource_kind};
 pub use self::releases::{canary, cron, refresh, time_zone};
 use self::rules::{Checked, OUT_OF_RANGE, Rule, require};
 use crate::lifecycle::Hook;
@@ -60,6 +62,8 @@ pub fn validate(spec: &StackSpec) -> Vec<Violation> {
         let mut validator = Validator { section: "services", name: name.as_str(), violations: &mut violations };
         validator.service(service);
         validator.releases(spec, service);
+        validator.affinities(spec, name, service);
+        validator.generic_resources(service);
     }
     ingress::validate(spec, &mut violations);
     for (name, network) in &spec.networks {

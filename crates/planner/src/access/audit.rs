@@ -95,6 +95,11 @@ fn describe(state: &State, command: &Command) -> (String, Vec<Object>) {
             (either(reason.is_some(), "lock", "unlock"), of_stack(stack, String::new()))
         }
         Command::RemoveStack { stack } => ("rm", of_stack(stack, String::new())),
+        Command::Rebalance { moves } => {
+            let services: std::collections::BTreeSet<&ServiceKey> =
+                moves.keys().filter_map(|task| Some(&state.tasks.get(task)?.service)).collect();
+            ("rebalance", of_cluster(&format!("{} tasks of {} services", moves.len(), services.len())))
+        }
         Command::RunJob { service: key } => ("job run", vec![service(key)]),
         Command::Scale { replicas } => {
             let one = |(key, count): (&ServiceKey, &u32)| (Some(key.stack.clone()), format!("{}={count}", key.service));

@@ -115,11 +115,15 @@ pub(super) fn track(before: &State, state: &mut State) {
     // An earlier release records nothing, and all controllers must compute the same state.
     if !(has_same_stacks && has_same_nodes) && state.controllers_support(ACCESS) {
         let is_first = !before.controllers_support(ACCESS);
-        let stacks = if is_first || !has_same_stacks { state.stacks.clone() } else { OrdMap::new() };
-        let is_new = |(name, stack): &(&StackName, &crate::Stack)| {
-            is_first || before.stacks.get(*name).is_none_or(|old| !std::sync::Arc::ptr_eq(&old.spec, &stack.spec))
-        };
-        let mut new: Vec<_> = stacks.iter().filter(is_new).map(|(_, stack)| stack).collect();
+        let (old, stacks) = (if is_first { OrdMap::new() } else { before.stacks.clone() }, state.stacks.clone());
+        let new = old.diff(&stacks).filter_map(|item| match item {
+            DiffItem::Add(_, stack) => Some(stack),
+            DiffItem::Update { old: (_, old), new: (_, new) } => {
+                (!std::sync::Arc::ptr_eq(&old.spec, &new.spec)).then_some(new)
+            }
+            DiffItem::Remove(..) => None,
+        });
+        let mut new: Vec<_> = new.collect();
         new.sort_by_key(|stack| stack.created_at);
         new.into_iter().for_each(|stack| adopt(state, &stack.spec));
     }

@@ -103,6 +103,7 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
         claim: assigned.claim.clone(),
         newer: !is_decided && (!is_same || !desired_slots(state, key, service).contains(&assigned.slot)),
         addresses: assigned.addresses.clone(),
+        resources: assigned.resources.clone(),
         draining: None,
         request: assigned.request.clone(),
         created_at: state.time,
@@ -187,10 +188,6 @@ fn add_service(state: &mut State, host: &HostState, assigned: &AssignedTask) -> 
 pub(super) fn release(state: &mut State, is_meant: impl Fn(&Task) -> bool) -> bool {
     let tasks = state.newer_tasks().filter(|task| is_meant(task));
     let ids: Vec<TaskId> = tasks.map(|task| task.id).collect();
-    for id in &ids {
-        if let Some(task) = state.tasks.get_mut(id) {
-            (task.newer, task.spec_version) = (false, 0);
-        }
-    }
+    ids.iter().for_each(|id| state.clear_newer(*id));
     !ids.is_empty()
 }

@@ -293,7 +293,7 @@ fn remember_previous(service: &mut Service, desired: &TaskSpec) {
 }
 
 pub(super) fn services_of<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item = &'a ServiceKey> {
-    state.services.keys().filter(move |key| key.stack == *stack)
+    state.services_of(stack).map(|(key, _)| key)
 }
 
 /// Builds a task spec from the service's container and the stack resources that it references.

@@ -1,6 +1,6 @@
 //! Pure. Task changes from plans and reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use stack_model::node::{MOVES_VOLUMES, RELEASES};
@@ -10,9 +10,8 @@ use stack_model::{
 
 use super::stacks::{roll_back, services_of};
 use crate::command::{Change, NewTask};
-use crate::load::Load;
 use crate::moves::VolumeChange;
-use crate::schedule::{self, TaskRequest};
+use crate::schedule::{self, Load, TaskRequest, Usage};
 use crate::state::State;
 use crate::{drain, inventory, jobs, moves, networks, reconciliation, rollout, runs, secrets, volumes};
 
@@ -137,7 +136,7 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
             if !lost || !start_task(state, start, Some(stop), loads) {
                 return false;
             }
-            loads.forget();
+            loads.forget(state, stop);
             lose(state, stop);
             true
         }
@@ -164,8 +163,8 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
             }
             let spec = Arc::clone(&found.spec);
             networks::leave(state, task, &spec);
+            loads.forget(state, task);
             state.remove_task(task);
-            loads.forget();
             if !spec.files.is_empty() {
                 secrets::sweep(state);
             }
@@ -189,6 +188,9 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
         Change::DecideRelease { stack, revision, verdict } => super::releases::decide(state, &stack, revision, verdict),
         Change::FireSchedule { service, due, skip } => runs::fire(state, &service, due, skip),
         Change::EndRun { service, run, outcome, reason } => runs::end(state, &service, run, outcome, reason),
+        Change::EndMove { service, task } => {
+            state.services.get_mut(&service).is_some_and(|service| service.moves.remove(&task).is_some())
+        }
         Change::SetUnplaced { service, unplaced } => match state.services.get_mut(&service) {
             Some(service) => {
                 service.unplaced = unplaced;
@@ -241,19 +243,21 @@ fn cause_of_stop(state: &State, task: &Task) -> Option<RequestId> {
 pub(super) struct Loads(BTreeMap<NodeId, Load>);
 
 impl Loads {
-    fn of(&mut self, state: &State, node: NodeId) -> &mut Load {
+    fn of(&mut self, state: &State, node: NodeId) -> &Load {
         self.0.entry(node).or_insert_with(|| {
             let mut load = Load::default();
             for task in state.tasks_on(node).filter(|task| task.holds_its_node()) {
-                load.add(&task.service, &task.spec);
+                load.add(task.into());
             }
             load
         })
     }
 
-    /// Invalidates the cache after a task is removed.
-    fn forget(&mut self) {
-        self.0.clear();
+    /// Invalidates the load of the node that a task is about to leave.
+    fn forget(&mut self, state: &State, task: TaskId) {
+        if let Some(task) = state.tasks.get(&task) {
+            self.0.remove(&task.node);
+        }
     }
 }
 
@@ -305,25 +309,28 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         // A canary and the slot's old task do not exclude each other.
         .filter(|task| !current.rollout.canary || current.is_canary(task) == stable.is_none())
         .collect();
-    let is_surge = start.surge && in_slot.iter().any(|task| drain::is_on_drained_node(state, task));
+    let is_leaving = |task: &&Task| drain::is_on_drained_node(state, task) || current.moves.contains_key(&task.id);
+    let is_surge = start.surge && in_slot.iter().any(is_leaving);
     let overlaps = is_surge || rollout::allows_two(service) || rollout::allows_two(&current);
     let allowed = usize::from(start.held || (overlaps && (stable.is_some() || !current.rollout.canary)));
     if in_slot.len() > allowed {
         return false;
     }
-    let requested = TaskRequest {
-        key: &start.service,
-        service: &service.spec,
-        task: &service.task_spec,
-        instead_of: in_slot.first().copied().filter(|_| start.held),
-    };
-    let load = loads.of(state, start.node);
-    if schedule::rejection(state, node, load, requested).is_some() {
+    let requested = TaskRequest::new(&start.service, service, in_slot.first().copied().filter(|_| start.held));
+    // Summing the load visits all tasks of the node.
+    let idle = Load::default();
+    let load = if schedule::depends_on_load(node, requested) { loads.of(state, start.node) } else { &idle };
+    let leaving = requested.instead_of.filter(|task| task.node == start.node);
+    let is_taken =
+        |(kind, names): (&String, &BTreeSet<String>)| names.iter().any(|name| load.is_assigned(kind, name, leaving));
+    if schedule::rejection(state, node, load, requested).is_some() || start.resources.iter().any(is_taken) {
         return false;
     }
     let spec = Arc::clone(&service.task_spec);
     let Some(addresses) = networks::join(state, start.id, &start.service, start.node, &spec) else { return false };
-    loads.of(state, start.node).add(&start.service, &spec);
+    if let Some(load) = loads.0.get_mut(&start.node) {
+        load.add(Usage { service: &start.service, spec: &spec, named: &start.resources });
+    }
     let task = Task {
         claim: inventory::claim(state, &start.service, service, start.slot, start.node),
         newer: false,
@@ -336,6 +343,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         desired: DesiredState::Running,
         held: start.held,
         addresses,
+        resources: start.resources,
         draining: None,
         request: service.request.clone(),
         created_at: state.time,

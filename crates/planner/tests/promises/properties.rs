@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use stack_model::{Availability, NodeDescription, NodeId, NodeRole, Phase, Readiness, Report, TaskStatus, Timestamp};
-use stack_planner::{Command, Entry, Ids, Plan, State, apply, plan};
+use stack_planner::{Command, Entry, Plan, State, apply};
 use stack_testkit::cluster::{Cluster, GIB, node};
 use stack_testkit::simulation::check_transition;
 use stack_testkit::specs::{key, service, stack, stack_name};
@@ -103,6 +103,7 @@ struct Run {
     state: State,
     clock: i64,
     generated: u128,
+    planner: stack_planner::Planner,
     kept: Vec<Plan>,
     log: Vec<(Entry, Command)>,
 }
@@ -110,16 +111,19 @@ struct Run {
 impl Run {
     fn new() -> Self {
         let cluster = Cluster::of_nodes(3);
-        Self { state: cluster.state, clock: 1_000_000, generated: 0, kept: Vec::new(), log: Vec::new() }
+        Self {
+            state: cluster.state,
+            clock: 1_000_000,
+            generated: 0,
+            planner: Default::default(),
+            kept: Vec::new(),
+            log: Vec::new(),
+        }
     }
 
     fn plan(&mut self) -> Plan {
-        let generated = &mut self.generated;
-        let mut draw = || {
-            *generated += 1;
-            *generated
-        };
-        plan(&self.state, Timestamp(self.clock.unsigned_abs()), &mut Ids(&mut draw))
+        let now = Timestamp(self.clock.unsigned_abs());
+        stack_testkit::cluster::checked_plan(&mut self.planner, &self.state, now, &mut self.generated).unwrap()
     }
 
     fn commit(&mut self, command: Command) -> Result<u32, TestCaseError> {

@@ -72,6 +72,7 @@ pub(super) fn container(fields: &Fields<'_>, context: &Context<'_>, journal: &mu
         system_paths_unconfined: security.system_paths_unconfined,
         devices,
         cdi_devices,
+        generic_resources: devices::generic_resources(fields, journal),
         device_cgroup_rules: device_rules(fields, journal),
         ulimits: ulimits(&fields.fields("ulimits"), journal),
         sysctls: fields.pairs("sysctls", journal),

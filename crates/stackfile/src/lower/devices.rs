@@ -1,9 +1,12 @@
 //! Pure. A container's devices, specified by path, by CDI name, or by a device request (`gpus`,
 //! `reservations.devices`). Requests are resolved to CDI names.
 
-use stack_model::spec::DeviceMapping;
+use std::collections::BTreeMap;
 
-use super::read::Fields;
+use stack_model::spec::DeviceMapping;
+use stack_model::validation::resource_kind;
+
+use super::read::{self, Fields};
 use crate::code::Code;
 use crate::diagnostic::{Journal, Problem};
 use crate::short::device::is_name;
@@ -72,6 +75,43 @@ pub(super) fn devices(fields: &Fields<'_>, journal: &mut Journal) -> (Vec<Device
         }
     }
     (devices, names)
+}
+
+/// The amounts under `reservations.generic_resources`, by kind.
+pub(super) fn generic_resources(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String, u64> {
+    let deploy = fields.fields("deploy");
+    let resources = deploy.fields("resources");
+    let reserved = resources.fields("reservations");
+    let list = reserved.path.key("generic_resources");
+    let mut amounts = BTreeMap::new();
+    for (index, node) in reserved.items("generic_resources").iter().enumerate() {
+        let item = Fields::new(node, list.index(index));
+        let request = item.fields("discrete_resource_spec");
+        let (Some(kind_node), Some(_)) = (request.given("kind"), request.given("value")) else {
+            let problem =
+                Problem::new(Code::BadValue, node.place, &item.path, "a generic resource needs a kind and a value");
+            journal.push(problem.hint("write `discrete_resource_spec: {kind: ssd, value: 1}`"));
+            continue;
+        };
+        let (Some(kind), Some(amount)) =
+            (request.text("kind", journal), request.integer("value", 1, i64::MAX, journal))
+        else {
+            continue;
+        };
+        let path = request.path.key("kind");
+        if let Err(rule) = resource_kind(&kind) {
+            journal.push(read::violation(Code::BadValue, kind_node, &path, rule));
+        } else if amounts.insert(kind, amount.unsigned_abs()).is_some() {
+            let problem = Problem::new(
+                Code::Conflict,
+                kind_node.place,
+                &path,
+                format!("{} is reserved twice", kind_node.quoted()),
+            );
+            journal.push(problem.hint("keep one entry with the whole amount"));
+        }
+    }
+    amounts
 }
 
 /// Resolves the device requests under `key` to CDI names. If `uses_capabilities`, the device type comes from

@@ -2,6 +2,7 @@
 //! unsupported values are rejected here.
 
 mod advice;
+mod affinity;
 mod backups;
 pub(crate) mod build;
 mod container;
@@ -106,6 +107,8 @@ pub(crate) fn lower(
     standby::check(&spec, &top, journal);
     releases::check_canaries(&spec, &top, journal);
     ingress::check(&spec, &top, journal);
+    affinity::check(&spec, &top, journal);
+    affinity::mirror(&mut spec);
     pre_start::add_jobs(&mut spec, steps);
     if !journal.has_errors() {
         validate(&spec).iter().for_each(|violation| report(violation, &top, journal));

@@ -112,6 +112,10 @@ fn job(service: &ServiceSpec, step: Step) -> ServiceSpec {
     for attachment in job.networks.values_mut() {
         (attachment.aliases, attachment.address, attachment.ipv6_address) = (Vec::new(), None, None);
     }
+    // The service's old tasks still hold their generic resources, so a step would wait for them forever.
+    container.generic_resources.clear();
+    job.placement.affinity.clear();
+    job.placement.anti_affinity.clear();
     // The service's own dependencies decide whether it restarts; a step runs only when its container changes.
     job.depends_on.values_mut().for_each(|dependency| dependency.restart = false);
     ServiceSpec {

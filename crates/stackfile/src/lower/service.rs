@@ -12,6 +12,7 @@ use stack_model::swarm::oci_architecture;
 use stack_model::validation::rules;
 
 use super::Context;
+use super::affinity;
 use super::container;
 use super::docker_socket;
 use super::lifecycle;
@@ -276,7 +277,9 @@ fn placement(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -
     }
     // 0 means unlimited, as in Swarm.
     let max = fields.count("max_replicas_per_node", journal).filter(|most| *most > 0);
-    Placement { constraints, spread, max_replicas_per_node: max, platforms: Vec::new() }
+    let [affinity, anti_affinity] =
+        [affinity::AFFINITY, affinity::ANTI_AFFINITY].map(|key| affinity::services(fields, key, journal));
+    Placement { constraints, spread, max_replicas_per_node: max, platforms: Vec::new(), affinity, anti_affinity }
 }
 
 fn platform(text: &str) -> Option<Vec<Constraint>> {

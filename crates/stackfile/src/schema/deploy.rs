@@ -9,10 +9,6 @@ const DEVICE_OPTIONS: Support = Refused(
     "the CDI spec on the hosts determines the options",
     "remove them; set variables such as `NVIDIA_DRIVER_CAPABILITIES` under `environment`",
 );
-const GENERIC: Support = Refused(
-    "hosts advertise only CPUs and memory",
-    "label the hosts (`stack node label`), and use a placement constraint and `max_replicas_per_node`",
-);
 
 /// `deploy`.
 pub(crate) static DEPLOY: Object = Object {
@@ -114,12 +110,17 @@ static RESERVATIONS: Object = Object {
     fields: &[
         field("cpus", Number, Applied, "Number of CPUs, such as `0.5`"),
         field("memory", Size, Applied, "Memory, such as `512m`"),
-        field("generic_resources", List(&Mapping(&GENERIC_RESOURCE)), GENERIC, "Generic resources advertised by hosts"),
+        field(
+            "generic_resources",
+            List(&Mapping(&GENERIC_RESOURCE)),
+            Applied,
+            "Generic resources that hosts advertise, such as GPUs for exclusive use",
+        ),
         field(
             "devices",
             List(&Mapping(&DEVICE_REQUEST)),
             Applied,
-            "Devices such as GPUs; select suitable hosts with `placement`",
+            "Devices such as GPUs, shared with other tasks; select suitable hosts with `placement`",
         ),
     ],
 };
@@ -128,14 +129,17 @@ static GENERIC_RESOURCE: Object = Object {
     noun: "a generic resource",
     required: &[],
     extensions: true,
-    fields: &[field("discrete_resource_spec", Mapping(&DISCRETE_RESOURCE), GENERIC, "A countable resource")],
+    fields: &[field("discrete_resource_spec", Mapping(&DISCRETE_RESOURCE), Applied, "A countable resource")],
 };
 
 static DISCRETE_RESOURCE: Object = Object {
     noun: "`discrete_resource_spec`",
     required: &[],
     extensions: true,
-    fields: &[field("kind", Text, GENERIC, "Resource name"), field("value", Number, GENERIC, "Amount")],
+    fields: &[
+        field("kind", Text, Applied, "Resource name, such as `ssd` or `nvidia.com/gpu`"),
+        field("value", Number, Applied, "Amount"),
+    ],
 };
 
 /// A device request. One of two keys is required, which is checked later together with the values.
@@ -172,6 +176,13 @@ static PLACEMENT: Object = Object {
         field("constraints", List(&Text), Applied, "Placement constraints, such as `node.labels.disk == ssd`"),
         field("preferences", List(&Mapping(&PREFERENCE)), Applied, "How to spread tasks across hosts"),
         field("max_replicas_per_node", Integer, Applied, "Maximum number of tasks on a host"),
+        field("x-stack-affinity", List(&Text), Applied, "Services of the stack that must have a task on the same host"),
+        field(
+            "x-stack-anti-affinity",
+            List(&Text),
+            Applied,
+            "Services of the stack that must have no task on the same host",
+        ),
     ],
 };
 

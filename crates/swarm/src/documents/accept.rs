@@ -543,7 +543,8 @@ impl ServiceUpdate<'_> {
 fn resources(spec: &mut ServiceSpec, resources: &docker::Resources) -> Outcome<()> {
     let (limits, kept) =
         (resources.limits.clone().unwrap_or_default(), resources.reservations.clone().unwrap_or_default());
-    unsupported(!kept.generic_resources.is_empty(), "a generic resource")?;
+    unsupported(!limits.generic_resources.is_empty(), "a limit of a generic resource")?;
+    spec.container.generic_resources = super::generic_resources::accept(&kept.generic_resources)?;
     unsupported(resources.swap_bytes.is_some() || resources.memory_swappiness.is_some(), "a swap limit")?;
     let millis =
         |field: &str, billionths: i64| -> Outcome<u64> { Ok(number::<u64>(field, billionths)?.div_ceil(1_000_000)) };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use stack_model::spec::{AppArmorProfile, Constraint, Placement, Resources};
+use stack_model::spec::{AppArmorProfile, Constraint, Placement};
 use stack_model::spec::{
     ContainerSpec, EndpointMode, FailureAction, Healthcheck, Image, MountSource, NetworkMode, PublishMode,
     PublishedPort, RestartCondition, RestartPolicy, SeccompProfile, ServiceMode, ServiceSpec, UpdateOrder,
@@ -167,7 +167,7 @@ pub fn task(spec: &TaskSpec, key: &ServiceKey, alone: bool) -> docker::TaskSpec 
     let logging = &spec.container.logging;
     docker::TaskSpec {
         container_spec: Some(container(spec, (!alone).then_some(key))),
-        resources: Some(resources(&spec.resources)),
+        resources: Some(resources(spec)),
         restart_policy: Some(restart(&spec.restart)),
         networks: match spec.container.network_mode {
             NetworkMode::Networks => networks.collect(),
@@ -201,7 +201,8 @@ fn restart(policy: &RestartPolicy) -> docker::RestartPolicy {
     }
 }
 
-fn resources(resources: &Resources) -> docker::Resources {
+fn resources(spec: &TaskSpec) -> docker::Resources {
+    let resources = &spec.resources;
     let billionths = |millis: u64| signed(millis.saturating_mul(1_000_000));
     let limits = docker::Amounts {
         nano_cpus: resources.cpu_limit_millis.map(billionths).unwrap_or_default(),
@@ -212,6 +213,7 @@ fn resources(resources: &Resources) -> docker::Resources {
     let reservations = docker::Amounts {
         nano_cpus: billionths(resources.cpu_reservation_millis),
         memory_bytes: signed(resources.memory_reservation_bytes),
+        generic_resources: super::generic_resources::reserved(&spec.container.generic_resources),
         ..docker::Amounts::default()
     };
     let some = |amounts: docker::Amounts| Some(amounts).filter(|amounts| *amounts != docker::Amounts::default());

@@ -6,6 +6,7 @@ pub mod cluster;
 pub mod describe;
 pub mod events;
 pub mod files;
+mod generic_resources;
 pub mod listing;
 pub mod names;
 pub mod nodes;

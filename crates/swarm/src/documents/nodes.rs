@@ -66,6 +66,8 @@ struct Resources {
     processors: i64,
     #[serde(rename = "MemoryBytes")]
     memory: i64,
+    #[serde(rename = "GenericResources", skip_serializing_if = "Vec::is_empty")]
+    generic_resources: Vec<serde_json::Value>,
 }
 
 #[derive(Debug, Serialize)]
@@ -160,6 +162,7 @@ pub fn document(state: &State, node: &Node, leader: Option<NodeId>) -> Document 
             resources: Resources {
                 processors: signed(description.cpu_millis.saturating_mul(1_000_000)),
                 memory: signed(description.memory_bytes),
+                generic_resources: super::generic_resources::advertised(&description.capacity),
             },
             engine: Engine {
                 engine_version: description.version.clone(),

@@ -4,11 +4,10 @@
 use std::collections::BTreeMap;
 
 use stack_model::{NodeId, Readiness, Report, Timestamp};
-use stack_planner::{
-    Applied, Command, Entry, Ids, Rejected, State, apply, assignment, is_acknowledgement_awaited, plan,
-};
+use stack_planner::{Applied, Command, Entry, Planner, Rejected, State, apply, assignment, is_acknowledgement_awaited};
 
 use super::world::{EPOCH, Event, World};
+use crate::cluster::checked_plan;
 
 /// The heartbeat timeout after which a node is down, as in the real controllers.
 const HEARTBEAT_TIMEOUT: u64 = 2_500;
@@ -27,6 +26,7 @@ pub(super) struct Leader {
     /// When it plans next. An earlier wake-up replaces a later one.
     pub(super) plans_at: Option<u64>,
     last_heard: BTreeMap<NodeId, u64>,
+    planner: Planner,
 }
 
 impl World {
@@ -146,12 +146,7 @@ impl World {
             return Ok(());
         }
         let clock = self.leader_clock();
-        let generated = &mut self.generated_ids;
-        let mut draw = || {
-            *generated += 1;
-            *generated
-        };
-        let decided = plan(&self.state, clock, &mut Ids(&mut draw));
+        let decided = checked_plan(&mut self.leader.planner, &self.state, clock, &mut self.generated_ids)?;
         self.check_plan(&decided, clock)?;
         if decided.is_empty() {
             if let Some(at) = decided.wake_at {

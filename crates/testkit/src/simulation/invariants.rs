@@ -43,6 +43,7 @@ impl World {
         check_transition(before, after, outcome)?;
         super::ingress::check(before, after)?;
         super::access::check(before, after)?;
+        super::placement::check_wakeups(before, after)?;
         for task in after.tasks.keys().filter(|task| !before.tasks.contains_key(*task)) {
             self.summary.tasks += 1;
             let is_adopted = after.tasks.get(task).is_some_and(|task| before.is_pending(task.node));
@@ -207,6 +208,7 @@ impl World {
             self.check_reason(key, service, unplaced)?;
         }
         self.summary.unplaced = unplaced_services;
+        self.check_placement_converges()?;
         self.check_releases_end()
     }
 
@@ -232,7 +234,7 @@ impl World {
             }
             let present: Vec<&Task> =
                 self.state.tasks_on(node.id).filter(|task| !task.status.phase.is_terminal()).collect();
-            if fits(node, &present, key, &service.spec) {
+            if fits(node, &present, key, &service.spec) && super::placement::fits(node, &present, key, &service.spec) {
                 return Err(format!(
                     "{unplaced} slots of {key} are unplaced because `{}`, but {} can take one",
                     service.unplaced.as_ref().map_or("", |unplaced| unplaced.reason.as_str()),
@@ -276,6 +278,7 @@ impl World {
                 Change::FireSchedule { service, due, skip } => {
                     format!("{service} is due at {}, skipped: {skip:?}", due.0)
                 }
+                Change::EndMove { task, .. } => format!("the move of t{} ends", task.bits()),
                 Change::EndRun { service, run, outcome, .. } => format!("run {run} of {service} {outcome}"),
             })
             .collect();
@@ -357,6 +360,7 @@ pub fn check_transition(before: &State, after: &State, outcome: &Result<Applied,
         }
     }
     check_published_ports(after)?;
+    super::placement::check_transition(before, after)?;
     releases::check_transition(before, after)?;
     networks::check(before, after)
 }
@@ -417,7 +421,9 @@ fn check_new_task(before: &State, state: &State, task: &Task) -> Result<(), Stri
     let is_drained =
         |other: &Task| state.nodes.get(&other.node).is_some_and(|node| node.availability == Availability::Drain);
     // A drain starts the successor first if another replica is failing.
-    let may_surge = state.tasks_in(&task.service, task.slot).any(is_drained);
+    let is_moving =
+        |other: &Task| before.services.get(&other.service).is_some_and(|one| one.moves.contains_key(&other.id));
+    let may_surge = state.tasks_in(&task.service, task.slot).any(|other| is_drained(other) || is_moving(other));
     let starts_first = [spec, &service.spec].iter().any(|spec| spec.update.order == UpdateOrder::StartFirst);
     let may_overlap = task.held || starts_first || may_surge;
     if others > usize::from(may_overlap) {

@@ -79,6 +79,7 @@ impl World {
                 architecture: "amd64".to_owned(),
                 cpu_millis: 2_000,
                 memory_bytes: 1_024 * MIB,
+                capacity: self.capacity(node),
                 ..NodeDescription::default()
             },
             raft_id: (number <= 3).then_some(u64::try_from(number).unwrap_or(0)),
@@ -105,6 +106,9 @@ impl World {
         }
         if self.operator.is_active {
             return self.operator_acts();
+        }
+        if self.has_placement_rules && self.dice.chance(55) {
+            return self.change_placement();
         }
         let node = {
             let nodes: Vec<NodeId> = self.state.nodes.keys().copied().collect();

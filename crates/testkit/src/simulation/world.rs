@@ -110,6 +110,8 @@ pub struct Summary {
     pub frozen_rollouts: u64,
     /// Due times of scheduled jobs that a leader handled.
     pub due_times: u64,
+    /// Moves that rebalances have begun.
+    pub moves: u64,
 }
 
 /// A simulated cluster and its environment.
@@ -128,6 +130,8 @@ pub(super) struct World {
     pub(super) operator: Operator,
     /// The users are the clients of [`super::releases`].
     pub(super) has_release_clients: bool,
+    /// The users also use the commands of [`super::placement`].
+    pub(super) has_placement_rules: bool,
     /// Faults are being injected.
     pub(super) troubled: bool,
     /// The time and description of the last state change or report.
@@ -156,6 +160,7 @@ impl World {
             disks: Disks::default(),
             operator: Operator::default(),
             has_release_clients: false,
+            has_placement_rules: false,
             troubled: true,
             last_movement: (0, String::new()),
             generated_ids: 0,
@@ -281,6 +286,11 @@ impl World {
             }
             self.check_convergence()?;
             let may_miss = if starts_first { 0 } else { parallelism };
+            // A rebalance costs no replica, whatever the update order.
+            self.min_ready = usize::try_from(replicas).ok();
+            self.rebalance()?;
+            self.play_until(self.now + 60_000)?;
+            self.check_balance()?;
             self.min_ready = usize::try_from(replicas.saturating_sub(may_miss)).ok();
         }
         Ok(self.summary)

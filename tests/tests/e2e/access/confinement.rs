@@ -44,6 +44,11 @@ const OF_STACKS: &[(&str, &str, &str)] = &[
         "backup:/etc/backups",
     ),
     ("gpus: all", "", "device"),
+    (
+        "deploy: {resources: {reservations: {generic_resources: [{discrete_resource_spec: {kind: a.com/gpu, value: 1}}]}}}",
+        "",
+        "device",
+    ),
     ("runtime: other", "", "runtime:other"),
     ("ports: ['22:22']", "", "port:22"),
     ("x-stack-ingress: [{host: bank.test, port: 80, tls: none}]", "", "host:bank.test"),

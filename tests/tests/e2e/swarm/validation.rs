@@ -18,6 +18,12 @@ struct Case {
 
 const CASES: &[Case] = &[
     Case {
+        reason: "`a=b` is not the kind of a generic resource",
+        file: "deploy: {resources: {reservations: {generic_resources: [{discrete_resource_spec: {kind: a=b, value: 1}}]}}}",
+        rest: r#""container": {"generic_resources": {"a=b": 1}}"#,
+        swarm: r#""Resources": {"Reservations": {"GenericResources": [{"DiscreteResourceSpec": {"Kind": "a=b", "Value": 1}}]}}"#,
+    },
+    Case {
         reason: "`NET_ADMN` is not a capability",
         file: "cap_add: [NET_ADMN]",
         rest: r#""container": {"cap_add": ["NET_ADMN"]}"#,

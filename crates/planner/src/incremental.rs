@@ -1,0 +1,155 @@
+//! Pure. Plans only the stacks that a change can affect.
+//!
+//! [`Planner`] compares each state with the previous one, so no command has to report what it changed. The maps of a state share
+//! their unchanged parts, which makes the comparison proportional to the change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use imbl::ordmap::DiffItem;
+use stack_model::{Node, NodeId, StackName, Task, Timestamp};
+
+use crate::command::Plan;
+use crate::plan::{Ids, StackOutcome, plan_stacks};
+use crate::schedule::Scheduler;
+use crate::state::State;
+
+/// A cache for the leader. Its plans equal those of [`plan`](crate::plan()) for any sequence of states.
+#[derive(Debug, Clone, Default)]
+pub struct Planner {
+    /// The state and time of the last plan.
+    state: State,
+    now: Timestamp,
+    scheduler: Scheduler,
+    /// The stacks to plan. A stack stays here while it has changes, or tasks to place.
+    dirty: BTreeSet<StackName>,
+    /// When each of the other stacks is due.
+    timers: BTreeMap<StackName, Timestamp>,
+    /// `timers`, ordered by time.
+    due: BTreeSet<(Timestamp, StackName)>,
+    /// The stacks with a global service, which depend on every node.
+    global: BTreeSet<StackName>,
+    /// The stacks with a volume, which depend on the records of volumes and on the nodes in them.
+    with_volumes: BTreeSet<StackName>,
+}
+
+impl Planner {
+    /// Decides what to do now. The result has the first `max_changes` changes of the whole plan.
+    pub fn plan(&mut self, state: &State, now: Timestamp, ids: &mut Ids<'_>, max_changes: usize) -> Plan {
+        let now = now.max(state.time);
+        self.follow(state, now);
+        while let Some((_, stack)) = self.due.first().filter(|(at, _)| *at <= now).cloned() {
+            self.set_timer(&stack, None);
+            self.dirty.insert(stack);
+        }
+        let (mut plan, outcomes) = plan_stacks(state, &self.dirty, now, ids, &mut self.scheduler, max_changes);
+        self.scheduler.end_plan();
+        for (name, StackOutcome { is_settled, wake_at }) in outcomes {
+            self.set_timer(&name, wake_at);
+            if is_settled {
+                self.classify(state, &name);
+                self.dirty.remove(&name);
+            }
+        }
+        self.due.first().into_iter().for_each(|(at, _)| plan.wake(*at));
+        plan
+    }
+
+    fn set_timer(&mut self, stack: &StackName, at: Option<Timestamp>) {
+        if let Some(previous) = self.timers.remove(stack) {
+            self.due.remove(&(previous, stack.clone()));
+        }
+        if let Some(at) = at {
+            self.timers.insert(stack.clone(), at);
+            self.due.insert((at, stack.clone()));
+        }
+    }
+
+    fn classify(&mut self, state: &State, stack: &StackName) {
+        let services = || state.services_of(stack).map(|(_, service)| service);
+        let stable = services().filter_map(|service| service.stable.as_ref()).map(|stable| &stable.task_spec);
+        let mut specs = services().map(|service| &service.task_spec).chain(stable);
+        let found =
+            [services().any(|service| service.spec.mode.slots().is_none()), specs.any(|spec| !spec.volumes.is_empty())];
+        for (stacks, is_member) in [&mut self.global, &mut self.with_volumes].into_iter().zip(found) {
+            if is_member {
+                stacks.insert(stack.clone());
+            } else {
+                stacks.remove(stack);
+            }
+        }
+    }
+
+    /// Updates the indexes, and marks the stacks whose plan may differ from the last one.
+    fn follow(&mut self, state: &State, now: Timestamp) {
+        let before = std::mem::replace(&mut self.state, state.clone());
+        for item in before.tasks.diff(&state.tasks) {
+            let (old, new) = sides(item);
+            self.follow_task(old.map(|(_, task)| task), new.map(|(_, task)| task));
+        }
+        for item in before.services.diff(&state.services) {
+            let (old, new) = sides(item);
+            self.dirty.extend(old.or(new).map(|(key, _)| key.stack.clone()));
+        }
+        for item in before.stacks.diff(&state.stacks) {
+            let (old, new) = sides(item);
+            self.dirty.extend(old.or(new).map(|(name, _)| name.clone()));
+        }
+        let nodes = self.follow_nodes(&before, state);
+        self.dirty.extend(nodes.iter().flat_map(|node| state.tasks_on(*node)).map(|task| task.service.stack.clone()));
+        if !nodes.is_empty() {
+            self.dirty.extend(self.global.iter().cloned());
+        }
+        if !nodes.is_empty() || before.volumes != state.volumes || before.inventories != state.inventories {
+            self.dirty.extend(self.with_volumes.iter().cloned());
+        }
+        let protocol = |state: &State| {
+            state.controllers.keys().map(|id| state.nodes.get(id).map(|node| node.description.protocol)).min()
+        };
+        if now < self.now || before.reconciliation != state.reconciliation || protocol(&before) != protocol(state) {
+            self.dirty.extend(state.stacks.keys().chain(state.services.keys().map(|key| &key.stack)).cloned());
+        }
+        self.now = now;
+    }
+
+    fn follow_task(&mut self, old: Option<&Task>, new: Option<&Task>) {
+        for task in old.into_iter().chain(new) {
+            self.dirty.insert(task.service.stack.clone());
+        }
+        old.into_iter().for_each(|task| self.scheduler.load.remove_task(task));
+        new.into_iter().for_each(|task| self.scheduler.load.add_task(task));
+    }
+
+    /// Returns the nodes that changed in a way that matters to a plan.
+    fn follow_nodes(&mut self, before: &State, state: &State) -> Vec<NodeId> {
+        let mut changed = Vec::new();
+        for item in before.nodes.diff(&state.nodes) {
+            match item {
+                DiffItem::Add(id, _) => {
+                    self.scheduler.load.add_node(*id);
+                    changed.push(*id);
+                }
+                DiffItem::Remove(id, _) => {
+                    self.scheduler.load.remove_node(*id);
+                    changed.push(*id);
+                }
+                // Acknowledgements are frequent, and concern only draining tasks, which every plan visits.
+                DiffItem::Update { old: (_, old), new: (id, new) } => {
+                    let is_same = *new == Node { networks_applied: new.networks_applied, ..old.clone() };
+                    changed.extend((!is_same).then_some(*id));
+                }
+            }
+        }
+        changed
+    }
+}
+
+type Side<'a, K, V> = Option<(&'a K, &'a V)>;
+
+/// The entry before and after a difference.
+const fn sides<'a, 'b, K, V>(item: DiffItem<'a, 'b, K, V>) -> (Side<'a, K, V>, Side<'b, K, V>) {
+    match item {
+        DiffItem::Add(key, value) => (None, Some((key, value))),
+        DiffItem::Update { old, new } => (Some(old), Some(new)),
+        DiffItem::Remove(key, value) => (Some((key, value)), None),
+    }
+}
