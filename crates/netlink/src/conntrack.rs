@@ -23,6 +23,7 @@ const PROTOCOL_STATE: u16 = 4;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
 const FILTER: u16 = 25;
+const STATUS_MASK: u16 = 26;
 /// Attributes of a tuple (one direction of a connection).
 const ADDRESSES: u16 = 1;
 const PROTOCOL: u16 = 2;
@@ -39,6 +40,8 @@ const TCP_STATE: u16 = 1;
 const TIME_WAIT: u8 = 7;
 const CLOSED: u8 = 8;
 const UDP: u8 = 17;
+/// A packet has passed in the reply direction (`IPS_SEEN_REPLY`).
+const SEEN_REPLY: u32 = 1 << 1;
 /// The connection has DNAT (`IPS_DST_NAT`).
 const TRANSLATED: u32 = 1 << 5;
 /// Filter attributes, one per direction, and the field bits from the kernel's `nf_internals.h`.
@@ -73,6 +76,7 @@ pub struct Connection {
     pub protocol: u8,
     /// Whether DNAT applies.
     pub is_translated: bool,
+    has_reply: bool,
     /// Whether it is a closed TCP connection.
     pub is_closed: bool,
     /// The following fields identify the entry to the kernel: family, original tuple, zone and id.
@@ -88,6 +92,8 @@ pub enum Filter {
     Datagrams,
     /// Connections whose replies come from this address.
     ReplySource(IpAddr),
+    /// Connections with DNAT that have had no reply.
+    TranslatedUnreplied,
 }
 
 impl Tuple {
@@ -114,11 +120,13 @@ impl Connection {
         let asked = find(rest, TUPLE_ORIG)?;
         let tcp = find(rest, PROTOCOL_STATE).and_then(|state| find(state, TCP));
         let state = tcp.and_then(|tcp| find(tcp, TCP_STATE)).and_then(|state| state.first().copied());
+        let status = find(rest, STATUS).and_then(at_network_order).unwrap_or_default();
         Some(Self {
             asked: Tuple::read(asked),
             answering: Tuple::read(find(rest, TUPLE_REPLY)?),
             protocol: *find(find(asked, PROTOCOL)?, NUMBER)?.first()?,
-            is_translated: find(rest, STATUS).and_then(at_network_order).unwrap_or_default() & TRANSLATED != 0,
+            is_translated: status & TRANSLATED != 0,
+            has_reply: status & SEEN_REPLY != 0,
             is_closed: matches!(state, Some(TIME_WAIT | CLOSED)),
             family,
             name: [Some(asked), find(rest, ZONE), find(rest, ID)].map(|value| value.map(<[u8]>::to_vec)),
@@ -146,6 +154,11 @@ impl Filter {
                         .nest(FILTER, |filter| filter.with(FILTER_ORIG, BY_PROTOCOL.to_ne_bytes()))
                 })
                 .into(),
+            Self::TranslatedUnreplied => vec![
+                Message::new(GET, flag::DUMP, header(0))
+                    .with(STATUS, TRANSLATED.to_be_bytes())
+                    .with(STATUS_MASK, (TRANSLATED | SEEN_REPLY).to_be_bytes()),
+            ],
             Self::ReplySource(address) => {
                 let request = Message::new(GET, flag::DUMP, header(family(address)));
                 // The kernel's IPv6 address filter is broken: it treats equal addresses as different.
@@ -166,6 +179,7 @@ impl Filter {
             Self::All => true,
             Self::Datagrams => connection.protocol == UDP,
             Self::ReplySource(address) => connection.answering.source == Some(address),
+            Self::TranslatedUnreplied => connection.is_translated && !connection.has_reply,
         }
     }
 }

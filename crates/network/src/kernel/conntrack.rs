@@ -74,6 +74,16 @@ pub fn flush_stale_flows(netns: Option<&File>, had: &UdpBackends, has: &UdpBacke
     delete_flows(&tracking, datagrams.iter(), what)
 }
 
+/// Deletes the conntrack entries of connection attempts that were sent to these backends and got no reply, as when their host
+/// has failed. Such an entry would send every SYN from the same source port there for two minutes, including retransmissions.
+pub fn flush_unreplied_flows(netns: &File, backends: &BTreeSet<IpAddr>) -> Result<(), KernelError> {
+    let tracking = Conntrack::open_in(netns).map_err(refused(|| "open a conntrack socket".to_owned()))?;
+    let what = || "delete the unreplied conntrack entries of removed backends".to_owned();
+    let mut attempts = tracking.connections(Filter::TranslatedUnreplied).map_err(refused(what))?;
+    attempts.retain(|attempt| attempt.answering.source.is_some_and(|backend| backends.contains(&backend)));
+    delete_flows(&tracking, attempts.iter(), what)
+}
+
 /// Converts a conntrack entry to a flow. Returns `None` if the protocol has no ports.
 fn flow(connection: &Connection) -> Option<Flow> {
     let (asked, answering) = (&connection.asked, &connection.answering);

@@ -25,7 +25,7 @@ use super::request::{OverlayConfig, OverlayEndpoint, OverlayNetwork, Overlays};
 use super::rules::{host_table, udp_backends};
 use super::state::{KernelState, kernel_state, port_name};
 use crate::KernelError;
-use crate::kernel::{Rules, close_firewalls, flush_stale_flows, open_firewalls, open_in};
+use crate::kernel::{Rules, close_firewalls, flush_stale_flows, flush_unreplied_flows, open_firewalls, open_in};
 use crate::udp_flows::UdpBackends;
 
 /// How often to check for external changes. A check costs a few milliseconds.
@@ -60,6 +60,8 @@ struct Work {
     host_table: Option<HostTable>,
     /// The backends of published UDP ports. `None` if stale conntrack entries have not been checked yet.
     udp_backends: Option<UdpBackends>,
+    /// The tasks on other hosts behind published ports.
+    remote_backends: BTreeSet<IpAddr>,
     /// The networks before and after redirecting their relayed ports to the relays.
     arranged: Option<[Arc<Overlays>; 2]>,
 }
@@ -441,6 +443,13 @@ impl Overlay {
             flush_stale_flows(Some(&self.host), &had, &has)?;
         }
         work.udp_backends = Some(has);
+        let ports = desired.networks.values().flat_map(|network| &network.ingress);
+        let remote: BTreeSet<IpAddr> = ports.flat_map(|port| &port.remote).copied().collect();
+        let removed = &work.remote_backends - &remote;
+        if !removed.is_empty() {
+            flush_unreplied_flows(&self.host, &removed)?;
+        }
+        work.remote_backends = remote;
         Ok(())
     }
 

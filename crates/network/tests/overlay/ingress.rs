@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr};
 
+use stack_netlink::{Conntrack, Filter};
 use stack_oci::Protocol;
 
 use crate::cluster::{Cluster, own, underlay_ipv4, underlay_ipv6};
@@ -74,6 +75,25 @@ fn published_port_follows_its_tasks_and_is_refused_without_any() {
         })
     });
     drop((task, other));
+    cluster.remove();
+}
+
+#[test]
+fn connection_attempt_to_an_unreachable_task_is_retransmitted_to_its_successor() {
+    let (mut cluster, _task, outside) = published();
+    // Task 2 has no container, so nothing replies for it, as on a host that has failed.
+    cluster.place("app", 2, Some(1));
+    cluster.serve("app", SERVICE, &[2]);
+    cluster.tell();
+    let host = IpAddr::V4(underlay_ipv4(2));
+    std::thread::scope(|scope| {
+        let attempt = scope.spawn(|| outside.ask(host, 8080));
+        let conntrack = cluster.host(2).machine.run(Conntrack::open).unwrap();
+        wait_until("the first SYN", || !conntrack.connections(Filter::TranslatedUnreplied).unwrap().is_empty());
+        cluster.serve("app", SERVICE, &[1]);
+        cluster.tell();
+        assert_eq!(attempt.join().unwrap().unwrap().0, "task1");
+    });
     cluster.remove();
 }
 

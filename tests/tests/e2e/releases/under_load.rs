@@ -126,7 +126,8 @@ impl Application<'_> {
 
 #[test]
 fn only_requests_to_the_lost_host_or_the_bad_canary_fail() {
-    let cluster = cluster(3, 1, &[]);
+    // After the loss one host has both replicas, and must not count as down because the machine is busy.
+    let cluster = cluster(3, 1, &["--set", "node_timeout=15s"]);
     let deploy = |version: &str| {
         let text = format!(
             r#"name: shop
