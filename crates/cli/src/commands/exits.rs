@@ -43,9 +43,8 @@ pub async fn latest<'a>(client: &Client, tasks: impl IntoIterator<Item = &'a Tas
 
 async fn last_lines(client: &Client, task: &TaskView, exit: &Exit) -> Option<Vec<String>> {
     let wanted = usize::try_from(LAST_LINES).ok().filter(|_| task.node_ready)?;
-    // Output may be logged shortly after the exit, so the period ends at the next start.
-    let next_start = task.exits.iter().map(|other| other.started_at).find(|start| *start > exit.started_at);
-    let until = next_start.or(Some(task.since).filter(|since| *since > exit.time)).map(|time| time.0);
+    // The shim logs all output before it takes the time of the exit, which is rounded down to milliseconds.
+    let until = Some(exit.time.0.saturating_add(1));
     let mut lines = Vec::new();
     for lookback in LOOKBACKS {
         let since = exit.started_at.max(exit.time - lookback);
