@@ -122,7 +122,7 @@ fn a_reader_of_100_megabytes_fails_over_and_a_writer_moves_with_its_data() {
     // On a busy machine replication can take longer than the deploy waits for it.
     project.0.wait("a second copy of the files", || {
         let images = project.0.stack_ok(&["image", "ls"]);
-        let is_replicated = |row: &str| row.contains("stack.internal/files") && row.matches("node").count() >= 2;
+        let is_replicated = |row: &str| row.contains("100.0 MiB") && row.matches("node").count() >= 2;
         if images.lines().any(is_replicated) { Ok(()) } else { Err(images) }
     });
     let first = project.node("web");

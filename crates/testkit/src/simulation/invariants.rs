@@ -228,7 +228,11 @@ impl World {
     ) -> Result<(), String> {
         let is_global = service.spec.mode.slots().is_none();
         for node in self.state.nodes.values() {
-            let here = self.state.tasks_of(key).any(|task| task.slot == Slot::Node(node.id) && task.is_active());
+            let is_done = |task: &Task| service.spec.mode.is_job() && task.status.phase == stack_model::Phase::Complete;
+            let here = self
+                .state
+                .tasks_of(key)
+                .any(|task| task.slot == Slot::Node(node.id) && (task.is_active() || is_done(task)));
             if is_global && here {
                 continue;
             }
