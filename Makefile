@@ -16,7 +16,7 @@ BENCH_PACKAGES := dnsmasq-base
 # Root's PATH for the scripts that use unpacked programs.
 CLIENTS_PATH := $(CURDIR)/target/clients/bin:$$PATH
 
-.PHONY: all build static install dist test-release demo check test test-full differential bench benchmarks bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress bench-access profile fix lint preflight packages test-packages
+.PHONY: all build static install dist test-release demo check test test-full differential bench benchmarks bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress bench-access bench-scale profile fix lint preflight packages test-packages
 
 all: build
 
@@ -87,12 +87,12 @@ differential: test-packages
 		--kind $(KIND) --seeds $(SEEDS) --count $(COUNT) $(OPTIONS)
 
 # Where dockerd is installed, the same work is given to it in the same run.
-bench: bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress bench-access
+bench: bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress bench-access bench-scale
 
 benchmarks: build test-packages
 	@scripts/install-packages $(BENCH_PACKAGES)
 	@from=$$(scripts/build --benchmarks) && mkdir -p target/release/examples && \
-		cp --remove-destination "$$from"/examples/{{write,access,container,network,name_server}_benchmark,generated_image} target/release/examples
+		cp --remove-destination "$$from"/examples/{{write,access,planner,agents,container,network,name_server}_benchmark,generated_image} target/release/examples
 
 bench-hosts: benchmarks
 	@$(SUDO) env PATH="$(CURDIR)/target/release:$(CLIENTS_PATH)" \
@@ -111,6 +111,11 @@ bench-builds: benchmarks
 # The share of authorisation in a request, with 1,000 credentials.
 bench-access: benchmarks
 	@target/release/examples/access_benchmark
+
+# The planner alone, then simulated agents with three controllers: `make bench-scale AGENTS="100 5000"`.
+bench-scale: benchmarks
+	@target/release/examples/planner_benchmark
+	@ulimit -n "$$(ulimit -Hn)" && target/release/examples/agents_benchmark $(AGENTS)
 
 # Listings of the Swarm API with many services.
 bench-swarm: benchmarks

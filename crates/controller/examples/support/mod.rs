@@ -14,6 +14,7 @@ use stack_model::{Digest, RegistryCredential};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+/// Every image exists, because no benchmark pulls one.
 struct NoRegistry;
 
 impl ImageResolver for NoRegistry {
@@ -22,14 +23,22 @@ impl ImageResolver for NoRegistry {
         reference: &'call str,
         _credential: Option<&'call RegistryCredential>,
     ) -> BoxFuture<'call, Result<Digest, ResolveImageError>> {
-        let reference = reference.to_owned();
-        Box::pin(async move {
-            Err(ResolveImageError { reference, reason: "a benchmark has no registry".to_owned(), login_failed: false })
-        })
+        Box::pin(async move { Ok(Digest::of(reference.as_bytes())) })
     }
 }
 
+#[allow(dead_code, reason = "not every benchmark uses it")]
 pub async fn start(
+    directory: &Path,
+    address: SocketAddr,
+    identity: NodeIdentity,
+    stop: &CancellationToken,
+) -> Controller {
+    start_with(Tuning::default(), directory, address, identity, stop).await
+}
+
+pub async fn start_with(
+    tuning: Tuning,
     directory: &Path,
     address: SocketAddr,
     identity: NodeIdentity,
@@ -41,7 +50,7 @@ pub async fn start(
         credentials: Arc::clone(&credentials),
         address: None,
         clock: Arc::new(stack_controller::store::now),
-        tuning: Tuning::default(),
+        tuning,
         resolver: Arc::new(NoRegistry),
     };
     let controller = Controller::start(config).await.unwrap();

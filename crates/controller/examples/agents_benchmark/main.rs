@@ -1,0 +1,201 @@
+//! Measures three controllers with simulated agents on loopback: `cargo run --release --example agents_benchmark [AGENTS]...`.
+//!
+//! The controllers are real, with their logs in the temporary directory and mutual TLS. Each agent gets 10 tasks, from services of 20
+//! replicas on a network each. The heartbeat interval is 500 ms for each 250 agents, and `node_timeout` is five intervals.
+// A benchmark prints to stdout and panics on the first error.
+#![allow(clippy::print_stdout, clippy::unwrap_used, clippy::expect_used)]
+
+mod agent;
+mod controller;
+#[path = "../support/mod.rs"]
+mod support;
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use futures::StreamExt as _;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde_json::{Value, json};
+use stack_api::token::AccessToken;
+use stack_api::{Client, Endpoint, routes};
+use stack_controller::{FirstHost, JoinTarget, NodeIdentity, Tuning, bootstrap, join_cluster};
+use stack_model::{Digest, NodeDescription};
+use tokio::task::JoinHandle;
+
+use self::agent::Agent;
+use self::controller::ControllerProcess;
+use self::support::{free_address, wait_until};
+
+const SIZES: [u32; 3] = [100, 500, 1_000];
+const TASKS_PER_AGENT: usize = 10;
+const AGENTS_PER_HEARTBEAT: u32 = 250;
+const REPLICAS: usize = 20;
+const CLIENTS: usize = 8;
+const IDLE_TIME: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+struct Cluster {
+    controllers: Vec<ControllerProcess>,
+    agents: Vec<(JoinHandle<()>, Arc<AtomicUsize>)>,
+    admin: Client,
+}
+
+fn description(hostname: String) -> NodeDescription {
+    NodeDescription { hostname, protocol: stack_model::node::PROTOCOL, ..NodeDescription::default() }
+}
+
+/// Retries, because a busy leader may be slow to respond.
+async fn join(
+    directory: &Path,
+    token: &str,
+    controllers: &[SocketAddr],
+    address: SocketAddr,
+    name: String,
+) -> NodeIdentity {
+    std::fs::create_dir(directory).unwrap();
+    let target = JoinTarget {
+        token: token.to_owned(),
+        controllers: controllers.to_vec(),
+        address,
+        description: description(name),
+    };
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match join_cluster(directory, &target).await {
+            Ok(identity) => return identity,
+            Err(error) => assert!(Instant::now() < deadline, "{error}"),
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+impl Cluster {
+    async fn start(root: &Path, agents: u32, heartbeat: Duration) -> Self {
+        let addresses = [free_address().await, free_address().await, free_address().await];
+        let address_pools = Some(serde_json::from_value(json!({"pools": ["10.0.0.0/8"], "subnet_size": 24})).unwrap());
+        let description = description("controller0".to_owned());
+        let host = FirstHost { address: addresses[0], description, encrypts_networks: false, address_pools };
+        let first = root.join("controller0");
+        std::fs::create_dir(&first).unwrap();
+        let identity = bootstrap(&first, host, &Tuning::default()).await.unwrap();
+        let ca = CertificateDer::from_pem_slice(identity.ca_certificate.as_bytes()).unwrap();
+        let token = AccessToken::new(Digest::of(&ca), rand::random(), addresses.to_vec());
+        let mut controllers = vec![ControllerProcess::spawn(&first, addresses[0], heartbeat, &token.digest())];
+        wait_until(|| controllers[0].tokens().is_some()).await;
+        let (controller_token, worker_token) = controllers[0].tokens().unwrap();
+        for (number, address) in addresses.into_iter().enumerate().skip(1) {
+            let name = format!("controller{number}");
+            let directory = root.join(&name);
+            join(&directory, &controller_token, &addresses[..1], address, name).await;
+            controllers.push(ControllerProcess::spawn(&directory, address, heartbeat, &token.digest()));
+        }
+        let start_agent = async |number: u32| {
+            let name = format!("node{number}");
+            // Nothing connects to an agent here.
+            let address = SocketAddr::from((std::net::Ipv4Addr::from_bits(0x7F01_0000 + number), 9));
+            let identity = join(&root.join(&name), &worker_token, &addresses, address, name).await;
+            let client =
+                Client::new(Endpoint::Controllers(addresses.to_vec()), Some(&identity.client_identity())).unwrap();
+            let running = Arc::new(AtomicUsize::new(0));
+            (tokio::spawn(Agent { node: identity.node, client, running: Arc::clone(&running) }.run(heartbeat)), running)
+        };
+        let agents = futures::stream::iter(0..agents).map(start_agent).buffer_unordered(CLIENTS).collect().await;
+        tokio::time::sleep(heartbeat * 2).await;
+        Self { controllers, agents, admin: Client::with_token(&token).unwrap() }
+    }
+
+    async fn deploy(&self, name: String, replicas: usize) {
+        // With another pull policy, the leader asks each agent for its images.
+        let container = json!({"image": {"reference": name}, "pull_policy": "always"});
+        let web = json!({"container": container, "mode": {"replicated": {"replicas": replicas}}});
+        let request = json!({"spec": {"name": name, "services": {"web": web}}});
+        let deadline = Instant::now() + TIMEOUT;
+        while let Err(error) =
+            self.admin.call::<(), _, Value>(routes::DEPLOY, &[&name], None, Some(&request), TIMEOUT).await
+        {
+            assert!(error.is_transient() && Instant::now() < deadline, "{error}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Returns the time since `started` at which the agents have this many running tasks.
+    async fn until_running(&self, tasks: usize, started: Instant) -> Duration {
+        loop {
+            let running: usize = self.agents.iter().map(|(_, running)| running.load(Ordering::Relaxed)).sum();
+            if running == tasks {
+                return started.elapsed();
+            }
+            assert!(started.elapsed() < TIMEOUT, "{running} of {tasks} tasks are running");
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    async fn leader(&self) -> usize {
+        let find = || self.controllers.iter().position(|controller| controller.tokens().is_some());
+        wait_until(|| find().is_some()).await;
+        find().unwrap()
+    }
+}
+
+async fn measure(agents: u32) {
+    let (root, heartbeat) =
+        (tempfile::tempdir().unwrap(), Tuning::default().node_heartbeat * agents.div_ceil(AGENTS_PER_HEARTBEAT));
+    let mut cluster = Cluster::start(root.path(), agents, heartbeat).await;
+    let (stacks, started) = (cluster.agents.len() * TASKS_PER_AGENT / REPLICAS, Instant::now());
+    futures::stream::iter(0..stacks)
+        .for_each_concurrent(CLIENTS, |number| cluster.deploy(format!("app{number}"), REPLICAS))
+        .await;
+    let mut tasks = stacks * REPLICAS;
+    let all = cluster.until_running(tasks, started).await;
+
+    tokio::time::sleep(IDLE_TIME).await;
+    let leader = &cluster.controllers[cluster.leader().await];
+    let before = leader.cpu_time();
+    tokio::time::sleep(IDLE_TIME).await;
+    let (cpu, memory) = (100.0 * (leader.cpu_time() - before).div_duration_f64(IDLE_TIME), leader.resident_mebibytes());
+
+    let mut one_more = async |cluster: &Cluster| {
+        let started = Instant::now();
+        tasks += 1;
+        cluster.deploy(format!("more{tasks}"), 1).await;
+        (cluster.until_running(tasks, started).await, tasks)
+    };
+    let mut latencies = Vec::new();
+    for _ in 0..11 {
+        latencies.push(one_more(&cluster).await.0);
+    }
+    latencies.sort_unstable();
+
+    cluster.controllers.remove(cluster.leader().await);
+    let (failover, tasks) = one_more(&cluster).await;
+
+    // A new leader declares no node down at first.
+    tokio::time::sleep(IDLE_TIME.max(heartbeat * 6)).await;
+    let (lost, started) = (cluster.agents.len() / 10, Instant::now());
+    cluster.agents.drain(..lost).for_each(|(agent, _)| agent.abort());
+    let healed = cluster.until_running(tasks, started).await;
+    cluster.agents.iter().for_each(|(agent, _)| agent.abort());
+    let latency = latencies[latencies.len() / 2];
+    println!(
+        "| {agents} | {heartbeat:?} | {all:.1?} | {cpu:.0} % | {memory} MiB | {latency:.0?} | {failover:.1?} | {healed:.1?} |"
+    );
+}
+
+#[tokio::main]
+async fn main() {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    if let Some(("controller", rest)) = arguments.split_first().map(|(first, rest)| (first.as_str(), rest)) {
+        return controller::serve(rest.try_into().unwrap()).await;
+    }
+    let sizes: Vec<u32> = arguments.iter().map(|size| size.parse().expect("a number of agents")).collect();
+    println!(
+        "| agents | heartbeat | all tasks run | idle leader: CPU | memory | one more service runs | the same, leader killed | a tenth lost: all run again |"
+    );
+    for agents in if sizes.is_empty() { SIZES.to_vec() } else { sizes } {
+        measure(agents).await;
+    }
+}
