@@ -544,3 +544,22 @@ async fn a_clone_is_rejected_by_every_controller() {
     let nobody = NodeIdentity { controllers: vec![at(9)], ..worker.identity.clone() };
     assert_eq!(incarnation::claim(&nobody, &copy).await, Claim::Unanswered);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_is_asked_to_renew_after_half_of_the_certificate_lifetime() {
+    let host = Host::first(tuning()).await;
+    until("it leads", async || host.leads().then_some(())).await;
+    let fresh = operator(&host, "alice").await;
+    let cluster = host.controller().store().state().identity.clone().unwrap();
+    let ca = CertificateAuthority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id).unwrap();
+    let request = request_for(&fresh.key).unwrap();
+    for (age_days, is_due) in [(44, false), (46, true)] {
+        let issued = OffsetDateTime::now_utc() - time::Duration::days(age_days);
+        let subject = Subject::User { name: "alice".to_owned() };
+        let certificate = ca.issue(&request, &subject, issued, time::Duration::days(90)).unwrap();
+        let identity = Identity { certificate, ..fresh.clone() };
+        let client = Client::new(Endpoint::Controllers(vec![host.address]), Some(&identity)).unwrap();
+        client.invoke::<Vec<NodeView>>(routes::NODES, &[], CALL).await.unwrap();
+        assert_eq!(client.is_renewal_due(), is_due, "after {age_days} days");
+    }
+}
