@@ -138,8 +138,8 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
         }
         Command::Rollout { stack, action, release } => control_rollout(state, &stack, action, release, &entry),
         Command::SetLock { stack, reason } => set_lock(state, &stack, reason, &entry),
-        Command::Rebalance { moves } => {
-            Ok(if crate::rebalance::begin(state, moves) { changed(state) } else { unchanged(state) })
+        Command::Rebalance { moves, node_timeout } => {
+            Ok(if crate::rebalance::begin(state, moves, node_timeout) { changed(state) } else { unchanged(state) })
         }
         Command::RunJob { service } => runs::start(state, &service).map(|()| changed(state)),
         Command::AdmitOneOff { service, node, container } => {

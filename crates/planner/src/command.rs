@@ -12,9 +12,9 @@ use stack_model::job::RunOutcome;
 use stack_model::release::RolloutAction;
 use stack_model::spec::{NetworkSpec, StackSpec};
 use stack_model::{
-    AttachmentRequests, Availability, Content, ContentId, Contents, Digest, FileKind, HostState, NodeDescription,
-    NodeId, NodeRole, Readiness, RegistryCredential, Report, ServiceKey, ServiceName, Slot, StackName, TaskId,
-    Timestamp,
+    AttachmentRequests, Availability, Content, ContentId, Contents, Digest, FileKind, HostState, Milliseconds,
+    NodeDescription, NodeId, NodeRole, Readiness, RegistryCredential, Report, ServiceKey, ServiceName, Slot, StackName,
+    TaskId, Timestamp,
 };
 
 use crate::access::AccessChange;
@@ -114,7 +114,7 @@ pub enum Command {
     /// Locks a stack with a reason (`Some`), or unlocks it (`None`).
     SetLock { stack: StackName, reason: Option<String> },
     /// Moves each of these tasks to another node, by starting its successor there first.
-    Rebalance { moves: BTreeMap<TaskId, NodeId> },
+    Rebalance { moves: BTreeMap<TaskId, NodeId>, node_timeout: Milliseconds },
     /// Starts a run of a scheduled job now.
     RunJob { service: ServiceKey },
     /// Lets a one-off container join the networks of a service, even those that are not attachable.

@@ -67,7 +67,7 @@ impl Command {
             }
             Self::Rollout { stack: _, action: _, release: _ } => needs(RELEASES, "controlling rollouts"),
             Self::SetLock { stack: _, reason: _ } => needs(RELEASES, "locking stacks"),
-            Self::Rebalance { moves: _ } => REBALANCING,
+            Self::Rebalance { moves: _, node_timeout: _ } => REBALANCING,
             Self::RunJob { service: _ } => needs(RELEASES, "scheduled jobs"),
             Self::AdmitOneOff { service: _, node: _, container: _ } => {
                 needs(RELEASES, "one-off containers on networks that are not attachable")

@@ -28,6 +28,8 @@ pub struct TaskMove {
     pub to: NodeId,
     /// The revision of the request.
     pub revision: u64,
+    /// How long the leader takes to notice a failed node. A task's readiness is certain only up to that long ago.
+    pub node_timeout: Milliseconds,
 }
 
 /// What a rebalance would do.
@@ -99,13 +101,13 @@ fn can_move(state: &State, service: &Service, task: &Task) -> bool {
 }
 
 /// Applies [`crate::Command::Rebalance`]. Tasks that have ended meanwhile are left out. Returns whether any is left.
-pub(crate) fn begin(state: &mut State, moves: BTreeMap<TaskId, NodeId>) -> bool {
+pub(crate) fn begin(state: &mut State, moves: BTreeMap<TaskId, NodeId>, node_timeout: Milliseconds) -> bool {
     let mut any = false;
     for (id, to) in moves {
         let Some(task) = state.tasks.get(&id).filter(|task| task.is_active() && task.node != to) else { continue };
         let Some(service) = state.services.get_mut(&task.service) else { continue };
         if let btree_map::Entry::Vacant(entry) = service.moves.entry(id) {
-            entry.insert(TaskMove { to, revision: state.revision });
+            entry.insert(TaskMove { to, revision: state.revision, node_timeout });
             any = true;
         }
     }
@@ -154,7 +156,7 @@ pub(crate) fn plan(placing: &mut Placing<'_, '_, '_>, is_settled: bool, now: Tim
             }
             Some(next) => {
                 in_flight += 1;
-                match next.ready_since.map(|since| since + service.spec.update.monitor) {
+                match next.ready_since.map(|since| since + service.spec.update.monitor + requested.node_timeout) {
                     Some(proven) if proven <= now => plan.changes.push(Change::StopTask { stop: id }),
                     proven => plan.wake(proven.unwrap_or(next.created_at + READY_TIMEOUT)),
                 }

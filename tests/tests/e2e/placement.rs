@@ -76,7 +76,8 @@ fn each_task_gets_a_gpu_of_its_own_and_the_rest_is_pending() {
 
 #[test]
 fn a_rebalance_fills_an_empty_host_and_respects_data_and_affinities() {
-    let cluster = cluster(2, 1, &["--set", "node_timeout=60s"]);
+    stack_testenv::require(&["docker"]);
+    let cluster = cluster(2, 1, &["--set", "node_timeout=20s"]);
     cluster.stack_ok(&["node", "drain", "node2"]);
     let file = stack_file(
         &cluster,
@@ -101,9 +102,17 @@ volumes: {data: }",
         assert!(preview.contains(part), "{preview}");
     }
     assert_eq!(nodes(&cluster, "shop/web", 2), ["node1", "node1"]);
+    cluster.stack_ok(&["rebalance", "shop", "--detach"]);
+    // A second command waits for the moves of the first.
     cluster.stack_ok(&["rebalance", "shop"]);
     assert_eq!(nodes(&cluster, "shop/web", 2), ["node1", "node2"]);
     assert!(text(&cluster.stack(&["rebalance"])).contains("there is nothing to move"));
+
+    let host = cluster.host("node1").docker_host;
+    for arguments in [["service", "rm", "shop_db"], ["stack", "rm", "shop"]] {
+        let output = Command::new("docker").args(["--host", &host]).args(arguments).output().unwrap();
+        assert!(output.status.success(), "{}", text(&output));
+    }
     cluster.down();
 }
 

@@ -25,17 +25,23 @@ pub async fn rebalance(
 ) -> Result<ExitCode, Failure> {
     let client = session.client()?;
     let services = if names.is_empty() { None } else { Some(services(&client, names).await?) };
+    // A retry after a timeout must not succeed while the moves of the first attempt are unfinished.
+    let mut moves: Vec<TaskMoveView> = client.invoke(routes::TASK_MOVES, &[], QUICK).await?;
+    moves.retain(|one| services.as_ref().is_none_or(|services| services.contains(&one.service)));
     let request = RebalanceRequest { services, dry_run };
     let view: RebalanceView = client.call(routes::REBALANCE, &[], None::<&()>, Some(&request), SLOW).await?;
     match format {
         Format::Json => output::json(&view)?,
         Format::Table => print(&view),
     }
-    if let Some(timeout) = wait.filter(|_| !dry_run && !view.moves.is_empty()) {
-        wait_for(&client, &view.moves, timeout).await?;
+    // The request may have begun a move again that ended just before it.
+    moves.retain(|earlier| view.moves.iter().all(|one| one.task != earlier.task));
+    moves.extend(view.moves);
+    if let Some(timeout) = wait.filter(|_| !dry_run && !moves.is_empty()) {
+        wait_for(&client, &moves, timeout).await?;
         let tasks: Vec<TaskView> = client.invoke(routes::TASKS, &[], SLOW).await?;
-        check(&view.moves, &tasks)?;
-        output::progress(&format!("{} of {0} tasks have moved", view.moves.len()));
+        check(&moves, &tasks)?;
+        output::progress(&format!("{} of {0} tasks have moved", moves.len()));
     }
     Ok(ExitCode::Done)
 }
@@ -111,7 +117,7 @@ fn check(moves: &[TaskMoveView], tasks: &[TaskView]) -> Result<(), Failure> {
         return Ok(());
     }
     let message = format!("{} of {} tasks did not move: {}", stayed.len(), moves.len(), stayed.join(", "));
-    let hint =
-        "a move is abandoned if its new task fails or no longer fits, or if the service changes; see `stack ps --all`";
+    let hint = "a move is abandoned if its new task fails or no longer fits, if one of its hosts goes down or is drained, or if the \
+                service changes; see `stack ps --all` and `stack node ls`";
     Err(Failure::new(ExitCode::NotConverged, message).with_hint(hint))
 }

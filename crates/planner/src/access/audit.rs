@@ -95,7 +95,7 @@ fn describe(state: &State, command: &Command) -> (String, Vec<Object>) {
             (either(reason.is_some(), "lock", "unlock"), of_stack(stack, String::new()))
         }
         Command::RemoveStack { stack } => ("rm", of_stack(stack, String::new())),
-        Command::Rebalance { moves } => {
+        Command::Rebalance { moves, .. } => {
             let services: std::collections::BTreeSet<&ServiceKey> =
                 moves.keys().filter_map(|task| Some(&state.tasks.get(task)?.service)).collect();
             ("rebalance", of_cluster(&format!("{} tasks of {} services", moves.len(), services.len())))

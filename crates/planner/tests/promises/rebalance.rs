@@ -1,6 +1,6 @@
 //! A rebalance evens out the tasks without losing a ready replica, and never leaves data behind.
 
-use stack_model::{Availability, DesiredState, Phase, Readiness};
+use stack_model::{Availability, DesiredState, Milliseconds, Phase, Readiness};
 use stack_planner::Command;
 use stack_planner::rebalance::propose;
 use stack_testkit::cluster::{Cluster, GIB, node};
@@ -11,7 +11,7 @@ use crate::releases::deployed;
 fn rebalance(cluster: &mut Cluster) -> usize {
     let moves = propose(&cluster.state, |_| true).moves;
     let count = moves.len();
-    cluster.must(Command::Rebalance { moves });
+    cluster.must(Command::Rebalance { moves, node_timeout: Milliseconds(500) });
     count
 }
 
@@ -85,6 +85,21 @@ fn a_deploy_or_the_loss_of_the_target_ends_the_moves() {
         assert!(cluster.service("app/web").moves.is_empty() && cluster.status("app/web").converged);
         assert_eq!(cluster.active("app/web").len(), 6);
     }
+}
+
+#[test]
+fn the_old_task_stays_if_the_target_fails_during_the_monitor_period_and_is_noticed_later() {
+    let mut cluster = with_new_node();
+    let before = cluster.active("app/web");
+    rebalance(&mut cluster);
+    cluster.decide();
+    cluster.follow_assignments();
+    // The target fails after 900 ms of 1,000, and the leader notices that 500 ms later.
+    cluster.pass(1_400);
+    cluster.decide();
+    cluster.set_readiness(3, Readiness::Down);
+    cluster.settle_over_time();
+    assert_eq!(cluster.active("app/web"), before);
 }
 
 #[test]

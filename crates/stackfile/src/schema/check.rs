@@ -279,7 +279,7 @@ fn unknown_key(key: &str, place: crate::diagnostic::Position, object: &Object, p
 
 /// Finds a different object type in which this key is valid.
 fn elsewhere(key: &str, here: &Object) -> Option<&'static str> {
-    let candidates: [&'static Object; 2] = [&STACK, &super::SERVICE];
+    let candidates: [&'static Object; 3] = [&STACK, &super::SERVICE, &super::deploy::PLACEMENT];
     let mut found = candidates.into_iter().filter(|object| !std::ptr::eq(*object, here));
     found.find(|object| object.field(key).is_some()).map(|object| object.noun).or_else(|| {
         let deploy = super::SERVICE.field("deploy")?;

@@ -168,7 +168,7 @@ static RESTART_POLICY: Object = Object {
     ],
 };
 
-static PLACEMENT: Object = Object {
+pub(super) static PLACEMENT: Object = Object {
     noun: "`placement`",
     required: &[],
     extensions: true,

@@ -61,7 +61,7 @@ impl World {
     pub(super) fn rebalance(&mut self) -> Result<(), String> {
         let moves = rebalance::propose(&self.state, |_| true).moves;
         self.summary.moves += moves.len() as u64;
-        self.must(Command::Rebalance { moves })
+        self.must(Command::Rebalance { moves, node_timeout: stack_model::Milliseconds(2_500) })
     }
 
     /// Checks that an undisturbed rebalance of one service has spread it evenly.
