@@ -1,7 +1,8 @@
 //! Pure. Moves running tasks to emptier nodes, on request.
 //!
-//! A move starts a second task on the target, and stops the first only after the second has been ready for the monitor period. If
-//! anything goes wrong, the move is abandoned and the first task stays. So a rebalance never reduces the number of ready replicas.
+//! A move starts a second task on the target, and stops the first only after the second has been ready for the monitor period and
+//! the node timeout. If anything goes wrong until then, the move is abandoned and the first task stays. So a rebalance never reduces the
+//! number of ready replicas.
 
 use std::collections::{BTreeMap, btree_map};
 

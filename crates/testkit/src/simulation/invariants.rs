@@ -228,7 +228,13 @@ impl World {
     ) -> Result<(), String> {
         let is_global = service.spec.mode.slots().is_none();
         for node in self.state.nodes.values() {
-            let is_done = |task: &Task| service.spec.mode.is_job() && task.status.phase == stack_model::Phase::Complete;
+            // A job's task that was stopped, or is of an earlier version, has not done the slot's work.
+            let is_done = |task: &Task| {
+                service.spec.mode.is_job()
+                    && task.status.phase == stack_model::Phase::Complete
+                    && task.desired == stack_model::DesiredState::Running
+                    && task.spec_version == service.version
+            };
             let here = self
                 .state
                 .tasks_of(key)
