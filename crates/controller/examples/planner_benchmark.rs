@@ -82,6 +82,19 @@ impl Leader {
     }
 }
 
+struct ByteCount(usize);
+
+impl std::io::Write for ByteCount {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
 fn timed(work: impl FnOnce()) -> Duration {
     let started = Instant::now();
     work();
@@ -113,13 +126,17 @@ fn measure(nodes: u32, tasks: u32) {
     let (deploy, plan) = (median(deploys.into_iter()), median(plans.into_iter()));
     let assignments =
         ids.iter().take(SAMPLES as usize).map(|node| timed(|| drop(black_box(assignment(&leader.state, *node)))));
-    println!("| {nodes}, {tasks} | {rate:.0} | {empty} | {plan} | {deploy} | {} |", median(assignments));
+    let assignment = median(assignments);
+    let mut snapshot = ByteCount(0);
+    serde_json::to_writer(&mut snapshot, &leader.state).unwrap();
+    let mebibytes = snapshot.0 as f64 / f64::from(1 << 20);
+    println!("| {nodes}, {tasks} | {rate:.0} | {empty} | {plan} | {deploy} | {assignment} | {mebibytes:.1} MiB |");
 }
 
 fn main() {
     let given: Vec<String> = std::env::args().skip(1).collect();
     println!(
-        "| nodes, tasks | placements/s | empty plan | placing one more service | applying its deploy | one assignment |"
+        "| nodes, tasks | placements/s | empty plan | placing one more service | applying its deploy | one assignment | snapshot |"
     );
     for size in if given.is_empty() { SIZES.map(str::to_owned).to_vec() } else { given } {
         let (nodes, tasks) = size.split_once(',').expect("a size is NODES,TASKS");

@@ -22,7 +22,7 @@ pub struct AddressPools {
     /// The pools, in allocation order.
     #[schema(value_type = Vec<String>)]
     pub pools: Vec<Ipv4Net>,
-    /// The prefix length of each subnet.
+    /// The prefix length of the first subnet of each network.
     pub subnet_size: u8,
 }
 

@@ -25,6 +25,7 @@ pub mod release;
 pub mod report;
 pub mod schedule;
 pub mod shipping;
+pub mod sidecar;
 pub mod spec;
 mod stamp;
 pub mod swarm;

@@ -26,6 +26,10 @@ pub struct AssignedNetwork {
     /// The host's own addresses with prefix lengths, IPv4 first. They are its containers' gateways.
     #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpNet>,
+    /// All IPv4 subnets in the order of their allocation, if the network has grown to more than one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub subnets: Vec<IpNet>,
     /// The network has no external connectivity.
     pub internal: bool,
     /// Traffic between hosts is encrypted.
@@ -33,6 +37,20 @@ pub struct AssignedNetwork {
     /// The MTU of the containers' interfaces in bytes. `None` derives it from the underlay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
+}
+
+impl AssignedNetwork {
+    /// All subnets of the network.
+    pub fn all_subnets(&self) -> impl Iterator<Item = IpNet> {
+        let own = self.addresses.iter().map(IpNet::trunc).filter(|subnet| !self.subnets.contains(subnet));
+        self.subnets.iter().copied().chain(own)
+    }
+
+    /// An address of the network with the prefix length of its subnet.
+    #[must_use]
+    pub fn with_prefix_length(&self, address: IpAddr) -> Option<IpNet> {
+        IpNet::new(address, self.all_subnets().find(|subnet| subnet.contains(&address))?.prefix_len()).ok()
+    }
 }
 
 /// The complete, versioned membership of one network. Every host on the network has a copy, and uses only that for DNS,

@@ -116,8 +116,14 @@ pub const INGRESS: u32 = 11;
 pub const ACCESS: u32 = 12;
 /// The first protocol with generic resources, affinities, limits of tasks, and rebalancing.
 pub const PLACEMENT: u32 = 12;
+/// The first protocol with sidecars.
+pub const SIDECARS: u32 = 13;
+/// The first protocol in which an overlay network gets further subnets as it fills.
+pub const GROWING_SUBNETS: u32 = 13;
+/// The first protocol in which a snapshot has each task specification only once.
+pub const SHARED_SPECS: u32 = 13;
 /// The [`NodeDescription::protocol`] of this release.
-pub const PROTOCOL: u32 = 12;
+pub const PROTOCOL: u32 = 13;
 
 /// The properties that a node reports when it registers. Set by its agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -13,7 +13,7 @@ use crate::capacity::NamedResources;
 use crate::files::TaskFile;
 use crate::id::{NodeId, TaskId};
 use crate::inventory::VolumeClaim;
-use crate::name::{RequestId, ServiceKey};
+use crate::name::{RequestId, ServiceKey, ServiceName};
 use crate::network::Draining;
 use crate::report::TaskStatus;
 use crate::spec::{ContainerSpec, NetworkAttachment, PublishedPort, Resources, RestartPolicy, VolumeSpec};
@@ -117,6 +117,10 @@ pub struct TaskSpec {
     /// The revision of the last deploy that replaced this service's tasks because of another service. Set by `apply`.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub round: u64,
+    /// The tasks that run beside this one, by service.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(no_recursion)]
+    pub sidecars: BTreeMap<ServiceName, Arc<TaskSpec>>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

@@ -253,6 +253,7 @@ fn services(count: u32, changed: u32) -> Overlays {
         name: "many".to_owned(),
         vni: 0x2000,
         mtu: 1500 - OVERHEAD_IPV4,
+        subnets: Vec::new(),
         internal: false,
         encrypted: false,
         underlay: cluster::underlay_ipv4(1).into(),

@@ -6,7 +6,7 @@ mod nodes;
 mod releases;
 mod stacks;
 pub(crate) mod stamps;
-mod tasks;
+pub(crate) mod tasks;
 
 use serde::{Deserialize, Serialize};
 use stack_model::node::{MOVES_VOLUMES, REPORTS_VOLUMES};
@@ -82,10 +82,13 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
         .map(|applied| Applied { changed: reconciliation::note_decided(state, decided) || applied.changed, ..applied });
     if outcome.is_ok() {
         stable::track(&before, state);
+        crate::sidecars::track(&before, state);
         crate::ingress::track(&before, state);
         announce(&before, state);
         stamps::record(&before, state);
         access::track(&before, state);
+        state.update_network_index();
+        state.update_references();
     }
     if outcome.as_ref().is_ok_and(|applied| applied.changed) {
         audit_entries.into_iter().for_each(|entry| state.audit.append(entry));
@@ -152,6 +155,7 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
         }
         Command::Restart { services, before } => restart::restart(state, &services, before, entry.request.as_ref()),
         Command::Scale { replicas } => {
+            let replicas = crate::sidecars::extend_request(state, "scale", replicas)?;
             let applied = scale(state, &replicas, &entry)?;
             let is_surplus =
                 |task: &Task| replicas.get(&task.service).is_some_and(|count| task.slot > Slot::Replica(*count));

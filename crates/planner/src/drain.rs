@@ -65,7 +65,8 @@ pub fn move_blocker(state: &State, moving: &VolumeMove) -> Option<String> {
 }
 
 fn move_of<'a>(state: &'a State, task: &Task) -> Option<&'a VolumeMove> {
-    volumes::local_volumes(&task.spec, task.slot).find_map(|name| state.volumes.get(name.as_ref())?.moving.as_ref())
+    let mut names = task.spec.with_sidecars().flat_map(|spec| volumes::local_volumes(spec, task.slot));
+    names.find_map(|name| state.volumes.get(name.as_ref())?.moving.as_ref())
 }
 
 /// How far the move of one replica has come.
@@ -96,7 +97,8 @@ pub struct Unfinished {
 /// What the drain of a node still waits for.
 #[must_use]
 pub fn unfinished(state: &State, node: NodeId) -> Vec<Unfinished> {
-    let found = state.tasks_on(node).filter_map(|task| {
+    // A sidecar moves with its partner, which is ready only when its sidecars are.
+    let found = state.tasks_on(node).filter(|task| task.spec.container.sidecar.is_none()).filter_map(|task| {
         let service = state.services.get(&task.service)?;
         let (stage, reason) =
             if task.holds_its_node() { leaving(state, service, task) } else { successor(state, service, task)? };

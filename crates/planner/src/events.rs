@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use stack_model::event::{Action, Event, EventKind, NodeAction, UpdateProgress};
 use stack_model::{Availability, Node, NodeRole, Readiness, ServiceKey, Task};
@@ -16,19 +15,19 @@ use crate::state::{Service, Stack, State, StoredFile, UpdateState};
 pub fn between(before: &State, after: &State) -> Vec<Event> {
     let mut kinds = Vec::new();
     nodes(before, after, &mut kinds);
-    for (name, action) in changes(&before.secrets, &after.secrets, file) {
+    for (name, action) in changes(before.secrets.diff(&after.secrets), file) {
         kinds.push(EventKind::Secret { name: name.clone(), action });
     }
-    for (name, action) in changes(&before.configs, &after.configs, file) {
+    for (name, action) in changes(before.configs.diff(&after.configs), file) {
         kinds.push(EventKind::Config { name: name.clone(), action });
     }
-    for (name, action) in changes(&before.networks, &after.networks, |_, _| None) {
+    for (name, action) in changes(before.networks.diff(&after.networks), |_, _| None) {
         kinds.push(EventKind::Network { name: name.clone(), action });
     }
-    for (stack, action) in changes(&before.stacks, &after.stacks, stack) {
+    for (stack, action) in changes(before.stacks.diff(&after.stacks), stack) {
         kinds.push(EventKind::Stack { stack: stack.clone(), action });
     }
-    for (service, action) in changes(&before.services, &after.services, service) {
+    for (service, action) in changes(before.services.diff(&after.services), service) {
         kinds.push(EventKind::Service { service: service.clone(), action });
     }
     for item in before.services.diff(&after.services) {
@@ -73,19 +72,19 @@ pub fn touched_services(before: &State, after: &State) -> Option<BTreeSet<Servic
             return None;
         }
     }
-    let mut touched: BTreeSet<ServiceKey> = changed_keys(&before.services, &after.services).cloned().collect();
+    let mut touched: BTreeSet<ServiceKey> = changed_keys(before.services.diff(&after.services)).cloned().collect();
     for item in before.networks.diff(&after.networks) {
         let DiffItem::Update { old: (_, old), new: (_, new) } = item else { return None };
         if (old.id, &old.spec, &old.stack) != (new.id, &new.spec, &new.stack) {
             return None;
         }
-        touched.extend(changed_keys(&old.services, &new.services).cloned());
+        touched.extend(changed_keys(old.services.diff(&new.services)).cloned());
     }
-    let tasks =
-        changed_keys(&before.tasks, &after.tasks).filter_map(|id| after.tasks.get(id).or_else(|| before.tasks.get(id)));
+    let tasks = changed_keys(before.tasks.diff(&after.tasks))
+        .filter_map(|id| after.tasks.get(id).or_else(|| before.tasks.get(id)));
     touched.extend(tasks.map(|task| task.service.clone()));
     // A service without a record uses its stack's timestamps, and a gated one reports the outcome of its release.
-    let stacks: BTreeSet<_> = changed_keys(&before.stacks, &after.stacks).collect();
+    let stacks: BTreeSet<_> = changed_keys(before.stacks.diff(&after.stacks)).collect();
     let unrecorded = after
         .services
         .iter()
@@ -94,20 +93,18 @@ pub fn touched_services(before: &State, after: &State) -> Option<BTreeSet<Servic
     Some(touched)
 }
 
-fn changed_keys<'a, Key: Ord + Clone, Value: PartialEq + Clone>(
-    before: &'a OrdMap<Key, Value>,
-    after: &'a OrdMap<Key, Value>,
+fn changed_keys<'a, Key: 'a, Value: 'a>(
+    diff: impl Iterator<Item = DiffItem<'a, 'a, Key, Value>>,
 ) -> impl Iterator<Item = &'a Key> {
-    changes(before, after, |_, _| Some(Action::Updated)).map(|(key, _)| key)
+    changes(diff, |_, _| Some(Action::Updated)).map(|(key, _)| key)
 }
 
 /// The keys that differ between two maps. `change` classifies a key that is in both.
-fn changes<'a, Key: Ord + Clone, Value: PartialEq + Clone>(
-    before: &'a OrdMap<Key, Value>,
-    after: &'a OrdMap<Key, Value>,
-    change: impl Fn(&Value, &Value) -> Option<Action> + 'a,
+fn changes<'a, Key: 'a, Value: 'a>(
+    diff: impl Iterator<Item = DiffItem<'a, 'a, Key, Value>>,
+    change: impl Fn(&Value, &Value) -> Option<Action>,
 ) -> impl Iterator<Item = (&'a Key, Action)> {
-    before.diff(after).filter_map(move |item| match item {
+    diff.filter_map(move |item| match item {
         DiffItem::Add(key, _) => Some((key, Action::Created)),
         DiffItem::Update { old: (_, old), new: (key, new) } => Some((key, change(old, new)?)),
         DiffItem::Remove(key, _) => Some((key, Action::Removed)),

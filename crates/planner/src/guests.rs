@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use stack_model::{AttachmentRequests, AttachmentResponse, Milliseconds, NodeId, ServiceKey, Timestamp, Wish};
 
 use crate::encryption;
-use crate::networks::{Network, settle_hosts, sweep};
+use crate::networks::{Network, settle_hosts, subnets, sweep};
 use crate::rejected::Rejected;
 use crate::state::State;
 
@@ -77,11 +77,15 @@ fn rejection(state: &State, node: NodeId, name: &str, container: &str, request: 
     if let Some(reason) = unable {
         return Some(format!("network {name} is encrypted, and this host cannot join it: {reason}"));
     }
+    if state.nodes.get(&node).is_some_and(|node| !subnets::is_joinable(network, node)) {
+        return Some(format!(
+            "network {name} has several subnets, which this host's release does not support: upgrade it"
+        ));
+    }
     let desired = match wanted_number(network, request) {
         Ok(desired) => desired,
         Err(address) => {
-            let subnets: Vec<String> = network.subnets.iter().map(ToString::to_string).collect();
-            let subnets = subnets.join(", ");
+            let subnets = crate::networks::texts(network.all_subnets());
             return Some(format!(
                 "invalid endpoint settings: no configured subnet contains IP address {address}: the network `{name}` has {subnets}"
             ));
@@ -92,7 +96,7 @@ fn rejection(state: &State, node: NodeId, name: &str, container: &str, request: 
         return Some(format!("Address already in use: {taken} on the network `{name}`"));
     }
     let needed = u32::from(desired.is_none()) + u32::from(!network.hosts.contains_key(&node));
-    if network.free() < needed {
+    if network.free() < needed && !subnets::can_grow(state, network) {
         return Some(format!("the network `{name}` has no free address: {} are in use", network.capacity()));
     }
     None
@@ -142,7 +146,7 @@ pub fn guest_answers(
 #[must_use]
 pub fn are_as_declared(state: &State, node: NodeId, requests: &AttachmentRequests) -> bool {
     let mut left = requests.values().map(BTreeMap::len).sum::<usize>();
-    for (name, network) in &state.networks {
+    for (name, network) in state.networks.iter() {
         for (container, guest) in network.guests.iter().filter(|(_, guest)| guest.node == node) {
             match requests.get(name).and_then(|desired| desired.get(container)) {
                 Some(request) if request.names == guest.names => left -= 1,
@@ -202,6 +206,9 @@ fn join(state: &mut State, node: NodeId, name: &str, container: &str, request: &
         Some(_) | None => {
             if rejection(state, node, name, container, request).is_some() {
                 return false;
+            }
+            if subnets::supports_growth(state, node) {
+                subnets::make_room(state, name, 2);
             }
             let Some(network) = state.networks.get_mut(name) else { return false };
             let number = match wanted_number(network, request) {

@@ -158,7 +158,7 @@ pub(crate) fn is_same_service(one: &StackSpec, other: &StackSpec, name: &Service
 #[must_use]
 pub fn differences(before: &StackSpec, after: &StackSpec) -> Vec<String> {
     let mut words = Vec::new();
-    for (name, new) in &after.services {
+    for (name, new) in after.services.iter() {
         match before.services.get(name) {
             None => words.push(format!("{name} added")),
             Some(old) if old != new => words.push(format!("{name}: {}", of_service(old, new).join(", "))),

@@ -11,6 +11,7 @@ use stack_model::{Node, NodeId, StackName, Task, Timestamp};
 use crate::command::Plan;
 use crate::plan::{Ids, StackOutcome, plan_stacks};
 use crate::schedule::Scheduler;
+use crate::shared_map::sides;
 use crate::state::State;
 
 /// A cache for the leader. Its plans equal those of [`plan`](crate::plan()) for any sequence of states.
@@ -68,8 +69,10 @@ impl Planner {
         let services = || state.services_of(stack).map(|(_, service)| service);
         let stable = services().filter_map(|service| service.stable.as_ref()).map(|stable| &stable.task_spec);
         let mut specs = services().map(|service| &service.task_spec).chain(stable);
-        let found =
-            [services().any(|service| service.spec.mode.slots().is_none()), specs.any(|spec| !spec.volumes.is_empty())];
+        let found = [
+            services().any(|service| service.spec.mode.slots().is_none()),
+            specs.any(|spec| spec.with_sidecars().any(|spec| !spec.volumes.is_empty())),
+        ];
         for (stacks, is_member) in [&mut self.global, &mut self.with_volumes].into_iter().zip(found) {
             if is_member {
                 stacks.insert(stack.clone());
@@ -140,16 +143,5 @@ impl Planner {
             }
         }
         changed
-    }
-}
-
-type Side<'a, K, V> = Option<(&'a K, &'a V)>;
-
-/// The entry before and after a difference.
-const fn sides<'a, 'b, K, V>(item: DiffItem<'a, 'b, K, V>) -> (Side<'a, K, V>, Side<'b, K, V>) {
-    match item {
-        DiffItem::Add(key, value) => (None, Some((key, value))),
-        DiffItem::Update { old, new } => (Some(old), Some(new)),
-        DiffItem::Remove(key, value) => (Some((key, value)), None),
     }
 }

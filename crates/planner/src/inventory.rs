@@ -216,11 +216,11 @@ pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) 
 pub(crate) fn claim(
     state: &State,
     key: &ServiceKey,
-    service: &Service,
+    (service, spec): (&Service, &stack_model::TaskSpec),
     slot: Slot,
     node: NodeId,
 ) -> Option<VolumeClaim> {
-    let mut exclusive = volumes::exclusive(service, &service.task_spec, slot).peekable();
+    let mut exclusive = volumes::exclusive(service, spec, slot).peekable();
     exclusive.peek().filter(|_| is_reporting(state, node))?;
     let mut claim = VolumeClaim { generation: state.revision, expected: BTreeMap::new(), confirmed: true };
     for (volume, name) in exclusive {

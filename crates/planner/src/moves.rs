@@ -240,8 +240,8 @@ pub(crate) fn node_name(state: &State, node: NodeId) -> String {
 
 /// The move that blocks a slot's task, and the volume's name.
 pub(crate) fn moving<'a>(state: &'a State, service: &'a Service, slot: Slot) -> Option<(Cow<'a, str>, &'a VolumeMove)> {
-    let mut names = service.task_spec.volumes.values().filter_map(|volume| volume.name_for(slot));
-    names.find_map(|name| {
+    let volumes = service.task_spec.with_sidecars().flat_map(|spec| spec.volumes.values());
+    volumes.filter_map(|volume| volume.name_for(slot)).find_map(|name| {
         let moving = state.volumes.get(name.as_ref())?.moving.as_ref()?;
         (moving.transfer != Transfer::PreCopy).then_some((name, moving))
     })
@@ -249,7 +249,7 @@ pub(crate) fn moving<'a>(state: &'a State, service: &'a Service, slot: Slot) -> 
 
 /// Stops the tasks whose volumes are moving and blocks new ones. Returns the reason for each slot.
 pub(crate) fn hold(state: &State, service: &Service, needs: &mut Needs<'_>, key: &ServiceKey) -> Vec<String> {
-    if service.removing || service.task_spec.volumes.is_empty() {
+    if service.removing || service.task_spec.with_sidecars().all(|spec| spec.volumes.is_empty()) {
         return Vec::new();
     }
     let is_done = |slot: &Slot| service.spec.mode.is_job() && jobs::has_succeeded(state, key, service, *slot);

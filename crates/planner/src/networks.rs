@@ -2,9 +2,11 @@
 //!
 //! An address is stored as its offset in the subnets (`number` in the code), which is the same for IPv4 and IPv6.
 //! Hosts, services (VIPs) and tasks share one range of offsets. Released offsets are reused last, so that stale clients
-//! do not reach a new owner.
+//! do not reach a new owner. In a network that has grown, the offsets continue from one IPv4 subnet to the next.
 
 pub(crate) mod adoption;
+mod index;
+pub(crate) mod subnets;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,9 +14,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv6Net};
 use serde::{Deserialize, Serialize};
-use stack_model::address_pools::AddressPools;
 use stack_model::node::{EDITS, REPORTS_VOLUMES};
 use stack_model::spec::{
     NetworkAttachment, NetworkMode, NetworkSpec, PublishMode, PublishedPort, ServiceSpec, StackSpec,
@@ -22,19 +23,16 @@ use stack_model::spec::{
 use stack_model::swarm::NAMESPACE;
 use stack_model::{AssignedNetwork, Node, NodeId, Readiness, ServiceKey, StackName, Task, TaskId, TaskSpec};
 
+pub(crate) use self::index::NetworkIndex;
+use self::subnets::Demand;
+pub use self::subnets::address_pools;
 use crate::encryption;
 use crate::guests::Guest;
 use crate::rejected::Rejected;
 use crate::schedule;
+use crate::shared_map::SharedMap;
 use crate::state::State;
 
-/// The default subnet pools, in allocation order. Chosen to avoid the defaults of clouds and other orchestrators.
-const POOLS: [Ipv4Net; 2] =
-    [Ipv4Net::new_assert(Ipv4Addr::new(10, 72, 0, 0), 13), Ipv4Net::new_assert(Ipv4Addr::new(10, 200, 0, 0), 13)];
-/// The default prefix length of an allocated IPv4 subnet: 1,022 addresses.
-const SUBNET_LENGTH: u8 = 22;
-/// The shortest prefix length, used in large clusters: 16,382 addresses.
-const SHORTEST_SUBNET_LENGTH: u8 = 18;
 /// The first VNI to allocate. Lower ones are left for manual configuration.
 const FIRST_VNI: u32 = 4096;
 const VNIS: u32 = (1 << 24) - FIRST_VNI;
@@ -51,6 +49,9 @@ pub struct Network {
     pub spec: Arc<NetworkSpec>,
     /// The IPv4 subnet, if any, followed by the IPv6 subnet, if any.
     pub subnets: Vec<IpNet>,
+    /// The IPv4 subnets that it got when it was nearly full.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub added_subnets: Vec<IpNet>,
     /// The revision that last changed its document.
     pub generation: u64,
     /// The attached hosts and their address offsets.
@@ -79,7 +80,17 @@ impl Network {
     /// The number of allocatable addresses.
     #[must_use]
     pub fn capacity(&self) -> u32 {
-        self.subnets.first().map_or(0, capacity)
+        self.ranges().map(capacity).fold(0, u32::saturating_add)
+    }
+
+    /// The subnets whose addresses the offsets count, in their order.
+    fn ranges(&self) -> impl Iterator<Item = &IpNet> {
+        self.subnets.first().into_iter().chain(&self.added_subnets)
+    }
+
+    /// All subnets, those of IPv4 first.
+    pub fn all_subnets(&self) -> impl Iterator<Item = &IpNet> {
+        self.ranges().chain(self.subnets.iter().skip(1))
     }
 
     /// The number of free addresses.
@@ -143,26 +154,39 @@ impl Network {
         }
     }
 
-    /// The addresses at this offset, one per subnet.
+    /// The addresses at this offset, one per family.
     #[must_use]
     pub fn addresses(&self, number: u32) -> Vec<IpAddr> {
-        self.subnets.iter().map(|subnet| address(subnet, number)).collect()
+        self.addresses_with_length(number).iter().map(IpNet::addr).collect()
     }
 
     fn addresses_with_length(&self, number: u32) -> Vec<IpNet> {
-        let with_length = |subnet: &IpNet| IpNet::new(address(subnet, number), subnet.prefix_len()).ok();
-        self.subnets.iter().filter_map(with_length).collect()
+        let mut rest = number;
+        let range = self.ranges().find(|subnet| {
+            let is_within = rest <= capacity(subnet);
+            rest -= if is_within { 0 } else { capacity(subnet) };
+            is_within
+        });
+        let all = range
+            .map(|subnet| (subnet, rest))
+            .into_iter()
+            .chain(self.subnets.iter().skip(1).map(|ipv6| (ipv6, number)));
+        all.filter_map(|(subnet, offset)| IpNet::new(address(subnet, offset), subnet.prefix_len()).ok()).collect()
     }
 
     /// The offset of an address, if it is an allocatable address of the subnets.
     pub(crate) fn number_of(&self, address: IpAddr) -> Option<u32> {
-        let subnet = self.subnets.iter().find(|subnet| subnet.contains(&address))?;
+        let subnet = self.all_subnets().find(|subnet| subnet.contains(&address))?;
         let number = match (subnet.network(), address) {
             (IpAddr::V4(first), IpAddr::V4(address)) => address.to_bits() - first.to_bits(),
             (IpAddr::V6(first), IpAddr::V6(address)) => u32::try_from(address.to_bits() - first.to_bits()).ok()?,
             (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return None,
         };
-        (1..=self.capacity()).contains(&number).then_some(number)
+        if address.is_ipv6() {
+            return (1..=self.capacity()).contains(&number).then_some(number);
+        }
+        let earlier: u32 = self.ranges().take_while(|other| *other != subnet).map(capacity).sum();
+        (1..=capacity(subnet)).contains(&number).then(|| earlier + number)
     }
 
     /// The offset of a service's static addresses, which must be the same in both families.
@@ -171,7 +195,7 @@ impl Network {
         let mut found: Option<u32> = None;
         for address in given.into_iter().flatten() {
             let number = self.number_of(address).ok_or_else(|| {
-                (address, format!("it is outside the subnets of network `{key}`: {}", texts(&self.subnets)))
+                (address, format!("it is outside the subnets of network `{key}`: {}", texts(self.all_subnets())))
             })?;
             match found {
                 Some(other) if other != number => {
@@ -229,8 +253,9 @@ fn wanted(stack: &StackSpec) -> BTreeMap<String, NetworkSpec> {
 ///
 /// # Errors
 /// Fails if one cannot be configured as requested.
-pub(crate) fn with_stack(state: &State, stack: &StackSpec) -> Result<OrdMap<String, Network>, Rejected> {
+pub(crate) fn with_stack(state: &State, stack: &StackSpec) -> Result<SharedMap<String, Network>, Rejected> {
     let mut networks = state.networks.clone();
+    let mut index = state.network_index().into_owned();
     for (name, spec) in wanted(stack) {
         if spec.external {
             if networks.get(&name).is_none_or(|network| network.stack.as_ref() == Some(&stack.name)) {
@@ -239,10 +264,11 @@ pub(crate) fn with_stack(state: &State, stack: &StackSpec) -> Result<OrdMap<Stri
             continue;
         }
         // `docker stack deploy` creates a stack's networks separately.
-        if let Some(present) = networks.get_mut(&name)
+        if let Some(present) = networks.get(&name)
             && present.stack.is_none()
             && present.spec.labels.get(NAMESPACE).is_some_and(|owner| owner == stack.name.as_str())
             && state.controllers_support(EDITS)
+            && let Some(present) = networks.get_mut(&name)
         {
             present.stack = Some(stack.name.clone());
         }
@@ -253,15 +279,16 @@ pub(crate) fn with_stack(state: &State, stack: &StackSpec) -> Result<OrdMap<Stri
                 present.stack.as_ref().map_or_else(|| "somebody".to_owned(), |owner| format!("stack `{owner}`"));
             return Err(Rejected::NetworkTaken { network: name, owner });
         }
-        let tasks = expected_tasks(state, stack, &name);
-        put(state, &mut networks, &name, Some(stack.name.clone()), spec, tasks)?;
+        let demand = demand(state, stack, &name);
+        index.follow(&networks, &state.nodes);
+        put(state, (&mut networks, &index), &name, Some(stack.name.clone()), spec, demand)?;
     }
     fix_addresses(state, &mut networks, stack)?;
     Ok(networks)
 }
 
-/// How many tasks of a stack will be on one of its networks.
-fn expected_tasks(state: &State, stack: &StackSpec, network: &str) -> u32 {
+/// What a stack will have on one of its networks.
+fn demand(state: &State, stack: &StackSpec, network: &str) -> Demand {
     let is_on_it = |service: &&ServiceSpec| {
         let is_it = |key: &str| {
             let given = stack.networks.get(key).and_then(|network| network.name.as_ref());
@@ -275,59 +302,23 @@ fn expected_tasks(state: &State, stack: &StackSpec, network: &str) -> u32 {
             }
     };
     let nodes = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
-    let tasks = |service: &ServiceSpec| service.mode.slots().unwrap_or(nodes);
-    stack.services.values().filter(is_on_it).map(tasks).fold(0, u32::saturating_add)
-}
-
-/// The cluster's pools, and the size of its smallest subnets.
-#[must_use]
-pub fn address_pools(state: &State) -> AddressPools {
-    chosen_pools(state).cloned().unwrap_or_else(|| AddressPools { pools: POOLS.to_vec(), subnet_size: SUBNET_LENGTH })
-}
-
-fn chosen_pools(state: &State) -> Option<&AddressPools> {
-    state.identity.as_ref()?.address_pools.as_ref()
-}
-
-/// The prefix length for a new network, with room for four times the currently known hosts and tasks.
-fn subnet_length(state: &State, tasks: u32) -> u8 {
-    let hosts = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
-    let room = hosts.saturating_add(tasks).saturating_mul(4);
-    let fits = |length: &u8| (1_u32 << (32 - length)) - 2 >= room;
-    (SHORTEST_SUBNET_LENGTH..=SUBNET_LENGTH).rev().find(fits).unwrap_or(SHORTEST_SUBNET_LENGTH)
-}
-
-/// The first subnet of the pools that overlaps none of the others.
-fn free_subnet(pools: &[Ipv4Net], length: u8, others: impl Iterator<Item = IpNet>) -> Option<Ipv4Net> {
-    // Sort by start address, so that one pass over the subnets is enough.
-    let mut taken: Vec<(u32, u32)> = others
-        .filter_map(|subnet| match subnet {
-            IpNet::V4(subnet) => Some((subnet.network().to_bits(), subnet.broadcast().to_bits())),
-            IpNet::V6(_) => None,
-        })
-        .collect();
-    taken.sort_unstable();
-    pools.iter().find_map(|pool| {
-        let mut taken = taken.iter().copied().peekable();
-        let mut highest = None;
-        pool.subnets(length).ok()?.find(|subnet| {
-            let (first, last) = (subnet.network().to_bits(), subnet.broadcast().to_bits());
-            while let Some((_, end)) = taken.next_if(|(begin, _)| *begin <= last) {
-                highest = highest.max(Some(end));
-            }
-            highest.is_none_or(|end| end < first)
-        })
+    stack.services.values().filter(is_on_it).fold(Demand::default(), |demand, service| Demand {
+        services: demand.services.saturating_add(1),
+        tasks: demand.tasks.saturating_add(service.mode.slots().unwrap_or(nodes)),
+        is_on_all_hosts: demand.is_on_all_hosts
+            || !service.ingress.is_empty()
+            || service.ports.iter().any(|port| port.mode == PublishMode::Ingress),
     })
 }
 
-/// Creates a network or updates its mutable settings. `tasks` is the expected number of tasks.
+/// Creates a network or updates its mutable settings. `index` is that of `networks`.
 fn put(
     state: &State,
-    networks: &mut OrdMap<String, Network>,
+    (networks, index): (&mut SharedMap<String, Network>, &NetworkIndex),
     name: &str,
     stack: Option<StackName>,
     mut spec: NetworkSpec,
-    tasks: u32,
+    demand: Demand,
 ) -> Result<(), Rejected> {
     let usual = || state.identity.as_ref().is_some_and(|identity| identity.encrypts_networks);
     spec.encrypted = Some(spec.encrypted.unwrap_or_else(usual));
@@ -365,10 +356,9 @@ fn put(
         if capacity(&given) < 2 {
             return Err(Rejected::SubnetTooSmall { network: name.to_owned(), subnet: given });
         }
-        if let Some((other, network)) =
-            others().find(|(_, other)| other.subnets.iter().any(|net| overlaps(net, &given)))
+        if let Some((other, network)) = others().find(|(_, other)| other.all_subnets().any(|net| overlaps(net, &given)))
         {
-            let whose = format!("the subnet of network `{other}` ({})", texts(&network.subnets));
+            let whose = format!("the subnet of network `{other}` ({})", texts(network.all_subnets()));
             return Err(Rejected::SubnetTaken { network: name.to_owned(), subnet: given, whose });
         }
         if let Some((node, route)) = route_of_a_host(state, &given) {
@@ -380,18 +370,18 @@ fn put(
     subnets.sort_by_key(|subnet| matches!(subnet, IpNet::V6(_)));
     let vni = match networks.get(name) {
         Some(present) => present.vni,
-        None => free_vni(state, networks),
+        None => free_vni(state, &index.vnis),
     };
     let has = |subnets: &[IpNet], is_ipv6: bool| subnets.iter().any(|subnet| subnet.addr().is_ipv6() == is_ipv6);
     if !spec.without_ipv4 && !has(&subnets, false) {
-        let routes = state.nodes.values().flat_map(|node| &node.description.routes);
-        let taken: Vec<IpNet> = others().flat_map(|(_, other)| &other.subnets).chain(routes).copied().collect();
-        let AddressPools { pools, subnet_size } = address_pools(state);
-        let largest = if chosen_pools(state).is_some() { subnet_size } else { subnet_length(state, tasks) };
-        // Fall back to a smaller subnet if no large one is left.
-        let free = (largest..=subnet_size)
-            .find_map(|length| free_subnet(&pools, length, taken.iter().copied()))
-            .ok_or_else(|| Rejected::NoFreeSubnet { network: name.to_owned() })?;
+        let mut index = index.clone();
+        for subnet in networks.get(name).into_iter().flat_map(Network::all_subnets) {
+            if let IpNet::V4(subnet) = subnet {
+                index.release(*subnet);
+            }
+        }
+        let free =
+            subnets::first(state, &index, demand).ok_or_else(|| Rejected::NoFreeSubnet { network: name.to_owned() })?;
         subnets.insert(0, free.into());
     }
     if (spec.ipv6 || spec.without_ipv4) && !has(&subnets, true) {
@@ -403,6 +393,7 @@ fn put(
         stack,
         spec: Arc::new(spec),
         subnets,
+        added_subnets: Vec::new(),
         generation: state.revision,
         hosts: OrdMap::new(),
         services: OrdMap::new(),
@@ -424,8 +415,8 @@ fn put(
     Ok(())
 }
 
-fn texts(subnets: &[IpNet]) -> String {
-    subnets.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+pub(crate) fn texts<'a>(subnets: impl Iterator<Item = &'a IpNet>) -> String {
+    subnets.map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// A host with a route that overlaps the subnet, and that route.
@@ -436,9 +427,8 @@ fn route_of_a_host(state: &State, subnet: &IpNet) -> Option<(String, IpNet)> {
     })
 }
 
-fn free_vni(state: &State, networks: &OrdMap<String, Network>) -> u32 {
-    let taken: BTreeSet<u32> = networks.values().map(|network| network.vni).collect();
-    let last = taken.last().copied().unwrap_or(FIRST_VNI).max(state.last_vni);
+fn free_vni(state: &State, taken: &OrdSet<u32>) -> u32 {
+    let last = taken.get_max().copied().unwrap_or(FIRST_VNI).max(state.last_vni);
     let following = (1..=VNIS).map(|step| FIRST_VNI + (last - FIRST_VNI + step) % VNIS);
     following.into_iter().find(|vni| !taken.contains(vni)).unwrap_or(FIRST_VNI)
 }
@@ -457,7 +447,7 @@ fn unique_local(state: &State, vni: u32) -> Ipv6Net {
 }
 
 /// Reserves the static addresses of services.
-fn fix_addresses(state: &State, networks: &mut OrdMap<String, Network>, stack: &StackSpec) -> Result<(), Rejected> {
+fn fix_addresses(state: &State, networks: &mut SharedMap<String, Network>, stack: &StackSpec) -> Result<(), Rejected> {
     let mut desired: BTreeMap<(String, ServiceKey), u32> = BTreeMap::new();
     for (service_name, service) in &stack.services {
         let key = ServiceKey { stack: stack.name.clone(), service: service_name.clone() };
@@ -495,8 +485,8 @@ fn fix_addresses(state: &State, networks: &mut OrdMap<String, Network>, stack: &
             desired.insert((name, key.clone()), number);
         }
     }
-    let has_fixed = networks.iter().filter(|(_, network)| !network.fixed.is_empty()).map(|(name, _)| name);
-    let names: BTreeSet<String> = has_fixed.chain(desired.keys().map(|(name, _)| name)).cloned().collect();
+    let has_fixed = state.network_index().with_fixed.clone().into_iter().map(|name| name.to_string());
+    let names: BTreeSet<String> = has_fixed.chain(desired.keys().map(|(name, _)| name.clone())).collect();
     for name in names {
         let Some(network) = networks.get(&name) else { continue };
         let fixed: OrdMap<ServiceKey, u32> = network
@@ -518,17 +508,21 @@ fn fix_addresses(state: &State, networks: &mut OrdMap<String, Network>, stack: &
 
 /// The networks that a host is on.
 pub fn networks_of(state: &State, node: NodeId) -> impl Iterator<Item = (&String, &Network)> {
-    state.networks.iter().filter(move |(_, network)| network.hosts.contains_key(&node))
+    let names = state.network_index().of_node.get(&node).cloned().unwrap_or_default();
+    names.into_iter().filter_map(|name| state.networks.get_key_value(&*name))
 }
 
 /// Allocates a changed service's VIP on each of its networks, and releases it on all others.
 pub(crate) fn settle_service(state: &mut State, key: &ServiceKey) {
     let on: BTreeSet<String> =
         state.services.get(key).map(|service| service.task_spec.networks.keys().cloned().collect()).unwrap_or_default();
-    // Mutable access copies a network, so the others are left alone.
-    let attached = state.networks.iter().filter(|(_, network)| network.services.contains_key(key));
-    let names: BTreeSet<String> = attached.map(|(name, _)| name).chain(&on).cloned().collect();
+    state.update_network_index();
+    let attached = state.network_index.of_service.get(key).into_iter().flatten().map(ToString::to_string);
+    let names: BTreeSet<String> = attached.chain(on.iter().cloned()).collect();
     for name in names {
+        if on.contains(&name) && state.networks.get(&name).is_some_and(|network| !network.services.contains_key(key)) {
+            subnets::make_room(state, &name, 1);
+        }
         let Some(network) = state.networks.get_mut(&name) else { continue };
         let has = network.services.get(key).copied();
         match (on.contains(&name), has) {
@@ -577,7 +571,10 @@ pub(crate) fn settle_hosts(state: &mut State, name: &str) {
                 .any(|task| state.ingress.needs_network(&task.service, name)));
     let desired: BTreeSet<NodeId> = if is_published {
         // A host that cannot join the network runs none of its tasks and publishes none of its ports.
-        let may = |node: &&Node| !encryption::is_encrypted(network) || encryption::unable(node).is_none();
+        let may = |node: &&Node| {
+            (!encryption::is_encrypted(network) || encryption::unable(node).is_none())
+                && subnets::is_joinable(network, node)
+        };
         state.nodes.values().filter(may).map(|node| node.id).collect()
     } else {
         let of_tasks = network.tasks.keys().filter_map(|task| state.tasks.get(task)).map(|task| task.node);
@@ -586,6 +583,9 @@ pub(crate) fn settle_hosts(state: &mut State, name: &str) {
     let present: BTreeSet<NodeId> = network.hosts.keys().copied().collect();
     if desired == present {
         return;
+    }
+    if desired.difference(&present).all(|node| subnets::supports_growth(state, *node)) {
+        subnets::make_room(state, name, u32::try_from(desired.difference(&present).count()).unwrap_or(u32::MAX));
     }
     if let Some(network) = state.networks.get_mut(name) {
         for node in present.difference(&desired) {
@@ -618,9 +618,13 @@ pub(crate) fn join(
     spec: &TaskSpec,
 ) -> Option<BTreeMap<String, Vec<IpAddr>>> {
     // All or nothing: a copy is kept only if a network might fail to provide an address, because it makes each change copy nodes.
-    let has_room =
-        |name| state.networks.get(name).is_some_and(|network| network.free() >= 2 && network.fixed.is_empty());
+    let has_room = |name: &String| {
+        state.networks.get(name).is_some_and(|network| subnets::has_room(network, 2) && network.fixed.is_empty())
+    };
     let previous = (!spec.networks.keys().all(has_room)).then(|| state.networks.clone());
+    if previous.is_some() && subnets::supports_growth(state, node) {
+        spec.networks.keys().for_each(|name| subnets::make_room(state, name, 2));
+    }
     let addresses = attach(&mut state.networks, id, service, node, spec);
     if let (None, Some(previous)) = (&addresses, previous) {
         state.networks = previous;
@@ -629,7 +633,7 @@ pub(crate) fn join(
 }
 
 fn attach(
-    networks: &mut OrdMap<String, Network>,
+    networks: &mut SharedMap<String, Network>,
     id: TaskId,
     service: &ServiceKey,
     node: NodeId,
@@ -665,34 +669,33 @@ pub(crate) fn leave(state: &mut State, id: TaskId, spec: &TaskSpec) {
 
 /// Deletes stack networks that have no members and that no deployed stack needs.
 pub(crate) fn sweep(state: &mut State) {
-    // Most empty networks are new, and their own stack needs them.
-    let is_candidate = |(name, network): (&String, &Network)| {
-        let Some(owner) = network.stack.as_ref().filter(|_| network.tasks.is_empty()) else { return false };
-        !state.services_of(owner).any(|(_, service)| service.task_spec.networks.contains_key(name))
+    state.update_network_index();
+    // Most of these networks wait for a rollback of their own stack, so the other stacks need not be searched.
+    let is_needed = |name: &str, owner: &StackName| {
+        state
+            .services_of(owner)
+            .flat_map(|(_, service)| service.task_specs())
+            .any(|spec| spec.networks.contains_key(name))
     };
-    if !state.networks.iter().any(is_candidate) {
-        return;
+    let is_empty = |name: &&Arc<str>| {
+        let network = state.networks.get(&***name).filter(|network| network.guests.is_empty());
+        network.and_then(|network| network.stack.as_ref()).is_some_and(|owner| !is_needed(name, owner))
+    };
+    let mut gone: BTreeSet<String> =
+        state.network_index.unused.iter().filter(is_empty).map(ToString::to_string).collect();
+    for service in state.services.values() {
+        if gone.is_empty() {
+            return;
+        }
+        let specs = service.task_specs().flat_map(|spec| spec.with_sidecars());
+        specs.flat_map(|spec| spec.networks.keys()).for_each(|name| _ = gone.remove(name));
     }
-    let asked_for: BTreeSet<String> = state
-        .stacks
-        .values()
-        .filter(|stack| !stack.removing)
-        .flat_map(|stack| wanted(&stack.spec).into_keys())
-        .chain(state.services.values().flat_map(|service| {
-            let specs = std::iter::once(&service.task_spec).chain(&service.previous_task_spec);
-            let specs = specs.chain(service.stable.iter().map(|stable| &stable.task_spec));
-            specs.flat_map(|spec| spec.networks.keys().cloned()).collect::<Vec<_>>()
-        }))
-        .collect();
-    let gone: Vec<String> = state
-        .networks
-        .iter()
-        .filter(|(name, network)| {
-            let is_empty = network.tasks.is_empty() && network.guests.is_empty();
-            network.stack.is_some() && is_empty && !asked_for.contains(*name)
-        })
-        .map(|(name, _)| name.clone())
-        .collect();
+    for stack in state.stacks.values().filter(|stack| !stack.removing) {
+        if gone.is_empty() {
+            return;
+        }
+        wanted(&stack.spec).keys().for_each(|name| _ = gone.remove(name));
+    }
     for name in gone {
         remove(state, &name);
     }
@@ -712,7 +715,7 @@ pub(crate) fn put_standalone(state: &mut State, name: &str, spec: NetworkSpec) -
         return Err(Rejected::NetworkTaken { network: name.to_owned(), owner: format!("stack `{owner}`") });
     }
     let mut networks = state.networks.clone();
-    put(state, &mut networks, name, None, spec, 0)?;
+    put(state, (&mut networks, &state.network_index()), name, None, spec, Demand::default())?;
     state.networks = networks;
     Ok(())
 }
@@ -742,6 +745,7 @@ pub(crate) fn assigned(state: &State, node: NodeId) -> BTreeMap<String, Assigned
             id: network.id,
             vni: network.vni,
             addresses: network.addresses_with_length(*number),
+            subnets: if network.added_subnets.is_empty() { Vec::new() } else { network.ranges().copied().collect() },
             internal: network.spec.internal,
             encrypted: encryption::is_encrypted(network),
             mtu: network.spec.mtu,
@@ -755,7 +759,8 @@ pub(crate) fn assigned(state: &State, node: NodeId) -> BTreeMap<String, Assigned
 /// down are not waited for.
 pub(crate) fn is_drained(state: &State, task: &Task) -> bool {
     let Some(draining) = task.draining else { return true };
-    task.spec.networks.keys().filter_map(|name| state.networks.get(name)).all(|network| {
+    let names = task.spec.with_sidecars().flat_map(|spec| spec.networks.keys());
+    names.filter_map(|name| state.networks.get(name)).all(|network| {
         network
             .hosts
             .keys()

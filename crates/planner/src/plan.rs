@@ -9,7 +9,7 @@ use crate::schedule::Scheduler;
 use crate::service_plan::ServicePlan;
 use crate::state::State;
 use crate::verdict::{Evaluation, evaluate};
-use crate::{networks, runs};
+use crate::{networks, runs, sidecars};
 
 /// The source of a plan's ids: 128 random bits per call in production, a counter in tests.
 pub struct Ids<'a>(pub &'a mut dyn FnMut() -> u128);
@@ -93,6 +93,10 @@ fn plan_services(
 ) -> bool {
     let mut is_settled = true;
     for (key, service) in state.services_of(stack) {
+        if service.is_sidecar() {
+            is_settled &= sidecars::plan(state, key, service, plan);
+            continue;
+        }
         let before = plan.changes.len();
         runs::plan(state, key, service, now, plan);
         // The tasks of a job depend on its run, so they are planned once that change is committed.
@@ -114,7 +118,8 @@ fn plan_cluster(state: &State, now: Timestamp, plan: &mut Plan) {
             _ => None,
         })
         .collect();
-    for task in state.draining().filter(|task| !forgotten.contains(&task.id)) {
+    // A sidecar is released with its partner.
+    for task in state.draining().filter(|task| !forgotten.contains(&task.id) && task.spec.container.sidecar.is_none()) {
         let Some(draining) = task.draining else { continue };
         let at = draining.since + Draining::MAX_WAIT;
         if at <= now || networks::is_drained(state, task) {

@@ -23,7 +23,7 @@ fn candidates(port: &PublishedPort) -> std::ops::RangeInclusive<u16> {
 /// The ports that other stacks' services publish.
 fn published_ports(state: &State, except: &StackName) -> TakenPorts {
     let mut taken = TakenPorts::new();
-    for (key, service) in &state.services {
+    for (key, service) in state.services.iter() {
         if key.stack == *except {
             continue;
         }

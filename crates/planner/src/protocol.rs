@@ -3,7 +3,7 @@
 
 use stack_model::node::{
     ACCESS, CHANGES_ROLES, COPIES_BLOCKS, EDITS, FORGETS_VOLUMES, INGRESS, KEEPS_IMAGES, MOVES_VOLUMES, PLACEMENT,
-    PREPARES, READS_BACKUPS, RELEASES, REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES, SWARM_OPTIONS,
+    PREPARES, READS_BACKUPS, RELEASES, REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES, SIDECARS, SWARM_OPTIONS,
 };
 use stack_model::{Availability, Node, StackSpec};
 
@@ -181,12 +181,14 @@ pub fn for_nodes(spec: &StackSpec) -> MinProtocol {
     let mounts = spec.relative_mounts().next().map(|_| RELATIVE_MOUNTS);
     let routes = spec.services.values().any(|service| !service.ingress.is_empty()).then_some(ROUTES);
     let reserves = spec.services.values().any(|service| !service.container.generic_resources.is_empty());
+    let has_sidecars = spec.services.values().any(|service| service.container.sidecar.is_some());
     highest(
         spec.volumes
             .values()
             .map(|volume| needs(volume.protocol(), "these volume settings"))
             .chain(mounts)
             .chain(routes)
+            .chain(has_sidecars.then_some(needs(SIDECARS, "sidecars")))
             .chain(reserves.then_some(GENERIC_RESOURCES)),
     )
 }

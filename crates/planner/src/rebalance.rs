@@ -61,16 +61,21 @@ pub fn propose(state: &State, is_selected: impl Fn(&ServiceKey) -> bool) -> Prop
 }
 
 fn is_replicated(service: &Service) -> bool {
-    matches!(service.spec.mode, ServiceMode::Replicated { replicas: 1.. }) && !service.removing && !service.is_idle()
+    matches!(service.spec.mode, ServiceMode::Replicated { replicas: 1.. })
+        && !service.removing
+        && !service.is_idle()
+        && !service.is_sidecar()
 }
 
 /// Why no task of a service can move.
 fn obstacle(state: &State, key: &ServiceKey, service: &Service) -> Option<&'static str> {
     let mut networks = service.task_spec.networks.keys().filter_map(|name| state.networks.get(name));
-    let has_anonymous_volumes = |task: &Task| task.is_active() && !task.status.anonymous_volumes.is_empty();
+    let has_anonymous_volumes = |task: &Task| task.is_active() && volumes::has_anonymous(state, task);
     let is_updating =
         service.update.as_ref().is_some_and(|update| !matches!(update.state, UpdateState::RolledBack { .. }));
-    if volumes::has_local_data(state, &service.task_spec) || state.tasks_of(key).any(has_anonymous_volumes) {
+    if service.task_spec.with_sidecars().any(|spec| volumes::has_local_data(state, spec))
+        || state.tasks_of(key).any(has_anonymous_volumes)
+    {
         Some("it has data on its hosts")
     } else if !schedule::may_start_first(&service.spec) {
         Some("it publishes a port in `mode: host`")

@@ -98,7 +98,8 @@ pub(crate) fn awaits_volume(state: &State, service: &Service, slot: Slot) -> Opt
         let mut identities = state.volumes.get(name).into_iter().flat_map(|home| home.identities.values());
         identities.any(|identity| identity.generation >= resumed)
     };
-    let (_, name) = volumes::exclusive(service, &service.task_spec, slot).find(|(_, name)| !is_settled(name))?;
+    let mut exclusive = service.task_spec.with_sidecars().flat_map(|spec| volumes::exclusive(service, spec, slot));
+    let (_, name) = exclusive.find(|(_, name)| !is_settled(name))?;
     Some(format!("newer data of volume `{name}` may be on {}", awaited_hosts(state)?))
 }
 

@@ -8,6 +8,7 @@ use stack_model::{RequestId, ServiceKey, StackName, Task};
 use crate::apply::{Applied, changed, restart_dependents, unchanged};
 use crate::reconciliation::check_replaceable;
 use crate::rejected::Rejected;
+use crate::sidecars;
 use crate::state::{Service, State, Update, UpdateState};
 use crate::verdict;
 
@@ -19,6 +20,13 @@ pub(crate) fn restart(
     request: Option<&RequestId>,
 ) -> Result<Applied, Rejected> {
     check(state, services)?;
+    // The tasks of a sidecar are replaced only with those of its partner.
+    let planned = |key: &ServiceKey| {
+        let partner =
+            state.services.get(key).and_then(|service| sidecars::partner(state, key, &service.spec.container));
+        partner.filter(|(_, partner)| !partner.removing).map_or(key, |(partner, _)| partner).clone()
+    };
+    let services = &services.iter().map(planned).collect::<BTreeSet<_>>();
     services.iter().try_for_each(|key| check_replaceable(state, key))?;
     services.iter().try_for_each(|key| check_not_frozen(state, key, services))?;
     let mut stacks: BTreeSet<&StackName> = BTreeSet::new();
@@ -32,7 +40,7 @@ pub(crate) fn restart(
         return Ok(unchanged(state));
     }
     for stack in stacks {
-        let keys: Vec<ServiceKey> = state.services.keys().filter(|key| key.stack == *stack).cloned().collect();
+        let keys: Vec<ServiceKey> = state.services_of(stack).map(|(key, _)| key.clone()).collect();
         restart_dependents(state, &keys, request);
     }
     Ok(changed(state))
@@ -62,6 +70,8 @@ pub(crate) fn set_stopped(
     request: Option<&RequestId>,
 ) -> Result<Applied, Rejected> {
     check(state, services)?;
+    let request_keys = services.iter().map(|key| (key.clone(), ())).collect();
+    sidecars::extend_request(state, if stopped { "stop" } else { "start" }, request_keys)?;
     services.iter().filter(|_| stopped).try_for_each(|key| check_replaceable(state, key))?;
     let mut any = false;
     for key in services {

@@ -16,7 +16,7 @@ use crate::apply::can_roll_back;
 use crate::drain::is_on_drained_node;
 use crate::stable::Lanes;
 use crate::state::{Service, State, Update, UpdateState};
-use crate::{affinity, jobs, rebalance, reconciliation, schedule, volumes};
+use crate::{affinity, jobs, rebalance, reconciliation, schedule, sidecars, volumes};
 
 /// The number of finished tasks kept per slot, with their logs.
 pub const HISTORY: usize = 5;
@@ -152,7 +152,7 @@ fn policy(service: &Service) -> &UpdatePolicy {
 /// Whether a new task starts before the slot's old task stops.
 pub(crate) fn starts_first(state: &State, service: &Service, old: &Task) -> bool {
     // The new container takes over the anonymous volumes of the old one.
-    allows_two(service) && !volumes::has_one_writer(state, service) && old.status.anonymous_volumes.is_empty()
+    allows_two(service) && !volumes::has_one_writer(state, service) && !volumes::has_anonymous(state, old)
 }
 
 /// Whether a second task can run beside the slot's old task, whatever the update order.
@@ -160,7 +160,7 @@ pub(crate) fn can_overlap(state: &State, key: &ServiceKey, service: &Service, ol
     let mut networks = service.task_spec.networks.keys().filter_map(|name| state.networks.get(name));
     schedule::may_start_first(&service.spec)
         && !volumes::has_one_writer(state, service)
-        && old.status.anonymous_volumes.is_empty()
+        && !volumes::has_anonymous(state, old)
         && !networks.any(|network| network.fixed.contains_key(key))
 }
 
@@ -184,7 +184,8 @@ pub fn is_current(service: &Service, task: &Task) -> bool {
     if let Some(runs) = &service.runs {
         return runs.active().is_some_and(|run| run.id < task.revision);
     }
-    if service.spec.mode.is_job() {
+    // A sidecar is current while its partner is, and has the partner's version then.
+    if service.spec.mode.is_job() || service.is_sidecar() {
         return task.spec_version == service.version;
     }
     task.spec_version == service.version
@@ -197,6 +198,7 @@ pub(crate) fn desired_slots(state: &State, key: &ServiceKey, service: &Service) 
     if service.removing || service.is_idle() {
         return BTreeSet::new();
     }
+    let (key, service) = sidecars::partner(state, key, &service.spec.container).unwrap_or((key, service));
     match service.spec.mode.slots() {
         Some(slots) => (1..=slots.min(ServiceMode::MAX_REPLICAS)).map(Slot::Replica).collect(),
         None => state
@@ -545,9 +547,11 @@ fn check_rollout(
     let failed: Vec<&Task> = state
         .tasks_of(key)
         .filter(|task| task.spec_version == service.version && task.created_at >= update.started_at)
-        .filter(|task| {
-            let proved = task.ready_since.is_some_and(|since| now.since(since) >= policy.monitor);
-            matches!(task.status.phase, Phase::Failed | Phase::Rejected) || (task.status.restarts > 0 && !proved)
+        .filter_map(|task| {
+            sidecars::with_sidecars(state, task).find(|task| {
+                let proved = task.ready_since.is_some_and(|since| now.since(since) >= policy.monitor);
+                matches!(task.status.phase, Phase::Failed | Phase::Rejected) || (task.status.restarts > 0 && !proved)
+            })
         })
         .collect();
     let Some(first) = failed.first() else { return false };
@@ -564,7 +568,8 @@ fn check_rollout(
         (None, Some(code)) => format!("exit code {code}"),
         (None, None) => first.status.phase.to_string(),
     };
-    let reason = format!("task {} on {node}: {message}", first.slot);
+    let sidecar = if first.service == *key { String::new() } else { format!("sidecar `{}`: ", first.service.service) };
+    let reason = format!("task {} on {node}: {sidecar}{message}", first.slot);
     match policy.failure_action {
         FailureAction::Continue if !service.rollout.canary => false,
         FailureAction::Rollback if !rolling_back && can_roll_back(state, key, service) => {

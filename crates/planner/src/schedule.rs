@@ -10,13 +10,15 @@ use std::fmt;
 use std::net::IpAddr;
 
 use stack_model::capacity::GenericResource;
-use stack_model::spec::{Constraint, PublishMode, PublishedPort, Resources, ServiceSpec, UpdateOrder, UpdatePolicy};
+use stack_model::node::SIDECARS;
+use stack_model::spec::{Constraint, PublishMode, PublishedPort, ServiceSpec, UpdateOrder, UpdatePolicy};
 use stack_model::{Availability, Node, Readiness, ServiceKey, ServiceName, Task, TaskSpec};
 
-pub(crate) use self::load::{Load, Usage};
+pub(crate) use self::load::Load;
 pub(crate) use self::scheduler::{Hints, Scheduler};
 use crate::affinity::sibling;
 use crate::encryption;
+use crate::networks::subnets;
 use crate::state::{Service, State};
 
 /// Why one node cannot take a task.
@@ -37,6 +39,7 @@ pub(crate) enum Unschedulable {
     Affinity(ServiceName),
     AntiAffinity(ServiceName),
     Encryption(String),
+    Outdated(&'static str),
     RejectedIt,
 }
 
@@ -67,6 +70,7 @@ impl Unschedulable {
             Self::Encryption(reason) => {
                 format!("cannot join its encrypted networks ({reason})")
             }
+            Self::Outdated(feature) => format!("{} a release without {feature}", verb("runs", "run")),
             Self::RejectedIt => format!("could not run it and {} tried again later", verb("is", "are")),
         }
     }
@@ -223,19 +227,18 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
         return Some(Unschedulable::Platform(format!("{}/{}", host.operating_system, host.architecture)));
     }
     let leaving = desired.instead_of.filter(|leaving| leaving.node == node.id);
-    let left = leaving.map_or_else(Resources::default, |leaving| leaving.spec.resources);
-    let resources = &task.resources;
-    let cpu_millis = load.cpu_millis.saturating_sub(left.cpu_reservation_millis.into());
-    if cpu_millis + u128::from(resources.cpu_reservation_millis) > node.description.cpu_millis.into()
-        && resources.cpu_reservation_millis > 0
-    {
-        return Some(Unschedulable::Cpu(resources.cpu_reservation_millis));
+    if !task.sidecars.is_empty() && node.description.protocol < SIDECARS {
+        return Some(Unschedulable::Outdated("sidecars"));
     }
-    let memory_bytes = load.memory_bytes.saturating_sub(left.memory_reservation_bytes.into());
-    if memory_bytes + u128::from(resources.memory_reservation_bytes) > node.description.memory_bytes.into()
-        && resources.memory_reservation_bytes > 0
+    let (left_cpu, left_memory) = leaving.map_or((0, 0), |leaving| reservations(&leaving.spec));
+    let (cpu, memory) = reservations(task);
+    if cpu > 0 && load.cpu_millis.saturating_sub(left_cpu.into()) + u128::from(cpu) > node.description.cpu_millis.into()
     {
-        return Some(Unschedulable::Memory(resources.memory_reservation_bytes));
+        return Some(Unschedulable::Cpu(cpu));
+    }
+    let memory_bytes = load.memory_bytes.saturating_sub(left_memory.into());
+    if memory > 0 && memory_bytes + u128::from(memory) > node.description.memory_bytes.into() {
+        return Some(Unschedulable::Memory(memory));
     }
     if let Some(port) = task.ports.iter().find(|port| load.has_port(desired.key, port, leaving)) {
         let number = port.published.unwrap_or(0);
@@ -247,7 +250,10 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
         return Some(Unschedulable::Replicas(limit));
     }
     // A replacement is always possible, so that a node above a lowered limit can still be updated.
-    if leaving.is_none() && node.description.capacity.max_tasks.is_some_and(|limit| load.tasks() >= limit) {
+    let added = task.with_sidecars().count().saturating_sub(leaving.map_or(0, |old| old.spec.with_sidecars().count()));
+    if added > 0
+        && node.description.capacity.max_tasks.is_some_and(|limit| load.tasks() as usize + added > limit as usize)
+    {
         return Some(Unschedulable::MaxTasks);
     }
     if let Some(missing) = missing_resource(node, load, task, leaving) {
@@ -260,11 +266,24 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
     if let Some(name) = service.placement.anti_affinity.iter().find(is_here) {
         return Some(Unschedulable::AntiAffinity(name.clone()));
     }
-    let mut networks = task.networks.keys().filter_map(|name| state.networks.get(name));
-    if networks.any(encryption::is_encrypted) {
-        return encryption::unable(node).map(Unschedulable::Encryption);
-    }
-    None
+    let mut networks =
+        task.with_sidecars().flat_map(|spec| spec.networks.keys()).filter_map(|name| state.networks.get(name));
+    networks.find_map(|network| {
+        let unable = encryption::is_encrypted(network).then(|| encryption::unable(node)).flatten();
+        let outdated =
+            (!subnets::is_joinable(network, node)).then_some(Unschedulable::Outdated("networks of several subnets"));
+        unable.map(Unschedulable::Encryption).or(outdated)
+    })
+}
+
+/// The CPU and the memory that a task and its sidecars reserve.
+fn reservations(task: &TaskSpec) -> (u64, u64) {
+    task.with_sidecars().fold((0, 0), |(cpu, memory), TaskSpec { resources, .. }| {
+        (
+            resources.cpu_reservation_millis.saturating_add(cpu),
+            resources.memory_reservation_bytes.saturating_add(memory),
+        )
+    })
 }
 
 /// The first generic resource of which the node has too little for the task.
@@ -293,8 +312,7 @@ fn free_units<'a>(
 /// Whether [`rejection`] reads the load of a node for this task.
 pub(crate) fn depends_on_load(node: &Node, TaskRequest { service, task, .. }: TaskRequest<'_>) -> bool {
     let placement = &service.placement;
-    task.resources.cpu_reservation_millis > 0
-        || task.resources.memory_reservation_bytes > 0
+    reservations(task) != (0, 0)
         || !task.ports.is_empty()
         || !task.container.generic_resources.is_empty()
         || placement.max_replicas_per_node.is_some()

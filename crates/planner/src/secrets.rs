@@ -3,16 +3,16 @@
 //! Content is stored once, by its id. Specifications and tasks refer to it and never change, so a task keeps its content across
 //! deploys. Unreferenced content is deleted.
 
+mod references;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::node::EDITS;
 use stack_model::swarm::NAMESPACE;
-use stack_model::{
-    Content, ContentId, Contents, FileKind, ServiceKey, ServiceSpec, StackName, StackSpec, TaskFile, TaskSpec,
-};
+use stack_model::{Content, ContentId, Contents, FileKind, ServiceKey, ServiceSpec, StackName, StackSpec, TaskFile};
 
+pub(crate) use self::references::References;
 use crate::apply::stamps;
-use crate::history;
 use crate::rejected::Rejected;
 use crate::state::{State, StoredFile};
 
@@ -73,27 +73,14 @@ pub(crate) fn keep(state: &mut State, contents: Contents) {
 
 /// Deletes unreferenced contents.
 pub(crate) fn sweep(state: &mut State) {
-    if state.contents.is_empty() {
+    state.update_references();
+    if state.references.unused.is_empty() {
         return;
     }
-    let mut named: BTreeSet<&ContentId> = BTreeSet::new();
-    for kind in KINDS {
-        named.extend(state.files(kind).values().map(|file| &file.content));
-    }
-    for stack in state.stacks.values() {
-        let previous = stack.versions.iter().filter_map(|version| version.spec.as_ref());
-        named.extend(previous.chain([&stack.spec]).flat_map(|spec| history::contents(spec)));
-    }
-    named.extend(state.ingress.services.values().flat_map(|routed| routed.secrets.values()));
-    let of_spec = |spec: &'_ TaskSpec| spec.files.iter().map(|file| file.content.clone()).collect::<Vec<_>>();
-    let mut by_tasks: BTreeSet<ContentId> = state.tasks.values().flat_map(|task| of_spec(&task.spec)).collect();
-    for service in state.services.values() {
-        by_tasks.extend(of_spec(&service.task_spec));
-        by_tasks.extend(service.previous_task_spec.as_deref().into_iter().flat_map(of_spec));
-        by_tasks.extend(service.stable.iter().flat_map(|stable| of_spec(&stable.task_spec)));
-    }
-    let unnamed: Vec<ContentId> =
-        state.contents.keys().filter(|id| !named.contains(id) && !by_tasks.contains(*id)).cloned().collect();
+    let manual = KINDS.into_iter().flat_map(|kind| state.files(kind).values()).map(|file| &file.content);
+    let named: BTreeSet<&ContentId> =
+        manual.chain(state.ingress.services.values().flat_map(|routed| routed.secrets.values())).collect();
+    let unnamed: Vec<ContentId> = state.references.unused.iter().filter(|id| !named.contains(id)).cloned().collect();
     for id in unnamed {
         state.contents.remove(&id);
     }

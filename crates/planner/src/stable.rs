@@ -89,6 +89,10 @@ fn begin_version(old: &Service, service: &mut Service) {
         service.stable = Some(StableVersion { spec, task_spec, version: old.version });
     }
     service.rollout.canary |= !is_same_spec(&old.task_spec, &service.task_spec);
+    note_rolled_back_digest(old, service);
+}
+
+pub(crate) fn note_rolled_back_digest(old: &Service, service: &mut Service) {
     let is_rollback = service.rollout.rollback || service.is_rolled_back();
     let left = old.spec.container.image.digest.as_ref().filter(|_| is_rollback && old.spec.refresh.is_some());
     if let Some(digest) = left.filter(|digest| service.spec.container.image.digest.as_ref() != Some(*digest)) {

@@ -78,7 +78,7 @@ fn is_copied(volume: &VolumeSpec) -> bool {
 /// The volumes with `x-stack-standby` that have a record.
 fn wanted(state: &State) -> BTreeMap<&str, StandbySpec> {
     let mut desired = BTreeMap::new();
-    for (key, service) in &state.services {
+    for (key, service) in state.services.iter() {
         let Some(stack) = state.stacks.get(&key.stack) else { continue };
         for (key, volume) in service.task_spec.volumes.iter().filter(|(_, volume)| is_copied(volume)) {
             let Some(spec) = stack.spec.volumes.get(key).and_then(|volume| volume.standby) else { continue };
@@ -101,7 +101,11 @@ fn with_siblings(state: &State, name: &str, source: NodeId) -> BTreeSet<String> 
     let (mut all, mut new) = (BTreeSet::from([name.to_owned()]), vec![name.to_owned()]);
     while let Some(next) = new.pop() {
         for (_, service, slot) in volumes::services(state, &next) {
-            let copied = service.task_spec.volumes.values().filter(|volume| is_copied(volume));
+            let copied = service
+                .task_spec
+                .with_sidecars()
+                .flat_map(|spec| spec.volumes.values())
+                .filter(|volume| is_copied(volume));
             for sibling in copied.filter_map(|volume| volume.name_for(slot)) {
                 if only_node(state, &sibling) == Some(source) && all.insert(sibling.to_string()) {
                     new.push(sibling.into_owned());

@@ -1,6 +1,8 @@
 //! Pure. The replicated state. Only [`apply`](crate::apply()) changes it. Its maps are persistent, so copies for readers are
 //! cheap.
 
+mod stored;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -14,6 +16,7 @@ use stack_model::{
     RequestId, ServiceKey, Slot, StackName, Stamp, Task, TaskId, TaskSpec, Timestamp, registry_name, registry_of,
 };
 
+use self::stored::StoredState;
 use crate::access::Access;
 use crate::access::audit::AuditLog;
 use crate::command::ClusterIdentity;
@@ -24,10 +27,12 @@ use crate::images::Images;
 use crate::ingress::Ingress;
 use crate::inventory::VolumeCopy;
 use crate::moves::LastBackup;
-use crate::networks::Network;
+use crate::networks::{Network, NetworkIndex};
 use crate::rebalance::TaskMove;
 use crate::reconciliation::Reconciliation;
 use crate::runs::Runs;
+use crate::secrets::References;
+use crate::shared_map::SharedMap;
 use crate::stable::StableVersion;
 use crate::volumes::VolumeHome;
 
@@ -36,7 +41,7 @@ pub const RETURN: Milliseconds = Milliseconds::from_seconds(600);
 
 /// The replicated state of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(from = "StoredState", into = "StoredState")]
+#[serde(try_from = "StoredState", into = "StoredState")]
 pub struct State {
     /// The number of entries applied so far, which is the log index of the last one.
     pub revision: u64,
@@ -50,14 +55,14 @@ pub struct State {
     /// The desired state, as deployed by users.
     pub stacks: OrdMap<StackName, Stack>,
     /// The services of all stacks, with their planner state.
-    pub services: OrdMap<ServiceKey, Service>,
-    pub tasks: OrdMap<TaskId, Task>,
+    pub services: SharedMap<ServiceKey, Service>,
+    pub tasks: SharedMap<TaskId, Task>,
     /// The generation of each node's assignment: the revision that last changed it.
     pub generations: OrdMap<NodeId, u64>,
     /// Pull credentials, by registry host and port.
     pub registry_credentials: OrdMap<String, RegistryCredential>,
     /// The overlay networks, by full name.
-    pub networks: OrdMap<String, Network>,
+    pub networks: SharedMap<String, Network>,
     /// The contents of secrets and configs, kept while they are referenced.
     pub contents: OrdMap<ContentId, Content>,
     /// Manually created secrets, by name.
@@ -99,6 +104,8 @@ pub struct State {
     newer: OrdSet<TaskId>,
     /// Index over `services`, by [`ServiceKey::docker_id`].
     pub(crate) service_ids: OrdMap<String, ServiceKey>,
+    pub(crate) network_index: NetworkIndex,
+    pub(crate) references: References,
 }
 
 /// A manually created secret or config.
@@ -234,6 +241,18 @@ impl Service {
             rolled_back_digests: Vec::new(),
             moves: BTreeMap::new(),
         }
+    }
+
+    /// Whether its tasks follow those of another service. See [`crate::sidecars`].
+    #[must_use]
+    pub fn is_sidecar(&self) -> bool {
+        self.task_spec.container.sidecar.is_some()
+    }
+
+    /// The task specs of the current, the previous and the stable version.
+    pub(crate) fn task_specs(&self) -> impl Iterator<Item = &Arc<TaskSpec>> {
+        let stable = self.stable.iter().map(|stable| &stable.task_spec);
+        std::iter::once(&self.task_spec).chain(&self.previous_task_spec).chain(stable)
     }
 
     /// Whether the service should have no tasks for now, but keeps its finished ones.
@@ -437,7 +456,10 @@ impl State {
         if task.newer {
             self.newer.insert(task.id);
         }
-        self.tasks_of_service.entry(task.service.clone()).or_default().insert((task.slot, task.id));
+        match self.tasks_of_service.get_mut(&task.service) {
+            Some(ids) => drop(ids.insert((task.slot, task.id))),
+            None => drop(self.tasks_of_service.insert(task.service.clone(), OrdSet::unit((task.slot, task.id)))),
+        }
         self.tasks_of_node.entry(task.node).or_default().insert(task.id);
         self.tasks.insert(task.id, task);
     }
@@ -457,149 +479,6 @@ impl State {
             if ids.is_empty() {
                 self.tasks_of_node.remove(&task.node);
             }
-        }
-    }
-}
-
-/// [`State`] as it is written into snapshots: without the indexes.
-#[derive(Clone, Serialize, Deserialize)]
-struct StoredState {
-    revision: u64,
-    time: Timestamp,
-    #[serde(default)]
-    identity: Option<ClusterIdentity>,
-    #[serde(default)]
-    nodes: Vec<Node>,
-    #[serde(default)]
-    controllers: OrdMap<NodeId, ControllerMember>,
-    #[serde(default)]
-    stacks: OrdMap<StackName, Stack>,
-    #[serde(default)]
-    services: OrdMap<ServiceKey, Service>,
-    #[serde(default)]
-    tasks: Vec<Task>,
-    #[serde(default)]
-    generations: OrdMap<NodeId, u64>,
-    #[serde(default)]
-    registry_credentials: OrdMap<String, RegistryCredential>,
-    #[serde(default)]
-    networks: OrdMap<String, Network>,
-    #[serde(default)]
-    contents: OrdMap<ContentId, Content>,
-    #[serde(default)]
-    secrets: OrdMap<String, StoredFile>,
-    #[serde(default)]
-    configs: OrdMap<String, StoredFile>,
-    #[serde(default)]
-    said: OrdMap<NodeId, Said>,
-    #[serde(default)]
-    volumes: OrdMap<String, VolumeHome>,
-    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
-    inventories: OrdMap<NodeId, OrdMap<String, VolumeCopy>>,
-    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
-    standbys: OrdMap<NodeId, BTreeMap<String, StandbyCopy>>,
-    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
-    cluster_backups: OrdMap<NodeId, LastBackup>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    reconciliation: Option<Reconciliation>,
-    #[serde(default, skip_serializing_if = "Images::is_untouched")]
-    images: Images,
-    #[serde(default, skip_serializing_if = "Ingress::is_untouched")]
-    ingress: Ingress,
-    #[serde(default, skip_serializing_if = "Access::is_untouched")]
-    access: Access,
-    #[serde(default, skip_serializing_if = "AuditLog::is_empty")]
-    audit: AuditLog,
-    #[serde(default)]
-    last_vni: u32,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    restored_at: Option<Timestamp>,
-    #[serde(default, skip_serializing_if = "Results::is_empty")]
-    answers: Results,
-}
-
-impl From<StoredState> for State {
-    fn from(stored: StoredState) -> Self {
-        let mut state = Self {
-            revision: stored.revision,
-            time: stored.time,
-            identity: stored.identity,
-            nodes: stored.nodes.into_iter().map(|node| (node.id, node)).collect(),
-            controllers: stored.controllers,
-            stacks: stored.stacks,
-            service_ids: stored.services.keys().map(|key| (key.docker_id(), key.clone())).collect(),
-            services: stored.services,
-            generations: stored.generations,
-            registry_credentials: stored.registry_credentials,
-            networks: stored
-                .networks
-                .into_iter()
-                .map(|(name, mut network)| {
-                    network.reindex();
-                    (name, network)
-                })
-                .collect(),
-            contents: stored.contents,
-            secrets: stored.secrets,
-            configs: stored.configs,
-            said: stored.said,
-            volumes: stored.volumes,
-            inventories: stored.inventories,
-            cluster_backups: stored.cluster_backups,
-            standbys: stored.standbys,
-            reconciliation: stored.reconciliation,
-            images: stored.images,
-            ingress: stored.ingress,
-            access: stored.access,
-            audit: stored.audit,
-            last_vni: stored.last_vni,
-            restored_at: stored.restored_at,
-            answers: stored.answers,
-            ..Self::default()
-        };
-        for mut task in stored.tasks {
-            // Restore the in-memory sharing of one spec among the tasks of a version.
-            if let Some(service) = state.services.get(&task.service)
-                && service.task_spec == task.spec
-            {
-                task.spec = Arc::clone(&service.task_spec);
-            }
-            state.insert_task(task);
-        }
-        state
-    }
-}
-
-impl From<State> for StoredState {
-    fn from(state: State) -> Self {
-        Self {
-            revision: state.revision,
-            time: state.time,
-            identity: state.identity,
-            nodes: state.nodes.values().cloned().collect(),
-            controllers: state.controllers,
-            stacks: state.stacks,
-            services: state.services,
-            tasks: state.tasks.values().cloned().collect(),
-            generations: state.generations,
-            registry_credentials: state.registry_credentials,
-            networks: state.networks,
-            contents: state.contents,
-            secrets: state.secrets,
-            configs: state.configs,
-            said: state.said,
-            volumes: state.volumes,
-            inventories: state.inventories,
-            cluster_backups: state.cluster_backups,
-            standbys: state.standbys,
-            reconciliation: state.reconciliation,
-            images: state.images,
-            ingress: state.ingress,
-            access: state.access,
-            audit: state.audit,
-            last_vni: state.last_vni,
-            restored_at: state.restored_at,
-            answers: state.answers,
         }
     }
 }

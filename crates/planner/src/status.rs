@@ -64,7 +64,13 @@ pub(crate) fn status_of(state: &State, key: &ServiceKey, service: &Service) -> S
             }
         }
         status.ready += u32::from(ready);
-        updated |= completed;
+        // A sidecar has nothing to do once its partner has completed.
+        let has_completed = |task: &&stack_model::Task| {
+            task.status.phase == Phase::Complete && task.desired == stack_model::DesiredState::Running
+        };
+        let current = state.tasks_in(key, *slot).filter(|task| service.is_sidecar() && is_current(service, task));
+        updated |= completed
+            || current.filter_map(|task| crate::sidecars::partner_task(state, task)).any(|task| has_completed(&task));
         status.updated += u32::from(updated);
         status.completed += u32::from(completed);
         status.failed += u32::from(failed && !updated);

@@ -17,7 +17,7 @@ use crate::moves::{self, FailedMove, LastBackup, VolumeMove};
 use crate::rejected::Rejected;
 use crate::standby::{self, Promotion};
 use crate::state::{Service, State};
-use crate::{inventory, schedule};
+use crate::{inventory, schedule, sidecars};
 
 /// The nodes that have the data of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,12 +164,18 @@ pub(crate) fn shareable(spec: &TaskSpec) -> impl Iterator<Item = &str> {
 
 /// Whether a service's only task could still write to an unwritten volume, for example at shutdown.
 pub(crate) fn may_become_bound(state: &State, service: &Service, task: &Task) -> bool {
-    is_alone(service) && relative(&task.spec).any(|name| is_unwritten(&state.volumes, &task.spec, name))
+    let may_write = |spec: &TaskSpec| relative(spec).any(|name| is_unwritten(&state.volumes, spec, name));
+    is_alone(service) && task.spec.with_sidecars().any(may_write)
+}
+
+/// Whether a task or one of its sidecars has an anonymous volume.
+pub(crate) fn has_anonymous(state: &State, task: &Task) -> bool {
+    sidecars::with_sidecars(state, task).any(|task| !task.status.anonymous_volumes.is_empty())
 }
 
 /// The node with the anonymous volumes of a slot.
 pub(crate) fn anonymous_node(state: &State, key: &ServiceKey, slot: Slot) -> Option<NodeId> {
-    let with_volumes = state.tasks_in(key, slot).filter(|task| !task.status.anonymous_volumes.is_empty());
+    let with_volumes = state.tasks_in(key, slot).filter(|task| has_anonymous(state, task));
     with_volumes.max_by_key(|task| task.revision).map(|task| task.node)
 }
 
@@ -270,22 +276,24 @@ pub(crate) fn is_alone(service: &Service) -> bool {
 
 /// Whether only one task at a time may write to a volume of a service.
 pub(crate) fn has_one_writer(state: &State, service: &Service) -> bool {
-    let has_data = |volume: &&VolumeSpec| {
-        volume.name.as_ref().is_none_or(|name| !is_unwritten(&state.volumes, &service.task_spec, name))
-    };
-    let volume = |name: &String| service.task_spec.volumes.get(name).filter(has_data);
-    service.task_spec.container.mounts.iter().filter(|mount| !mount.read_only).any(|mount| match &mount.source {
-        MountSource::Volume { name: Some(name), .. } => volume(name)
-            .is_some_and(|volume| (volume.per_replica || is_alone(service)) && is_local(volume) && !volume.start_empty),
-        _ => false,
+    service.task_spec.with_sidecars().any(|spec| {
+        let has_data =
+            |volume: &&VolumeSpec| volume.name.as_ref().is_none_or(|name| !is_unwritten(&state.volumes, spec, name));
+        let volume = |name: &String| spec.volumes.get(name).filter(has_data);
+        spec.container.mounts.iter().filter(|mount| !mount.read_only).any(|mount| match &mount.source {
+            MountSource::Volume { name: Some(name), .. } => volume(name).is_some_and(|volume| {
+                (volume.per_replica || is_alone(service)) && is_local(volume) && !volume.start_empty
+            }),
+            _ => false,
+        })
     })
 }
 
 /// The node that has the data of a slot.
 pub(crate) fn home(state: &State, service: &Service, slot: Slot) -> Option<NodeId> {
     let Slot::Replica(replica) = slot else { return None };
-    let paths = host_paths(&service.task_spec).map(Cow::from);
-    local_volumes(&service.task_spec, slot).chain(paths).find_map(|name| {
+    let paths = service.task_spec.with_sidecars().flat_map(host_paths).map(Cow::from);
+    service.task_spec.with_sidecars().flat_map(|spec| local_volumes(spec, slot)).chain(paths).find_map(|name| {
         let home = state.volumes.get(name.as_ref())?;
         let node = home.replicas.get(&replica).copied().or_else(|| is_alone(service).then_some(home.last))?;
         state.nodes.contains_key(&node).then_some(node)
@@ -304,19 +312,20 @@ pub fn left_path<'a>(state: &'a State, service: &'a Service, slot: Slot, node: N
 }
 
 /// The volumes whose data a slot requires, and the nodes that have it: those of a single-replica service, and
-/// per-replica volumes.
+/// per-replica volumes. It includes those of sidecars.
 pub fn needed<'a>(
     state: &'a State,
     key: &'a ServiceKey,
     service: &'a Service,
     slot: Slot,
 ) -> impl Iterator<Item = (NodeId, Cow<'a, str>)> {
-    exclusive(service, &service.task_spec, slot).filter_map(move |(volume, name)| {
-        let has_begun =
-            !state.volumes.contains_key(name.as_ref()) && !is_unwritten(&state.volumes, &service.task_spec, &name);
-        let first = || begins(state, key, slot, &name).filter(|node| state.nodes.contains_key(node));
-        let node = if has_begun { first() } else { recorded_node(state, key, service, volume, &name) };
-        node.map(|node| (node, name))
+    sidecars::members(key, &service.task_spec).flat_map(move |(key, spec)| {
+        exclusive(service, spec, slot).filter_map(move |(volume, name)| {
+            let has_begun = !state.volumes.contains_key(name.as_ref()) && !is_unwritten(&state.volumes, spec, &name);
+            let first = || begins(state, &key, slot, &name).filter(|node| state.nodes.contains_key(node));
+            let node = if has_begun { first() } else { recorded_node(state, &key, service, volume, &name) };
+            node.map(|node| (node, name))
+        })
     })
 }
 
@@ -346,6 +355,7 @@ pub(crate) fn recorded_node(
     let home = state.volumes.get(name)?;
     // Services that are pinned to different nodes each have their own volume, as in Swarm.
     let is_pinned_apart = || {
+        let service = sidecars::partner(state, key, &service.spec.container).map_or(service, |(_, partner)| partner);
         state.nodes.get(&home.last).is_some_and(|node| !schedule::matches_constraints(node, &service.spec))
             && home.services.keys().any(|other| state.services.get(other).is_some_and(|other| !other.removing))
     };
@@ -360,8 +370,9 @@ pub(crate) fn recorded_node(
 
 /// The volumes of a slot that have no record, each with the nodes that have reported it.
 pub(crate) fn unrecorded<'a>(state: &State, service: &'a Service, slot: Slot) -> Vec<(Cow<'a, str>, BTreeSet<NodeId>)> {
-    let names = exclusive(service, &service.task_spec, slot).map(|(_, name)| name);
-    let with_data = names.filter(|name| !is_unwritten(&state.volumes, &service.task_spec, name));
+    let with_data = service.task_spec.with_sidecars().flat_map(|spec| {
+        exclusive(service, spec, slot).map(|(_, name)| name).filter(|name| !is_unwritten(&state.volumes, spec, name))
+    });
     let with_holders = with_data.map(|name| {
         let holders = inventory::holders(state, &name);
         (name, holders)
@@ -414,12 +425,13 @@ pub(crate) fn apart(state: &State, key: &ServiceKey, service: &Service, slot: Sl
     ))
 }
 
-/// The services that use a volume, each with the slot that has it. For a volume shared by all slots, the first slot.
+/// The services that use a volume and the partners of those, each with the slot that has it. For a volume shared by all slots, the
+/// first slot.
 pub fn services<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (&'a ServiceKey, &'a Service, Slot)> {
     let replica = name.rsplit_once('.').and_then(|(_, number)| number.parse().ok()).map(Slot::Replica);
     state.services.iter().filter_map(move |(key, service)| {
         let mut slots = [Some(Slot::Replica(1)), replica].into_iter().flatten();
-        Some((key, service, slots.find(|slot| has(&service.task_spec, name, *slot))?))
+        Some((key, service, slots.find(|slot| service.task_spec.with_sidecars().any(|spec| has(spec, name, *slot)))?))
     })
 }
 
@@ -427,7 +439,8 @@ pub fn services<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (&'
 #[must_use]
 pub fn spec<'a>(state: &'a State, name: &'a str) -> Option<&'a VolumeSpec> {
     let (_, service, slot) = services(state, name).next()?;
-    service.task_spec.volumes.values().find(|volume| volume.name_for(slot).as_deref() == Some(name))
+    let mut volumes = service.task_spec.with_sidecars().flat_map(|spec| spec.volumes.values());
+    volumes.find(|volume| volume.name_for(slot).as_deref() == Some(name))
 }
 
 /// The volumes of deployed services whose data is only on this node. A volume with the same name on another node is not

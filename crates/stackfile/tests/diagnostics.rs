@@ -288,7 +288,15 @@ secrets: {s: {external: true}, t: {environment: S}}
     ),
     (
         "one_host_only",
-        "services: {a: {image: 'a:1', network_mode: 'service:b', pid: 'service:b', ipc: shareable, volumes_from: [b], links: [b]}, b: {image: 'b:1'}}\n",
+        "services: {a: {image: 'a:1', network_mode: 'container:b', pid: 'container:b', uts: 'service:b', volumes_from: [b], links: [b]}, b: {image: 'b:1'}}\n",
+    ),
+    (
+        "sidecar_that_differs_from_its_partner",
+        "services:\n  vpn: {image: 'v:1', deploy: {replicas: 2, update_config: {parallelism: 2}}}\n  db: {image: 'd:1', depends_on: [vpn]}\n  a:\n    image: 'a:1'\n    network_mode: service:vpn\n    pid: service:db\n    deploy: {replicas: 1, update_config: {parallelism: 3}}\n",
+    ),
+    (
+        "sidecar_with_settings_of_a_partner",
+        "services:\n  vpn: {image: 'v:1'}\n  a:\n    image: 'a:1'\n    network_mode: service:vpn\n    ports: ['80:80']\n    hostname: a\n  b: {image: 'b:1', pid: 'service:a'}\n",
     ),
     (
         "windows_only",

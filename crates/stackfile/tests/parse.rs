@@ -569,3 +569,32 @@ fn a_service_gets_the_socket_that_it_chose() {
         project("services: {a: {image: a, x-stack-docker-socket: read-only, volumes: ['/a:/run/docker.sock']}}");
     assert!(taken.parse().unwrap_err().contains("mounts something else"));
 }
+
+#[test]
+fn the_partner_takes_the_dependencies_and_the_placement_of_its_sidecars() {
+    let (spec, _) = project(
+        "name: media
+services:
+  db: {image: 'db:1'}
+  vpn: {image: 'vpn:1', deploy: {replicas: 2}}
+  client: {image: 'client:1', network_mode: 'service:vpn', depends_on: {vpn: {condition: service_started}}}
+  index:
+    image: 'index:1'
+    network_mode: service:vpn
+    pid: service:vpn
+    depends_on: [client, db]
+    deploy: {placement: {constraints: [node.labels.disk == large]}, update_config: {parallelism: 2}}
+",
+    )
+    .parse()
+    .unwrap();
+    let (vpn, index) = (&spec["services"]["vpn"], &spec["services"]["index"]);
+    let keys = |value: &serde_json::Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
+    assert_eq!(keys(&vpn["depends_on"]), ["db"]);
+    assert_eq!(vpn["placement"]["constraints"][0]["value"], "large");
+    assert_eq!(vpn["update"]["parallelism"], 2);
+    assert_eq!(index["mode"], vpn["mode"]);
+    let sidecar = &index["container"]["sidecar"];
+    assert_eq!([&sidecar["network"], &sidecar["pid"], &sidecar["ipc"]], [true, true, false]);
+    assert_eq!(keys(&sidecar["starts_after"]), ["client"]);
+}

@@ -60,6 +60,8 @@ struct Container {
     state: ObservedState,
     /// The start count, which identifies the container's incarnation.
     starts: u64,
+    /// For a sidecar, the incarnation of its partner at its start.
+    joined: Option<u64>,
 }
 
 /// A named volume.
@@ -191,6 +193,15 @@ impl FakeHost {
         Some((container.starts, Behaviour::of(&container.assigned), health.is_some()))
     }
 
+    /// A running sidecar whose partner has exited since its start.
+    #[must_use]
+    pub fn stranded_sidecar(&self) -> Option<TaskId> {
+        self.containers.iter().filter(|(task, _)| self.life(**task).is_some()).find_map(|(task, container)| {
+            let partner = container.assigned.spec.partner_task(*task, &container.assigned.service.service)?;
+            (self.life(partner).map(|(life, ..)| life) != container.joined).then_some(*task)
+        })
+    }
+
     /// The minimum duration of a step. For a stop, it depends on the container's behaviour.
     #[must_use]
     pub fn min_time(&self, step: &Step) -> Milliseconds {
@@ -246,6 +257,7 @@ impl FakeHost {
                         assigned: AssignedTask::clone(assigned),
                         state: ObservedState::Created,
                         starts: 0,
+                        joined: None,
                     };
                     self.containers.insert(*task, container);
                 }
@@ -260,11 +272,17 @@ impl FakeHost {
                 if let Some(port) = self.taken_port(*task, &found.assigned) {
                     return later(format!("port {port} is taken by another container"));
                 }
+                let partner = found.assigned.spec.partner_task(*task, &found.assigned.service.service);
+                let joined = partner.and_then(|partner| self.life(partner)).map(|(life, ..)| life);
+                if partner.is_some() && joined.is_none() {
+                    return later("its partner is not running".to_owned());
+                }
                 let has_check = found.assigned.spec.container.healthcheck.is_some();
                 self.made = self.made.saturating_add(1);
                 let pid = self.made.saturating_add(1000);
                 if let Some(found) = self.containers.get_mut(task) {
                     found.starts = found.starts.saturating_add(1);
+                    found.joined = joined;
                     let health = has_check.then_some(Health::Starting);
                     found.state = ObservedState::Running { pid, since: now, health };
                 }

@@ -73,6 +73,7 @@ pub fn task_spec(service: Service) -> TaskSpec {
         volumes: BTreeMap::new(),
         files: Vec::new(),
         round: 0,
+        sidecars: BTreeMap::new(),
     }
 }
 

@@ -22,6 +22,7 @@ mod networks;
 mod operator;
 mod placement;
 mod releases;
+mod sidecars;
 mod standby;
 mod workload;
 mod world;
@@ -121,6 +122,21 @@ pub fn run_placement(settings: Settings) -> Result<Summary, Violation> {
     match world.play() {
         Ok(summary) => Ok(summary),
         Err(_) if !settings.traced => run_placement(Settings { traced: true, ..settings }),
+        Err(what) => Err(Violation { settings, at: world.now, what, trace: world.story() }),
+    }
+}
+
+/// Simulates a cluster in which services become sidecars and cease to be, in subnets so small that networks must grow. With
+/// `has_operator`, the commands are those of [`run_operator`], and the data belongs to sidecars.
+///
+/// # Errors
+/// Returns the violated invariant and its trace.
+pub fn run_sidecars(settings: Settings, has_operator: bool) -> Result<Summary, Violation> {
+    let mut world = World::new(settings);
+    (world.has_sidecars, world.operator.is_active) = (true, has_operator);
+    match world.play() {
+        Ok(summary) => Ok(summary),
+        Err(_) if !settings.traced => run_sidecars(Settings { traced: true, ..settings }, has_operator),
         Err(what) => Err(Violation { settings, at: world.now, what, trace: world.story() }),
     }
 }

@@ -110,6 +110,16 @@ impl Service {
     }
 
     #[must_use]
+    pub fn sidecar_of(self, partner: &str) -> Self {
+        let (partner, starts_after) = (key(&format!("any/{partner}")).service, BTreeMap::new());
+        self.with(|spec| {
+            spec.container.network_mode = stack_model::spec::NetworkMode::None;
+            spec.container.sidecar =
+                Some(stack_model::sidecar::Sidecar { partner, network: true, pid: false, ipc: false, starts_after });
+        })
+    }
+
+    #[must_use]
     pub fn replicas(self, replicas: u32) -> Self {
         self.with(|spec| spec.mode = ServiceMode::Replicated { replicas })
     }

@@ -1,6 +1,8 @@
 //! Simulated clusters from many seeds. `SIMULATION_SEED=n` repeats one, `SIMULATION_SEEDS=n` sets their number.
 
-use stack_testkit::simulation::{Settings, Summary, run, run_operator, run_placement, run_releases, run_rollouts};
+use stack_testkit::simulation::{
+    Settings, Summary, run, run_operator, run_placement, run_releases, run_rollouts, run_sidecars,
+};
 
 const SEEDS: u64 = 200;
 
@@ -76,6 +78,24 @@ fn capacities_and_affinities_hold_while_tasks_are_rebalanced() {
     let play = |seed: u64| run_placement(Settings { seed, faults: seed % 2 == 1, traced: false });
     let moves: u64 = seeds(40).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")).moves).sum();
     assert!(moves >= seeds(5).end || from_environment("SIMULATION_SEED").is_some(), "only {moves} moves");
+}
+
+fn play_sidecars(has_operator: bool) {
+    let play = |seed: u64| run_sidecars(Settings { seed, faults: seed % 2 == 1, traced: false }, has_operator);
+    let summaries = seeds(40).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")));
+    let (starts, grown) = summaries.fold((0, 0), |sum, run| (sum.0 + run.sidecars, sum.1 + run.grown_networks));
+    let is_varied = starts >= seeds(40).end && grown >= seeds(10).end;
+    assert!(is_varied || from_environment("SIMULATION_SEED").is_some(), "{starts} sidecars, {grown} added subnets");
+}
+
+#[test]
+fn sidecars_stay_with_their_partners_while_networks_grow() {
+    play_sidecars(false);
+}
+
+#[test]
+fn no_operator_command_loses_a_row_of_a_sidecar() {
+    play_sidecars(true);
 }
 
 #[test]

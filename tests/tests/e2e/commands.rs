@@ -43,7 +43,11 @@ fn cluster_is_created_and_joined_manually() {
     assert_eq!(outside.status.code(), Some(1), "{}", text(&outside));
     assert!(text(&outside).contains("not in a cluster") && text(&outside).contains("stack cluster init"));
 
-    let made = json(&on_ok(&cluster, "node1", &["cluster", "init", "--encrypt-networks", "--format", "json"]));
+    let made = json(&on_ok(
+        &cluster,
+        "node1",
+        &["cluster", "init", "--encrypt-networks", "--address-pool", "10.99.0.0/16", "--format", "json"],
+    ));
     assert_eq!(made["role"], "controller", "{made}");
     let again = on(&cluster, "node1", &["cluster", "init"]);
     assert_eq!(again.status.code(), Some(1), "{}", text(&again));

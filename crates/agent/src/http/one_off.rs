@@ -111,9 +111,14 @@ pub(crate) async fn run(State(host): State<OneOff>, body: Body) -> Result<Respon
     let place = TaskHost { node, node_name: &node_name, networks: &known.assigned, files: files.root() };
     require_volumes(engine.volumes(), &external_volumes(task, &assigned, place)).map_err(rejection)?;
     make_volumes(engine.volumes(), &described_volumes(task, &assigned, place)).map_err(rejection)?;
-    let joins = joins.map(|task| task.to_string().parse()).transpose().map_err(|error| internal(&error))?;
+    let mut joins = joins.map(|task| task.to_string().parse()).transpose().map_err(|error| internal(&error))?;
     let streams = Attach { input: run.input, output: true, error: true, replay: false };
     let mut config = container_config(task, &assigned, place);
+    if let Some(sidecar) = &assigned.spec.container.sidecar
+        && let Some(partner) = joins.take()
+    {
+        crate::runtime::translate::join_partner(&mut config, sidecar, &partner);
+    }
     docker_socket::give(&mut config, engine.run_directory());
     if joins.is_none() && config.network_mode == NetworkMode::Networks {
         let endpoint =

@@ -18,7 +18,7 @@ pub fn names(node: NodeId, networks: &HostNetworks) -> Vec<NetworkNames> {
         let serving = Serving { node, ready: &networks.ready, document };
         Some(NetworkNames {
             network: name.clone(),
-            subnets: assigned.addresses.iter().map(ipnet::IpNet::trunc).collect(),
+            subnets: assigned.all_subnets().collect(),
             endpoints: document
                 .endpoints
                 .iter()

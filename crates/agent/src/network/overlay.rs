@@ -51,6 +51,7 @@ pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Ov
             // Inside tunnels, the source address is that of the sending key.
             underlay: if assigned.encrypted { Ipv6Addr::UNSPECIFIED.into() } else { underlay.address },
             addresses: assigned.addresses.clone(),
+            subnets: assigned.subnets.clone(),
             neighbours: Vec::new(),
             services: Vec::new(),
             ingress: Vec::new(),
@@ -184,15 +185,11 @@ pub fn endpoints(assigned: &AssignedTask, networks: &BTreeMap<String, AssignedNe
         let own = attachment(name).and_then(|attachment| attachment.interface_name.clone());
         let interface = own.or_else(|| numbers.next()).unwrap_or_else(|| "eth0".to_owned());
         let Some(network) = networks.get(name) else { continue };
-        let with_length = |address: &IpAddr| {
-            let subnet = network.addresses.iter().find(|own| own.contains(address))?;
-            IpNet::new(*address, subnet.prefix_len()).ok()
-        };
         let has_external_route = routed == Some(name);
         made.push(OverlayEndpoint {
             network: name.clone(),
             interface,
-            addresses: addresses.iter().filter_map(with_length).collect(),
+            addresses: addresses.iter().filter_map(|address| network.with_prefix_length(*address)).collect(),
             mac: link_address(addresses.iter().copied()),
             gateways: if has_external_route { network.addresses.iter().map(IpNet::addr).collect() } else { Vec::new() },
         });
@@ -232,6 +229,7 @@ mod tests {
             id: 1,
             vni: 4096,
             addresses: vec!["10.0.0.1/24".parse().expect("an address")],
+            subnets: Vec::new(),
             internal: false,
             encrypted,
             mtu: None,

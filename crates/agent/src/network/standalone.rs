@@ -139,18 +139,15 @@ impl Guests {
                 }
             }
         }
-        let there = self.networks.wait_for(endpoints.iter().map(|endpoint| &endpoint.name), self.timeout).await;
+        let there =
+            self.networks.wait_for(endpoints.iter().map(|endpoint| &endpoint.name).zip(&addresses), self.timeout).await;
         there.map_err(|failure| GrantError::new(failure.message))?;
         let desired = self.networks.wanted();
         let place = |(endpoint, addresses): (&NetworkEndpoint, Vec<IpAddr>)| {
             let network = desired.assigned.get(&endpoint.name)?;
-            let with_length = |address: &IpAddr| {
-                let subnet = network.addresses.iter().find(|own| own.contains(address))?;
-                IpNet::new(*address, subnet.prefix_len()).ok()
-            };
             Some(OverlayGrant {
                 network: endpoint.name.clone(),
-                addresses: addresses.iter().filter_map(with_length).collect(),
+                addresses: addresses.iter().filter_map(|address| network.with_prefix_length(*address)).collect(),
                 gateways: network.addresses.iter().map(IpNet::addr).collect(),
                 internal: network.internal,
             })

@@ -10,6 +10,7 @@ pub mod pass;
 pub mod plan;
 pub mod report;
 pub mod restart_state;
+mod sidecars;
 mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet};

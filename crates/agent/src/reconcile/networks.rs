@@ -66,8 +66,8 @@ impl HostNetworks {
 /// The applied state of the host's networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AppliedNetworks {
-    /// The ids of the networks that are fully applied, including all members, by full name.
-    pub networks: BTreeMap<String, u64>,
+    /// The networks that are fully applied, including all members, by full name.
+    pub networks: BTreeMap<String, AssignedNetwork>,
     /// The generations of the applied documents, by full name.
     pub generations: BTreeMap<String, u64>,
     /// Everything up to this revision has been applied.
@@ -175,27 +175,32 @@ impl Networks {
         let _ = self.drained.subscribe().wait_for(|limit| *limit > revision).await;
     }
 
-    /// Waits until all these networks are applied.
+    /// Waits until all these networks are applied, each with the subnets of these addresses.
     ///
     /// # Errors
     /// On timeout, reports which networks are not ready and why.
     pub async fn wait_for<'a>(
         &self,
-        names: impl Iterator<Item = &'a String> + Clone + Send,
+        networks: impl Iterator<Item = (&'a String, &'a Vec<IpAddr>)> + Clone + Send,
         longest: Duration,
     ) -> Result<(), StepFailure> {
-        let is_there = |state: &AppliedNetworks, name: &String| {
-            let id = state.networks.get(name);
-            id.is_some() && id == self.wanted.borrow().assigned.get(name).map(|network| &network.id)
+        let is_there = |state: &AppliedNetworks, name: &String, addresses: &[IpAddr]| {
+            state.networks.get(name).is_some_and(|applied| {
+                self.wanted.borrow().assigned.get(name).is_some_and(|desired| desired.id == applied.id)
+                    && addresses.iter().all(|address| applied.with_prefix_length(*address).is_some())
+            })
         };
         let mut in_force = self.in_force.subscribe();
-        let all_there = in_force.wait_for(|state| names.clone().all(|name| is_there(state, name)));
+        let all_there =
+            in_force.wait_for(|state| networks.clone().all(|(name, addresses)| is_there(state, name, addresses)));
         if let Ok(Ok(_)) = tokio::time::timeout(longest, all_there).await {
             return Ok(());
         }
         let state = self.in_force.borrow().clone();
-        let missing: Vec<String> =
-            names.filter(|name| !is_there(&state, name)).map(|name| format!("`{name}`")).collect();
+        let missing: Vec<String> = networks
+            .filter(|(name, addresses)| !is_there(&state, name, addresses))
+            .map(|(name, _)| format!("`{name}`"))
+            .collect();
         let why = match state.failure {
             Some(failure) => failure.message,
             None => "no controller has sent its member list yet".to_owned(),
@@ -260,7 +265,7 @@ impl Networks {
                         .assigned
                         .keys()
                         .filter_map(|name| target.whole(name))
-                        .map(|(assigned, document)| (document.name.clone(), assigned.id))
+                        .map(|(assigned, document)| (document.name.clone(), assigned.clone()))
                         .collect(),
                     generations: target
                         .assigned

@@ -9,6 +9,7 @@ use crate::reconcile::host::{Observed, ObservedState};
 use crate::reconcile::plan::{PlanInputs, Step, plan};
 use crate::reconcile::report::{end_text, remember, report};
 use crate::reconcile::restart_state::Memory;
+use crate::reconcile::sidecars::{Member, is_interrupted};
 
 /// The result of a pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +32,9 @@ pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass 
     record_exits(want, have, inputs.busy, &mut memory);
     for step in &steps.steps {
         memory.begin(step);
+        if let Some(assigned) = want.tasks.get(&step.task()) {
+            Member { task: step.task(), assigned, want, have, inputs }.begin(step, &mut memory);
+        }
         let Some(container) = have.containers.get(&step.task()) else { continue };
         let of_task = memory.tasks.entry(step.task()).or_default();
         match (step, &container.state) {
@@ -44,6 +48,11 @@ pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass 
     }
     let report = report(want, have, PlanInputs { memory: &memory, ..inputs });
     remember(&mut memory, &report);
+    for (task, status) in report.tasks.iter().filter(|(_, status)| status.ready) {
+        if want.tasks.get(task).is_some_and(|assigned| !assigned.spec.sidecars.is_empty()) {
+            memory.tasks.entry(*task).or_default().ready_run = Some(status.since);
+        }
+    }
     let known: BTreeSet<TaskId> = want.tasks.keys().chain(have.containers.keys()).chain(inputs.busy).copied().collect();
     memory.retain(&known);
     Pass { steps: steps.steps, report, memory, wake_at: steps.wake_at }
@@ -58,7 +67,10 @@ fn record_exits(want: &Assignment, have: &Observed, busy: &BTreeSet<TaskId>, mem
             continue;
         }
         let of_task = memory.tasks.entry(*task).or_default();
-        if of_task.start_failed || of_task.exits.last().is_some_and(|last| last.started_at == started) {
+        if of_task.start_failed
+            || is_interrupted(of_task, &container.state)
+            || of_task.exits.last().is_some_and(|last| last.started_at == started)
+        {
             continue;
         }
         let mut reason = end_text(code, out_of_memory, of_task);

@@ -12,6 +12,7 @@ use stack_model::{AssignedTask, Assignment, DesiredState, Health, RegistryCreden
 
 use crate::reconcile::host::{Observed, ObservedContainer, ObservedState};
 use crate::reconcile::restart_state::{Memory, STEADY, TaskMemory};
+use crate::reconcile::sidecars::{Member, is_interrupted};
 
 /// One action, fully specified so that executing it needs no decisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -134,6 +135,9 @@ pub fn plan(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Steps
         if must_wait(memory.waits_until(inputs.now), inputs.now, &mut begins) {
             continue;
         }
+        if assigned.is_some_and(|assigned| Member { task: *task, assigned, want, have, inputs }.has_live_sidecar()) {
+            continue;
+        }
         if runs {
             let hooks = assigned.map(|assigned| assigned.spec.container.pre_stop.clone()).unwrap_or_default();
             ends.push(Step::Stop { task: *task, container: container.id.clone(), unhealthy: false, hooks });
@@ -144,12 +148,24 @@ pub fn plan(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Steps
     for (task, assigned) in &want.tasks {
         if assigned.desired == DesiredState::Running && !inputs.busy.contains(task) {
             let container = have.containers.get(task);
+            let member = Member { task: *task, assigned, want, have, inputs };
+            if let Some(container) = container.filter(|_| member.must_stop()) {
+                if !must_wait(inputs.memory.of(*task).waits_until(inputs.now), inputs.now, &mut begins) {
+                    let hooks = assigned.spec.container.pre_stop.clone();
+                    ends.push(Step::Stop { task: *task, container: container.id.clone(), unhealthy: false, hooks });
+                }
+                continue;
+            }
             let step = next_step(*task, assigned, container, want, &leaving_ports, inputs, &mut begins);
             let claim = assigned.claim.as_ref();
             let lacks_volume = || claim.is_some_and(|claim| claim.missing(&have.inventory).is_some());
             let waits = match step {
-                Some(Step::Create { .. }) => handing_over.contains(&slot_name(assigned)) || lacks_volume(),
-                Some(Step::Start { .. }) => claim.is_some_and(|claim| !claim.confirmed) || lacks_volume(),
+                Some(Step::Create { .. }) => {
+                    handing_over.contains(&slot_name(assigned)) || lacks_volume() || member.blocks_creation()
+                }
+                Some(Step::Start { .. }) => {
+                    claim.is_some_and(|claim| !claim.confirmed) || lacks_volume() || member.blocks_start()
+                }
                 _ => false,
             };
             begins.steps.extend(step.filter(|_| !waits));
@@ -246,8 +262,8 @@ fn next_step(
             if has_ended(&memory) {
                 return None;
             }
-            if memory.start_failed {
-                // The last start failed, so the restart policy does not apply.
+            if memory.start_failed || is_interrupted(&memory, &container.state) {
+                // The container did not exit by itself, so the restart policy does not apply.
                 let early =
                     must_wait(inputs.start_not_before, now, steps) || must_wait(memory.waits_until(now), now, steps);
                 return (!early && ports_are_free()).then(|| start(None));

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use stack_model::{AssignedTask, Assignment, DesiredState, Health, Phase, Report, TaskId, TaskStatus, Timestamp};
+use stack_model::{Assignment, DesiredState, Health, Phase, Report, TaskId, TaskStatus};
 
-use crate::reconcile::host::{Observed, ObservedContainer, ObservedState};
+use crate::reconcile::host::{Observed, ObservedState};
 use crate::reconcile::plan::{PlanInputs, is_rejected, is_starting};
 use crate::reconcile::restart_state::{Memory, TaskMemory};
+use crate::reconcile::sidecars::Member;
 
 /// After this many consecutive failed pulls, the failure counts as persistent. Another host may have the image.
 const TOO_MANY_PULLS: u32 = 2;
@@ -17,23 +18,26 @@ const MAX_MESSAGE: usize = 4096;
 /// updates it from the report ([`remember`]).
 #[must_use]
 pub fn report(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Report {
-    let PlanInputs { memory, busy, pulled, now, .. } = inputs;
-    let tasks: BTreeMap<TaskId, TaskStatus> = want
+    let PlanInputs { memory, pulled, .. } = inputs;
+    let mut tasks: BTreeMap<TaskId, TaskStatus> = want
         .tasks
         .iter()
         .map(|(task, assigned)| {
             let memory = memory.of(*task);
-            let mut status = status(assigned, have.containers.get(task), &memory, busy.contains(task), now);
+            let mut status = status(Member { task: *task, assigned, want, have, inputs }, &memory);
             status.prepared = assigned.held && pulled.contains(task);
             status.lacks_image = memory.failed_pulls >= TOO_MANY_PULLS;
             let missing = assigned.claim.as_ref().and_then(|claim| claim.missing(&have.inventory));
             if assigned.desired == DesiredState::Running && !status.phase.is_terminal() && status.pid.is_none() {
                 status.message = missing.map(missing_volume).or(status.message);
             }
-            status.message = status.message.map(shorten);
             (*task, status)
         })
         .collect();
+    for (task, assigned) in want.tasks.iter().filter(|(_, assigned)| !assigned.spec.sidecars.is_empty()) {
+        Member { task: *task, assigned, want, have, inputs }.require_sidecars(&mut tasks);
+    }
+    tasks.values_mut().for_each(|status| status.message = status.message.take().map(shorten));
     Report { node: want.node, generation: want.generation, tasks, inventory: Some(have.inventory.clone()) }
 }
 
@@ -57,13 +61,9 @@ pub fn remember(memory: &mut Memory, report: &Report) {
     }
 }
 
-fn status(
-    assigned: &AssignedTask,
-    container: Option<&ObservedContainer>,
-    memory: &TaskMemory,
-    is_busy: bool,
-    now: Timestamp,
-) -> TaskStatus {
+fn status(member: Member<'_>, memory: &TaskMemory) -> TaskStatus {
+    let Member { task, assigned, have, inputs: PlanInputs { busy, now, .. }, .. } = member;
+    let (container, is_busy) = (have.containers.get(&task), busy.contains(&task));
     let mut status = TaskStatus {
         restarts: memory.restarts,
         exits: memory.exits.clone(),
@@ -158,6 +158,7 @@ fn status(
             if is_rejected(memory) { Phase::Rejected } else { Phase::Preparing }
         }
     };
+    let phase = member.adjust(phase, &mut status);
     status.phase = memory.reached.map_or(phase, |reached| reached.max(phase));
     status.since = match (since, memory.reached_at) {
         (Some(since), _) => since,

@@ -84,6 +84,15 @@ pub struct TaskMemory {
     /// The container was stopped for a host shutdown, so its exit counts as a failure regardless of the code.
     #[serde(default)]
     pub ended_with_host: bool,
+    /// For a sidecar, the start of the partner's run whose namespaces it joined.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partner_run: Option<Timestamp>,
+    /// For a sidecar, the start of a run that the agent stopped. The restart policy does not apply to its exit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interrupted_run: Option<Timestamp>,
+    /// For a partner, the start of its last run in which all sidecars became ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready_run: Option<Timestamp>,
 }
 
 impl TaskMemory {

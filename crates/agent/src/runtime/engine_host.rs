@@ -121,7 +121,7 @@ impl EngineHost {
         if self.engine.inspect(&id).is_some() {
             return Ok(());
         }
-        self.networks.wait_for(assigned.addresses.keys(), NETWORKS_WAIT).await?;
+        self.networks.wait_for(assigned.addresses.iter(), NETWORKS_WAIT).await?;
         let known = self.networks.wanted();
         let place = TaskHost {
             node: self.node,
@@ -134,6 +134,10 @@ impl EngineHost {
         make_volumes(self.engine.volumes(), &described_volumes(task, assigned, place))?;
         self.prepare_files(task, assigned)?;
         let mut config = container_config(task, assigned, place);
+        if let Some(sidecar) = &assigned.spec.container.sidecar {
+            let partner = container_id(&task.paired(&assigned.service.service).to_string())?;
+            super::translate::join_partner(&mut config, sidecar, &partner);
+        }
         docker_socket::give(&mut config, self.engine.run_directory());
         self.relative.configure(&assigned.spec, &mut config).await?;
         anonymous::inherit(&self.engine, &id, &mut config)?;

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use stack_engine::container::{
-    AppArmorChoice, BlkioLimit, BlkioThrottle, BlkioWeight, ContainerConfig, ContainerMount, ContainerMountSource,
-    Healthcheck, Logging, NamespaceMode, NetworkMode, Resources, SeccompChoice, UserNamespaceMode,
+    AppArmorChoice, BlkioLimit, BlkioThrottle, BlkioWeight, ContainerConfig, ContainerId, ContainerMount,
+    ContainerMountSource, Healthcheck, Logging, NamespaceMode, NetworkMode, Resources, SeccompChoice,
+    UserNamespaceMode,
 };
 use stack_engine::selinux::{Relabel, SelinuxOptions};
 use stack_model::limits::{BlockLimitKind, FineLimits};
+use stack_model::sidecar::Sidecar;
 use stack_model::spec::{self, MountSource, PublishMode};
 use stack_model::swarm::{NAMESPACE, OWN_NAME, service_name};
 use stack_model::{AssignedNetwork, AssignedTask, NodeId, Placeholders, Slot, TaskId};
@@ -166,6 +168,18 @@ pub fn container_config(task: TaskId, assigned: &AssignedTask, place: TaskHost<'
         },
         resources: resources(&assigned.spec.resources, &container.limits),
         ..ContainerConfig::default()
+    }
+}
+
+/// Makes a sidecar's container join the namespaces of its partner's container.
+pub(crate) fn join_partner(config: &mut ContainerConfig, sidecar: &Sidecar, partner: &ContainerId) {
+    if sidecar.network {
+        config.network_mode = NetworkMode::Container(partner.clone());
+    }
+    for (mode, is_shared) in [(&mut config.pid_mode, sidecar.pid), (&mut config.ipc_mode, sidecar.ipc)] {
+        if is_shared {
+            *mode = NamespaceMode::Container(partner.clone());
+        }
     }
 }
 

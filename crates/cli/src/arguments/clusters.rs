@@ -21,6 +21,12 @@ pub enum ClusterCommand {
         /// Encrypt overlay networks by default
         #[arg(long)]
         encrypt_networks: bool,
+        /// IPv4 pool for the subnets of overlay networks, instead of the default ones; may be repeated
+        #[arg(long, value_name = "SUBNET")]
+        address_pool: Vec<ipnet::Ipv4Net>,
+        /// Prefix length of the first subnet of each network
+        #[arg(long, value_name = "LENGTH", default_value_t = 26, requires = "address_pool")]
+        subnet_size: u8,
         /// Output format
         #[arg(long, value_enum, default_value_t)]
         format: Format,

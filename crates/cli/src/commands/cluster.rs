@@ -24,8 +24,11 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode, Failure> {
     match command {
-        ClusterCommand::Init { advertise, encrypt_networks, format } => {
-            let request = InitRequest { advertise, encrypt_networks, ..InitRequest::default() };
+        ClusterCommand::Init { advertise, encrypt_networks, address_pool, subnet_size, format } => {
+            let pools: Vec<_> = address_pool.iter().map(ipnet::Ipv4Net::trunc).collect();
+            let address_pools =
+                (!pools.is_empty()).then_some(stack_model::address_pools::AddressPools { pools, subnet_size });
+            let request = InitRequest { advertise, encrypt_networks, address_pools, ..InitRequest::default() };
             let member: MemberView =
                 session.local()?.call(routes::CLUSTER_INIT, &[], None::<&()>, Some(&request), JOIN_TIMEOUT).await?;
             print_member(&member, format)?;

@@ -3,7 +3,7 @@
 
 use stack_api::ErrorCode;
 use stack_model::access::ObjectKind;
-use stack_model::node::{ACCESS, CHANGES_ROLES, INGRESS, RELEASES, REPORTS_VOLUMES, SWARM_OPTIONS};
+use stack_model::node::{ACCESS, CHANGES_ROLES, INGRESS, RELEASES, REPORTS_VOLUMES, SHARED_SPECS, SWARM_OPTIONS};
 use stack_model::spec::Protocol;
 use stack_model::{Availability, Contents, NodeRole, StackSpec};
 use stack_planner::access::{AccessChange, owners};
@@ -182,10 +182,12 @@ pub(super) fn new_controller(state: &State, protocol: u32) -> Result<(), Failure
     let has_pools = state.identity.as_ref().is_some_and(|identity| identity.address_pools.is_some());
     let has_platforms = state.services.values().any(|service| !service.spec.placement.platforms.is_empty());
     let has_releases = state.stacks.values().flat_map(|stack| &stack.versions).any(|version| version.release.is_some());
+    let has_workload = !state.stacks.is_empty() || !state.networks.is_empty() || state.last_vni > 0;
     let message = if (protocol < REPORTS_VOLUMES && has_inventories)
         || (protocol < RELEASES && has_releases)
         || (protocol < ACCESS && !(state.access.is_untouched() && state.audit.is_empty()))
         || (protocol < INGRESS && state.ingress.generation > 0)
+        || (protocol < SHARED_SPECS && has_workload && state.controllers_support(SHARED_SPECS))
     {
         "this host runs an older release than all controllers, and cannot read their log"
     } else if protocol < SWARM_OPTIONS && (has_pools || has_platforms) {

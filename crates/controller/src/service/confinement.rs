@@ -19,8 +19,8 @@ use stack_model::swarm::{NAMESPACE, READ_ONLY_SOCKET, service_name};
 use stack_model::{
     Contents, FileKind, ServiceKey, ServiceName, ServiceSpec, SharedFile, StackName, StackSpec, TaskSpec,
 };
-use stack_planner::State;
 use stack_planner::access::owners;
+use stack_planner::{State, sidecars};
 
 use super::{Failure, image_access};
 
@@ -217,9 +217,29 @@ impl Limits<'_> {
         all
     }
 
-    /// What a process in a container of this task could reach.
+    /// What a process in a container of this task could reach. That includes the containers with which it shares a namespace.
     pub fn of_task(&self, key: &ServiceKey, spec: &TaskSpec) -> Vec<Violation> {
-        let mut found = Found::at(format!("services.{}", key.service));
+        let mut groups = vec![(key, spec)];
+        if let Some((key, partner)) = sidecars::partner(self.state, key, &spec.container) {
+            let running = self.state.tasks_of(key).filter(|task| task.holds_its_node()).map(|task| &task.spec);
+            groups.extend(running.chain([&partner.task_spec]).map(|spec| (key, &**spec)));
+        }
+        let mut all = Vec::new();
+        for (key, spec) in groups {
+            let sidecars = spec.sidecars.iter().map(|(name, sidecar)| (name, &**sidecar));
+            for violation in
+                sidecars.chain([(&key.service, spec)]).flat_map(|(name, spec)| self.of_container(name, spec))
+            {
+                if !all.contains(&violation) {
+                    all.push(violation);
+                }
+            }
+        }
+        all
+    }
+
+    fn of_container(&self, service: &ServiceName, spec: &TaskSpec) -> Vec<Violation> {
+        let mut found = Found::at(format!("services.{service}"));
         container(&mut found, &spec.container);
         for (key, volume) in &spec.volumes {
             self.volume(&mut found, volume.name.as_ref().unwrap_or(key), volume);
@@ -500,6 +520,8 @@ fn container(found: &mut Found, spec: &ContainerSpec) {
         oom_score_adj,
         ulimits,
         network_mode,
+        // The partner is in the same stack, and `of_task` covers it.
+        sidecar: _,
         pid_mode,
         ipc_mode,
         uts_mode,

@@ -98,7 +98,7 @@ pub(super) fn view(state: &stack_planner::State, name: &str, network: &Network) 
         id: network.id,
         vni: network.vni,
         stack: network.stack.clone(),
-        subnets: network.subnets.iter().map(ToString::to_string).collect(),
+        subnets: network.all_subnets().map(ToString::to_string).collect(),
         internal: network.spec.internal,
         encrypted: network.spec.encrypted.unwrap_or(false),
         attachable: network.spec.attachable,

@@ -13,7 +13,7 @@ use stack_model::{
     AssignedTask, Availability, DesiredState, Node, NodeId, Phase, Readiness, ServiceKey, Slot, StackName, TaskId,
     registry_of,
 };
-use stack_planner::{Service, State as ClusterState, matches_constraints, volumes};
+use stack_planner::{Service, State as ClusterState, matches_constraints, sidecars, volumes};
 
 use super::hosts;
 use super::nodes::find_node;
@@ -80,6 +80,21 @@ fn place<'state>(
     }
     opens_tasks(node)?;
     let spec = &service.task_spec;
+    if let Some(sidecar) = &spec.container.sidecar {
+        let mut partners =
+            tasks.iter().filter(|task| task.node == node.id).filter_map(|task| sidecars::partner_task(state, task));
+        let partner = partners.find(|partner| partner.status.pid.is_some()).ok_or_else(|| {
+            reject(format!("{key} is a sidecar of `{}`, which is not running on {}", sidecar.partner, node.name))
+                .with_hint("start that service first")
+        })?;
+        let is_closed = |name: &String| state.networks.get(name).is_none_or(|network| !network.spec.attachable);
+        return Ok(Placement {
+            node,
+            slot,
+            joins: Some(partner.id),
+            needs_admission: spec.networks.keys().any(is_closed),
+        });
+    }
     let is_closed = |name: &&String| state.networks.get(*name).is_none_or(|network| !network.spec.attachable);
     let closed = spec.networks.keys().find(is_closed).filter(|_| spec.container.network_mode == NetworkMode::Networks);
     let neighbour = tasks.iter().find(|task| task.node == node.id && task.status.phase == Phase::Running);
@@ -97,6 +112,9 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
     let named = requested.node.as_deref().map(|node| find_node(&state, node)).transpose()?;
     let Placement { node, slot, joins, needs_admission } = place(&state, &key, service, named)?;
     let mut spec = Arc::clone(&service.task_spec);
+    if !spec.sidecars.is_empty() {
+        Arc::make_mut(&mut spec).sidecars.clear();
+    }
     // The scheduler does not know the container, so it cannot have resources that are exclusive.
     if !spec.container.generic_resources.is_empty() {
         Arc::make_mut(&mut spec).container.generic_resources.clear();

@@ -126,21 +126,16 @@ fn stack(state: &State, spec: &StackSpec) -> Result<(), Failure> {
     if let Some(stored) = state.stacks.get(&spec.name).filter(|stored| !violations.is_empty() && !stored.removing) {
         let versions = stored.versions.iter().filter_map(|version| version.spec.as_ref()).chain([&stored.spec]);
         let tolerated: Vec<Violation> = versions.flat_map(|spec| validate(spec)).collect();
-        violations = validate(&without_affinities_to_removed(spec, &stored.spec));
-        violations.retain(|violation| !tolerated.contains(violation));
+        violations.retain(|violation| !tolerated.contains(violation) && !names_removed(violation, &stored.spec));
     }
     reject(ErrorCode::Unprocessable, &violations)
 }
 
-/// Docker's client removes services one at a time, so an affinity must not block the removal of the service that it names.
-fn without_affinities_to_removed(spec: &StackSpec, stored: &StackSpec) -> StackSpec {
-    let mut checked = spec.clone();
-    for service in checked.services.values_mut() {
-        for names in [&mut service.placement.affinity, &mut service.placement.anti_affinity] {
-            names.retain(|name| spec.services.contains_key(name) || !stored.services.contains_key(name));
-        }
-    }
-    checked
+/// Docker's client removes services one at a time, so an affinity or a sidecar must not block the removal of the service that it
+/// names.
+fn names_removed(violation: &Violation, stored: &StackSpec) -> bool {
+    violation.rule.problem == stack_model::validation::NOT_A_SERVICE
+        && stored.services.keys().any(|name| violation.value.as_deref() == Some(name.as_str()))
 }
 
 fn reject(code: ErrorCode, violations: &[Violation]) -> Result<(), Failure> {

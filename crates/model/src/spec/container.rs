@@ -177,6 +177,9 @@ pub struct ContainerSpec {
     /// Whether the container shares the host's IPC namespace.
     #[serde(default)]
     pub ipc_mode: NamespaceMode,
+    /// Set if the container joins namespaces of another service's container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sidecar: Option<crate::sidecar::Sidecar>,
     /// Whether the container shares the host's UTS namespace.
     #[serde(default, skip_serializing_if = "NamespaceMode::is_private")]
     pub uts_mode: NamespaceMode,

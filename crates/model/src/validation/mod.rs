@@ -8,6 +8,7 @@ mod ingress;
 mod placement;
 mod releases;
 pub mod rules;
+mod sidecars;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,6 +26,8 @@ use crate::spec::{
 };
 use crate::time::Milliseconds;
 
+/// The problem of a reference to another service that does not exist.
+pub const NOT_A_SERVICE: &str = "is not a service of this stack";
 /// Longer values are truncated in messages.
 const MAX_VALUE_CHARS: usize = 80;
 /// The kernel's `HOST_NAME_MAX`.
@@ -64,6 +67,7 @@ pub fn validate(spec: &StackSpec) -> Vec<Violation> {
         validator.releases(spec, service);
         validator.affinities(spec, name, service);
         validator.generic_resources(service);
+        validator.sidecar(spec, name, service);
     }
     ingress::validate(spec, &mut violations);
     for (name, network) in &spec.networks {

@@ -23,8 +23,9 @@ pub fn resource_kind(kind: &str) -> Checked {
 pub fn affinity(stack: &StackSpec, name: &ServiceName, other: &ServiceName) -> Checked {
     require(name != other, "is the service itself", "use `max_replicas_per_node` to keep its replicas apart")?;
     let (Some(service), Some(partner)) = (stack.services.get(name), stack.services.get(other)) else {
-        return require(false, "is not a service of this stack", "name another service of the same stack file");
+        return require(false, super::NOT_A_SERVICE, "name another service of the same stack file");
     };
+    require(partner.container.sidecar.is_none(), "is a sidecar", "name its partner instead")?;
     require(
         service.mode.slots().is_some() && partner.mode.slots().is_some(),
         "cannot be used, because one of the two services is global",

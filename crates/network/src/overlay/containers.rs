@@ -340,7 +340,7 @@ impl Overlay {
         self.reconcile_rules(id, Trigger::Change).await?;
         let connection = open_in(&self.host)?;
         let link = port_name(&self.config, network, endpoint);
-        kernel::make_port(&connection, &inside, netns, &link, endpoint, network.mtu)?;
+        kernel::make_port(&connection, &inside, netns, &link, endpoint, network)?;
         let bridge = names::bridge(&self.config.prefix, network.vni);
         let mut links = Links::new(&self.host, &connection, HashMap::new());
         links.learn(&bridge)?;

@@ -64,6 +64,8 @@ struct Work {
     remote_backends: BTreeSet<IpAddr>,
     /// The networks before and after redirecting their relayed ports to the relays.
     arranged: Option<[Arc<Overlays>; 2]>,
+    /// The subnets that each container has routes for, by container and network. Only for networks with several.
+    routed: BTreeMap<(String, String), Vec<IpNet>>,
 }
 
 #[derive(Debug)]
@@ -264,6 +266,7 @@ impl Overlay {
         let steps = difference(&have, &want, adopted);
         done.steps = steps.len();
         self.execute(&connection, &steps, &possible, &guests, indexes, failures);
+        self.route_subnets(work, &connection, &possible, &guests, failures);
         if !possible.networks.is_empty() {
             let bridges: Vec<String> = want.bridges.keys().cloned().collect();
             match open_firewalls(&self.config.table, &bridges, &bridges) {
@@ -273,6 +276,35 @@ impl Overlay {
         }
         done.tables += self.reconcile_containers(&ids, occasion, failures).await;
         done
+    }
+
+    /// Tells the host and its running containers about the subnets that a network has gained.
+    fn route_subnets(
+        &self,
+        work: &mut Work,
+        connection: &Rtnetlink,
+        desired: &Overlays,
+        guests: &[AttachedContainer],
+        failures: &mut Vec<OverlayFailure>,
+    ) {
+        for network in desired.networks.values() {
+            let bridge = names::bridge(&self.config.prefix, network.vni);
+            let added = kernel::add_link_routes(connection, &bridge, &network.subnets_without(&network.addresses));
+            failures.extend(added.err().map(OverlayFailure::from));
+        }
+        let before = std::mem::take(&mut work.routed);
+        for (guest, endpoint) in guests.iter().flat_map(|guest| guest.endpoints.iter().map(move |one| (guest, one))) {
+            let Some(network) = desired.networks.get(&endpoint.network).filter(|one| !one.subnets.is_empty()) else {
+                continue;
+            };
+            let (key, subnets) =
+                ((guest.id.clone(), network.name.clone()), network.subnets_without(&endpoint.addresses));
+            let add = || kernel::add_link_routes(&open_in(&guest.netns)?, &endpoint.interface, &subnets);
+            match if before.get(&key) == Some(&subnets) { Ok(()) } else { add() } {
+                Ok(()) => drop(work.routed.insert(key, subnets)),
+                Err(source) => failures.push(OverlayFailure::Container { id: guest.id.clone(), source }),
+            }
+        }
     }
 
     /// The networks that can be created: those whose subnets overlap no host route.
@@ -297,7 +329,7 @@ impl Overlay {
         };
         let mut rejected = BTreeSet::new();
         for network in desired.networks.values().filter(is_new) {
-            for subnet in network.addresses.iter().map(IpNet::trunc) {
+            for subnet in network.all_subnets() {
                 let meets = |route: &&IpNet| route.contains(&subnet) || subnet.contains(*route);
                 if let Some(&route) = routes.iter().find(meets) {
                     rejected.insert(network.name.clone());
@@ -389,9 +421,7 @@ impl Overlay {
                 let link = port_name(&self.config, network, endpoint);
                 if lost.contains(&link) {
                     let made = match open_in(&guest.netns) {
-                        Ok(inside) => {
-                            kernel::make_port(connection, &inside, &guest.netns, &link, endpoint, network.mtu)
-                        }
+                        Ok(inside) => kernel::make_port(connection, &inside, &guest.netns, &link, endpoint, network),
                         Err(error) => Err(error),
                     };
                     failures

@@ -107,6 +107,9 @@ pub struct OverlayNetwork {
     /// The bridge's addresses with prefix lengths, at most one per family. They are the local containers' gateways and
     /// differ on every host.
     pub addresses: Vec<IpNet>,
+    /// All IPv4 subnets, if the network has more than one. They share one link, and need no gateway between them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub subnets: Vec<IpNet>,
     /// All of the network's addresses on other hosts, those of both tasks and bridges.
     pub neighbours: Vec<Neighbour>,
     /// Load-balanced inside each local container's network namespace.
@@ -328,7 +331,17 @@ impl OverlayNetwork {
     /// The subnet that contains this address.
     #[must_use]
     pub fn subnet_of(&self, address: IpAddr) -> Option<IpNet> {
-        self.addresses.iter().map(IpNet::trunc).find(|subnet| subnet.contains(&address))
+        self.all_subnets().find(|subnet| subnet.contains(&address))
+    }
+
+    pub(super) fn all_subnets(&self) -> impl Iterator<Item = IpNet> {
+        let own = self.addresses.iter().map(IpNet::trunc).filter(|subnet| !self.subnets.contains(subnet));
+        self.subnets.iter().copied().chain(own)
+    }
+
+    /// The subnets for which an interface with these addresses needs a route.
+    pub(super) fn subnets_without(&self, addresses: &[IpNet]) -> Vec<IpNet> {
+        self.subnets.iter().copied().filter(|subnet| !addresses.iter().any(|own| own.trunc() == *subnet)).collect()
     }
 
     /// Whether the network has IPv6 addresses.

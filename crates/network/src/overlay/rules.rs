@@ -303,7 +303,7 @@ fn masquerade_rules(networks: &[(String, &OverlayNetwork)]) -> Vec<Rule> {
         ]);
     }
     for (bridge, network) in networks.iter().filter(|(_, network)| !network.internal) {
-        for subnet in network.addresses.iter().map(IpNet::trunc) {
+        for subnet in network.all_subnets() {
             // Outbound traffic.
             masquerade(vec![Condition::Source(subnet), Condition::OutputNot(bridge.clone())]);
             // Published port to a local task on the same network, possibly the sender (hairpin).

@@ -39,6 +39,7 @@ fn front() -> OverlayNetwork {
         name: "shop_front".to_owned(),
         vni: 0x1001,
         mtu: 1450,
+        subnets: Vec::new(),
         internal: false,
         encrypted: false,
         underlay: ip("192.0.2.1"),
@@ -87,6 +88,7 @@ fn back() -> OverlayNetwork {
         name: "shop_back".to_owned(),
         vni: 0x1002,
         mtu: 1450,
+        subnets: Vec::new(),
         internal: true,
         encrypted: false,
         underlay: ip("192.0.2.1"),
@@ -297,6 +299,7 @@ fn any_network(number: u8) -> impl Strategy<Value = OverlayNetwork> {
         };
         let all = |tasks: &BTreeSet<u8>| tasks.iter().flat_map(|task| addresses(*task)).collect::<Vec<_>>();
         OverlayNetwork {
+            subnets: Vec::new(),
             encrypted: false,
             name: format!("net{number}"),
             vni: u32::from(number) + 1,

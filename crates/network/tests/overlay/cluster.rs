@@ -149,6 +149,7 @@ impl Cluster {
             name: name.to_owned(),
             vni: 0x1000 + u32::from(decided.number),
             mtu: if self.ipv6_underlay { 1430 } else { 1450 },
+            subnets: Vec::new(),
             internal: decided.internal,
             encrypted: false,
             underlay: self.underlay(host),

@@ -131,7 +131,14 @@ pub(super) fn track(before: &State, state: &mut State) {
         return;
     }
     let gone = [
-        (ObjectKind::Network, removed(&before.networks, &state.networks)),
+        (
+            ObjectKind::Network,
+            if before.networks.len() > state.networks.len() {
+                removed_keys(before.networks.diff(&state.networks))
+            } else {
+                Vec::new()
+            },
+        ),
         (ObjectKind::Secret, removed(&before.secrets, &state.secrets)),
         (ObjectKind::Config, removed(&before.configs, &state.configs)),
         (ObjectKind::Image, removed(&before.images.repositories, &state.images.repositories)),
@@ -145,10 +152,11 @@ fn removed<T: PartialEq>(before: &OrdMap<String, T>, after: &OrdMap<String, T>) 
     if before.len() <= after.len() {
         return Vec::new();
     }
-    before
-        .diff(after)
-        .filter_map(|item| if let DiffItem::Remove(name, _) = item { Some(name.clone()) } else { None })
-        .collect()
+    removed_keys(before.diff(after))
+}
+
+fn removed_keys<'a, T: 'a>(diff: impl Iterator<Item = DiffItem<'a, 'a, String, T>>) -> Vec<String> {
+    diff.filter_map(|item| if let DiffItem::Remove(name, _) = item { Some(name.clone()) } else { None }).collect()
 }
 
 /// Gives a stack the volumes that it declares, and the images that were built for it.

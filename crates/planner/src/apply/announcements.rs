@@ -62,9 +62,9 @@ const fn endpoint(task: &Task) -> (DesiredState, bool) {
 }
 
 /// The network fields that appear in host assignments, excluding each host's own addresses.
-fn frame(network: &Network) -> (u64, u32, &[ipnet::IpNet], bool, Option<bool>, Option<u32>) {
+fn frame(network: &Network) -> impl PartialEq {
     let spec = &network.spec;
-    (network.id, network.vni, &network.subnets, spec.internal, spec.encrypted, spec.mtu)
+    (network.id, network.vni, [&network.subnets, &network.added_subnets], spec.internal, spec.encrypted, spec.mtu)
 }
 
 /// The service fields that appear in network documents.

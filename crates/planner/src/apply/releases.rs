@@ -50,7 +50,8 @@ pub(super) fn set_lock(
 
 /// Applies a user's change of a stack. A lock permits only scaling.
 pub(super) fn release(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Applied, Rejected> {
-    let (name, scope) = (deploy.spec.name.clone(), deploy.services.clone());
+    let (name, mut scope) = (deploy.spec.name.clone(), deploy.services.clone());
+    scope.iter_mut().for_each(|scope| crate::sidecars::extend_scope(state, &deploy.spec, scope));
     if !state.stacks.get(&name).is_some_and(|stack| stack.lock.is_some() && deploy.only_scales(&stack.spec)) {
         check_unlocked(state, &name)?;
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use stack_model::node::RELEASES;
 use stack_model::release::{ReleaseKind, ReleaseOutcome};
-use stack_model::spec::{MountSource, NetworkAttachment, NetworkMode, ServiceSpec, StackSpec, VolumeSpec};
+use stack_model::spec::{MountSource, NetworkAttachment, NetworkMode, ServiceMode, ServiceSpec, StackSpec, VolumeSpec};
 use stack_model::{Contents, RequestId, ServiceKey, ServiceName, StackName, Task, TaskSpec};
 
 use super::{Applied, Entry, changed, releases, unchanged};
@@ -14,7 +14,7 @@ use crate::rejected::Rejected;
 use crate::release::ReleaseOptions;
 use crate::state::{RolloutFlags, Service, Stack, State, Update, UpdateState};
 use crate::verdict::Verdict;
-use crate::{history, networks, ports, reconciliation, release, schedule, secrets};
+use crate::{history, networks, ports, reconciliation, release, schedule, secrets, sidecars};
 
 /// A new specification for a stack.
 pub(super) struct Deploy {
@@ -45,7 +45,9 @@ pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Res
     let has_releases = state.controllers_support(RELEASES);
     let present = state.stacks.get(&deploy.spec.name).filter(|stack| !stack.removing);
     let only_scales = has_releases && present.is_some_and(|stack| deploy.only_scales(&stack.spec));
-    let Deploy { mut spec, expected_revision, contents, services: scope, options } = deploy;
+    let Deploy { mut spec, expected_revision, contents, services: mut scope, options } = deploy;
+    let edited = scope.iter().flatten().next().filter(|_| options.kind == ReleaseKind::Edit).cloned();
+    scope.iter_mut().for_each(|scope| sidecars::extend_scope(state, &spec, scope));
     let in_scope = |key: &ServiceKey| scope.as_ref().is_none_or(|names| names.contains(&key.service));
     let present = present.map_or(0, |stack| stack.revision);
     if let Some(expected) = expected_revision
@@ -61,6 +63,9 @@ pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Res
         return remove_stack(state, &spec.name, entry.request.as_ref());
     }
     // Run all validation before changing any state.
+    let is_requested =
+        |mode| options.kind == ReleaseKind::Edit || (!is_edit && mode != ServiceMode::Replicated { replicas: 1 });
+    sidecars::align_modes(state, &mut spec, is_requested)?;
     secrets::settle(state, &mut spec, &contents, options.kind == ReleaseKind::Rollback)?;
     let mut desired: BTreeMap<ServiceKey, (ServiceSpec, TaskSpec)> = BTreeMap::new();
     let mut services: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
@@ -89,7 +94,8 @@ pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Res
             // An external file may have been updated or rolled back without this service.
             let has_same_files = !has_releases || existing.task_spec.files == task_spec.files;
             let is_resumed = options.resume && existing.has_failed_update();
-            !existing.removing && !existing.stopped && *existing.spec == *service && has_same_files && !is_resumed
+            let has_same_spec = *existing.spec == *service && existing.task_spec.sidecars == task_spec.sidecars;
+            !existing.removing && !existing.stopped && has_same_spec && has_same_files && !is_resumed
         };
         state.services.get(key).is_some_and(is_same)
     }) && !services_of(state, &spec.name).any(|key| in_scope(key) && state.is_placeholder(key));
@@ -112,7 +118,6 @@ pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Res
             stack.origin.clone_from(&entry.origin);
         }
         let revision = stack.revision;
-        let edited = scope.into_iter().flatten().next().filter(|_| options.kind == ReleaseKind::Edit);
         let changed =
             edited.is_some_and(|service| super::stamps::touch(state, &ServiceKey { stack: spec.name, service }));
         return Ok(Applied { revision, changed, skipped: 0 });
@@ -300,6 +305,7 @@ pub(super) fn services_of<'a>(state: &'a State, stack: &'a StackName) -> impl It
 fn task_spec(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec) -> Result<TaskSpec, Rejected> {
     let full_name = |given: Option<&String>, name: &str| stack.name.full_name(given, name);
     let mut networks = BTreeMap::new();
+    let own_sidecars = || sidecars::of(stack, &key.service).filter(|_| service.container.sidecar.is_none());
     if service.container.network_mode == NetworkMode::Networks {
         let own_name = key.service.as_str().to_owned();
         if service.networks.is_empty() {
@@ -317,6 +323,13 @@ fn task_spec(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec) -> Resu
             aliases.extend(attachment.aliases.iter().cloned());
             networks.insert(full_name(given, name), NetworkAttachment { aliases, ..attachment.clone() });
         }
+    }
+    let mut sidecars = BTreeMap::new();
+    for (name, sidecar) in own_sidecars() {
+        if sidecar.container.sidecar.as_ref().is_some_and(|sidecar| sidecar.network) {
+            networks.values_mut().for_each(|attachment| attachment.aliases.push(name.as_str().to_owned()));
+        }
+        sidecars.insert(name.clone(), Arc::new(task_spec(stack, &crate::affinity::sibling(key, name), sidecar)?));
     }
     let mut volumes = BTreeMap::new();
     for mount in &service.container.mounts {
@@ -338,6 +351,7 @@ fn task_spec(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec) -> Resu
         volumes,
         files: secrets::of_task(stack, key, service)?,
         round: 0,
+        sidecars,
     })
 }
 

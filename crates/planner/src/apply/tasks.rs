@@ -11,12 +11,12 @@ use stack_model::{
 use super::stacks::{roll_back, services_of};
 use crate::command::{Change, NewTask};
 use crate::moves::VolumeChange;
-use crate::schedule::{self, Load, TaskRequest, Usage};
+use crate::schedule::{self, Load, TaskRequest};
 use crate::state::State;
-use crate::{drain, inventory, jobs, moves, networks, reconciliation, rollout, runs, secrets, volumes};
+use crate::{drain, inventory, jobs, moves, networks, reconciliation, rollout, runs, secrets, sidecars, volumes};
 
 /// Marks a task as lost because its node is down or left the cluster.
-pub(super) fn lose(state: &mut State, id: TaskId) {
+pub(crate) fn lose(state: &mut State, id: TaskId) {
     let now = state.time;
     if let Some(task) = state.tasks.get_mut(&id)
         && !task.status.phase.is_terminal()
@@ -140,21 +140,7 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
             lose(state, stop);
             true
         }
-        Change::StopTask { stop } => {
-            let Some(found) = state.tasks.get(&stop) else { return false };
-            if found.desired == DesiredState::Stopped {
-                return false;
-            }
-            let request = cause_of_stop(state, found);
-            let Some(task) = state.tasks.get_mut(&stop) else { return false };
-            task.desired = DesiredState::Stopped;
-            task.request = request;
-            if networks::must_drain(task) {
-                let draining = Draining { revision: state.revision, since: state.time };
-                state.set_draining(stop, Some(draining));
-            }
-            true
-        }
+        Change::StopTask { stop } => stop_task(state, stop),
         Change::ReleaseTask { task } => end_draining(state, task),
         Change::ForgetTask { task } => {
             let Some(found) = state.tasks.get(&task) else { return false };
@@ -200,7 +186,10 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
         },
         Change::ForgetService { service } => {
             let empty = state.tasks_of(&service).next().is_none();
-            let removing = state.services.get(&service).is_some_and(|service| service.removing);
+            let removing = state
+                .services
+                .get(&service)
+                .is_some_and(|found| found.removing && !sidecars::is_needed(state, &service, found));
             if empty && removing {
                 state.services.remove(&service);
                 networks::settle_service(state, &service);
@@ -224,6 +213,23 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
             empty && removing
         }
     }
+}
+
+/// Returns false if the task was stopped before. A running sidecar stops with its partner, which drains first.
+pub(crate) fn stop_task(state: &mut State, id: TaskId) -> bool {
+    let Some(found) = state.tasks.get(&id).filter(|task| task.desired == DesiredState::Running) else { return false };
+    if let Some(partner) = sidecars::partner_task(state, found).filter(|partner| partner.is_active()) {
+        return stop_task(state, partner.id);
+    }
+    let request = cause_of_stop(state, found);
+    let Some(task) = state.tasks.get_mut(&id) else { return false };
+    task.desired = DesiredState::Stopped;
+    task.request = request;
+    if networks::must_drain(task) {
+        let draining = Draining { revision: state.revision, since: state.time };
+        state.set_draining(id, Some(draining));
+    }
+    true
 }
 
 /// The request to attribute a task's stop to: the service's last request, unless the task stops only because its node
@@ -279,10 +285,11 @@ fn launch_task(state: &mut State, id: TaskId) -> bool {
 }
 
 fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loads: &mut Loads) -> bool {
-    let Some(current) = state.services.get(&start.service).cloned() else { return false };
+    let services = state.services.clone();
+    let Some(current) = services.get(&start.service).filter(|service| !service.is_sidecar()) else { return false };
     let stable =
         current.stable.as_ref().filter(|stable| stable.version == start.version).and_then(|_| current.as_stable());
-    let service = stable.as_ref().unwrap_or(&current);
+    let service = stable.as_ref().unwrap_or(current);
     if current.removing || service.waits || service.version != start.version || state.tasks.contains_key(&start.id) {
         return false;
     }
@@ -311,7 +318,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         .collect();
     let is_leaving = |task: &&Task| drain::is_on_drained_node(state, task) || current.moves.contains_key(&task.id);
     let is_surge = start.surge && in_slot.iter().any(is_leaving);
-    let overlaps = is_surge || rollout::allows_two(service) || rollout::allows_two(&current);
+    let overlaps = is_surge || rollout::allows_two(service) || rollout::allows_two(current);
     let allowed = usize::from(start.held || (overlaps && (stable.is_some() || !current.rollout.canary)));
     if in_slot.len() > allowed {
         return false;
@@ -327,18 +334,17 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         return false;
     }
     let spec = Arc::clone(&service.task_spec);
+    // A sidecar with networks of its own may find one of them full.
+    let previous = spec.sidecars.values().any(|sidecar| !sidecar.networks.is_empty()).then(|| state.clone());
     let Some(addresses) = networks::join(state, start.id, &start.service, start.node, &spec) else { return false };
-    if let Some(load) = loads.0.get_mut(&start.node) {
-        load.add(Usage { service: &start.service, spec: &spec, named: &start.resources });
-    }
     let task = Task {
-        claim: inventory::claim(state, &start.service, service, start.slot, start.node),
+        claim: inventory::claim(state, &start.service, (service, &spec), start.slot, start.node),
         newer: false,
         id: start.id,
         service: start.service,
         slot: start.slot,
         node: start.node,
-        spec: Arc::clone(&service.task_spec),
+        spec,
         spec_version: service.version,
         desired: DesiredState::Running,
         held: start.held,
@@ -352,6 +358,13 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         ready_since: None,
         ended_at: None,
     };
+    if let (None, Some(previous)) = (sidecars::start(state, service, &task), previous) {
+        *state = previous;
+        return false;
+    }
+    if let Some(load) = loads.0.get_mut(&task.node) {
+        sidecars::with_sidecars(state, &task).for_each(|task| load.add(task.into()));
+    }
     state.insert_task(task);
     true
 }

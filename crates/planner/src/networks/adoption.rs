@@ -48,6 +48,7 @@ pub(crate) fn join(
         network.skip_from(network.number_of(*addresses.first()?)?);
         state.networks.insert(name.to_owned(), network);
     }
+    adopt_subnets(state, name, assigned)?;
     let has_service = state.services.get(&task.service)?.task_spec.networks.contains_key(name);
     let network = state.networks.get_mut(name).filter(|network| network.id == assigned.id)?;
     // The host's address is its containers' gateway.
@@ -73,10 +74,27 @@ pub(crate) fn join(
     Some(())
 }
 
+/// Adds the subnets that a network got after the backup.
+fn adopt_subnets(state: &mut State, name: &str, assigned: &AssignedNetwork) -> Option<()> {
+    let known: Vec<IpNet> = state.networks.get(name)?.ranges().copied().collect();
+    for subnet in assigned.subnets.strip_prefix(known.as_slice()).unwrap_or_default() {
+        if state.networks.values().flat_map(Network::all_subnets).any(|other| overlaps(other, subnet)) {
+            break;
+        }
+        let network = state.networks.get_mut(name)?;
+        network.added_subnets.push(*subnet);
+        // Hosts that have not reported yet may use the first addresses of the subnet.
+        network.last = network.capacity() - super::capacity(subnet) / 2;
+    }
+    Some(())
+}
+
 fn recreate(state: &State, stack: &StackName, name: &str, assigned: &AssignedNetwork) -> Option<Network> {
-    let subnets: Vec<IpNet> = assigned.addresses.iter().map(IpNet::trunc).collect();
+    let added_subnets = assigned.subnets.get(1..).unwrap_or_default().to_vec();
+    let subnets: Vec<IpNet> = assigned.all_subnets().filter(|subnet| !added_subnets.contains(subnet)).collect();
     let collides = |other: &Network| {
-        other.vni == assigned.vni || other.subnets.iter().any(|one| subnets.iter().any(|subnet| overlaps(one, subnet)))
+        other.vni == assigned.vni
+            || other.all_subnets().any(|one| assigned.all_subnets().any(|subnet| overlaps(one, &subnet)))
     };
     if !(FIRST_VNI..FIRST_VNI + VNIS).contains(&assigned.vni) || state.networks.values().any(collides) {
         return None;
@@ -98,6 +116,7 @@ fn recreate(state: &State, stack: &StackName, name: &str, assigned: &AssignedNet
         stack: name.starts_with(&format!("{stack}_")).then(|| stack.clone()),
         spec: Arc::new(spec),
         subnets,
+        added_subnets,
         generation: state.revision,
         hosts: OrdMap::new(),
         services: OrdMap::new(),

@@ -8,6 +8,7 @@ use stack_model::{Availability, NodeId, ServiceKey, Task, TaskId};
 use super::load::{ClusterLoad, Usage};
 use super::ranking::{Inputs, Ranking};
 use super::{TaskRequest, matches_constraints};
+use crate::sidecars::with_sidecars;
 use crate::state::{Service, State};
 
 /// The tasks of one service that may move.
@@ -34,13 +35,13 @@ pub(crate) fn balance(state: &State, services: &[Movable<'_>]) -> BTreeMap<TaskI
                 if moves.contains_key(&task.id) {
                     continue;
                 }
-                load.remove(task.node, Usage::from(*task));
+                with_sidecars(state, task).for_each(|one| load.remove(task.node, Usage::from(one)));
                 let inputs = Inputs { state, load: &load, request, image: None };
                 ranking.examine(inputs, task.node);
                 let target = better_node(&mut ranking, inputs, task, round(total, nodes));
                 let node = target.unwrap_or(task.node);
                 moves.extend(target.map(|target| (task.id, target)));
-                load.add(node, Usage::from(*task));
+                with_sidecars(state, task).for_each(|one| load.add(node, Usage::from(one)));
                 ranking.examine(Inputs { state, load: &load, request, image: None }, node);
             }
         }

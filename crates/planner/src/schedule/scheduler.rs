@@ -9,6 +9,8 @@ use stack_model::{Node, NodeId, ServiceKey, Task, TaskSpec};
 use super::load::{ClusterLoad, Load, Usage};
 use super::ranking::{Inputs, Rank, Ranking};
 use super::{TaskRequest, Unschedulable, attribute, free_units, rejection};
+use crate::affinity::sibling;
+use crate::networks::subnets;
 use crate::state::{Service, State};
 use crate::volumes;
 
@@ -71,7 +73,9 @@ impl Scheduler {
     /// A node where the task would share a volume with another task and see its writes.
     pub(crate) fn sharing_node(&self, task: &TaskSpec) -> Option<NodeId> {
         let existing = |name: &str| self.load.shared_volumes.get(name)?.values().next_back();
-        volumes::shareable(task).find_map(|name| self.shared_volumes.get(name).or_else(|| existing(name)).copied())
+        task.with_sidecars()
+            .flat_map(volumes::shareable)
+            .find_map(|name| self.shared_volumes.get(name).or_else(|| existing(name)).copied())
     }
 
     /// Adds a task to a node that was chosen for it, and returns its named resources.
@@ -84,20 +88,29 @@ impl Scheduler {
     ) -> NamedResources {
         let spec = Arc::clone(&service.task_spec);
         let named = self.choose_units(state, node, &spec, instead_of.filter(|task| task.node == node));
-        self.shared_volumes.extend(volumes::shareable(&spec).map(|name| (name.to_owned(), node)));
-        for name in spec.networks.keys() {
-            let comes_anew = state.networks.get(name).is_some_and(|network| !network.hosts.contains_key(&node));
-            *self.taken_addresses.entry(name.clone()).or_default() += 1 + u32::from(comes_anew);
+        for (name, sidecar) in &spec.sidecars {
+            self.add(
+                state,
+                Placed { node, service: sibling(key, name), spec: Arc::clone(sidecar), named: BTreeMap::new() },
+            );
         }
-        let placed = Placed { node, service: key.clone(), spec, named: named.clone() };
-        self.load.add(node, placed.usage());
-        self.placed.push(placed);
+        self.add(state, Placed { node, service: key.clone(), spec, named: named.clone() });
         let request = TaskRequest::new(key, service, None);
         self.ranking.take_if(|(ranked, version, _)| (&*ranked, *version) != (key, service.version));
         if let Some((.., ranking)) = &mut self.ranking {
             ranking.examine(inputs(state, &self.load, request), node);
         }
         named
+    }
+
+    fn add(&mut self, state: &State, placed: Placed) {
+        self.shared_volumes.extend(volumes::shareable(&placed.spec).map(|name| (name.to_owned(), placed.node)));
+        for name in placed.spec.networks.keys() {
+            let comes_anew = state.networks.get(name).is_some_and(|network| !network.hosts.contains_key(&placed.node));
+            *self.taken_addresses.entry(name.clone()).or_default() += 1 + u32::from(comes_anew);
+        }
+        self.load.add(placed.node, placed.usage());
+        self.placed.push(placed);
     }
 
     fn choose_units(&self, state: &State, node: NodeId, spec: &TaskSpec, leaving: Option<&Task>) -> NamedResources {
@@ -121,7 +134,9 @@ impl Scheduler {
 
     /// Explains which of the task's networks has no address available for it, if any.
     fn full_network(&self, state: &State, desired: TaskRequest<'_>) -> Option<String> {
-        desired.task.networks.keys().find_map(|name| {
+        let count = u32::try_from(desired.task.with_sidecars().filter(|spec| !spec.networks.is_empty()).count())
+            .unwrap_or(u32::MAX);
+        desired.task.with_sidecars().flat_map(|spec| spec.networks.keys()).find_map(|name| {
             let Some(network) = state.networks.get(name) else {
                 return Some(format!("network `{name}` no longer exists: deploy the stack again"));
             };
@@ -130,8 +145,8 @@ impl Scheduler {
                 return held.then(|| format!("network `{name}`: the previous task still holds the static address"));
             }
             let taken = self.taken_addresses.get(name.as_str()).copied().unwrap_or(0);
-            // Two addresses are needed: one for the task, and one for its host, which may not be attached yet.
-            (network.free() < taken + 2)
+            // The host may not be attached yet, and needs an address, too.
+            (network.free() <= taken + count && !subnets::can_grow(state, network))
                 .then(|| format!("network `{name}` has no free address: all {} are in use", network.capacity()))
         })
     }

@@ -51,8 +51,8 @@ fn a_service_without_networks_is_on_the_stacks_default_network() {
     assert!(document.endpoints.values().all(|endpoint| endpoint.state == EndpointState::Serving));
     assert_eq!(document.services[&key("app/web")].names, BTreeSet::from(["web".to_owned()]));
     let network = &cluster.state.networks["app_default"];
-    assert_eq!(network.subnets[0].to_string(), "10.72.0.0/22");
-    assert_eq!(network.capacity(), 1022);
+    assert_eq!(network.subnets[0].to_string(), "10.72.0.0/26");
+    assert_eq!(network.capacity(), 62);
 }
 
 #[test]
@@ -104,14 +104,14 @@ fn networks_get_unique_subnets_and_vnis_and_release_their_subnet_on_removal() {
         let network = &cluster.state.networks[name];
         (network.subnets[0].to_string(), network.vni)
     };
-    assert_eq!(of(&cluster, "one_default"), ("10.72.0.0/22".to_owned(), 4097));
-    assert_eq!(of(&cluster, "two_default"), ("10.72.4.0/22".to_owned(), 4098));
+    assert_eq!(of(&cluster, "one_default"), ("10.72.0.0/26".to_owned(), 4097));
+    assert_eq!(of(&cluster, "two_default"), ("10.72.0.64/26".to_owned(), 4098));
     cluster.must(Command::RemoveStack { stack: stack_name("one") });
     cluster.settle_over_time();
     assert!(!cluster.state.networks.contains_key("one_default"));
     cluster.deploy(stack("three", [("web", service("web"))]));
     // A VNI that hosts may still have cached is not reused soon.
-    assert_eq!(of(&cluster, "three_default"), ("10.72.0.0/22".to_owned(), 4099));
+    assert_eq!(of(&cluster, "three_default"), ("10.72.0.0/26".to_owned(), 4099));
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn a_network_has_ipv6_if_requested() {
     let spec = with_network(stack("app", [("web", on(service("web"), &["net"]))]), "net", |net| net.ipv6 = true);
     let cluster = running(1, spec);
     let subnets: Vec<String> = cluster.state.networks["app_net"].subnets.iter().map(ToString::to_string).collect();
-    assert_eq!(subnets[0], "10.72.0.0/22");
+    assert_eq!(subnets[0], "10.72.0.0/26");
     assert!(subnets[1].starts_with("fd") && subnets[1].ends_with(":1001::/64"), "{subnets:?}");
     let task = &cluster.active("app/web")[0];
     let addresses = addresses(task, "app_net");
@@ -265,7 +265,7 @@ fn an_explicit_subnet_is_accepted_unless_it_overlaps_another() {
         )
     );
     cluster.deploy(stack("other", [("web", service("web"))]));
-    assert_eq!(cluster.state.networks["other_default"].subnets[0].to_string(), "10.72.8.0/22", "past the host's route");
+    assert_eq!(cluster.state.networks["other_default"].subnets[0].to_string(), "10.72.8.0/26", "past the host's route");
     assert_eq!(
         refused(&mut cluster, given("app", "192.168.41.0/24")),
         "network `app_net` is in use by tasks (1): remove them before you change its subnets or remove it"

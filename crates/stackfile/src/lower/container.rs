@@ -86,6 +86,7 @@ pub(super) fn container(fields: &Fields<'_>, context: &Context<'_>, journal: &mu
             )
             .and_then(|value| i32::try_from(value).ok()),
         network_mode,
+        sidecar: super::sidecars::sidecar(fields, journal),
         pid_mode: isolation::namespace(fields, "pid", journal),
         ipc_mode: isolation::namespace(fields, "ipc", journal),
         uts_mode: isolation::uts_mode(fields, journal),

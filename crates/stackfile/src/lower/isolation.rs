@@ -8,6 +8,7 @@ use stack_model::validation::rules;
 use super::Context;
 use super::read::{Fields, violation};
 use super::service::not_allowed;
+use super::sidecars;
 use crate::code::Code;
 use crate::diagnostic::{Journal, Problem};
 
@@ -155,23 +156,24 @@ pub(super) fn network_mode(fields: &Fields<'_>, journal: &mut Journal) -> Networ
         "host" => NetworkMode::Host,
         "none" => NetworkMode::None,
         "bridge" | "default" | "" => NetworkMode::Networks,
-        text if text.starts_with("service:") || text.starts_with("container:") => {
+        text if text.starts_with(sidecars::PREFIX) => NetworkMode::None,
+        text if text.starts_with("container:") => {
             journal.push(
                 Problem::new(
                     Code::Refused,
                     node.place,
                     &path,
                     format!(
-                        "`network_mode: {}` is not supported: it would need both containers on the same host",
+                        "`network_mode: {}` is not supported: a container is on only one of the hosts",
                         node.quoted().trim_matches('`')
                     ),
                 )
-                .hint("put both services on one network and use the name of the other service"),
+                .hint("name a service instead: `network_mode: service:NAME`"),
             );
             NetworkMode::Networks
         }
         _ => {
-            not_allowed(node, &path, &["host", "none", "bridge"], journal);
+            not_allowed(node, &path, &["host", "none", "bridge", "service:NAME"], journal);
             NetworkMode::Networks
         }
     }
@@ -183,18 +185,18 @@ pub(super) fn namespace(fields: &Fields<'_>, key: &str, journal: &mut Journal) -
     match node.as_text().unwrap_or_default() {
         "host" => NamespaceMode::Host,
         "private" | "" => NamespaceMode::Private,
-        text if text.starts_with("service:") || text.starts_with("container:") || text == "shareable" => {
+        // A sidecar can join any private IPC namespace.
+        "shareable" if key == "ipc" => NamespaceMode::Private,
+        text if text.starts_with(sidecars::PREFIX) && ["pid", "ipc"].contains(&key) => NamespaceMode::Private,
+        text if text.starts_with(sidecars::PREFIX) || text.starts_with("container:") => {
             journal.push(
                 Problem::new(
                     Code::Refused,
                     node.place,
                     &path,
-                    format!(
-                        "`{key}: {}` is not supported: it would need both containers on the same host",
-                        node.quoted().trim_matches('`')
-                    ),
+                    format!("`{key}: {}` is not supported", node.quoted().trim_matches('`')),
                 )
-                .hint("run both programs in one container, or connect them over the network"),
+                .hint("only `network_mode`, `pid` and `ipc` can be shared, with `service:NAME`"),
             );
             NamespaceMode::Private
         }

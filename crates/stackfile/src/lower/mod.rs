@@ -18,6 +18,7 @@ mod pre_start;
 pub(crate) mod read;
 mod releases;
 mod service;
+mod sidecars;
 mod standby;
 mod templates;
 
@@ -79,6 +80,7 @@ pub(crate) fn lower(
     }
     lifecycle::settle_completion(&service_fields, &mut services, journal);
     links(&service_fields, &mut services);
+    sidecars::join(&service_fields, &mut services, journal);
     let network_fields = top.fields("networks");
     let mut networks = BTreeMap::new();
     for (key, entry) in network_fields.mapping.into_iter().flatten() {
@@ -134,7 +136,10 @@ fn links(services: &Fields<'_>, made: &mut BTreeMap<ServiceName, ServiceSpec>) {
         links.iter().filter_map(Node::as_text).filter_map(|link| link.split_once(':'))
     });
     for (name, alias) in aliases {
-        let Some(linked) = name.parse::<ServiceName>().ok().and_then(|name| made.get_mut(&name)) else { continue };
+        let Ok(name) = name.parse::<ServiceName>() else { continue };
+        let sidecar = made.get(&name).and_then(|linked| linked.container.sidecar.as_ref()).filter(|one| one.network);
+        let name = sidecar.map_or(name, |sidecar| sidecar.partner.clone());
+        let Some(linked) = made.get_mut(&name) else { continue };
         if linked.networks.is_empty() {
             linked.networks.insert("default".to_owned(), NetworkAttachment::default());
         }

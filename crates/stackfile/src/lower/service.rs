@@ -57,7 +57,7 @@ pub(super) fn service(
     let refresh = releases::refresh(&fields, journal);
     let mut container = container?;
     docker_socket::give(&fields, &mut container.mounts, journal);
-    if container.network_mode != NetworkMode::Networks {
+    if container.network_mode != NetworkMode::Networks && container.sidecar.is_none() {
         without_networks(&fields, container.network_mode, &mut ports, journal);
     }
     Some(ServiceSpec {

@@ -34,7 +34,7 @@ impl Listing {
             previous.and_then(|previous| Some((previous, touched_services(&previous.state, state)?)));
         let mut parts = HashMap::with_capacity(state.services.len());
         body.push(b'[');
-        for (key, service) in &state.services {
+        for (key, service) in state.services.iter() {
             let start = body.len();
             let valid = previous.as_ref().filter(|(_, touched)| !touched.contains(key));
             match valid.and_then(|(previous, _)| previous.body.get(previous.parts.get(key)?.clone())) {

@@ -114,7 +114,7 @@ pub fn find<'a>(state: &'a State, text: &str) -> Result<(&'a ServiceKey, &'a Ser
 /// The addresses with their prefix length, in Swarm's format.
 pub fn with_length(network: &stack_planner::Network, number: u32) -> Vec<String> {
     let addresses = network.addresses(number);
-    let length = |address: &std::net::IpAddr| network.subnets.iter().find(|subnet| subnet.contains(address));
+    let length = |address: &std::net::IpAddr| network.all_subnets().find(|subnet| subnet.contains(address));
     let text = |address: &std::net::IpAddr| Some(format!("{address}/{}", length(address)?.prefix_len()));
     addresses.iter().filter_map(text).collect()
 }

@@ -172,7 +172,7 @@ impl<'a> Tasks<'a> {
         let make = || {
             let mut labels = network.spec.labels.clone();
             labels.extend(network.stack.as_ref().map(|stack| (super::names::NAMESPACE.to_owned(), stack.to_string())));
-            let subnets: Vec<_> = network.subnets.iter().map(|subnet| json!({"Subnet": subnet.to_string()})).collect();
+            let subnets: Vec<_> = network.all_subnets().map(|subnet| json!({"Subnet": subnet.to_string()})).collect();
             let options = json!({"com.docker.network.driver.overlay.vxlanid_list": network.vni.to_string()});
             raw(&json!({
                 "ID": overlay_id(name),
@@ -204,7 +204,7 @@ impl<'a> Tasks<'a> {
         let attachments = task.addresses.iter().filter_map(|(name, addresses)| {
             let (document, network) = self.network(name)?;
             let length = |address: &std::net::IpAddr| {
-                let subnet = network.subnets.iter().find(|subnet| subnet.contains(address))?;
+                let subnet = network.all_subnets().find(|subnet| subnet.contains(address))?;
                 Some(format!("{address}/{}", subnet.prefix_len()))
             };
             Some(Attachment { network: document, addresses: addresses.iter().filter_map(length).collect() })

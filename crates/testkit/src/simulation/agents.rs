@@ -157,6 +157,7 @@ impl World {
             Step::Start { .. } => {
                 if self.hosts.get(&node).is_some_and(|host| host.host.life(task).is_some()) {
                     self.check_data(node, task)?;
+                    self.check_sidecar_start(node, task)?;
                 }
                 let Some((life, behaviour, has_check)) = self.hosts.get(&node).and_then(|host| host.host.life(task))
                 else {

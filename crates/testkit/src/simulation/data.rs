@@ -17,7 +17,7 @@ use crate::specs;
 /// The stack whose services have data.
 pub(super) const STACK: &str = "data";
 /// Its single-replica services.
-pub(super) const ALONE: [&str; 2] = ["data/db", "data/wiki"];
+pub(super) const ALONE: [&str; 3] = ["data/db", "data/db-vpn", "data/wiki"];
 /// A relative mount without `:ro` that its service only reads.
 const READ_ONLY: &str = "html";
 
@@ -58,7 +58,8 @@ impl World {
     }
 
     pub(super) fn deploy_data(&mut self) -> Result<(), String> {
-        let spec = Box::new(self.data_stack());
+        let mut spec = Box::new(self.data_stack());
+        self.put_data_in_sidecars(&mut spec);
         self.commit(Command::PutStack { spec, expected_revision: None, contents: Default::default() }).map(drop)
     }
 

@@ -42,6 +42,8 @@ impl World {
         }
         check_transition(before, after, outcome)?;
         super::ingress::check(before, after)?;
+        let added = |state: &State| state.networks.values().map(|network| network.added_subnets.len()).sum::<usize>();
+        self.summary.grown_networks += u64::from(added(after) > added(before));
         super::access::check(before, after)?;
         super::placement::check_wakeups(before, after)?;
         for task in after.tasks.keys().filter(|task| !before.tasks.contains_key(*task)) {
@@ -51,7 +53,7 @@ impl World {
                 return Err(format!("t{} was made twice", task.bits()));
             }
         }
-        for (key, service) in &after.services {
+        for (key, service) in after.services.iter() {
             let bad = |service: &stack_planner::Service| {
                 matches!(
                     service.update.as_ref().map(|update| &update.state),
@@ -181,7 +183,7 @@ impl World {
             return Err(format!("stack {} was removed but is still there", stack.0));
         }
         let mut unplaced_services = 0;
-        for (key, service) in &self.state.services {
+        for (key, service) in self.state.services.iter() {
             let status = service_status(&self.state, key).ok_or("a service without a status")?;
             if service.removing {
                 return Err(format!("service {key} was removed but is still there"));
@@ -205,10 +207,14 @@ impl World {
             if unplaced == 0 {
                 return Err(format!("{key} has not converged and does not say why: {status:?}, {:?}", service.update));
             }
-            self.check_reason(key, service, unplaced)?;
+            // A sidecar has the reason of its partner.
+            if !service.is_sidecar() {
+                self.check_reason(key, service, unplaced)?;
+            }
         }
         self.summary.unplaced = unplaced_services;
         self.check_placement_converges()?;
+        self.check_sidecars_converge()?;
         self.check_releases_end()
     }
 
@@ -244,7 +250,9 @@ impl World {
             }
             let present: Vec<&Task> =
                 self.state.tasks_on(node.id).filter(|task| !task.status.phase.is_terminal()).collect();
-            if fits(node, &present, key, &service.spec) && super::placement::fits(node, &present, key, &service.spec) {
+            if fits(node, &present, key, &with_reservations_of_sidecars(&service.spec, &service.task_spec))
+                && super::placement::fits(node, &present, key, &service.spec)
+            {
                 return Err(format!(
                     "{unplaced} slots of {key} are unplaced because `{}`, but {} can take one",
                     service.unplaced.as_ref().map_or("", |unplaced| unplaced.reason.as_str()),
@@ -366,10 +374,13 @@ pub fn check_transition(before: &State, after: &State, outcome: &Result<Applied,
             Some(earlier) => check_progress(earlier, task)?,
             // Its host has reported it after a restore.
             None if before.is_pending(task.node) => {}
+            // The check of its partner covers it.
+            None if task.spec.container.sidecar.is_some() => {}
             None => check_new_task(before, after, task)?,
         }
     }
     check_published_ports(after)?;
+    super::sidecars::check_state(after)?;
     super::placement::check_transition(before, after)?;
     releases::check_transition(before, after)?;
     networks::check(before, after)
@@ -398,6 +409,7 @@ fn check_new_task(before: &State, state: &State, task: &Task) -> Result<(), Stri
     let node = state.nodes.get(&task.node).ok_or_else(|| format!("t{id} is on no node"))?;
     // A held task starts when its predecessor in the slot has stopped.
     let makes_room = |other: &Task| {
+        let other = stack_planner::sidecars::partner_task(state, other).unwrap_or(other);
         let mut of_slot = state.tasks_in(&other.service, other.slot);
         of_slot.any(|task| task.held && task.is_active() && task.revision > other.revision)
     };
@@ -405,14 +417,17 @@ fn check_new_task(before: &State, state: &State, task: &Task) -> Result<(), Stri
         .tasks_on(node.id)
         .filter(|other| other.id != task.id && !other.status.phase.is_terminal() && !makes_room(other))
         // Two versions of a service have different limits, so the order within a plan matters.
-        .filter(|other| other.revision < task.revision || other.id < task.id || other.service != task.service)
+        .filter(|other| {
+            let planned = stack_planner::sidecars::partner_task(state, other).unwrap_or(other);
+            planned.revision < task.revision || planned.id < task.id || planned.service != task.service
+        })
         .collect();
     // The same entry may have ended the rollout, and dropped the stable version.
     let stable = before.services.get(&task.service).and_then(|service| service.stable.as_ref());
     let stable = stable.filter(|stable| stable.version == task.spec_version);
     let (spec, task_spec) =
         stable.map_or((&service.spec, &service.task_spec), |stable| (&stable.spec, &stable.task_spec));
-    if !fits(node, &here, &task.service, spec) {
+    if !fits(node, &here, &task.service, &with_reservations_of_sidecars(spec, task_spec)) {
         return Err(format!("t{id} of {} was placed on {}, which cannot take it", task.service, node.name));
     }
     if task.spec != *task_spec || (service.waits && stable.is_none()) {
@@ -463,6 +478,15 @@ fn check_run(state: &State, service: &stack_planner::Service, task: &Task) -> Re
         return Err(format!("t{id} of {} runs beside {running} others, and at most {max} may", task.service));
     }
     Ok(())
+}
+
+fn with_reservations_of_sidecars(service: &ServiceSpec, task: &stack_model::TaskSpec) -> ServiceSpec {
+    let mut whole = service.clone();
+    for sidecar in task.sidecars.values() {
+        whole.resources.cpu_reservation_millis += sidecar.resources.cpu_reservation_millis;
+        whole.resources.memory_reservation_bytes += sidecar.resources.memory_reservation_bytes;
+    }
+    whole
 }
 
 /// Whether a node with these tasks on it may take one more of the service.
@@ -544,6 +568,7 @@ pub fn check_pass(
             return Err(format!("t{} is reported as {} after it was further", task.bits(), status.phase));
         }
     }
+    super::sidecars::check_report(want, have, &decided.report)?;
     // Repeating the pass a moment later gives the same result, unless it requested a wake-up.
     let after = PlanInputs { memory: &decided.memory, ..circumstances };
     if decided.steps.is_empty() && circumstances.busy.is_empty() {

@@ -24,11 +24,11 @@ pub(super) fn check(before: &State, after: &State) -> Result<(), String> {
             return Err(format!("the document of network {name} changed but not its generation"));
         }
     }
-    for (name, one) in &after.networks {
+    for (name, one) in after.networks.iter() {
         for (other_name, other) in after.networks.iter().filter(|(other, _)| *other > name) {
             let meets =
-                |net: &ipnet::IpNet| other.subnets.iter().any(|theirs| theirs.contains(net) || net.contains(theirs));
-            if one.subnets.iter().any(meets) {
+                |net: &ipnet::IpNet| other.all_subnets().any(|theirs| theirs.contains(net) || net.contains(theirs));
+            if one.all_subnets().any(meets) {
                 return Err(format!("networks {name} and {other_name} have subnets that meet"));
             }
         }
@@ -39,7 +39,8 @@ pub(super) fn check(before: &State, after: &State) -> Result<(), String> {
 /// Checks that all addresses on a network are unique and inside its subnets.
 fn check_document(state: &State, document: &NetworkDocument) -> Result<(), String> {
     let name = &document.name;
-    let subnets = &state.networks[name].subnets;
+    let network = &state.networks[name];
+    let subnets = &network.subnets;
     let mut holders: BTreeMap<IpAddr, &dyn Debug> = BTreeMap::new();
     let everybody = document
         .hosts
@@ -52,7 +53,8 @@ fn check_document(state: &State, document: &NetworkDocument) -> Result<(), Strin
         if addresses.len() != subnets.len() {
             return Err(format!("{who:?} has {} addresses on network {name}", addresses.len()));
         }
-        for (address, subnet) in addresses.iter().zip(subnets) {
+        for (address, first) in addresses.iter().zip(subnets) {
+            let subnet = network.added_subnets.iter().find(|subnet| subnet.contains(address)).unwrap_or(first);
             if !subnet.contains(address) || *address == subnet.network() || *address == subnet.broadcast() {
                 return Err(format!("{who:?} has address {address} on network {name}, which is {subnet}"));
             }

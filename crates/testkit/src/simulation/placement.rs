@@ -80,7 +80,7 @@ impl World {
     pub(super) fn check_placement_converges(&self) -> Result<(), String> {
         let is_explained =
             self.state.services.iter().any(|(key, service)| key.stack.as_str() == STACK && service.unplaced.is_some());
-        for (key, service) in &self.state.services {
+        for (key, service) in self.state.services.iter() {
             if !service.moves.is_empty() {
                 return Err(format!("{key} is still being rebalanced: {:?}", service.moves));
             }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use stack_model::address_pools::AddressPools;
 use stack_model::spec::{
     FailureAction, NetworkSpec, PublishMode, RestartCondition, RestartPolicy, ServiceMode, UpdateOrder,
 };
@@ -24,6 +25,7 @@ const STACKS: [&str; 3] = ["shop", "blog", "jobs"];
 const JOBS: &str = "batch";
 const SERVICES: [&str; 3] = ["web", "api", "worker"];
 const ZONES: [&str; 2] = ["north", "south"];
+const POOL: &str = "10.72.0.0/16";
 const MIB: u64 = 1 << 20;
 
 impl World {
@@ -40,7 +42,9 @@ impl World {
                 worker_token: secret(),
                 controller_token: secret(),
                 encrypts_networks: false,
-                address_pools: None,
+                address_pools: self
+                    .has_sidecars
+                    .then(|| AddressPools { pools: POOL.parse().into_iter().collect(), subnet_size: 29 }),
             },
         })?;
         let count = self.dice.between(2, 5);
@@ -201,8 +205,9 @@ impl World {
         let Some(key) = self.dice.pick(&keys).cloned() else { return Ok(()) };
         let stopped = self.dice.chance(50);
         let is_newer = stopped && stack_planner::reconciliation::check_replaceable(&self.state, &key).is_err();
+        let is_sidecar = self.state.services.get(&key).is_some_and(stack_planner::Service::is_sidecar);
         let command = Command::SetStopped { services: [key].into(), stopped };
-        if is_newer { self.commit(command).map(drop) } else { self.must(command) }
+        if is_newer || is_sidecar { self.commit(command).map(drop) } else { self.must(command) }
     }
 
     pub(super) fn remove_stack(&mut self) -> Result<(), String> {
@@ -227,6 +232,9 @@ impl World {
                 // The current state differs from the file, so a redeploy is expected to change it.
                 service.removing
                     || service.stopped
+                    || (service.is_sidecar()
+                        && service.unplaced.as_ref().is_some_and(|one| one.reason.contains("rolled back")))
+                    || service.task_spec.sidecars.keys().any(|name| !spec.services.contains_key(name))
                     || service.spec.container != desired.container
                     || *service.spec != with_ports(desired, &service.spec)
             })
@@ -256,6 +264,7 @@ impl World {
                 if let Some(service) = chosen.as_ref().and_then(|name| spec.services.get_mut(name)) {
                     self.change(service);
                 }
+                self.vary_sidecars(&mut spec, chosen.as_ref());
                 // Update as a Docker client would.
                 if self.dice.chance(30) {
                     let expected_revision = self.state.stacks.get(&spec.name).map_or(0, |stack| stack.revision);
@@ -305,6 +314,7 @@ impl World {
             let spec = self.new_service(service);
             stack.services.extend(service.parse().map(|name| (name, spec)));
         }
+        self.vary_sidecars(&mut stack, None);
         stack
     }
 

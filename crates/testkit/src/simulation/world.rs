@@ -112,6 +112,10 @@ pub struct Summary {
     pub due_times: u64,
     /// Moves that rebalances have begun.
     pub moves: u64,
+    /// Starts of sidecars.
+    pub sidecars: u64,
+    /// Entries after which a network had one more subnet.
+    pub grown_networks: u64,
 }
 
 /// A simulated cluster and its environment.
@@ -132,6 +136,8 @@ pub(super) struct World {
     pub(super) has_release_clients: bool,
     /// The users also use the commands of [`super::placement`].
     pub(super) has_placement_rules: bool,
+    /// The stacks have [`super::sidecars`], and their subnets are small.
+    pub(super) has_sidecars: bool,
     /// Faults are being injected.
     pub(super) troubled: bool,
     /// The time and description of the last state change or report.
@@ -161,6 +167,7 @@ impl World {
             operator: Operator::default(),
             has_release_clients: false,
             has_placement_rules: false,
+            has_sidecars: false,
             troubled: true,
             last_movement: (0, String::new()),
             generated_ids: 0,

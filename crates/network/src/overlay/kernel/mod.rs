@@ -6,6 +6,7 @@ mod connections;
 mod links;
 mod observe;
 mod ports;
+mod routes;
 mod underlay;
 
 use crate::kernel::settings;
@@ -14,5 +15,6 @@ pub use connections::Tracked;
 pub use links::Links;
 pub use observe::{observe, other_routes};
 pub use ports::{make_port, remove_port, set_inner_mtu};
+pub use routes::add_link_routes;
 pub use settings::enable_ip_forwarding;
 pub use underlay::{mtu_of, own_address};

@@ -8,7 +8,7 @@ use stack_netlink::{Error, LinkChange, LinkKind, NewLink, Route, Rtnetlink};
 
 use super::settings;
 use crate::kernel::{KernelError, open_in, refused};
-use crate::overlay::request::OverlayEndpoint;
+use crate::overlay::request::{OverlayEndpoint, OverlayNetwork};
 
 /// Creates a veth pair and configures the container's end. The host's end is not added to a bridge yet. `connection` is
 /// the host's socket, `inside` the container's.
@@ -21,11 +21,11 @@ pub fn make_port(
     netns: &File,
     link: &str,
     endpoint: &OverlayEndpoint,
-    mtu: u32,
+    network: &OverlayNetwork,
 ) -> Result<(), KernelError> {
     let what = || format!("create the link {link} to the container");
     let kind = LinkKind::Veth { peer: &endpoint.interface, netns: Some(netns.as_fd()), address: Some(endpoint.mac) };
-    let plan = NewLink::new(link, kind).mtu(mtu);
+    let plan = NewLink::new(link, kind).mtu(network.mtu);
     match connection.make_link(&plan) {
         // The link is left over from a container with the same addresses. If the conflict is the container's interface
         // instead, the retry fails too.
@@ -35,7 +35,8 @@ pub fn make_port(
         }
         done => done.map_err(refused(what))?,
     }
-    let configured = configure(netns, inside, endpoint).and_then(|()| silence(connection, link).map_err(refused(what)));
+    let configured =
+        configure(netns, inside, endpoint, network).and_then(|()| silence(connection, link).map_err(refused(what)));
     if configured.is_err() {
         // The namespace may outlive this attempt. Report the original error.
         let _ = connection.remove_link(link);
@@ -51,7 +52,12 @@ fn silence(connection: &Rtnetlink, link: &str) -> Result<(), Error> {
     }
 }
 
-fn configure(netns: &File, connection: &Rtnetlink, endpoint: &OverlayEndpoint) -> Result<(), KernelError> {
+fn configure(
+    netns: &File,
+    connection: &Rtnetlink,
+    endpoint: &OverlayEndpoint,
+    network: &OverlayNetwork,
+) -> Result<(), KernelError> {
     let interface = endpoint.interface.as_str();
     let found = connection.index_of(interface);
     let index = found.map_err(refused(|| format!("look up the container's interface {interface}")))?;
@@ -65,6 +71,8 @@ fn configure(netns: &File, connection: &Rtnetlink, endpoint: &OverlayEndpoint) -
     connection
         .change_link(index, &[LinkChange::Up])
         .map_err(refused(|| format!("bring up the container's {interface}")))?;
+    // The gateway may be in another subnet.
+    super::add_link_routes(connection, interface, &network.subnets_without(&endpoint.addresses))?;
     for gateway in &endpoint.gateways {
         let route = match gateway {
             IpAddr::V4(_) => Route::default4(),

@@ -1,0 +1,54 @@
+//! Overlay networks that outgrow their first subnet.
+
+use std::net::Ipv4Addr;
+
+use serde_json::Value;
+use stack_testkit::namespaced::text;
+
+use crate::cluster;
+use crate::guests::docker;
+use crate::sidecars::exec;
+
+#[test]
+fn a_network_grows_while_its_containers_run() {
+    stack_testenv::require(&["docker"]);
+    let cluster = cluster(2, 1, &["--set", "node_timeout=20s"]);
+    let file = |extra: u32| {
+        let web = "{image: 'busybox:test', init: true, command: [sh, -c, 'hostname >/www/index.html; exec httpd -f -p 8080 -h /www']";
+        // Services without tasks fill the network with their VIPs.
+        let fillers: String = (0..extra).map(|number| format!("  filler{number}: {web}, scale: 0}}\n")).collect();
+        let late = if extra > 0 { format!("  late: {web}, scale: 2, ports: ['8080:8080']}}\n") } else { String::new() };
+        let text = format!(
+            "name: shop\nservices:\n  early: {web}}}\n{fillers}{late}networks: {{default: {{attachable: true}}}}\n"
+        );
+        cluster.file("shop.yml", &text)
+    };
+    cluster.stack_ok(&["deploy", &file(0)]);
+    let early = cluster.wait_ready("shop/early", 1).remove(0);
+    cluster.stack_ok(&["deploy", &file(62)]);
+    let network = cluster.json(&["network", "ls"]);
+    assert_eq!(network[0]["subnets"], serde_json::json!(["10.72.0.0/26", "10.72.0.64/26"]), "{network}");
+    assert_eq!(cluster.wait_ready("shop/early", 1)[0]["id"], early["id"]);
+
+    let address = |task: &Value| exec(&cluster, task, "hostname -i").unwrap().parse::<Ipv4Addr>().unwrap();
+    let fetch = |from: &Value, to: String| {
+        cluster.wait(&to, || exec(&cluster, from, &format!("timeout 10 wget -q -O - {to}:8080")))
+    };
+    for late in cluster.wait_ready("shop/late", 2) {
+        assert!(address(&late) > Ipv4Addr::new(10, 72, 0, 64), "{late}");
+        assert_eq!(fetch(&early, address(&late).to_string()), exec(&cluster, &late, "hostname").unwrap());
+        assert_eq!(fetch(&late, "early".to_owned()), exec(&cluster, &early, "hostname").unwrap());
+        // The gateway may be in the other subnet, and the host reaches tasks through it.
+        fetch(&late, cluster.host("node1").address.to_string());
+    }
+    fetch(&early, "late".to_owned());
+    for host in ["node1", "node2"] {
+        let output = docker(
+            &cluster,
+            host,
+            &["run", "--rm", "--network", "shop_default", "busybox:test", "wget", "-q", "-O", "-", "early:8080"],
+        );
+        assert!(output.status.success(), "{}", text(&output));
+    }
+    cluster.down();
+}
