@@ -91,6 +91,8 @@ pub struct SessionConfig {
     pub address: SocketAddr,
     /// The description that this node registers with.
     pub description: NodeDescription,
+    /// The host's present routes, which replace those of the description.
+    pub routes: tokio::sync::watch::Receiver<Vec<ipnet::IpNet>>,
     /// The last known controller addresses.
     pub controllers: Vec<SocketAddr>,
     pub connect: Connect,
@@ -228,10 +230,12 @@ impl Session {
     async fn register_and_beat(&self) {
         let mut pause = Backoff::default();
         let mut keys = self.keys.changes();
+        let mut routes = self.config.routes.clone();
         let mut reported: Option<Instant> = None;
         loop {
             keys.mark_unchanged();
             let mut description = self.config.description.clone();
+            description.routes.clone_from(&routes.borrow_and_update());
             description.encryption = Some(self.keys.announced());
             let (node, address, life) = (self.config.node, self.config.address, self.life());
             let request = RegisterRequest { node, address, description, life };
@@ -250,6 +254,7 @@ impl Session {
                         () = self.beat(every, request.life.is_none()) => {}
                         // The host's description has changed.
                         _ = keys.changed() => {}
+                        Ok(()) = routes.changed() => {}
                         () = tokio::time::sleep(CAPACITY_INTERVAL), if !request.description.capacity.is_empty() => {}
                     }
                 }

@@ -62,6 +62,10 @@ pub struct NetworkDocument {
     pub name: String,
     /// As in [`AssignedNetwork::id`].
     pub id: u64,
+    /// As in [`AssignedNetwork::subnets`]. The document may arrive first, with members in a new subnet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub subnets: Vec<IpNet>,
     /// Increases with every change to this document.
     pub generation: u64,
     /// The hosts on the network.

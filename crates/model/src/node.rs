@@ -122,6 +122,10 @@ pub const SIDECARS: u32 = 13;
 pub const GROWING_SUBNETS: u32 = 13;
 /// The first protocol in which a snapshot has each task specification only once.
 pub const SHARED_SPECS: u32 = 13;
+/// The first protocol in which a restored cluster compares a reported copy of a volume with the other reported ones.
+pub const COMPARES_COPIES: u32 = 13;
+/// The first protocol in which the first write to a relative mount abandons a move of the task's other volumes.
+pub const ABANDONS_MOVES: u32 = 13;
 /// The [`NodeDescription::protocol`] of this release.
 pub const PROTOCOL: u32 = 13;
 

@@ -53,7 +53,13 @@ fn is_away(state: &State, slot: Slot) -> bool {
 }
 
 fn has_reached(state: &State, task: &Task, condition: DependencyCondition) -> bool {
-    let ended_well = task.status.phase == Phase::Complete && task.desired == stack_model::DesiredState::Running;
+    // The task of a sidecar that has completed lasts as long as that of its partner.
+    let is_done_sidecar = task.spec.container.sidecar.is_some()
+        && task.status.ready
+        && task.status.pid.is_none()
+        && task.status.exit_code == Some(0);
+    let ended_well =
+        (task.status.phase == Phase::Complete || is_done_sidecar) && task.desired == stack_model::DesiredState::Running;
     match condition {
         DependencyCondition::Started => ended_well || (task.is_active() && task.status.phase >= Phase::Running),
         DependencyCondition::Healthy => {

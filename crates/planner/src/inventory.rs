@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::{Inventory, VolumeClaim, VolumeIdentity};
-use stack_model::node::REPORTS_VOLUMES;
+use stack_model::node::{COMPARES_COPIES, REPORTS_VOLUMES};
 use stack_model::spec::VolumeSpec;
 use stack_model::{NodeId, Report, ServiceKey, Slot, Task, TaskId};
 
@@ -195,7 +195,12 @@ pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) 
         let Some(home) = state.volumes.get(*name) else { return false };
         // Replicas that share a volume have different data on each node.
         let is_elsewhere = home.last != node && home.nodes().len() == 1;
-        is_elsewhere && !copy.outdated && copy.identity.generation > expected(state, name, home.last).generation
+        // The record of a service that is not in the backup has no identity, so its copy shows what to beat.
+        let reported = state.inventories.get(&home.last).and_then(|copies| copies.get(*name));
+        let reported = reported.filter(|other| !other.outdated && state.controllers_support(COMPARES_COPIES));
+        let present =
+            expected(state, name, home.last).generation.max(reported.map_or(0, |other| other.identity.generation));
+        is_elsewhere && !copy.outdated && copy.identity.generation > present
     };
     let copies = state.inventories.get(&node).into_iter().flatten();
     let newest: Vec<String> = copies.filter(is_newest).map(|(name, _)| name.clone()).collect();

@@ -85,6 +85,7 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
     Some(NetworkDocument {
         name: name.to_owned(),
         id: network.id,
+        subnets: network.grown_subnets(),
         generation: network.generation,
         hosts: network.hosts.iter().filter_map(host).collect(),
         endpoints: network.tasks.iter().filter_map(endpoint).collect(),

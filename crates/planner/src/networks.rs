@@ -88,6 +88,11 @@ impl Network {
         self.subnets.first().into_iter().chain(&self.added_subnets)
     }
 
+    /// The IPv4 subnets, or none if there is only one, which hosts derive from their address.
+    pub(crate) fn grown_subnets(&self) -> Vec<IpNet> {
+        self.ranges().copied().filter(|_| !self.added_subnets.is_empty()).collect()
+    }
+
     /// All subnets, those of IPv4 first.
     pub fn all_subnets(&self) -> impl Iterator<Item = &IpNet> {
         self.ranges().chain(self.subnets.iter().skip(1))
@@ -745,7 +750,7 @@ pub(crate) fn assigned(state: &State, node: NodeId) -> BTreeMap<String, Assigned
             id: network.id,
             vni: network.vni,
             addresses: network.addresses_with_length(*number),
-            subnets: if network.added_subnets.is_empty() { Vec::new() } else { network.ranges().copied().collect() },
+            subnets: network.grown_subnets(),
             internal: network.spec.internal,
             encrypted: encryption::is_encrypted(network),
             mtu: network.spec.mtu,

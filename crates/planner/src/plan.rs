@@ -105,6 +105,7 @@ fn plan_services(
             is_settled &= ServicePlan::new(state, key, service, stable.as_ref(), plan).build(now, ids, scheduler);
         }
     }
+    sidecars::merge_stops(state, plan);
     is_settled
 }
 

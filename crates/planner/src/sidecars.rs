@@ -18,7 +18,7 @@ use crate::rejected::Rejected;
 use crate::rollout::{self, Needs, is_current};
 use crate::shared_map::sides;
 use crate::state::{Service, State, Unplaced};
-use crate::{drain, inventory, networks, schedule, secrets};
+use crate::{drain, inventory, moves, networks, schedule, secrets};
 
 fn partner_name(container: &ContainerSpec) -> Option<&ServiceName> {
     container.sidecar.as_ref().map(|sidecar| &sidecar.partner)
@@ -182,7 +182,10 @@ pub(crate) fn plan(state: &State, key: &ServiceKey, service: &Service, plan: &mu
             })
         };
         let leaves = |task: &&Task| {
-            !desired.contains(&task.slot) || has_successor(task.slot) || drain::is_on_drained_node(state, task)
+            !desired.contains(&task.slot)
+                || has_successor(task.slot)
+                || drain::is_on_drained_node(state, task)
+                || moves::moving(state, service, task.slot).is_some()
         };
         rollout::retire(state, &ordinary.into_iter().filter(leaves).collect::<Vec<_>>(), &mut needs);
     }
@@ -196,6 +199,17 @@ pub(crate) fn plan(state: &State, key: &ServiceKey, service: &Service, plan: &mu
         plan.changes.push(Change::ForgetService { service: key.clone() });
     }
     is_settled
+}
+
+/// Stops each group only once. A service that is no longer a sidecar stops its old tasks, and their partner may do the same.
+pub(crate) fn merge_stops(state: &State, plan: &mut Plan) {
+    let mut stopped = BTreeSet::new();
+    plan.changes.retain_mut(|change| {
+        let Change::StopTask { stop } = change else { return true };
+        let partner = state.tasks.get(stop).and_then(|task| partner_task(state, task)).filter(|task| task.is_active());
+        *stop = partner.map_or(*stop, |partner| partner.id);
+        stopped.insert(*stop)
+    });
 }
 
 /// Brings the sidecars in step with their partners after an entry. It compares the states before and after the entry, so no command

@@ -1,8 +1,9 @@
 //! Pure. The status of a service, for display and for deploys that wait.
 
-use stack_model::{Phase, Readiness, ServiceKey, Slot};
+use stack_model::{DesiredState, Phase, Readiness, ServiceKey, Slot};
 
 use crate::rollout::{desired_slots, is_current};
+use crate::sidecars;
 use crate::state::{Service, State, UpdateState};
 
 /// The task counts of a service.
@@ -58,19 +59,24 @@ pub(crate) fn status_of(state: &State, key: &ServiceKey, service: &Service) -> S
                 ready |= serves;
                 updated |= serves && current && !is_job;
                 leftovers |= !current;
-            } else if current && task.desired == stack_model::DesiredState::Running {
+            } else if current && task.desired == DesiredState::Running {
                 completed |= task.status.phase == Phase::Complete;
                 failed |= task.status.phase == Phase::Failed;
             }
         }
         status.ready += u32::from(ready);
-        // A sidecar has nothing to do once its partner has completed.
-        let has_completed = |task: &&stack_model::Task| {
-            task.status.phase == Phase::Complete && task.desired == stack_model::DesiredState::Running
-        };
-        let current = state.tasks_in(key, *slot).filter(|task| service.is_sidecar() && is_current(service, task));
-        updated |= completed
-            || current.filter_map(|task| crate::sidecars::partner_task(state, task)).any(|task| has_completed(&task));
+        // A sidecar ends with a partner that has completed. It has failed if it never ran.
+        for task in state.tasks_in(key, *slot).filter(|task| service.is_sidecar() && is_current(service, task)) {
+            let partner =
+                sidecars::partner_task(state, task).filter(|partner| partner.desired == DesiredState::Running);
+            if task.status.phase == Phase::Complete
+                && partner.is_some_and(|partner| partner.status.phase == Phase::Complete)
+            {
+                updated |= task.status.exit_code.is_some();
+                failed |= task.status.exit_code.is_none();
+            }
+        }
+        updated |= completed;
         status.updated += u32::from(updated);
         status.completed += u32::from(completed);
         status.failed += u32::from(failed && !updated);

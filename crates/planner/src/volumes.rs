@@ -9,7 +9,7 @@ use std::path::Path;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::VolumeIdentity;
-use stack_model::node::{MOVES_VOLUMES, REPORTS_VOLUMES};
+use stack_model::node::{ABANDONS_MOVES, MOVES_VOLUMES, REPORTS_VOLUMES};
 use stack_model::spec::{MountSource, VolumeSpec};
 use stack_model::{NodeId, Phase, Readiness, ServiceKey, Slot, Task, TaskSpec};
 
@@ -244,6 +244,7 @@ pub(crate) fn note_written(state: &mut State, id: stack_model::TaskId, before: &
             Some(_) => {}
             // The mount now becomes an ordinary volume, and each replica uses the copy on its own node.
             None => {
+                abandon_moves_without(state, &task, name);
                 let runs = |other: &&Task| {
                     other.slot != task.slot && other.is_active() && other.status.phase == Phase::Running
                 };
@@ -255,6 +256,22 @@ pub(crate) fn note_written(state: &mut State, id: stack_model::TaskId, before: &
             }
         }
         note_volume(&mut state.volumes, &task, name);
+    }
+}
+
+/// A move that began before the first write to a relative mount would leave that data behind, and the task with nowhere to run.
+fn abandon_moves_without(state: &mut State, task: &Task, written: &str) {
+    let group = &sidecars::partner_task(state, task).unwrap_or(task).spec;
+    let is_bound = state.services.get(&task.service).is_some_and(is_alone) && state.controllers_support(ABANDONS_MOVES);
+    let names = group.with_sidecars().flat_map(|spec| local_volumes(spec, task.slot)).filter(|_| is_bound);
+    let moving = names.filter_map(|name| {
+        let moving = state.volumes.get(name.as_ref())?.moving.as_ref().filter(|moving| moving.from == task.node)?;
+        Some((name.into_owned(), moving.generation))
+    });
+    for (name, generation) in moving.collect::<Vec<_>>() {
+        let reason = format!("the task has begun to write to `{written}`, which must move as well: run the move again");
+        // This change is never rejected.
+        let _ = moves::change(state, &name, moves::VolumeChange::Abandon { generation, reason });
     }
 }
 

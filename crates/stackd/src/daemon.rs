@@ -539,6 +539,12 @@ impl Daemon {
             Ok(routes) => description.routes = routes,
             Err(error) => tracing::warn!(error = %chain(&error), "could not read the host's routes"),
         }
+        let (found_routes, routes) = watch::channel(description.routes.clone());
+        self.member_tasks.spawn(description::follow_routes(
+            self.engine.clone(),
+            found_routes,
+            self.member_tasks.token(),
+        ));
         let address = life.address;
         match self.engine.overlay().mtu_of(address.ip()).await {
             Ok(mtu) => description.mtu = mtu,
@@ -602,6 +608,7 @@ impl Daemon {
             node,
             address,
             description,
+            routes,
             controllers,
             connect: Arc::new(move |address: SocketAddr| {
                 let identity = connecting.identity().client_identity();

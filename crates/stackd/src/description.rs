@@ -7,6 +7,22 @@ use stack_model::NodeDescription;
 use crate::configuration::Configuration;
 use crate::listen_address::with_default_port;
 
+/// How soon the controllers learn of a new route, such as that of a bridge network.
+const ROUTES_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
+
+/// Publishes the host's routes until `stop`, so that no overlay network gets a subnet that overlaps one.
+pub async fn follow_routes(
+    engine: stack_engine::Engine,
+    routes: tokio::sync::watch::Sender<Vec<ipnet::IpNet>>,
+    stop: tokio_util::sync::CancellationToken,
+) {
+    while stop.run_until_cancelled(tokio::time::sleep(ROUTES_INTERVAL)).await.is_some() {
+        // The start of the daemon has reported an error already.
+        let Ok(found) = engine.overlay().routes().await else { continue };
+        routes.send_if_modified(|known| std::mem::replace(known, found) != *known);
+    }
+}
+
 /// Reads the description from the kernel. Routes are not included, because only the engine knows which routes it
 /// created.
 pub fn describe(configuration: &Configuration) -> NodeDescription {

@@ -295,6 +295,10 @@ secrets: {s: {external: true}, t: {environment: S}}
         "services:\n  vpn: {image: 'v:1', deploy: {replicas: 2, update_config: {parallelism: 2}}}\n  db: {image: 'd:1', depends_on: [vpn]}\n  a:\n    image: 'a:1'\n    network_mode: service:vpn\n    pid: service:db\n    deploy: {replicas: 1, update_config: {parallelism: 3}}\n",
     ),
     (
+        "sidecar_that_could_never_start",
+        "services:\n  vpn: {image: 'v:1', x-stack-canary: 1}\n  a:\n    image: 'a:1'\n    network_mode: service:vpn\n    volumes: [/data]\n    depends_on: {vpn: {condition: service_completed_successfully}}\n",
+    ),
+    (
         "sidecar_with_settings_of_a_partner",
         "services:\n  vpn: {image: 'v:1'}\n  a:\n    image: 'a:1'\n    network_mode: service:vpn\n    ports: ['80:80']\n    hostname: a\n  b: {image: 'b:1', pid: 'service:a'}\n",
     ),

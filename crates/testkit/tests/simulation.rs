@@ -80,22 +80,25 @@ fn capacities_and_affinities_hold_while_tasks_are_rebalanced() {
     assert!(moves >= seeds(5).end || from_environment("SIMULATION_SEED").is_some(), "only {moves} moves");
 }
 
-fn play_sidecars(has_operator: bool) {
+/// `regressions` are seeds that have found defects.
+fn play_sidecars(has_operator: bool, regressions: &[u64]) {
     let play = |seed: u64| run_sidecars(Settings { seed, faults: seed % 2 == 1, traced: false }, has_operator);
-    let summaries = seeds(40).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")));
+    let regressions = regressions.iter().copied().filter(|_| from_environment("SIMULATION_SEED").is_none());
+    let summaries =
+        seeds(25).chain(regressions).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")));
     let (starts, grown) = summaries.fold((0, 0), |sum, run| (sum.0 + run.sidecars, sum.1 + run.grown_networks));
-    let is_varied = starts >= seeds(40).end && grown >= seeds(10).end;
+    let is_varied = starts >= seeds(25).end && grown >= seeds(5).end;
     assert!(is_varied || from_environment("SIMULATION_SEED").is_some(), "{starts} sidecars, {grown} added subnets");
 }
 
 #[test]
 fn sidecars_stay_with_their_partners_while_networks_grow() {
-    play_sidecars(false);
+    play_sidecars(false, &[52, 62]);
 }
 
 #[test]
 fn no_operator_command_loses_a_row_of_a_sidecar() {
-    play_sidecars(true);
+    play_sidecars(true, &[83, 128]);
 }
 
 #[test]

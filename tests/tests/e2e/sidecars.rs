@@ -22,9 +22,14 @@ services:
   web:
     <<: *idle
     network_mode: service:vpn
-    depends_on: {{vpn: {{condition: service_healthy}}}}
+    depends_on: {{vpn: {{condition: service_healthy}}, setup: {{condition: service_completed_successfully}}}}
     command: [sh, -c, '{web}']
     healthcheck: {{test: 'wget -q -O /dev/null 127.0.0.1:8080', interval: 200ms, timeout: 20s, retries: 1000}}
+  setup:
+    <<: *idle
+    network_mode: service:vpn
+    cap_add: [NET_ADMIN]
+    command: [ip, address, add, 192.0.2.9/32, dev, lo]
   probe:
     <<: *idle
     pid: service:vpn
@@ -53,6 +58,7 @@ fn wait_for_groups(cluster: &NamespacedCluster, count: usize) -> Vec<Value> {
         let [partners, webs, probes] =
             ["shop/vpn", "shop/web", "shop/probe"].map(|name| cluster.wait_ready(name, count));
         for ((vpn, web), probe) in partners.iter().zip(&webs).zip(&probes) {
+            exec(cluster, web, "ip address | grep 192.0.2.9")?;
             for (sidecar, kind, is_shared) in
                 [(web, "net", true), (web, "pid", false), (probe, "pid", true), (probe, "ipc", true)]
             {
@@ -72,7 +78,7 @@ fn sidecars_share_namespaces_through_restarts_updates_rollbacks_and_a_lost_host(
     let cluster = cluster(2, 1, &["--set", "node_timeout=10s"]);
     cluster.stack_ok(&["deploy", &stack_file(&cluster, 2, &serve("one"))]);
     let partners = wait_for_groups(&cluster, 2);
-    let page = || exec(&cluster, &cluster.wait_ready("shop/probe", 2)[0], "wget -q -O - web:8080");
+    let page = || exec(&cluster, &cluster.wait_ready("shop/probe", 2)[0], "wget -q -O - web.shop:8080");
     assert_eq!(page().as_deref(), Ok("one"));
     assert!(cluster.stack_ok(&["run", "shop/web", "--", "wget", "-q", "-O", "-", "127.0.0.1:8080"]).contains("one"));
 
@@ -85,6 +91,8 @@ fn sidecars_share_namespaces_through_restarts_updates_rollbacks_and_a_lost_host(
     wait_for_groups(&cluster, 2);
     assert!(cluster.tasks("shop/web").iter().all(|task| task["restarts"] == 0));
 
+    let plan = text(&cluster.stack(&["plan", &stack_file(&cluster, 2, &serve("two"))]));
+    assert!(plan.contains("sidecar web") && plan.contains("partner vpn") && !plan.contains("keep"), "{plan}");
     cluster.stack_ok(&["deploy", &stack_file(&cluster, 2, &serve("two"))]);
     assert_eq!(page().as_deref(), Ok("two"));
     let failed = cluster.stack(&["deploy", &stack_file(&cluster, 2, "exit 3")]);

@@ -25,9 +25,15 @@ fn a_network_grows_while_its_containers_run() {
     };
     cluster.stack_ok(&["deploy", &file(0)]);
     let early = cluster.wait_ready("shop/early", 1).remove(0);
+    assert!(docker(&cluster, "node2", &["network", "create", "--subnet", "10.72.0.64/26", "local"]).status.success());
+    cluster.wait("the controllers to know the route of the bridge", || {
+        let output = text(&cluster.stack(&["network", "create", "--subnet", "10.72.0.64/26", "probe"]));
+        let _ = cluster.stack(&["network", "rm", "probe"]);
+        if output.contains("overlaps route") { Ok(()) } else { Err(output) }
+    });
     cluster.stack_ok(&["deploy", &file(62)]);
     let network = cluster.json(&["network", "ls"]);
-    assert_eq!(network[0]["subnets"], serde_json::json!(["10.72.0.0/26", "10.72.0.64/26"]), "{network}");
+    assert_eq!(network[0]["subnets"], serde_json::json!(["10.72.0.0/26", "10.72.0.128/26"]), "{network}");
     assert_eq!(cluster.wait_ready("shop/early", 1)[0]["id"], early["id"]);
 
     let address = |task: &Value| exec(&cluster, task, "hostname -i").unwrap().parse::<Ipv4Addr>().unwrap();
@@ -35,7 +41,7 @@ fn a_network_grows_while_its_containers_run() {
         cluster.wait(&to, || exec(&cluster, from, &format!("timeout 10 wget -q -O - {to}:8080")))
     };
     for late in cluster.wait_ready("shop/late", 2) {
-        assert!(address(&late) > Ipv4Addr::new(10, 72, 0, 64), "{late}");
+        assert!(address(&late) > Ipv4Addr::new(10, 72, 0, 128), "{late}");
         assert_eq!(fetch(&early, address(&late).to_string()), exec(&cluster, &late, "hostname").unwrap());
         assert_eq!(fetch(&late, "early".to_owned()), exec(&cluster, &early, "hostname").unwrap());
         // The gateway may be in the other subnet, and the host reaches tasks through it.

@@ -57,6 +57,9 @@ pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Ov
             ingress: Vec::new(),
         };
         if let Some(document) = document {
+            if document.subnets.len() > network.subnets.len() {
+                network.subnets.clone_from(&document.subnets);
+            }
             network.neighbours = neighbours(node, document, assigned.encrypted);
             let serving = Serving { node, ready: &networks.ready, document };
             network.services = serving.services();
@@ -214,6 +217,7 @@ mod tests {
         };
         let key = |key: &&PrivateKey| TunnelKey { public_key: key.public().to_string(), port: 4794 };
         let document = NetworkDocument {
+            subnets: Vec::new(),
             name: "net".to_owned(),
             id: 1,
             generation: 1,

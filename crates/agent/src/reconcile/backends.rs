@@ -80,6 +80,7 @@ mod tests {
             names: Vec::new(),
         };
         let document = NetworkDocument {
+            subnets: Vec::new(),
             name: "net".to_owned(),
             id: 1,
             generation: 1,

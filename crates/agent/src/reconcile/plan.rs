@@ -156,7 +156,8 @@ pub fn plan(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Steps
                 }
                 continue;
             }
-            let step = next_step(*task, assigned, container, want, &leaving_ports, inputs, &mut begins);
+            let step = next_step(*task, assigned, container, want, &leaving_ports, inputs, &mut begins)
+                .or_else(|| member.rerun());
             let claim = assigned.claim.as_ref();
             let lacks_volume = || claim.is_some_and(|claim| claim.missing(&have.inventory).is_some());
             let waits = match step {

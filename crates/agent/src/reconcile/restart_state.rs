@@ -87,7 +87,7 @@ pub struct TaskMemory {
     /// For a sidecar, the start of the partner's run whose namespaces it joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partner_run: Option<Timestamp>,
-    /// For a sidecar, the start of a run that the agent stopped. The restart policy does not apply to its exit.
+    /// For a sidecar, the start of a run that the agent stopped or repeats. The restart policy does not apply to its exit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interrupted_run: Option<Timestamp>,
     /// For a partner, the start of its last run in which all sidecars became ready.

@@ -9,7 +9,7 @@ use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::{AssignedTask, Assignment, DesiredState, Health, Phase, TaskId, TaskStatus, Timestamp};
 
 use crate::reconcile::host::{Observed, ObservedState};
-use crate::reconcile::plan::{PlanInputs, Step, is_rejected, is_starting};
+use crate::reconcile::plan::{PlanInputs, Step, has_ended, is_rejected, is_starting};
 use crate::reconcile::restart_state::{Memory, TaskMemory};
 
 /// One task among the others of its host. For a task that is neither a sidecar nor a partner, no method has an effect.
@@ -64,6 +64,29 @@ impl Member<'_> {
         self.partner().is_some_and(|partner| joined.is_none() || run(self.have, partner) != joined)
     }
 
+    /// Whether this is a sidecar that has exited with code 0, and that its policy does not restart. Its task goes on, because what it
+    /// has set up in the namespaces is lost with them.
+    fn has_completed(&self) -> bool {
+        let (Some(container), Some(memory)) = (self.have.containers.get(&self.task), self.memory(self.task)) else {
+            return false;
+        };
+        let ObservedState::Exited { code, finished, .. } = container.state else { return false };
+        self.partner().is_some()
+            && !self.inputs.busy.contains(&self.task)
+            && !(memory.start_failed
+                || has_ended(memory)
+                || is_interrupted(memory, &container.state)
+                || memory.has_failed(code))
+            && !memory.restarts_after(&self.assigned.spec.restart, code, finished)
+    }
+
+    /// The step that runs a completed sidecar again, for a new run of its partner.
+    pub(super) fn rerun(&self) -> Option<Step> {
+        let container = self.have.containers.get(&self.task).filter(|_| self.has_completed() && self.is_stranded())?;
+        let hooks = self.assigned.spec.container.post_start.clone();
+        Some(Step::Start { task: self.task, container: container.id.clone(), hooks, restart: None })
+    }
+
     /// What this sidecar waits for before it starts.
     fn awaited(&self) -> Option<String> {
         let (sidecar, partner) = self.assigned.spec.container.sidecar.as_ref().zip(self.partner())?;
@@ -91,11 +114,12 @@ impl Member<'_> {
             Some(ObservedState::Running { health, .. }) => Some(*health),
             _ => None,
         };
+        let other = Member { task, assigned, ..*self };
         let is_started = health.is_some()
             && !self.inputs.busy.contains(&task)
             && !is_starting(&memory, assigned)
-            && !Member { task, assigned, ..*self }.is_stranded();
-        let is_complete = memory.reached == Some(Phase::Complete);
+            && !other.is_stranded();
+        let is_complete = other.has_completed() && !other.is_stranded();
         (dependency.optional && memory.reached == Some(Phase::Failed))
             || match dependency.condition {
                 DependencyCondition::Started => is_started || is_complete,
@@ -125,7 +149,16 @@ impl Member<'_> {
         let Some(partner) = self.partner() else { return };
         let memory = memory.tasks.entry(self.task).or_default();
         match step {
-            Step::Start { .. } => memory.partner_run = run(self.have, partner),
+            Step::Start { .. } => {
+                memory.partner_run = run(self.have, partner);
+                // The old exit must not count as a completion in the new namespaces, also after a crash of the agent.
+                if let Some(ObservedState::Exited { started, .. }) =
+                    self.have.containers.get(&self.task).map(|one| &one.state)
+                    && self.has_completed()
+                {
+                    memory.interrupted_run = Some(*started);
+                }
+            }
             Step::Stop { unhealthy: false, .. } => memory.interrupted_run = run(self.have, self.task),
             Step::Pull { .. } | Step::Create { .. } | Step::Stop { .. } | Step::Remove { .. } => {}
         }
@@ -143,7 +176,11 @@ impl Member<'_> {
             (phase, status.exit_code) = (Phase::Running, None);
             status.message = Some("starting again with its partner".to_owned());
         }
-        if should_run && container.is_some() && status.pid.is_none() && !phase.is_terminal() {
+        if should_run && self.has_completed() {
+            (phase, status.ready) = (Phase::Running, !self.is_stranded());
+            status.message = Some("exited with code 0; runs again when its partner restarts".to_owned());
+        }
+        if should_run && container.is_some() && status.pid.is_none() && !status.ready && !phase.is_terminal() {
             status.message = self.awaited().or(status.message.take());
         }
         status.ready &= !self.is_stranded();
@@ -164,9 +201,7 @@ impl Member<'_> {
     pub(super) fn require_sidecars(&self, statuses: &mut BTreeMap<TaskId, TaskStatus>) {
         let spec = &self.assigned.spec;
         let ready_run = self.memory(self.task).and_then(|memory| memory.ready_run);
-        let is_fine = |status: &TaskStatus| {
-            status.ready || status.phase == Phase::Complete || (status.phase == Phase::Failed && ready_run.is_some())
-        };
+        let is_fine = |status: &TaskStatus| status.ready || (status.phase == Phase::Failed && ready_run.is_some());
         let unready = spec.sidecars.keys().find(|name| !statuses.get(&self.task.paired(name)).is_some_and(is_fine));
         let message = unready.filter(|_| ready_run != run(self.have, self.task)).map(|name| {
             let reason = statuses.get(&self.task.paired(name)).and_then(|status| status.message.as_ref());

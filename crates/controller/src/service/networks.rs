@@ -83,6 +83,7 @@ pub(super) fn view(state: &stack_planner::State, name: &str, network: &Network) 
     let texts = |addresses: &[std::net::IpAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
     let document = network_document(state, name);
     let NetworkDocument { hosts, endpoints, services, guests, .. } = document.unwrap_or_else(|| NetworkDocument {
+        subnets: Vec::new(),
         name: name.to_owned(),
         id: network.id,
         generation: network.generation,

@@ -146,6 +146,7 @@ fn service(
         (None, Some(_)) => PlanAction::Create,
         (Some(_), None) | (None, None) => PlanAction::Remove,
         (Some(before), Some(after)) if before.task_spec != after.task_spec => PlanAction::Replace,
+        (Some(before), Some(after)) if after.is_sidecar() && before.version != after.version => PlanAction::Replace,
         (Some(before), Some(after)) if before.spec != after.spec => PlanAction::Update,
         (Some(_), Some(_)) => PlanAction::Keep,
     };
@@ -160,6 +161,23 @@ fn service(
             (Some(before), Some(after)) => {
                 let mut found = differences(&before.spec, &after.spec);
                 found.extend(files(&before.task_spec, &after.task_spec));
+                let (old, new) = (&before.task_spec.sidecars, &after.task_spec.sidecars);
+                let names: std::collections::BTreeSet<_> =
+                    old.keys().chain(new.keys()).filter(|name| old.get(*name) != new.get(*name)).collect();
+                let sidecars = names.into_iter().map(|name| ("sidecar", name));
+                let partner = after
+                    .task_spec
+                    .container
+                    .sidecar
+                    .as_ref()
+                    .filter(|_| found.is_empty() && before.version != after.version);
+                found.extend(sidecars.chain(partner.map(|sidecar| ("partner", &sidecar.partner))).map(
+                    |(role, name)| Difference {
+                        path: format!("{role} {name}"),
+                        old: None,
+                        new: Some("changes".to_owned()),
+                    },
+                ));
                 if found.is_empty() && before.task_spec.round != after.task_spec.round {
                     found.push(Difference {
                         path: "depends_on".to_owned(),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::rules::require;
 use super::{NOT_A_SERVICE, Validator};
+use crate::lifecycle::DependencyCondition;
 use crate::name::ServiceName;
 use crate::sidecar::Sidecar;
 use crate::spec::{NamespaceMode, NetworkMode, Placement, ServiceSpec, StackSpec, UpdatePolicy};
@@ -40,6 +41,18 @@ impl Validator<'_> {
             "cannot be used, because one of the two services is a job",
             "sidecars are for services that keep running",
         );
+        check(
+            sidecar
+                .starts_after
+                .get(&sidecar.partner)
+                .is_none_or(|one| one.condition != DependencyCondition::Completed),
+            "must be running, so `depends_on` cannot wait for it to complete",
+            "use `service_started` or `service_healthy`",
+        );
+        let with_canary = ServiceSpec { canary: partner.canary, mode: partner.mode, ..service.clone() };
+        if super::canary(stack, partner).is_ok() {
+            self.check("volumes", "x-stack-canary", super::canary(stack, &with_canary));
+        }
         self.starts_after(stack, name, sidecar);
         self.own_settings(service, partner, sidecar);
     }

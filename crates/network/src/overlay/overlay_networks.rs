@@ -66,6 +66,8 @@ struct Work {
     arranged: Option<[Arc<Overlays>; 2]>,
     /// The subnets that each container has routes for, by container and network. Only for networks with several.
     routed: BTreeMap<(String, String), Vec<IpNet>>,
+    /// The subnets of such networks that were found to overlap no other route of the host.
+    clear_subnets: BTreeSet<IpNet>,
 }
 
 #[derive(Debug)]
@@ -292,6 +294,7 @@ impl Overlay {
             let added = kernel::add_link_routes(connection, &bridge, &network.subnets_without(&network.addresses));
             failures.extend(added.err().map(OverlayFailure::from));
         }
+        failures.extend(self.check_subnets(work, connection, desired).err());
         let before = std::mem::take(&mut work.routed);
         for (guest, endpoint) in guests.iter().flat_map(|guest| guest.endpoints.iter().map(move |one| (guest, one))) {
             let Some(network) = desired.networks.get(&endpoint.network).filter(|one| !one.subnets.is_empty()) else {
@@ -305,6 +308,24 @@ impl Overlay {
                 Err(source) => failures.push(OverlayFailure::Container { id: guest.id.clone(), source }),
             }
         }
+    }
+
+    /// Reports a subnet that was added while the host got a route for it, before the controllers knew that route.
+    fn check_subnets(&self, work: &mut Work, connection: &Rtnetlink, desired: &Overlays) -> Result<(), OverlayFailure> {
+        let all = || {
+            desired.networks.values().flat_map(|network| network.subnets.iter().map(move |subnet| (network, *subnet)))
+        };
+        if all().any(|(_, subnet)| !work.clear_subnets.contains(&subnet)) {
+            let routes = kernel::other_routes(connection, &self.config.prefix)?;
+            for (network, subnet) in all().filter(|(_, subnet)| !work.clear_subnets.contains(subnet)) {
+                // A route that is wider than the subnet does not take its traffic.
+                if let Some(&route) = routes.iter().find(|route| subnet.contains(*route)) {
+                    return Err(OverlayFailure::SubnetTaken { network: network.name.clone(), subnet, route });
+                }
+            }
+        }
+        work.clear_subnets = all().map(|(_, subnet)| subnet).collect();
+        Ok(())
     }
 
     /// The networks that can be created: those whose subnets overlap no host route.

@@ -107,3 +107,19 @@ fn a_survivor_keeps_its_own_copy_after_another_replica_wrote_first() {
     assert_eq!(cluster.active("shop/web")[0].node, first.node);
     assert_eq!(cluster.state.volumes["shop_html"].nodes().len(), 2);
 }
+
+#[test]
+fn a_first_write_during_a_move_abandons_it_and_the_next_one_takes_both_volumes() {
+    let mut spec = stack("shop", [("web", crate::sidecars::with_volume(service("web"), "rows"))]);
+    spec.volumes.insert("rows".to_owned(), Default::default());
+    ship(&mut spec, "web", "html", "1");
+    let (mut cluster, task, home) = deployed(spec);
+    let change = || stack_planner::moves::VolumeChange::Move { to: node(home % 3 + 1) };
+    let begin = || stack_planner::Command::ChangeVolume { name: "shop_rows".to_owned(), change: change() };
+    cluster.must(begin());
+    cluster.say(task.id, |status| status.written_volumes = ["shop_html".to_owned()].into());
+    let failed = cluster.state.volumes["shop_rows"].failed.clone().unwrap();
+    assert!(failed.reason.contains("`shop_html`, which must move as well"), "{}", failed.reason);
+    cluster.must(begin());
+    assert!(cluster.state.volumes["shop_html"].moving.is_some());
+}

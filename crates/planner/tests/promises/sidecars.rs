@@ -3,6 +3,7 @@
 use stack_model::release::ReleaseOutcome::{RolledBack, Succeeded};
 use stack_model::spec::{FailureAction, Mount, MountSource, VolumeSpec};
 use stack_model::{Availability, DesiredState, NodeId, Phase, Readiness, Slot, StackSpec, Task};
+use stack_planner::moves::VolumeChange;
 use stack_planner::{Command, assignment, network_document, rebalance};
 use stack_testkit::cluster::{Cluster, GIB, node};
 use stack_testkit::specs::{Service, key, service, stack};
@@ -11,6 +12,12 @@ use crate::releases::{deployed, outcomes, release};
 
 fn pair(vpn: Service, web: Service) -> StackSpec {
     stack("app", [("vpn", vpn), ("web", web.sidecar_of("vpn"))])
+}
+
+pub fn with_volume(service: Service, name: &str) -> Service {
+    let source =
+        MountSource::Volume { name: Some(name.to_owned()), no_copy: false, subpath: None, labels: Default::default() };
+    service.with(|spec| spec.container.mounts.push(Mount { target: format!("/{name}"), read_only: false, source }))
 }
 
 fn places(cluster: &Cluster, service: &str) -> Vec<(Slot, NodeId)> {
@@ -114,15 +121,7 @@ fn the_reservations_of_sidecars_count_for_the_partner() {
 #[test]
 fn the_volume_of_a_sidecar_binds_the_pair_and_is_never_used_twice() {
     let spec = |image| {
-        let source = MountSource::Volume {
-            name: Some("rows".to_owned()),
-            no_copy: false,
-            subpath: None,
-            labels: Default::default(),
-        };
-        let web = service(image)
-            .with(|spec| spec.container.mounts.push(Mount { target: "/rows".to_owned(), read_only: false, source }));
-        let mut spec = pair(service("vpn").start_first(), web);
+        let mut spec = pair(service("vpn").start_first(), with_volume(service(image), "rows"));
         spec.volumes.insert("rows".to_owned(), VolumeSpec::default());
         spec
     };
@@ -153,4 +152,28 @@ fn a_service_becomes_a_sidecar_and_back_and_is_removed() {
     cluster.settle_over_time();
     assert!(!cluster.state.services.contains_key(&key("app/web")));
     assert_eq!(outcomes(&cluster), [Succeeded; 5]);
+}
+
+#[test]
+fn the_volume_of_a_service_that_becomes_a_sidecar_can_move_to_its_partner() {
+    let spec = |is_sidecar: bool| {
+        let on = |name: &str, node: &str| {
+            let one = with_volume(service(name), name);
+            if is_sidecar { one } else { one.only_where("node.hostname", node) }
+        };
+        let web = if is_sidecar { on("web", "").sidecar_of("vpn") } else { on("web", "node-2") };
+        let mut spec = stack("app", [("vpn", on("vpn", "node-1")), ("web", web)]);
+        spec.volumes = ["vpn", "web"].map(|name| (name.to_owned(), VolumeSpec::default())).into();
+        spec
+    };
+    let mut cluster = deployed(2, spec(false));
+    cluster.deploy(spec(true));
+    cluster.settle();
+    let change =
+        |cluster: &mut Cluster, change| cluster.must(Command::ChangeVolume { name: "app_web".to_owned(), change });
+    let generation = change(&mut cluster, VolumeChange::Move { to: node(1) }).revision;
+    cluster.settle();
+    assert!(change(&mut cluster, VolumeChange::Arrive { generation }).changed);
+    cluster.settle_over_time();
+    assert_paired(&cluster, 1);
 }

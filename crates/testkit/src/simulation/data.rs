@@ -133,8 +133,9 @@ impl World {
                 continue;
             }
             let generation = self.volume(node, &name).map_or(0, |volume| volume.identity.generation);
-            if !homes.contains(&node) && self.disks.promotions.get(&name).is_some_and(|promoted| generation < *promoted)
-            {
+            // A restored state may not know the promotion until the hosts have reported.
+            let is_home = homes.contains(&node) && !self.state.is_pending(node);
+            if !is_home && self.disks.promotions.get(&name).is_some_and(|promoted| generation < *promoted) {
                 // The node was partitioned during the promotion, which discarded its later writes.
                 continue;
             }

@@ -185,6 +185,11 @@ impl World {
         let mut unplaced_services = 0;
         for (key, service) in self.state.services.iter() {
             let status = service_status(&self.state, key).ok_or("a service without a status")?;
+            // A removed sidecar stays until the rollout of its partner has ended.
+            let partner = stack_planner::sidecars::partner(&self.state, key, &service.spec.container);
+            if service.removing && partner.is_some_and(|(_, partner)| partner.unplaced.is_some()) {
+                continue;
+            }
             if service.removing {
                 return Err(format!("service {key} was removed but is still there"));
             }
@@ -409,8 +414,8 @@ fn check_new_task(before: &State, state: &State, task: &Task) -> Result<(), Stri
     let node = state.nodes.get(&task.node).ok_or_else(|| format!("t{id} is on no node"))?;
     // A held task starts when its predecessor in the slot has stopped.
     let makes_room = |other: &Task| {
-        let other = stack_planner::sidecars::partner_task(state, other).unwrap_or(other);
-        let mut of_slot = state.tasks_in(&other.service, other.slot);
+        let partner = stack_planner::sidecars::partner_task(state, other);
+        let mut of_slot = partner.into_iter().chain([other]).flat_map(|one| state.tasks_in(&one.service, one.slot));
         of_slot.any(|task| task.held && task.is_active() && task.revision > other.revision)
     };
     let here: Vec<&Task> = state

@@ -211,7 +211,15 @@ fn check_success(state: &State, name: &stack_model::StackName) -> Result<(), Str
         for slot in (1..=spec.mode.slots().unwrap_or(0)).map(Slot::Replica) {
             let is_done =
                 |task: &Task| task.status.phase == Phase::Complete || (task.status.ready && !spec.mode.is_job());
-            if !state.tasks_in(&key, slot).any(|task| is_exact(task) && is_done(task)) {
+            // A sidecar that ran is stopped when its partner completes.
+            let ran_to_the_end = |task: &Task| {
+                let partner = stack_planner::sidecars::partner_task(state, task);
+                task.spec.container == spec.container
+                    && task.status.exit_code.is_some()
+                    && partner
+                        .is_some_and(|one| one.desired == DesiredState::Running && one.status.phase == Phase::Complete)
+            };
+            if !state.tasks_in(&key, slot).any(|task| (is_exact(task) && is_done(task)) || ran_to_the_end(task)) {
                 return Err(format!("the release of {name} succeeds, but slot {slot} of {key} has not run it"));
             }
         }
