@@ -7,6 +7,7 @@
 mod conntrack;
 mod error;
 mod message;
+mod namespace;
 pub mod nftables;
 mod rtnetlink;
 mod socket;
@@ -14,6 +15,7 @@ pub mod wireguard;
 
 pub use conntrack::{Connection, Conntrack, Filter, Tuple};
 pub use error::Error;
+pub use namespace::within;
 pub use rtnetlink::{
     IpvlanMode, IpvlanReach, Link, LinkChange, LinkKind, MacAddress, MacvlanMode, Neighbour, NewLink, PortFlag, Route,
     RouteKind, Rtnetlink, Vxlan,

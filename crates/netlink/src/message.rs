@@ -17,6 +17,8 @@ pub mod flag {
     pub const REQUEST: u16 = 1;
     /// Request an acknowledgement even on success.
     pub const ACKNOWLEDGE: u16 = 4;
+    /// Also send the notification of the change to this socket.
+    pub const ECHO: u16 = 8;
     /// Return all objects.
     pub const DUMP: u16 = 0x300;
     /// Replace the object if it exists.

@@ -2,10 +2,12 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
 
 use nix::errno::Errno;
-use nix::sched::{CloneFlags, setns};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket, sockopt,
 };
@@ -14,6 +16,7 @@ use zeroize::Zeroize;
 
 use crate::error::Error;
 use crate::message::{self, Message, Received, flag};
+use crate::namespace::within;
 
 /// Message types common to all protocols (linux/netlink.h).
 const ERROR: u16 = 2;
@@ -57,7 +60,7 @@ impl Socket {
     pub fn open(protocol: SockProtocol, netns: Option<BorrowedFd<'_>>) -> Result<Self, Error> {
         let open = || socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol);
         let descriptor = match netns {
-            Some(netns) => within(netns, open)?,
+            Some(netns) => within(netns, || Ok(open()?))?,
             None => open()?,
         };
         // Errors should include the kernel's message but not echo the whole request.
@@ -72,12 +75,7 @@ impl Socket {
     }
 
     fn send(&self, bytes: &[u8]) -> Result<(), Error> {
-        loop {
-            match send(self.descriptor.as_raw_fd(), bytes, MsgFlags::empty()) {
-                Err(Errno::EINTR) => {}
-                sent => return Ok(sent.map(drop)?),
-            }
-        }
+        send_on(self.as_fd(), bytes)
     }
 
     /// Passes received messages to `take` until it reports completion. Returns `false` if a non-blocking receive runs
@@ -108,6 +106,61 @@ impl Socket {
     /// Sends a request whose only response is an acknowledgement.
     pub fn request(&self, message: &Message) -> Result<(), Error> {
         self.ask(message, &mut |_| {}).map(drop)
+    }
+
+    /// Sends a request, and returns when the kernel announces the change, which may be long before it acknowledges the
+    /// request. The kernel works in the sending thread, so a thread of its own sends and outlives the call. A kernel that
+    /// does not echo this request only acknowledges it.
+    pub fn request_until_echo(&self, message: &Message) -> Result<(), Error> {
+        // The echo of a veth's peer goes to the socket with the same port number in the peer's namespace, which may be one of
+        // ours. It must not pass for a response there, so these sequence numbers are unique in the process.
+        static ECHOED: AtomicU32 = AtomicU32::new(0);
+        let sequence = ECHOED.fetch_add(1, Ordering::Relaxed) | 1 << 31;
+        let _turn = self.lock();
+        let mut bytes = Vec::new();
+        message.write(flag::ACKNOWLEDGE | flag::ECHO, sequence, &mut bytes);
+        match self.send_in_background(bytes.clone()) {
+            Ok((sender, ended)) => {
+                let mut awaited = [self.as_fd(), ended.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+                loop {
+                    // The acknowledgement of an earlier request may come first.
+                    if let Some(outcome) = self.first_response(sequence, MsgFlags::MSG_DONTWAIT)? {
+                        return outcome;
+                    }
+                    match poll(&mut awaited, PollTimeout::NONE) {
+                        Ok(_) if awaited[1].any().unwrap_or(true) => break,
+                        Ok(_) | Err(Errno::EINTR) => {}
+                        Err(errno) => return Err(errno.into()),
+                    }
+                }
+                sender.join().map_err(|_| io::Error::other("the sending thread panicked"))??;
+            }
+            // Without a thread or a file descriptor to spare, it only takes longer.
+            Err(_) => self.send(&bytes)?,
+        }
+        self.first_response(sequence, MsgFlags::empty())?.unwrap_or(Ok(()))
+    }
+
+    /// Returns the sending thread, and a pipe that closes when it ends.
+    fn send_in_background(&self, bytes: Vec<u8>) -> io::Result<(JoinHandle<Result<(), Error>>, io::PipeReader)> {
+        let (socket, (ended, alive)) = (self.descriptor.try_clone()?, io::pipe()?);
+        let sender = std::thread::Builder::new().name("netlink".to_owned()).spawn(move || {
+            let _alive = alive;
+            send_on(socket.as_fd(), &bytes)
+        })?;
+        Ok((sender, ended))
+    }
+
+    /// The outcome of a request by its echo or acknowledgement. `None` if a non-blocking receive finds neither.
+    fn first_response(&self, sequence: u32, flags: MsgFlags) -> Result<Option<Result<(), Error>>, Error> {
+        let mut outcome = None;
+        self.receive(flags, &mut |response| {
+            if response.sequence == sequence && outcome.is_none() {
+                outcome = Some(if response.kind == ERROR { outcome_of(response) } else { Ok(()) });
+            }
+            outcome.is_some()
+        })?;
+        Ok(outcome)
     }
 
     /// Sends a request and passes each response to `take`. Returns whether the dump was consistent.
@@ -220,6 +273,15 @@ impl AsFd for Socket {
     }
 }
 
+fn send_on(socket: BorrowedFd<'_>, bytes: &[u8]) -> Result<(), Error> {
+    loop {
+        match send(socket.as_raw_fd(), bytes, MsgFlags::empty()) {
+            Err(Errno::EINTR) => {}
+            sent => return Ok(sent.map(drop)?),
+        }
+    }
+}
+
 fn outcome_of(response: Received<'_>) -> Result<(), Error> {
     // A negative errno. It may be missing at the end of a dump.
     let number = message::at(response.body, 0).map_or(0, i32::from_ne_bytes);
@@ -228,16 +290,4 @@ fn outcome_of(response: Received<'_>) -> Result<(), Error> {
     }
     let reason = response.body.get(AFTER_REQUEST..).and_then(|rest| message::find(rest, REASON));
     Err(Error::new(Errno::from_raw(number.saturating_neg()), reason.map(message::text_of).unwrap_or_default()))
-}
-
-/// Runs `work` on a dedicated thread inside a network namespace. The calling thread stays in its own.
-fn within<T: Send>(netns: BorrowedFd<'_>, work: impl FnOnce() -> nix::Result<T> + Send) -> Result<T, Error> {
-    std::thread::scope(|scope| {
-        let worker = std::thread::Builder::new().name("in-netns".to_owned()).spawn_scoped(scope, move || {
-            setns(netns, CloneFlags::CLONE_NEWNET)?;
-            work()
-        })?;
-        let done = worker.join().map_err(|_| io::Error::other("the thread in the network namespace panicked"))?;
-        Ok(done?)
-    })
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsFd as _;
 use std::process::Stdio;
 
 use ipnet::IpNet;
@@ -16,6 +17,7 @@ use stack_netlink::nftables::{
 };
 use stack_netlink::{
     Conntrack, Filter, LinkChange, LinkKind, MacvlanMode, Neighbour, NewLink, PortFlag, Route, RouteKind, Rtnetlink,
+    within,
 };
 
 /// A network namespace.
@@ -100,6 +102,43 @@ fn links_are_created_changed_and_removed() {
     let names: Vec<String> = socket.links().unwrap().into_iter().map(|link| link.name).collect();
     assert_eq!(names, ["lo", "switch"]);
     assert_eq!(there.rtnetlink().links().unwrap().len(), 1);
+}
+
+/// The kernel is still busy with each removal when the next round begins. Both sockets have the same port number, so the
+/// inner one gets the echoes of the peer.
+#[test]
+fn name_and_address_of_a_removed_link_are_free_at_once() {
+    let (here, there) = (Namespace::new(), Namespace::new());
+    let (socket, inside) = (here.rtnetlink(), there.rtnetlink());
+    let address: IpNet = "10.1.0.2/24".parse().unwrap();
+    for _ in 0..40 {
+        socket.make_link(&NewLink::veth("port", "eth0", &there.0)).unwrap();
+        inside.add_address(inside.index_of("eth0").unwrap(), address).unwrap();
+        assert!(socket.remove_link("port").unwrap());
+        assert_eq!((socket.links().unwrap().len(), inside.links().unwrap().len()), (1, 1));
+        assert_eq!(inside.addresses().unwrap(), []);
+        // The late acknowledgement of a removal is not the response to another request.
+        assert!(!socket.remove_link("port").unwrap());
+        assert!(socket.remove_link("lo").unwrap_err().is_unsupported());
+    }
+}
+
+#[test]
+fn thread_is_back_in_its_namespace_after_a_result_an_error_and_a_panic() {
+    let (here, there) = (Namespace::new(), Namespace::new());
+    let current = || std::fs::read_link("/proc/thread-self/ns/net");
+    let visited = there.run(current).unwrap();
+    here.run(|| {
+        let home = current().unwrap();
+        assert_eq!(within(there.0.as_fd(), current).unwrap(), visited);
+        assert_eq!(current().unwrap(), home);
+        assert!(within(there.0.as_fd(), || File::open("/missing")).is_err());
+        assert_eq!(current().unwrap(), home);
+        assert!(std::panic::catch_unwind(|| within::<()>(there.0.as_fd(), || panic!("on purpose"))).is_err());
+        assert_eq!(current().unwrap(), home);
+        assert!(within(File::open("/dev/null").unwrap().as_fd(), current).is_err());
+        assert_eq!(current().unwrap(), home);
+    });
 }
 
 #[test]

@@ -251,7 +251,12 @@ impl Rtnetlink {
     }
 
     /// Removes a link. Returns whether it existed.
+    ///
+    /// At the return the link and its peer are down and unlisted, and their names and addresses are free. The kernel then
+    /// waits tens of milliseconds for RCU callbacks before it frees their memory. The caller waits for that only on
+    /// kernels that do not echo the request.
     pub fn remove_link(&self, name: &str) -> Result<bool, Error> {
-        ignore_absent(self.0.request(&Message::new(DELETE, 0, header(0, 0, 0)).with(attribute::NAME, text(name))))
+        let request = Message::new(DELETE, 0, header(0, 0, 0)).with(attribute::NAME, text(name));
+        ignore_absent(self.0.request_until_echo(&request))
     }
 }

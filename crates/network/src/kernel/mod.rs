@@ -46,16 +46,10 @@ pub fn refused<E: Into<Rejection>>(what: impl FnOnce() -> String) -> impl FnOnce
     move |source| KernelError { what: what(), source: source.into() }
 }
 
-/// Runs `work` on a dedicated thread inside a network namespace. The calling thread stays in its own.
+/// Runs `work` inside a network namespace. Afterwards the calling thread is in its own.
 ///
 /// # Errors
-/// Fails if the thread cannot be spawned or enter the namespace, or if `work` fails.
+/// Fails if the namespace cannot be entered, or if `work` fails.
 pub fn inside<T: Send>(netns: &File, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-    std::thread::scope(|scope| {
-        let worker = std::thread::Builder::new().name("in-netns".to_owned()).spawn_scoped(scope, move || {
-            nix::sched::setns(netns.as_fd(), nix::sched::CloneFlags::CLONE_NEWNET)?;
-            work()
-        })?;
-        worker.join().unwrap_or_else(|_| Err(io::Error::other("the thread in the network namespace panicked")))
-    })
+    stack_netlink::within(netns.as_fd(), work)
 }
