@@ -366,6 +366,10 @@ impl Nftables {
     /// Removes a table and its contents. Returns whether it existed.
     pub fn remove(&self, family: Family, name: &str) -> Result<bool, Error> {
         let table = Table { family, name: name.to_owned(), ..Table::default() };
+        // The kernel aborts a failed transaction only after an RCU grace period, and blocks all others meanwhile.
+        if self.0.get(&of_table(GET_TABLE, 0, &table), |_| Some(()))?.is_none() {
+            return Ok(false);
+        }
         ignore_absent(self.commit(vec![of_table(DELETE_TABLE, 0, &table)]))
     }
 

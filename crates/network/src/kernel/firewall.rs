@@ -5,15 +5,11 @@
 
 use stack_netlink::nftables::{Action, Condition, Family, ListedChain, ListedRule, Nftables, Rule};
 
-use super::{KernelError, refused};
+use super::{KernelError, RulesSocket, refused};
 
 /// The table in which iptables-nft keeps its forwarding rules.
 const TABLE: &str = "filter";
 const CHAIN: &str = "FORWARD";
-
-fn connect() -> Result<Nftables, KernelError> {
-    Nftables::open().map_err(refused(|| "open an nftables socket".to_owned()))
-}
 
 /// The comment that marks our rules in a foreign chain.
 fn mark(table: &str, bridge: &str, direction: &str) -> String {
@@ -23,7 +19,15 @@ fn mark(table: &str, bridge: &str, direction: &str) -> String {
 /// Allows exactly these bridges through each address family's firewall. Returns warnings about chains that still block
 /// them.
 pub fn open_firewalls(table: &str, bridges: &[String], bridges6: &[String]) -> Result<Vec<String>, KernelError> {
-    let connection = connect()?;
+    open_firewalls_by(&*RulesSocket::open(None)?, table, bridges, bridges6)
+}
+
+pub(super) fn open_firewalls_by(
+    connection: &Nftables,
+    table: &str,
+    bridges: &[String],
+    bridges6: &[String],
+) -> Result<Vec<String>, KernelError> {
     let chains = connection.chains().map_err(refused(|| "list the nftables chains".to_owned()))?;
     let mut warnings = Vec::new();
     for chain in chains.into_iter().filter(|chain| chain.drops_forwarded && chain.table != table) {
@@ -35,7 +39,7 @@ pub fn open_firewalls(table: &str, bridges: &[String], bridges6: &[String]) -> R
             }
         };
         if chain.family != Family::Inet && chain.table == TABLE && chain.name == CHAIN {
-            let_through(&connection, chain.family, table, &concerned)?;
+            let_through(connection, chain.family, table, &concerned)?;
         } else if !concerned.is_empty() {
             warnings.push(format!(
                 "the nftables chain `{} {} {}` drops forwarded packets; containers have no connectivity unless it \
@@ -81,7 +85,7 @@ fn our_rules(connection: &Nftables, family: Family, table: &str) -> Result<Vec<L
 
 /// Removes our rules from the foreign chain, regardless of its current policy.
 pub fn close_firewalls(table: &str) -> Result<(), KernelError> {
-    let connection = connect()?;
+    let connection = RulesSocket::open(None)?;
     for family in [Family::Ip, Family::Ip6] {
         let_through(&connection, family, table, &[])?;
     }

@@ -165,6 +165,12 @@ impl Rules {
         Ok(true)
     }
 
+    /// [`open_firewalls`](super::open_firewalls) through this socket. Closing another one right after a change would delay
+    /// the next change by an RCU grace period.
+    pub fn open_firewalls(&self, table: &str, bridges: &[String]) -> Result<Vec<String>, KernelError> {
+        super::firewall::open_firewalls_by(&self.socket, table, bridges, bridges)
+    }
+
     /// Removes a table and its contents, if it exists.
     pub fn remove(&self, table: &str) -> Result<(), KernelError> {
         let removed = self.socket.remove(Family::Inet, table);
