@@ -266,7 +266,11 @@ impl Overlay {
         self.execute(&connection, &steps, &possible, &guests, indexes, failures);
         if !possible.networks.is_empty() {
             let bridges: Vec<String> = want.bridges.keys().cloned().collect();
-            match open_firewalls(&self.config.table, &bridges, &bridges) {
+            let opened = match &work.host_table {
+                Some(host) => host.rules.open_firewalls(&self.config.table, &bridges),
+                None => open_firewalls(&self.config.table, &bridges, &bridges),
+            };
+            match opened {
                 Ok(warnings) => warnings.iter().for_each(|warning| tracing::debug!("{warning}")),
                 Err(error) => failures.push(error.into()),
             }
