@@ -29,7 +29,7 @@ pub struct Tuning {
     pub node_timeout: Duration,
     /// A new leader declares no node down before this time and `node_timeout` have passed.
     pub leader_grace: Duration,
-    /// How long node reports are batched before they are proposed.
+    /// How long node reports are batched under load before they are proposed.
     pub report_delay: Duration,
     /// How long a node's certificate is valid; it is renewed between 50 and 80 % of that.
     pub certificate_lifetime: Duration,

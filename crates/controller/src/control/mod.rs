@@ -7,6 +7,7 @@ pub(crate) mod events;
 pub mod incarnations;
 pub mod liveness;
 mod moves;
+mod pace;
 pub(crate) mod proxies;
 pub mod sources;
 mod standby;
@@ -30,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use self::events::Recent;
 use self::incarnations::{ClonedHost, Incarnations};
 use self::liveness::Liveness;
+use self::pace::Pace;
 use self::sources::Sources;
 use self::wakeups::Wakeups;
 use crate::log_throttle::{LogDecision, LogThrottle};
@@ -194,8 +196,10 @@ impl Control {
         }
     }
 
-    /// Batches reports for a short time and proposes them as one command. On a follower, rejects them instead.
+    /// Proposes the waiting reports as one command: at once, or under load after a short time. On a follower, rejects them
+    /// instead.
     async fn take_reports(&self, leads: bool, reports: &mut mpsc::Receiver<(Report, Responder)>) {
+        let mut pace = Pace::new(self.inner.store.tuning().report_delay);
         while let Some((first, response)) = reports.recv().await {
             if !leads {
                 // If the sender has gone, it retries with the next leader.
@@ -204,10 +208,13 @@ impl Control {
             }
             let mut responses = vec![response];
             let mut gathered = vec![first];
-            let until = tokio::time::Instant::now() + self.inner.store.tuning().report_delay;
-            while gathered.len() < MAX_REPORTS
-                && let Ok(Some((report, response))) = tokio::time::timeout_at(until, reports.recv()).await
-            {
+            let until = pace.gathers_until(Instant::now());
+            while gathered.len() < MAX_REPORTS {
+                let next = match until {
+                    Some(until) => tokio::time::timeout_at(until.into(), reports.recv()).await.ok().flatten(),
+                    None => reports.try_recv().ok(),
+                };
+                let Some((report, response)) = next else { break };
                 gathered.push(report);
                 responses.push(response);
             }
@@ -215,6 +222,9 @@ impl Control {
             let state = self.inner.store.state();
             let news: Vec<Report> =
                 merge(gathered).into_iter().filter(|report| stack_planner::is_changed(&state, report)).collect();
+            if !news.is_empty() {
+                pace.proposed(Instant::now());
+            }
             let mut result = Ok(Applied { revision: state.revision, changed: false, skipped: 0 });
             for reports in batches(news, REPORT_BYTES) {
                 result = self.inner.store.propose(&Command::Report { reports }).await;
