@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use stack_images::{CommitError, Image, ImageStore, Pin, Step};
+use stack_images::{CommitError, ImageStore, Pin, Step};
 use stack_oci::Digest;
 
 use crate::cache_filter::CacheFilter;
@@ -188,14 +188,14 @@ impl Cache {
     pub async fn find_or_make(
         &self,
         key: &Digest,
-        make: impl FnOnce(&ImageStore, &str) -> Result<Image, CommitError> + Send + 'static,
+        make: impl FnOnce(&ImageStore, &str) -> Result<Digest, CommitError> + Send + 'static,
     ) -> Result<Stored, BuildError> {
         let _turn = self.turn(key).await;
         if let Some(found) = self.find(key).await? {
             return Ok(found);
         }
         let (images, hold, id) = (self.images.clone(), self.name(key, key), key.clone());
-        let work = move || Ok(Stored { image: make(&images, &hold.pin)?.digest, hold, id });
+        let work = move || Ok(Stored { image: make(&images, &hold.pin)?, hold, id });
         tokio::task::spawn_blocking(work).await.map_err(|_| BuildError::Interrupted)?
     }
 

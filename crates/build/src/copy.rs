@@ -121,7 +121,7 @@ pub async fn copy(
 /// Commits the changed files as an image.
 async fn keep(job: &Job, changed: Arc<ImageFiles>, pin: String, description: String) -> Result<Digest, BuildError> {
     let images = job.builder.engine.images().clone();
-    blocking(move || Ok(changed.make_step(&images, (&pin, &description))?.digest)).await
+    blocking(move || Ok(changed.make_step(&images, (&pin, &description))?)).await
 }
 
 /// Copies the files matched by a source into an image's file system.
@@ -200,7 +200,7 @@ async fn straight(
         let new = NewStep { pin: &pin, description: &description, parts: &[root], configuration: &bare_configuration };
         let made = images.make_step(&new, Some(&mut layer));
         match problem {
-            Ok(true) => made.map(|image| Ok(Some(image.digest))),
+            Ok(true) => made.map(|image| Ok(Some(image))),
             Ok(false) => Ok(Ok(None)),
             Err(problem) => Ok(Err(problem)),
         }
@@ -263,7 +263,7 @@ pub async fn directory(
             let mut layer = |packer: &mut Packer<&mut dyn Write>| Ok(fresh.begin(packer).map_err(PackError::from)?);
             let new =
                 NewStep { pin: &pin, description: &description, parts: &[root], configuration: &bare_configuration };
-            Ok(builder.engine.images().make_step(&new, Some(&mut layer))?.digest)
+            Ok(builder.engine.images().make_step(&new, Some(&mut layer))?)
         })
         .await;
     }

@@ -116,7 +116,7 @@ async fn one(
                 let made = images.make_step(&new, None)?;
                 match &names {
                     Some(names) => images.publish_step(&hold.pin, names)?,
-                    None => made,
+                    None => images.get(made.as_str()).map_err(stack_images::CommitError::from)?,
                 }
             }
         };
@@ -162,8 +162,10 @@ impl Builder {
         for (one, format) in built.platforms.iter().zip(formats) {
             let text = serde_json::to_string(&format).map_err(|_| BuildError::Interrupted)?;
             let (key, image) = (key(&["format", one.image.digest.as_str(), &text]), one.image.digest.clone());
-            let stored =
-                self.cache.find_or_make(&key, move |images, pin| images.reformat_step(&image, &format, pin)).await?;
+            let stored = self
+                .cache
+                .find_or_make(&key, move |images, pin| Ok(images.reformat_step(&image, &format, pin)?.digest))
+                .await?;
             let image = self.engine.images().get(stored.image.as_str()).map_err(stack_images::CommitError::from)?;
             platforms.push(PlatformImage { platform: one.platform.clone(), image, hold: Arc::new(stored.hold) });
         }

@@ -130,7 +130,7 @@ pub async fn run(
     let image = engine.make_step(&container.id, pin, description, mount_points).await?;
     container.remove().await;
     drop(held);
-    Ok(image.digest)
+    Ok(image)
 }
 
 /// Resolves mount targets to paths in the layer. For example, `/var/run/x` is `run/x` in most images.

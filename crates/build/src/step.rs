@@ -8,7 +8,7 @@ use std::sync::{Arc, PoisonError};
 
 use stack_dockerfile::{CopySource, Input, Mount, Node, Step};
 use stack_images::steps::{NewStep, bare_configuration};
-use stack_images::{CommitError, Image, ImageStore};
+use stack_images::{CommitError, ImageStore};
 use stack_oci::Digest;
 
 use crate::cache::Stored;
@@ -212,7 +212,7 @@ impl<'a> Work<'a> {
             Step::Context { .. } | Step::Download(_) | Step::Git(_) => return Err(BuildError::Interrupted),
         };
         let images = job.builder.engine.images().clone();
-        copy::blocking(move || Ok(compose(&images, &parts, &keep.0, &keep.1)?.digest)).await
+        copy::blocking(move || Ok(compose(&images, &parts, &keep.0, &keep.1)?)).await
     }
 }
 
@@ -243,7 +243,7 @@ async fn empty(job: &Job) -> Result<Digest, BuildError> {
 }
 
 /// Composes an image from the layers of others. Blocking.
-fn compose(images: &ImageStore, parts: &[Digest], pin: &str, description: &str) -> Result<Image, CommitError> {
+fn compose(images: &ImageStore, parts: &[Digest], pin: &str, description: &str) -> Result<Digest, CommitError> {
     images.make_step(&NewStep { pin, description, parts, configuration: &bare_configuration }, None)
 }
 

@@ -59,7 +59,7 @@ impl Mounts {
     pub fn ensure(&self, root: &Path) -> io::Result<()> {
         let Some(home) = root.parent().filter(|home| home.parent() == Some(&self.layers)) else { return Ok(()) };
         let image = home.join(IMAGE);
-        if is_mounted(root)? || !image.exists() {
+        if !image.exists() || is_mounted(root)? {
             return Ok(());
         }
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);

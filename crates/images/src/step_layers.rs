@@ -16,7 +16,7 @@ use super::push::PushError;
 use super::registry::{Credentials, PullError, Session};
 use super::selection::SelectError;
 use super::steps::{NewStep, layer_type, part_of};
-use super::store::{GetError, Image, ImageStore, Inner};
+use super::store::{GetError, ImageStore, Inner};
 use crate::content::Lease;
 
 /// A layer of a build step.
@@ -91,7 +91,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// Fails if a blob is missing or corrupt, or the image cannot be stored.
-    pub fn restore_step(&self, new: &NewStep<'_>, layers: &[StepLayer]) -> Result<Image, CommitError> {
+    pub fn restore_step(&self, new: &NewStep<'_>, layers: &[StepLayer]) -> Result<Digest, CommitError> {
         let lease = self.lease_layers(layers);
         for layer in layers {
             self.inner.unpack_again(layer)?;

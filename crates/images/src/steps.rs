@@ -1,5 +1,6 @@
 //! Images of build steps. Each image is retained by a pin, and a build tags the image of its last step.
 
+use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use stack_oci::document::{
@@ -12,7 +13,7 @@ use super::commit::{CommitError, Layer};
 use super::events::{ImageEvent, familiar};
 use super::records::{Origin, Pin, Record, RecordError, Records, Step};
 use super::selection::{SelectError, select};
-use super::store::{GetError, Image, ImageStore, Inner};
+use super::store::{GetError, Image, ImageStore, Inner, lower_directories};
 use crate::content::Lease;
 
 /// An image to assemble from locally stored layers.
@@ -39,12 +40,27 @@ pub fn bare_configuration(layers: &[Digest]) -> Vec<u8> {
 }
 
 impl ImageStore {
-    /// Creates an image, optionally adding one layer on top. Blocking.
+    /// Creates an image, optionally adding one layer on top. Returns its manifest digest. Blocking.
     ///
     /// # Errors
     /// Fails if a part is missing or the image cannot be stored.
-    pub fn make_step(&self, new: &NewStep<'_>, layer: Option<Layer<'_>>) -> Result<Image, CommitError> {
+    pub fn make_step(&self, new: &NewStep<'_>, layer: Option<Layer<'_>>) -> Result<Digest, CommitError> {
         self.inner.make_step(new, layer)
+    }
+
+    /// Leases an image or step, and returns its overlayfs lower directories. Unlike [`ImageStore::get`] it reads no file,
+    /// which matters in a build with many layers.
+    ///
+    /// # Errors
+    /// Fails if there is no such image.
+    pub fn lease_directories(&self, digest: &Digest) -> Result<(Lease, Vec<PathBuf>), GetError> {
+        let mut lease = self.inner.leases.lease();
+        lease.add_record(part_of(&*self.inner.records.all()?, digest)?);
+        // The image may have been removed before the lease was taken.
+        let records = self.inner.records.all()?;
+        let diff_ids = &part_of(&records, digest)?.diff_ids;
+        let layers: Vec<PathBuf> = diff_ids.iter().map(|diff_id| self.inner.layers.directory(diff_id)).collect();
+        Ok((lease, lower_directories(&layers)))
     }
 
     /// Returns the last pin whose name starts with `start`, if that pin belongs to a build step.
@@ -63,7 +79,8 @@ impl ImageStore {
 
     /// Sets a pin's timestamp to now. Blocking.
     pub fn touch_step(&self, pin: &str) -> Result<(), RecordError> {
-        match self.inner.records.all()?.pins.get(pin).cloned() {
+        let found = self.inner.records.all()?.pins.get(pin).cloned();
+        match found {
             Some(found) => self.inner.records.pin_later(pin, Pin { at: now(), ..found }),
             None => Ok(()),
         }
@@ -87,10 +104,13 @@ impl ImageStore {
         let records = self.inner.records.all()?;
         let step = records.pins.get(pin).and_then(|pin| pin.step.as_ref());
         let missing = || GetError::from(SelectError::Missing { text: pin.to_owned() });
-        let record = &step.ok_or_else(missing)?.image;
+        let record = &step.ok_or_else(missing)?.image.clone();
         let tags: Vec<String> = names.iter().filter_map(Reference::tagged_name).collect();
         let is_named = tags.iter().all(|name| records.names.get(name) == Some(&record.manifest));
-        if !is_named || !records.images.contains_key(&record.manifest) {
+        let is_published = is_named && records.images.contains_key(&record.manifest);
+        // While this snapshot exists, a change would copy all records.
+        drop(records);
+        if !is_published {
             self.inner.records.put(record, &tags, &[])?;
         }
         let image = self.inner.assemble(&*self.inner.records.all()?, record)?;
@@ -103,7 +123,7 @@ impl ImageStore {
 }
 
 impl Inner {
-    fn make_step(&self, new: &NewStep<'_>, layer: Option<Layer<'_>>) -> Result<Image, CommitError> {
+    fn make_step(&self, new: &NewStep<'_>, layer: Option<Layer<'_>>) -> Result<Digest, CommitError> {
         let mut lease = self.leases.lease();
         let records = self.records.all()?;
         let mut descriptors = Vec::new();
@@ -118,6 +138,8 @@ impl Inner {
             descriptors.extend(manifest.layers.iter().map(described));
             diff_ids.extend(record.diff_ids.iter().cloned());
         }
+        // While this snapshot exists, adding the pin would copy all records.
+        drop(records);
         let mut bytes = 0;
         if let Some(layer) = layer {
             // Keep nanoseconds, because several steps can run within a second and `make` compares mtimes.
@@ -139,7 +161,7 @@ impl Inner {
         mut lease: Lease,
         (descriptors, diff_ids): (Vec<(&'static str, Digest, u64)>, Vec<Digest>),
         bytes: u64,
-    ) -> Result<Image, CommitError> {
+    ) -> Result<Digest, CommitError> {
         let text = (new.configuration)(&diff_ids);
         let config = Digest::of(&text);
         parse_configuration(&config, &text, diff_ids.len())?;
@@ -153,9 +175,10 @@ impl Inner {
         self.blobs.put_later(&manifest, &writing)?;
         drop(writing);
         let blobs = image.layers.iter().chain([&image.manifest, &image.config]).cloned().collect();
-        let step = Step { image: image.clone(), description: new.description.to_owned(), bytes };
+        let digest = image.manifest.clone();
+        let step = Step { image, description: new.description.to_owned(), bytes };
         self.records.pin_later(new.pin, Pin { blobs, at: now(), step: Some(step) })?;
-        Ok(self.assemble(&*self.records.all()?, &image)?)
+        Ok(digest)
     }
 }
 

@@ -115,9 +115,13 @@ impl Image {
     /// topmost of identical layers is kept; it shadows every entry of the others.
     #[must_use]
     pub fn lower_directories(&self) -> Vec<PathBuf> {
-        let mut seen = std::collections::HashSet::new();
-        self.layers.iter().rev().filter(|layer| seen.insert(*layer)).cloned().collect()
+        lower_directories(&self.layers)
     }
+}
+
+pub(super) fn lower_directories(layers: &[PathBuf]) -> Vec<PathBuf> {
+    let mut seen = std::collections::HashSet::new();
+    layers.iter().rev().filter(|layer| seen.insert(layer.as_os_str())).cloned().collect()
 }
 
 /// The result of a removal.

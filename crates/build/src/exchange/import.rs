@@ -121,7 +121,7 @@ async fn bring(
         let new = NewStep { pin: &pin, description: &description, parts: &[], configuration };
         let image = images.restore_step(&new, &layers).map_err(|error| error_text(&error))?;
         drop(lease);
-        Ok(image.digest)
+        Ok(image)
     };
     tokio::task::spawn_blocking(restore).await.map_err(|_| BuildError::Interrupted.to_string())?
 }

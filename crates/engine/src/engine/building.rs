@@ -11,7 +11,7 @@ use super::difference::Ignored;
 use crate::container::{CommitError, ContainerId, ContainerState, OverlayDirectories};
 use stack_images::pack::Packer;
 use stack_images::steps::{NewStep, bare_configuration};
-use stack_images::{self as image, Image, ImageStore};
+use stack_images::{self as image, ImageStore};
 
 impl Engine {
     /// Creates and pins the image of a build step from a stopped container. `mount_points` are canonical paths without
@@ -26,7 +26,7 @@ impl Engine {
         pin: String,
         description: String,
         mount_points: Vec<PathBuf>,
-    ) -> Result<Image, CommitError> {
+    ) -> Result<Digest, CommitError> {
         let slot = self.slot(id).ok_or_else(|| CommitError::Missing { id: id.clone() })?;
         // Keeps the container's writable layer from being removed meanwhile.
         let guard = slot.copies.share().await;
@@ -62,7 +62,7 @@ impl Changes<'_> {
         &self,
         images: &ImageStore,
         (pin, description): (&str, &str),
-    ) -> Result<Image, image::CommitError> {
+    ) -> Result<Digest, image::CommitError> {
         let mut layer = |packer: &mut Packer<&mut dyn Write>| pack(packer, self.overlay, self.ignored);
         let parts = std::slice::from_ref(self.image);
         images.make_step(&NewStep { pin, description, parts, configuration: &bare_configuration }, Some(&mut layer))

@@ -20,7 +20,7 @@ use crate::copying::Files;
 use stack_faults::crash_point;
 use stack_images::content::Lease;
 use stack_images::layer::LayerError;
-use stack_images::{self as image, GetError, Image, ImageStore};
+use stack_images::{self as image, GetError, ImageStore};
 
 /// An error mounting an image's files.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +51,7 @@ pub struct ImageFiles {
 impl ImageFiles {
     /// Mounts an image read-only. `directory` must be empty and is removed on drop. Blocks.
     pub fn read(images: &ImageStore, image: &Digest, directory: TempDir) -> Result<Self, ImageFilesError> {
-        Self::open(images, image, directory, |place, _, lower| {
+        Self::open(images, image, directory, |place, lower| {
             // A read-only overlay needs at least two lower directories.
             let spare = (lower.len() < 2).then(|| place.to_owned());
             let lower: Vec<PathBuf> = lower.iter().cloned().chain(spare).collect();
@@ -61,13 +61,14 @@ impl ImageFiles {
 
     /// Mounts an image writable, with changes going to `directory`, which must be empty and is removed on drop. Blocks.
     pub fn change(images: &ImageStore, image: &Digest, directory: TempDir) -> Result<Self, ImageFilesError> {
-        Self::open(images, image, directory, |place, template, lower| {
+        let template = images.get(image.as_str())?.root_template;
+        Self::open(images, image, directory, |place, lower| {
             let [upper, work, mountpoint] = ["upper", "work", "root"].map(|name| place.join(name));
             for directory in [&upper, &work, &mountpoint] {
                 fs::create_dir(directory)?;
             }
             // As in containers, the root gets the upper directory's owner and mode.
-            if let Some(template) = template {
+            if let Some(template) = &template {
                 let found = fs::metadata(template)?;
                 chown(&upper, Some(found.uid()), Some(found.gid()))?;
             }
@@ -89,13 +90,11 @@ impl ImageFiles {
         images: &ImageStore,
         image: &Digest,
         directory: TempDir,
-        mount: impl FnOnce(&Path, Option<&Path>, &[PathBuf]) -> io::Result<OwnedFd> + Send,
+        mount: impl FnOnce(&Path, &[PathBuf]) -> io::Result<OwnedFd> + Send,
     ) -> Result<Self, ImageFilesError> {
-        let lease = images.lease(image)?;
-        let found = images.get(image.as_str())?;
-        let lower = found.lower_directories();
-        images.mount_layers(lower.iter().chain(&found.root_template))?;
-        let root = in_private_mounts(|| mount(directory.path(), found.root_template.as_deref(), &lower));
+        let (lease, lower) = images.lease_directories(image)?;
+        images.mount_layers(&lower)?;
+        let root = in_private_mounts(|| mount(directory.path(), &lower));
         let root = root.map_err(|source| ImageFilesError::Mount { image: image.clone(), source })?;
         crash_point!("image.files");
         let [upper, work] = ["upper", "work"].map(|name| directory.path().join(name));
@@ -109,7 +108,7 @@ impl ImageFiles {
     }
 
     /// Stores the changes as the image of a build step. `step` is its pin and its description. Blocks.
-    pub fn make_step(&self, images: &ImageStore, step: (&str, &str)) -> Result<Image, image::CommitError> {
+    pub fn make_step(&self, images: &ImageStore, step: (&str, &str)) -> Result<Digest, image::CommitError> {
         let ignored = Ignored { start: false, marks: false, targets: &[] };
         Changes { image: &self.image, overlay: &self.overlay, ignored }.make_step(images, step)
     }

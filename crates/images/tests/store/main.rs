@@ -5,4 +5,5 @@ mod crash;
 mod damaged;
 mod kills;
 mod pull;
+mod steps;
 mod support;
