@@ -42,7 +42,7 @@ pub fn supervise(directory: &Path, listener: OwnedFd) -> io::Result<()> {
     blocked.thread_block()?;
     let listener = UnixListener::from(listener);
     listener.set_nonblocking(true)?;
-    let recorded = ExitRecording { attempt: 0, exit_file: launch.exit_file, oom: None };
+    let recorded = ExitRecording { attempt: 0, exit_file: launch.exit_file, is_durable: false, oom: None };
     let mut supervisor = Supervisor::new(ExecProcess(launch.request), recorded, listener, LogWriter::new(None), None);
     let ended = supervisor.serve(&blocked)?;
     match supervisor.finish(ended) {

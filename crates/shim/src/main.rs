@@ -41,9 +41,11 @@ fn take_standard_input() -> std::io::Result<OwnedFd> {
     Ok(input)
 }
 
-fn main() -> ExitCode {
+fn run_verb() -> std::io::Result<()> {
+    // Do not keep the engine's working directory busy.
+    std::env::set_current_dir("/")?;
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
-    let result = match arguments.iter().map(|argument| argument.to_str()).collect::<Vec<_>>().as_slice() {
+    match arguments.iter().map(|argument| argument.to_str()).collect::<Vec<_>>().as_slice() {
         [Some("run"), _] => take_standard_input().and_then(|listener| run::run(Path::new(&arguments[1]), listener)),
         [Some("exec")] => take_standard_input().and_then(exec::run),
         [Some("exec"), _] => {
@@ -60,8 +62,11 @@ fn main() -> ExitCode {
             std::io::ErrorKind::InvalidInput,
             "usage: stack-shim run DIRECTORY | stack-shim exec [DIRECTORY] (started by stackd, not by hand)",
         )),
-    };
-    match result {
+    }
+}
+
+fn main() -> ExitCode {
+    match run_verb() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // There is nowhere to report a failure to write to stderr.

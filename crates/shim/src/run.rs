@@ -43,8 +43,12 @@ pub fn run(directory: &Path, listener: OwnedFd) -> io::Result<()> {
     blocked.thread_block()?;
     let listener = UnixListener::from(listener);
     listener.set_nonblocking(true)?;
-    let recorded =
-        ExitRecording { attempt: launch.attempt, exit_file: launch.exit_file.clone(), oom: launch.cgroups.oom.clone() };
+    let recorded = ExitRecording {
+        attempt: launch.attempt,
+        exit_file: launch.exit_file.clone(),
+        is_durable: !launch.root.volatile,
+        oom: launch.cgroups.oom.clone(),
+    };
     match make(&launch) {
         Ok((waiting, pid, held)) => {
             let log = LogWriter::new(launch.log.clone());

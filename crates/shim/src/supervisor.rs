@@ -100,6 +100,8 @@ pub struct ExitRecording {
     pub attempt: u64,
     /// The path of the exit record.
     pub exit_file: PathBuf,
+    /// Whether anything reads the exit record after a reboot.
+    pub is_durable: bool,
     /// Counts OOM kills.
     pub oom: Option<OomCounter>,
 }
@@ -497,10 +499,14 @@ impl<P: Program> Supervisor<P> {
         for connection in &mut self.connections {
             connection.flush_remaining();
         }
+        // Attached clients wait for the end of their streams.
+        self.connections.clear();
         let file = written?;
         // Fsync after notifying, since a busy disk can be slow. A power loss that drops the record has also killed the
         // container.
-        file.sync_all()?;
+        if self.recorded.is_durable {
+            file.sync_all()?;
+        }
         self.log.finish();
         Ok(())
     }

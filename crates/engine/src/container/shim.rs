@@ -47,7 +47,9 @@ impl ShimProgram {
 
     pub fn command(&self) -> Command {
         let mut command = Command::new(format!("/proc/self/fd/{}", self.memory.as_raw_fd()));
-        command.arg0("stack-shim").env_clear().current_dir("/").stdout(Stdio::null()).kill_on_drop(false);
+        // The shim changes to `/` itself. With `current_dir`, a static binary forks the whole daemon instead of using
+        // posix_spawn.
+        command.arg0("stack-shim").env_clear().stdout(Stdio::null()).kill_on_drop(false);
         command
     }
 }

@@ -142,6 +142,9 @@ impl Execs<'_> {
             }
             !is_forgotten
         });
+        if forgotten.is_empty() {
+            return;
+        }
         let removal = tokio::task::spawn_blocking(move || {
             for directory in forgotten {
                 match std::fs::remove_dir_all(&directory) {
