@@ -122,6 +122,15 @@ pub struct RemoveOptions {
     pub volumes: bool,
 }
 
+/// When a removal deletes the files of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Deletion {
+    /// Before its event, so that a failure leaves a container for a retry.
+    BeforeEvent,
+    /// After its event, for which `docker run --rm` waits. The next engine deletes what a failure or a crash leaves.
+    AfterEvent,
+}
+
 /// One host's container engine. Clones share their state.
 #[derive(Clone)]
 pub struct Engine {
@@ -601,6 +610,15 @@ impl Engine {
     /// # Errors
     /// Fails if it is running and `force` is not set, or if something could not be removed.
     pub async fn remove(&self, id: &ContainerId, options: RemoveOptions) -> Result<(), RemoveError> {
+        self.remove_with(id, options, Deletion::BeforeEvent).await
+    }
+
+    async fn remove_with(
+        &self,
+        id: &ContainerId,
+        options: RemoveOptions,
+        deletion: Deletion,
+    ) -> Result<(), RemoveError> {
         let slot = self.slot(id).ok_or_else(|| RemoveError::Missing { id: id.clone() })?;
         if options.force {
             let killed = self.stop_now(&slot, Some(libc::SIGKILL), None).await;
@@ -631,7 +649,9 @@ impl Engine {
         failures.extend(self.inner.launcher.clear(id, &record.cgroups).await);
         crash_point!("remove.cleared");
         let alone = slot.copies.end(copies::TIMEOUT).await;
-        if let Err(error) = self.inner.roots.remove(id.as_str()).await {
+        if deletion == Deletion::BeforeEvent
+            && let Err(error) = self.inner.roots.remove(id.as_str()).await
+        {
             failures.push(stack_faults::full_text(&error));
         }
         crash_point!("remove.snapshot");
@@ -653,10 +673,12 @@ impl Engine {
         crash_point!("remove.volumes");
         // Let log followers read to the end.
         let _ = tokio::time::timeout(LOG_READERS, slot.log_names.write()).await;
-        if failures.is_empty()
-            && let Err(error) = self.inner.launcher.records.remove(id)
-        {
-            failures.push(stack_faults::full_text(&error));
+        if failures.is_empty() {
+            let removed = match deletion {
+                Deletion::BeforeEvent => self.inner.launcher.records.remove(id),
+                Deletion::AfterEvent => self.inner.launcher.records.forget(id),
+            };
+            failures.extend(removed.err().map(|error| stack_faults::full_text(&error)));
         }
         crash_point!("remove.forgotten");
         if !failures.is_empty() {
@@ -666,6 +688,9 @@ impl Engine {
         drop(alone);
         slot.waiting.dismiss();
         self.emitter().emit_for(id, EventKind::Removed, subject_of(&record));
+        if deletion == Deletion::AfterEvent {
+            self.supervisor().clear_unfinished(vec![id.clone()]).await;
+        }
         Ok(())
     }
 

@@ -162,10 +162,9 @@ impl Records {
         File::create(&path).map(drop).map_err(|source| RecordError::Disk { what: "write", path, source })
     }
 
-    pub fn remove(&self, id: &ContainerId) -> Result<(), RecordError> {
-        let path = self.directory(id);
-        // Remove the record before the marker: a directory without a record is cleaned up on load.
-        let record = path.join("record.json");
+    /// Removes only the record. A directory without a record is cleaned up on load, and the snapshot with it.
+    pub fn forget(&self, id: &ContainerId) -> Result<(), RecordError> {
+        let record = self.directory(id).join("record.json");
         match fs::remove_file(&record) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
                 return Err(RecordError::Disk { what: "remove", path: record, source });
@@ -174,6 +173,13 @@ impl Records {
                 crash_point!("record.removed");
             }
         }
+        Ok(())
+    }
+
+    pub fn remove(&self, id: &ContainerId) -> Result<(), RecordError> {
+        // The record goes before the marker.
+        self.forget(id)?;
+        let path = self.directory(id);
         match fs::remove_dir_all(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result.map_err(|source| RecordError::Disk { what: "remove", path, source }),

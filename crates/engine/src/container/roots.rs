@@ -29,6 +29,14 @@ pub struct OverlayDirectories {
     pub work: PathBuf,
 }
 
+impl OverlayDirectories {
+    /// Removes the mark by which overlayfs rejects the next mount after a volatile one. The mark guards against files lost
+    /// with the host, and no container with a volatile root outlasts that.
+    pub(crate) fn allow_mount(&self) -> std::io::Result<()> {
+        stack_images::snapshot::removal::remove_tree(&self.work.join("work/incompat"))
+    }
+}
+
 /// An error providing a root file system.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]

@@ -261,6 +261,7 @@ fn mounted(tree: &OwnedFd, mountpoint: &Path) -> io::Result<OwnedFd> {
 }
 
 fn mount_overlay(directories: &OverlayDirectories, mountpoint: &Path) -> io::Result<OwnedFd> {
+    directories.allow_mount()?;
     let root = Root {
         lower: directories.lower.clone(),
         upper: directories.upper.clone(),

@@ -62,7 +62,7 @@ impl Supervisor<'_> {
         warnings
     }
 
-    /// Removes containers whose creation was interrupted. No client has seen them.
+    /// Deletes the files of containers without a record: their creation was interrupted, or they were removed.
     pub(super) async fn clear_unfinished(self, unfinished: Vec<ContainerId>) {
         for id in unfinished {
             let mut failures = Vec::new();

@@ -8,7 +8,7 @@ use stack_shim::protocol::Request;
 use super::Supervisor;
 use super::events::subject_of;
 use super::health_store::HealthFile;
-use super::{RemoveOptions, Slot, locked, now, report};
+use super::{Deletion, RemoveOptions, Slot, locked, now, report};
 use crate::cgroup;
 use crate::container::{
     ContainerState, EventKind, ExitStatus, HealthState, Prober, Record, RecordedState, RemoveError, Shim,
@@ -119,8 +119,9 @@ impl Supervisor<'_> {
         let (engine, id, restarts) = (self.engine.clone(), record.id.clone(), Arc::clone(&slot.restarts));
         tokio::spawn(async move {
             let _no_restart = restarts.write().await;
+            // Only the Docker API creates such containers, with random ids, so none is reused during the deletion.
             let options = RemoveOptions { force: false, volumes: true };
-            match engine.remove(&id, options).await {
+            match engine.remove_with(&id, options, Deletion::AfterEvent).await {
                 // It was already removed or restarted.
                 Ok(()) | Err(RemoveError::Missing { .. } | RemoveError::Running { .. }) => {}
                 Err(error) => {
@@ -137,11 +138,13 @@ impl Supervisor<'_> {
         for volume in crate::container::volumes(&id, &record.config, &record.image) {
             self.engine.volumes().note_use(&volume.name);
         }
+        // Its removal follows. Should the engine die first, the next one reads the shim's exit record.
+        let is_passing = record.config.auto_remove && status.started_at.is_some();
         let subject = subject_of(&record);
         slot.set_and_emit(ContainerState::Exited(status.clone()), || {
             self.engine.emitter().emit_for(&id, EventKind::Exited(status), subject);
         });
-        if let Err(error) = self.engine.save(&record).await {
+        if !is_passing && let Err(error) = self.engine.save(&record).await {
             // Not fatal: the next engine reads the shim's exit record instead.
             tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not record the exit");
         }

@@ -141,6 +141,8 @@ fn containers_survive_a_killed_engine_and_are_adopted_by_the_next() {
         assert!(adopted.inspect(&id("staying")).is_some());
         adopted.stop(&id("staying"), Some(std::time::Duration::ZERO)).await.unwrap();
         until("the staying one is removed, too", || adopted.inspect(&id("staying")).is_none()).await;
+        let is_deleted = |name: &str| !place.join("state/containers").join(name).exists();
+        until("their files are deleted", || is_deleted("passing") && is_deleted("staying")).await;
         adopted.stop(&id("talker"), Some(std::time::Duration::ZERO)).await.unwrap();
         let records: Vec<_> = {
             use tokio_stream::StreamExt;
@@ -152,6 +154,27 @@ fn containers_survive_a_killed_engine_and_are_adopted_by_the_next() {
         for container in adopted.list() {
             adopted.remove(&container.id, RemoveOptions { force: true, volumes: true }).await.unwrap();
         }
+    });
+}
+
+/// Overlayfs rejects a second mount after a volatile one, unless its mark is removed.
+#[test]
+fn auto_remove_container_has_a_volatile_root_that_survives_a_restart_and_is_deleted() {
+    with_host("passing", async |host| {
+        let line = "echo run >>/runs; echo runs $(grep -c run /runs) volatile $(grep -c ' / .*volatile' /proc/mounts); sleep 600";
+        let id = host.start("passing", ContainerConfig { auto_remove: true, ..shell(line) }).await;
+        host.says(&id, "runs 1 volatile 1").await;
+        host.engine.restart(&id, None, Some(std::time::Duration::ZERO)).await.unwrap();
+        host.says(&id, "runs 2 volatile 1").await;
+        let directories = ["state/containers/passing", "snapshots/passing"].map(|path| host.root.join(path));
+        assert!(directories.iter().all(|directory| directory.exists()));
+        host.engine.kill(&id, libc::SIGKILL).await.unwrap();
+        until("it is removed", || host.engine.inspect(&id).is_none()).await;
+        assert!(!directories[0].join("record.json").exists(), "the next engine would find it");
+        until("its files are deleted", || !directories.iter().any(|directory| directory.exists())).await;
+
+        let (_, output) = host.run("lasting", shell("echo volatile $(grep -c ' / .*volatile' /proc/mounts)")).await;
+        assert_eq!(output.trim(), "volatile 0");
     });
 }
 

@@ -107,7 +107,9 @@ impl Launcher {
                 mountpoint: places.run.join("root"),
                 read_only: false,
                 label: None,
-                volatile: record.config.volatile,
+                // Otherwise the exit would sync the host's whole file system, for files that are removed next, or at the
+                // next start of the engine.
+                volatile: record.config.volatile || record.config.auto_remove,
             },
             volumes: provided.volumes,
             images: record
@@ -192,6 +194,10 @@ impl Launcher {
             volumes.insert(volume.target, data);
         }
         crash_point!("start.volumes");
+        if config.auto_remove {
+            let failed = |source| StartError::Shim { id: id.clone(), what: "prepare its root file system", source };
+            record.overlay.allow_mount().map_err(failed)?;
+        }
         for mount in &config.mounts {
             if let ContainerMountSource::Bind { path, create_host_path, .. } = &mount.source {
                 check_bind_source(id, path, *create_host_path)?;
