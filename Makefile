@@ -12,11 +12,13 @@ BUILD_PACKAGES := gcc libc6-dev make
 CHECK_PACKAGES := $(BUILD_PACKAGES) git python3
 TEST_PACKAGES := $(CHECK_PACKAGES) ca-certificates curl debootstrap faketime iproute2 jq openssl python3-pip xz-utils zstd
 DIST_PACKAGES := $(BUILD_PACKAGES) git python3 dpkg-dev rpm xz-utils
-BENCH_PACKAGES := dnsmasq-base
+BENCH_PACKAGES := dnsmasq-base iptables runc
 # Root's PATH for the scripts that use unpacked programs.
 CLIENTS_PATH := $(CURDIR)/target/clients/bin:$$PATH
+# The same for benchmarks beside Docker: its daemon and client, and runc, without the wrapper scripts that would slow them.
+BENCH_PATH := $(CURDIR)/target/release:$(CURDIR)/target/clients/new:$$PATH:/usr/sbin:$(CURDIR)/target/clients/bin
 
-.PHONY: all build static install dist test-release demo check test test-full differential bench benchmarks bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress bench-access bench-scale profile fix lint preflight packages test-packages
+.PHONY: all build static install dist test-release demo check test test-full differential bench benchmarks bench-hosts bench-quick bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress bench-access bench-scale profile fix lint preflight packages test-packages
 
 all: build
 
@@ -86,7 +88,7 @@ differential: test-packages
 	@$(SUDO) "$(TARGET)/debug/stack-differential" --programs "$(or $(STACK_PROGRAMS),$(TARGET)/debug)" \
 		--kind $(KIND) --seeds $(SEEDS) --count $(COUNT) $(OPTIONS)
 
-# Where dockerd is installed, the same work is given to it in the same run.
+# The same work is given to the dockerd of scripts/test-clients in the same run.
 bench: bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress bench-access bench-scale
 
 benchmarks: build test-packages
@@ -95,18 +97,25 @@ benchmarks: build test-packages
 		cp --remove-destination "$$from"/examples/{{write,access,planner,agents,container,network,name_server}_benchmark,generated_image} target/release/examples
 
 bench-hosts: benchmarks
-	@$(SUDO) env PATH="$(CURDIR)/target/release:$(CLIENTS_PATH)" \
+	@$(SUDO) env PATH="$(BENCH_PATH)" \
 		CONTAINER_BENCHMARK="$(CURDIR)/target/release/examples/container_benchmark" \
 		WRITE_BENCHMARK="$(CURDIR)/target/release/examples/write_benchmark" scripts/bench
 
+# Only single containers, one replica, the idle daemon and a build of many steps.
+bench-quick: benchmarks
+	@$(SUDO) env PATH="$(BENCH_PATH)" QUICK=yes \
+		CONTAINER_BENCHMARK="$(CURDIR)/target/release/examples/container_benchmark" scripts/bench
+	@$(SUDO) env PATH="$(BENCH_PATH)" QUICK=yes scripts/bench-builds
+
 # Pulls and pushes of a large image.
 bench-images: benchmarks
-	@$(SUDO) env PATH="$(CURDIR)/target/release:$(CLIENTS_PATH)" \
+	@$(SUDO) env PATH="$(BENCH_PATH)" \
 		GENERATED_IMAGE="$(CURDIR)/target/release/examples/generated_image" scripts/bench-images
 
-# Image builds of Docker's client.
+# Image builds of Docker's client. `DEBIAN=yes` adds one with apt, pip and npm, which downloads packages first.
 bench-builds: benchmarks
-	@$(SUDO) env PATH="$(CURDIR)/target/release:$(CLIENTS_PATH)" scripts/bench-builds
+	@$(if $(DEBIAN),scripts/test-images services)
+	@$(SUDO) env PATH="$(BENCH_PATH)" DEBIAN="$(DEBIAN)" scripts/bench-builds
 
 # The share of authorisation in a request, with 1,000 credentials.
 bench-access: benchmarks
@@ -119,7 +128,7 @@ bench-scale: benchmarks
 
 # Listings of the Swarm API with many services.
 bench-swarm: benchmarks
-	@$(SUDO) env PATH="$(CURDIR)/target/release:$(CLIENTS_PATH)" RUNNING="$(RUNNING)" SERVICES="$(SERVICES)" scripts/bench-swarm
+	@$(SUDO) env PATH="$(BENCH_PATH)" RUNNING="$(RUNNING)" SERVICES="$(SERVICES)" scripts/bench-swarm
 
 # The networks between hosts beside what they are made of, and the name server beside a plain one.
 bench-networks: benchmarks

@@ -1,21 +1,30 @@
 //! Benchmarks container operations through the Docker API of one or more daemons: `container_benchmark
-//! [--one-at-a-time] ROUNDS NAME=SOCKET...`.
+//! [--one-at-a-time | --services] ROUNDS NAME=SOCKET...`.
 //!
-//! Each daemon must have the image `busybox:bench`. The daemons take turns within each round, so that background load
-//! affects them equally. Prints one line per measurement: row, daemon and milliseconds.
+//! Each daemon must have the image `busybox:bench`, and for `--services` be the only host of a swarm. The daemons take turns
+//! within each round, so that background load affects them equally. Prints one line per measurement: row, daemon and
+//! milliseconds.
 
 #![allow(clippy::expect_used, clippy::print_stdout, reason = "a benchmark may panic on any failure")]
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 /// Number of containers started at once.
 const AT_ONCE: usize = 50;
 /// Number of concurrent requests per daemon.
 const CLIENTS: usize = 50;
+
+/// The pause between two requests that wait for a state, and how long they are repeated.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause in which a daemon ends its background work, so that it is not measured as part of the next operation.
+const SETTLE: Duration = Duration::from_millis(200);
 
 /// A command that idles until SIGTERM.
 const IDLE: [&str; 3] = ["sh", "-c", "trap 'exit 0' TERM; sleep 100000 & wait"];
@@ -90,6 +99,28 @@ impl Connection {
         self.must("POST", &format!("/containers/{id}/{action}"), &Value::Null);
     }
 
+    /// Repeats a request until `find` finds something in the listed objects.
+    fn wait_for<T>(&mut self, path: &str, find: impl Fn(&[Value]) -> Option<T>) -> T {
+        let began = Instant::now();
+        loop {
+            let listed = self.must("GET", path, &Value::Null);
+            if let Some(found) = find(listed.as_array().expect("a list")) {
+                return found;
+            }
+            assert!(began.elapsed() < TIMEOUT, "{path} is still {listed}");
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Waits for a running task whose process is not `other`, and returns its process.
+    fn running_task(&mut self, other: i64) -> i64 {
+        self.wait_for("/tasks", |tasks| {
+            let running = tasks.iter().filter(|task| task.pointer("/Status/State") == Some(&json!("running")));
+            let mut pids = running.filter_map(|task| task.pointer("/Status/ContainerStatus/PID")?.as_i64());
+            pids.find(|pid| *pid > 0 && *pid != other)
+        })
+    }
+
     fn remove(&mut self, id: &str) {
         self.must("DELETE", &format!("/containers/{id}?force=1&v=1"), &Value::Null);
     }
@@ -109,6 +140,7 @@ impl Daemon {
     fn round(&self) {
         let mut daemon = Connection::open(&self.socket);
         for (network, row) in [("bridge", ""), ("none", "_alone")] {
+            std::thread::sleep(SETTLE);
             // The full lifecycle of a short-lived container.
             let began = Instant::now();
             let id = daemon.create(network, &["true"]);
@@ -151,6 +183,33 @@ impl Daemon {
         }
     }
 
+    /// Creates a service, kills its process, and removes it.
+    fn service(&self) {
+        let mut daemon = Connection::open(&self.socket);
+        let specification = json!({
+            "Name": "bench",
+            "TaskTemplate": {
+                "ContainerSpec": {"Image": "busybox:bench", "Command": IDLE},
+                "RestartPolicy": {"Condition": "any", "Delay": 0},
+            },
+            "Mode": {"Replicated": {"Replicas": 1}},
+        });
+        let began = Instant::now();
+        daemon.must("POST", "/services/create", &specification);
+        let pid = daemon.running_task(0);
+        self.report("api_service", began);
+        std::thread::sleep(SETTLE);
+        let began = Instant::now();
+        kill(Pid::from_raw(pid.try_into().expect("a pid")), Signal::SIGKILL).expect("the process runs");
+        daemon.running_task(pid);
+        self.report("api_heal", began);
+        daemon.must("DELETE", "/services/bench", &Value::Null);
+        for path in ["/tasks", "/containers/json?all=1"] {
+            daemon.wait_for(path, |left| left.is_empty().then_some(()));
+        }
+        std::thread::sleep(SETTLE);
+    }
+
     /// Starts and removes many containers concurrently.
     fn bulk(&self) {
         let mut daemon = Connection::open(&self.socket);
@@ -179,10 +238,11 @@ impl Daemon {
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let usage = "usage: container_benchmark [--one-at-a-time] ROUNDS NAME=SOCKET...";
-    let (one_at_a_time, rest) = match arguments.split_first() {
-        Some((first, rest)) if first == "--one-at-a-time" => (true, rest),
-        _ => (false, arguments.as_slice()),
+    let usage = "usage: container_benchmark [--one-at-a-time | --services] ROUNDS NAME=SOCKET...";
+    let (kinds, rest): (&[fn(&Daemon)], _) = match arguments.split_first() {
+        Some((first, rest)) if first == "--one-at-a-time" => (&[Daemon::round], rest),
+        Some((first, rest)) if first == "--services" => (&[Daemon::service], rest),
+        _ => (&[Daemon::round, Daemon::bulk], arguments.as_slice()),
     };
     let (rounds, daemons) = rest.split_first().expect(usage);
     let rounds: usize = rounds.parse().expect(usage);
@@ -190,9 +250,8 @@ fn main() {
     let daemons: Vec<Daemon> =
         named.map(|(name, socket)| Daemon { name: name.to_owned(), socket: socket.to_owned() }).collect();
     for _ in 0..rounds {
-        daemons.iter().for_each(Daemon::round);
-        if !one_at_a_time {
-            daemons.iter().for_each(Daemon::bulk);
+        for kind in kinds {
+            daemons.iter().for_each(kind);
         }
     }
 }
