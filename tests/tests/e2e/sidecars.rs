@@ -75,7 +75,7 @@ fn wait_for_groups(cluster: &NamespacedCluster, count: usize) -> Vec<Value> {
 
 #[test]
 fn sidecars_share_namespaces_through_restarts_updates_rollbacks_and_a_lost_host() {
-    let cluster = cluster(2, 1, &["--set", "node_timeout=10s"]);
+    let cluster = cluster(2, 1, &["--set", "node_timeout=15s"]);
     cluster.stack_ok(&["deploy", &stack_file(&cluster, 2, &serve("one"))]);
     let partners = wait_for_groups(&cluster, 2);
     let page = || exec(&cluster, &cluster.wait_ready("shop/probe", 2)[0], "wget -q -O - web.shop:8080");

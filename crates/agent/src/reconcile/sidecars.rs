@@ -71,13 +71,10 @@ impl Member<'_> {
             return false;
         };
         let ObservedState::Exited { code, finished, .. } = container.state else { return false };
-        self.partner().is_some()
-            && !self.inputs.busy.contains(&self.task)
-            && !(memory.start_failed
-                || has_ended(memory)
-                || is_interrupted(memory, &container.state)
-                || memory.has_failed(code))
-            && !memory.restarts_after(&self.assigned.spec.restart, code, finished)
+        let is_own_exit = !(memory.start_failed || is_interrupted(memory, &container.state));
+        let is_final = !memory.has_failed(code) && !memory.restarts_after(&self.assigned.spec.restart, code, finished);
+        let is_idle = !(self.inputs.busy.contains(&self.task) || has_ended(memory));
+        self.partner().is_some() && is_own_exit && is_final && is_idle
     }
 
     /// The step that runs a completed sidecar again, for a new run of its partner.
