@@ -82,7 +82,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
         .map(|applied| Applied { changed: reconciliation::note_decided(state, decided) || applied.changed, ..applied });
     if outcome.is_ok() {
         stable::track(&before, state);
-        crate::sidecars::track(&before, state);
+        crate::sidecar_tracking::track(&before, state);
         crate::ingress::track(&before, state);
         announce(&before, state);
         stamps::record(&before, state);

@@ -3,15 +3,12 @@
 //! Content is stored once, by its id. Specifications and tasks refer to it and never change, so a task keeps its content across
 //! deploys. Unreferenced content is deleted.
 
-mod references;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::node::EDITS;
 use stack_model::swarm::NAMESPACE;
 use stack_model::{Content, ContentId, Contents, FileKind, ServiceKey, ServiceSpec, StackName, StackSpec, TaskFile};
 
-pub(crate) use self::references::References;
 use crate::apply::stamps;
 use crate::rejected::Rejected;
 use crate::state::{State, StoredFile};

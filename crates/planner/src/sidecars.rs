@@ -2,9 +2,7 @@
 //!
 //! Only the partner is planned. Its task specification contains those of its sidecars, so a change of a sidecar is a new version of
 //! the partner, with the partner's rollout, canaries and rollback. The tasks of the sidecars are created with the partner's task, and
-//! [`track`] keeps them and their services in step with it.
-
-mod tracking;
+//! `sidecar_tracking` keeps them and their services in step with it.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +11,6 @@ use std::sync::Arc;
 use stack_model::spec::{ContainerSpec, ServiceMode, ServiceSpec, StackSpec};
 use stack_model::{ServiceKey, ServiceName, Slot, Task, TaskSpec};
 
-pub(crate) use self::tracking::track;
 use crate::affinity::sibling;
 use crate::command::{Change, Plan};
 use crate::rejected::Rejected;
@@ -21,7 +18,7 @@ use crate::rollout::{self, Needs};
 use crate::state::{Service, State};
 use crate::{drain, inventory, moves, networks};
 
-fn partner_name(container: &ContainerSpec) -> Option<&ServiceName> {
+pub(crate) fn partner_name(container: &ContainerSpec) -> Option<&ServiceName> {
     container.sidecar.as_ref().map(|sidecar| &sidecar.partner)
 }
 

@@ -1,8 +1,6 @@
 //! Pure. The replicated state. Only [`apply`](crate::apply()) changes it. Its maps are persistent, so copies for readers are
 //! cheap.
 
-mod stored;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -16,10 +14,10 @@ use stack_model::{
     RequestId, ServiceKey, Slot, StackName, Stamp, Task, TaskId, TaskSpec, Timestamp, registry_name, registry_of,
 };
 
-use self::stored::StoredState;
 use crate::access::Access;
 use crate::access::audit::AuditLog;
 use crate::command::ClusterIdentity;
+use crate::content_references::References;
 use crate::dedup::Results;
 use crate::guests::Said;
 use crate::history::Version;
@@ -31,9 +29,9 @@ use crate::networks::{Network, NetworkIndex};
 use crate::rebalance::TaskMove;
 use crate::reconciliation::Reconciliation;
 use crate::runs::Runs;
-use crate::secrets::References;
 use crate::shared_map::SharedMap;
 use crate::stable::StableVersion;
+use crate::stored_state::StoredState;
 use crate::volumes::VolumeHome;
 
 /// Hosts of a restored cluster that do not rejoin within this time are considered lost.
@@ -95,13 +93,13 @@ pub struct State {
     /// The results of recent proposals, for deduplication.
     pub(crate) answers: Results,
     /// Index over `tasks`.
-    tasks_of_service: OrdMap<ServiceKey, OrdSet<(Slot, TaskId)>>,
+    pub(crate) tasks_of_service: OrdMap<ServiceKey, OrdSet<(Slot, TaskId)>>,
     /// Index over `tasks`.
-    tasks_of_node: OrdMap<NodeId, OrdSet<TaskId>>,
+    pub(crate) tasks_of_node: OrdMap<NodeId, OrdSet<TaskId>>,
     /// Index over `tasks`.
-    draining: OrdSet<TaskId>,
+    pub(crate) draining: OrdSet<TaskId>,
     /// Index over `tasks`, by [`Task::newer`].
-    newer: OrdSet<TaskId>,
+    pub(crate) newer: OrdSet<TaskId>,
     /// Index over `services`, by [`ServiceKey::docker_id`].
     pub(crate) service_ids: OrdMap<String, ServiceKey>,
     pub(crate) network_index: NetworkIndex,

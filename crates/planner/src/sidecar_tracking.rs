@@ -6,11 +6,11 @@ use std::sync::Arc;
 use stack_model::spec::ServiceSpec;
 use stack_model::{DesiredState, Phase, ServiceKey, ServiceName, Task, TaskId, TaskSpec};
 
-use super::partner_name;
 use crate::affinity::sibling;
 use crate::apply::tasks::{lose, stop_task};
 use crate::rollout::is_current;
 use crate::shared_map::sides;
+use crate::sidecars::partner_name;
 use crate::state::{Service, State, Unplaced};
 use crate::{networks, schedule, secrets};
 

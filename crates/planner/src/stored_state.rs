@@ -14,7 +14,6 @@ use stack_model::{
     StackName, Task, TaskId, TaskSpec, TaskStatus, Timestamp,
 };
 
-use super::{ControllerMember, Service, Stack, State, StoredFile};
 use crate::access::Access;
 use crate::access::audit::AuditLog;
 use crate::command::ClusterIdentity;
@@ -26,11 +25,12 @@ use crate::inventory::VolumeCopy;
 use crate::moves::LastBackup;
 use crate::networks::Network;
 use crate::reconciliation::Reconciliation;
+use crate::state::{ControllerMember, Service, Stack, State, StoredFile};
 use crate::volumes::VolumeHome;
 
 /// [`State`] as it is written into snapshots: without the indexes.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct StoredState {
+pub(crate) struct StoredState {
     revision: u64,
     time: Timestamp,
     #[serde(default)]

@@ -16,7 +16,7 @@ pub(crate) struct References {
     contents: OrdMap<ContentId, Content>,
     counts: OrdMap<ContentId, usize>,
     /// The contents that no stack, service or task refers to.
-    pub(super) unused: OrdSet<ContentId>,
+    pub(crate) unused: OrdSet<ContentId>,
 }
 
 /// It is derived from other fields of the state.
