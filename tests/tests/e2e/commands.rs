@@ -49,6 +49,10 @@ fn cluster_is_created_and_joined_manually() {
         &["cluster", "init", "--encrypt-networks", "--address-pool", "10.99.0.0/16", "--format", "json"],
     ));
     assert_eq!(made["role"], "controller", "{made}");
+    on_ok(&cluster, "node1", &["network", "create", "pooled"]);
+    let networks = json(&on_ok(&cluster, "node1", &["network", "ls", "--format", "json"]));
+    assert_eq!(networks[0]["subnets"][0], "10.99.0.0/26", "{networks}");
+    on_ok(&cluster, "node1", &["network", "rm", "pooled"]);
     let again = on(&cluster, "node1", &["cluster", "init"]);
     assert_eq!(again.status.code(), Some(1), "{}", text(&again));
     assert!(text(&again).contains("is already a member of the cluster"), "{}", text(&again));
