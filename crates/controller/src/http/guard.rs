@@ -16,7 +16,7 @@ use tracing::Instrument as _;
 
 use super::connection::{self, Connection, Revocation, Users};
 use super::throttle::Throttle;
-use super::{RequestId, unread_body};
+use super::{RAFT, RequestId, unread_body};
 use crate::identity::Peer;
 use crate::service::views::controller_addresses;
 use crate::service::{Actor, Context, Failure, Remote, ServiceLayer, access};
@@ -91,6 +91,9 @@ async fn enter(State(guard): State<Guard>, request: Request, next: Next) -> Resp
             );
         }
         context.authenticate(client.remote()).await?;
+        if route.name == RAFT.name {
+            return context.authorize_raft(&parts.headers).await;
+        }
         context.authorize_route().await?;
         if !context.actor().is_operator() {
             return Ok(());

@@ -29,6 +29,8 @@ const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
 
 /// Stands for the routes between controllers, which are not part of the API.
 const INTERNAL: Route = Route { name: "INTERNAL", path: "/internal", caller: Caller::Controller, ..HOST_LEAVE };
+/// Stands for the routes of Raft.
+const RAFT: Route = Route { name: "RAFT", path: "/raft", ..INTERNAL };
 
 /// All routes of a controller.
 pub(crate) fn router(service: &ServiceLayer) -> Router {
@@ -38,9 +40,9 @@ pub(crate) fn router(service: &ServiceLayer) -> Router {
         .route(store::PROPOSE, post(internal::propose).layer(DefaultBodyLimit::max(store::MAX_COMMAND)))
         .route(store::READ_INDEX, post(internal::read_index));
     let events = Router::new().route(PEER_EVENTS, post(internal::events)).with_state(service.clone());
-    let internal = internal.with_state(store.clone()).merge(events).merge(store.raft_router());
-    let internal = guard::protect(internal, INTERNAL, Some(service.clone()));
-    public_routes(service).layer(from_fn_with_state(stale, stale_read::respond)).merge(internal)
+    let internal = guard::protect(internal.with_state(store.clone()).merge(events), INTERNAL, Some(service.clone()));
+    let raft = guard::protect(store.raft_router(), RAFT, Some(service.clone()));
+    public_routes(service).layer(from_fn_with_state(stale, stale_read::respond)).merge(internal).merge(raft)
 }
 
 fn public_routes(service: &ServiceLayer) -> Router {

@@ -91,6 +91,20 @@ pub(super) async fn authorize(store: &Store, actor: &Actor, route: Route) -> Res
     authorize_caller(actor, route)
 }
 
+/// Like [`authorize`], for a Raft message with these headers.
+///
+/// A controller that is new or was away may not know the leader or a candidate, or know it as a worker or as left behind. A read
+/// barrier cannot help, because only these messages update its state. So it relies on the certificate until it has caught up. A
+/// removed controller gains nothing: its membership is older than its removal.
+pub(super) async fn authorize_raft(
+    store: &Store,
+    actor: &Actor,
+    route: Route,
+    greeting: &http::HeaderMap,
+) -> Result<(), Failure> {
+    if store.lags_behind(greeting) { authorize_caller(actor, route) } else { authorize(store, actor, route).await }
+}
+
 /// Pure. Authenticates and authorises a peer of a host without a controller. Until a leader has sent a `document`, only the
 /// certificate counts, as in earlier releases.
 pub(crate) fn authorize_on_worker(

@@ -190,6 +190,10 @@ impl Context {
         access::authorize_read_only(&self.actor, self.route)
     }
 
+    pub(crate) async fn authorize_raft(&self, greeting: &http::HeaderMap) -> Result<(), Failure> {
+        access::authorize_raft(&self.store, &self.actor, self.route, greeting).await
+    }
+
     /// A linearizable read, unless the context came from [`ServiceLayer::with_stale_reads`].
     ///
     /// # Errors

@@ -345,6 +345,7 @@ impl Store {
         let raft = Raft::new(raft_id, raft_config, network.clone(), log.clone(), machine)
             .await
             .map_err(|fatal| OpenStoreError::Raft(Box::new(fatal)))?;
+        neighbours.follow(raft.metrics());
         tokio::spawn(keep_log_small(raft.clone(), log.clone(), tuning.log_bytes, tuning.log_look));
         tokio::spawn(pause_ticks_while_alone(raft.clone()));
         let (needed, factor_needed) = watch::channel(factor);
@@ -409,6 +410,11 @@ impl Store {
         let neighbours = Arc::clone(&self.inner.neighbours);
         raft::server::router(self.inner.raft.clone(), self.inner.snapshots.clone())
             .layer(axum::middleware::from_fn_with_state(neighbours, neighbours::greet))
+    }
+
+    /// Whether this controller's state is too old to tell if the sender of a Raft message is a member.
+    pub(crate) fn lags_behind(&self, greeting: &http::HeaderMap) -> bool {
+        self.inner.neighbours.lags_behind(greeting)
     }
 
     /// This controller's current copy of the state. For a linearizable read, call [`Store::read_barrier`] first.

@@ -1,15 +1,18 @@
-//! Additional data in Raft messages: the sender's address and clock.
+//! Additional data in Raft messages: the sender's address, clock and membership index.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::extract::{Request, State as Shared};
 use axum::middleware::Next;
 use axum::response::Response;
 use http::{HeaderMap, HeaderValue};
+use openraft::RaftMetrics;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::type_config::alias::WatchReceiverOf;
 use stack_model::{NodeId, Timestamp};
 use stack_planner::State;
 use tokio::sync::watch;
@@ -18,12 +21,14 @@ use super::addresses::Addresses;
 use super::clock::ClusterClock;
 use crate::identity::Peer;
 use crate::raft::network::{self, Greeter};
-use crate::raft::types::Member;
+use crate::raft::types::{Member, Types};
 
 /// The header with the sender's listen address.
 const ADDRESS: &str = "x-stack-address";
 /// The header with the sender's clock, in milliseconds since the Unix epoch.
 const CLOCK: &str = "x-stack-clock";
+/// The header with the log index of the sender's newest Raft membership.
+const MEMBERSHIP: &str = "x-stack-membership";
 
 /// Reads this host's clock.
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
@@ -43,6 +48,8 @@ pub(super) struct Neighbours {
     own_address: Option<SocketAddr>,
     own_clock: Clock,
     state: watch::Receiver<Arc<State>>,
+    /// Set once Raft has started.
+    metrics: OnceLock<WatchReceiverOf<Types, RaftMetrics<Types>>>,
     since: Instant,
     known: Mutex<Neighbour>,
     /// Why the other controllers have excluded this one.
@@ -58,7 +65,26 @@ impl fmt::Debug for Neighbours {
 impl Neighbours {
     pub(super) fn new(own_address: Option<SocketAddr>, own_clock: Clock, state: watch::Receiver<Arc<State>>) -> Self {
         let left_behind = watch::Sender::new(None);
-        Self { own_address, own_clock, state, since: Instant::now(), known: Mutex::default(), left_behind }
+        let (metrics, known) = (OnceLock::new(), Mutex::default());
+        Self { own_address, own_clock, state, metrics, since: Instant::now(), known, left_behind }
+    }
+
+    pub(super) fn follow(&self, metrics: WatchReceiverOf<Types, RaftMetrics<Types>>) {
+        self.metrics.get_or_init(|| metrics);
+    }
+
+    /// Whether the sender of a Raft message has a membership that this controller has not applied yet. Earlier releases do not
+    /// tell.
+    ///
+    /// Terms are not compared, because a recovery resets them. Its index is beyond any of the previous group.
+    pub(super) fn lags_behind(&self, greeting: &HeaderMap) -> bool {
+        let theirs = greeting.get(MEMBERSHIP).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+        let applied = self.metrics.get().and_then(|metrics| Some(metrics.borrow_watched().last_applied?.index));
+        theirs > applied
+    }
+
+    fn membership_index(&self) -> Option<u64> {
+        self.metrics.get()?.borrow_watched().membership_config.log_id().map(|entry| entry.index)
     }
 
     fn known(&self) -> MutexGuard<'_, Neighbour> {
@@ -114,6 +140,9 @@ impl Greeter for Neighbours {
     fn greeting(&self) -> HeaderMap {
         let mut greeting = HeaderMap::new();
         greeting.insert(CLOCK, HeaderValue::from((self.own_clock)().0));
+        if let Some(index) = self.membership_index() {
+            greeting.insert(MEMBERSHIP, HeaderValue::from(index));
+        }
         if let Some(address) = self.own_address
             && let Ok(address) = HeaderValue::from_str(&address.to_string())
         {

@@ -1,6 +1,7 @@
 //! Controllers on loopback. One binary, so that it is linked only once.
 
 mod calls;
+mod catching_up;
 mod cluster;
 mod images;
 mod members;

@@ -1,0 +1,163 @@
+//! Controllers whose state is older than the membership of the leader or of a candidate.
+
+// Helpers may panic too, which fails the test.
+#![allow(clippy::unwrap_used, clippy::expect_used)]
+
+use stack_api::bodies::RemoveNodeQuery;
+use stack_api::views::Written;
+use stack_api::{ErrorCode, routes};
+use stack_controller::mesh::MeshError;
+use stack_controller::recovery::{join_again, recover_alone};
+use stack_controller::{JoinTarget, Tuning};
+
+use crate::support::{CALL, Host, TIMEOUT, beat, description, label, leader, post, three, tuning, until};
+
+/// Adds a controller through the leader.
+async fn join(hosts: &mut Vec<Host>, name: &str) {
+    let leads = &hosts[leader(hosts).await];
+    let host = Host::join(name, &leads.tokens().await.controller, &[leads.address], leads.tuning.clone()).await;
+    hosts.push(host);
+}
+
+async fn have_voters(hosts: &[Host], count: usize) {
+    let is_settled = |host: &Host| {
+        let membership = host.controller().store().membership();
+        membership.voters.len() == count && !membership.unfinished
+    };
+    until("the voters", async || hosts.iter().all(is_settled).then_some(())).await;
+}
+
+/// Returns once the first host has acknowledged a write, and all hosts have it.
+async fn replicate(hosts: &[Host], key: &str) {
+    let node = hosts[0].identity.node;
+    until("a write", async || label(&hosts[0].local(), node, key).await.ok()).await;
+    let has_it = |host: &Host| {
+        host.controller().store().state().nodes.get(&node).is_some_and(|node| node.labels.contains_key(key))
+    };
+    until("all controllers have the write", async || hosts.iter().all(has_it).then_some(())).await;
+}
+
+/// Five voters: two of the first three, the third, which is down, and two that have joined without its knowledge.
+async fn grown_without_one(tuning: Tuning) -> (Vec<Host>, Host, Vec<Host>) {
+    let mut hosts = three(Tuning { node_timeout: TIMEOUT, ..tuning }).await;
+    // A voter keeps its vote while its node is ready.
+    let (heartbeats, node) = (beat(&hosts), hosts[2].identity.node);
+    until("it is ready", async || hosts[0].controller().store().state().is_up(node).then_some(())).await;
+    replicate(&hosts, "before").await;
+    let mut away = hosts.pop().unwrap();
+    away.kill().await;
+    for name in ["four", "five"] {
+        join(&mut hosts, name).await;
+    }
+    have_voters(&hosts, 5).await;
+    replicate(&hosts, "meanwhile").await;
+    heartbeats.abort();
+    let new = hosts.split_off(2);
+    (hosts, away, new)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_controller_follows_a_leader_that_joined_late() {
+    let mut hosts = vec![Host::first(tuning()).await];
+    // More entries than one append request carries, so that the first request does not introduce the leader.
+    for number in 0..350 {
+        let (name, secret) = (format!("key{number}"), serde_json::json!({"content": "c2VjcmV0", "labels": {}}));
+        post::<_, Written>(&hosts[0].local(), routes::CREATE_SECRET, &[&name], &secret).await.unwrap();
+    }
+    for name in ["two", "three"] {
+        join(&mut hosts, name).await;
+    }
+    have_voters(&hosts, 3).await;
+    hosts.remove(0).kill().await;
+    join(&mut hosts, "four").await;
+    let new = hosts[2].controller().store();
+    until("the new controller has a vote", async || new.membership().voters.contains(&new.raft_id()).then_some(()))
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_controller_that_was_away_votes_for_one_that_joined_meanwhile() {
+    let (old, mut away, mut hosts) = grown_without_one(tuning()).await;
+    for mut host in old {
+        host.kill().await;
+    }
+    away.start().await;
+    hosts.push(away);
+    replicate(&hosts, "after").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_controller_that_was_away_accepts_the_snapshot_of_one_that_joined_meanwhile() {
+    let (old, mut away, mut hosts) = grown_without_one(Tuning { snapshot_after: 10, keep_log: 2, ..tuning() }).await;
+    let missed = hosts[0].controller().store().state().revision;
+    let is_purged =
+        |host: &Host| host.controller().store().raft_metrics().purged.is_some_and(|last| last.index > missed);
+    let mut number = 0;
+    while !hosts.iter().all(is_purged) {
+        number += 1;
+        replicate(&hosts, &format!("key{number}")).await;
+    }
+    for mut host in old {
+        host.kill().await;
+    }
+    away.start().await;
+    hosts.push(away);
+    replicate(&hosts, "after").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_controller_follows_a_leader_that_a_recovery_had_left_behind() {
+    let mut hosts = three(tuning()).await;
+    replicate(&hosts, "before").await;
+    for host in &mut hosts {
+        host.kill().await;
+    }
+    recover_alone(hosts[0].path(), &hosts[0].identity, hosts[0].address).await.unwrap();
+    hosts[0].start().await;
+    replicate(&hosts[..1], "recovered").await;
+    let (token, controllers) = (hosts[0].tokens().await.controller, vec![hosts[0].address]);
+    for (host, name) in hosts[1..].iter_mut().zip(["two", "three"]) {
+        let (token, controllers) = (token.clone(), controllers.clone());
+        let target = JoinTarget { token, controllers, address: host.address, description: description(name) };
+        join_again(host.path(), &host.identity, &target).await.unwrap();
+        host.start().await;
+    }
+    have_voters(&hosts, 3).await;
+    hosts.remove(0).kill().await;
+    // It first gets the snapshot of the recovery, in which both others are left behind.
+    join(&mut hosts, "four").await;
+    replicate(&hosts, "after").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_controller_that_missed_its_removal_is_rejected() {
+    let mut hosts = three(tuning()).await;
+    replicate(&hosts, "before").await;
+    let mut removed = hosts.pop().unwrap();
+    removed.kill().await;
+    let heartbeats = beat(&hosts);
+    let (id, query) = (removed.identity.node.to_string(), RemoveNodeQuery { force: true });
+    until("the removal", async || {
+        hosts[0].local().call::<_, (), Written>(routes::REMOVE_NODE, &[&id], Some(&query), None, CALL).await.ok()
+    })
+    .await;
+    heartbeats.abort();
+    let has_left = |host: &Host| host.controller().store().membership().members.len() == 2;
+    until("it has left the Raft group", async || hosts.iter().all(has_left).then_some(())).await;
+
+    removed.start().await;
+    let store = removed.controller().store();
+    let membership = until("its membership", async || *store.raft_metrics().membership_config.log_id()).await;
+    let mut greeting = http::HeaderMap::new();
+    greeting.insert("x-stack-membership", membership.index.into());
+    for host in &hosts {
+        for path in ["/raft/prevote", "/raft/vote", "/raft/append", "/raft/snapshot", "/raft/transfer"] {
+            let target = (host.identity.node, host.address);
+            let rejected = store.mesh().post(target, path, greeting.clone(), "".into(), TIMEOUT).await.unwrap_err();
+            let is_forbidden =
+                matches!(&rejected, MeshError::Refused { source, .. } if source.code == ErrorCode::Forbidden);
+            assert!(is_forbidden, "{path}: {rejected:?}");
+        }
+    }
+    replicate(&hosts, "after").await;
+}
