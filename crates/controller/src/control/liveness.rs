@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stack_model::{NodeId, Readiness};
+use stack_model::node::REPORTS_VOLUMES;
+use stack_model::{NodeId, Readiness, Timestamp};
+use stack_planner::State;
 
 /// The heartbeats received since this controller became leader.
 #[derive(Debug)]
@@ -67,8 +69,17 @@ impl Liveness {
     }
 }
 
+/// Whether a node's silence may be the restart of its daemon with which it rejoins a restored cluster. Its first report ends that.
+#[must_use]
+pub fn may_be_rejoining(state: &State, node: NodeId, now: Timestamp) -> bool {
+    let never_reports = state.nodes.get(&node).is_some_and(|node| node.description.protocol < REPORTS_VOLUMES);
+    state.awaits_hosts(now) && (state.is_pending(node) || never_reports)
+}
+
 #[cfg(test)]
 mod tests {
+    use stack_planner::recovery::recover_without_controllers;
+
     use super::*;
 
     const NODE: NodeId = NodeId::from_bits(1);
@@ -112,6 +123,17 @@ mod tests {
         let mut liveness = Liveness::new(2, 100);
         liveness.heard([NODE]);
         assert_eq!(liveness.tick([(NODE, Readiness::Down)]), BTreeMap::from([(NODE, Readiness::Ready)]));
+    }
+
+    #[test]
+    fn only_a_host_that_has_not_reported_since_a_restore_gets_more_time() {
+        let (mut state, restored, reported) = (State::default(), Timestamp(1000), NodeId::from_bits(2));
+        recover_without_controllers(&mut state, restored, None);
+        state.restored_at = Some(restored);
+        state.reconciliation.as_mut().unwrap().pending.insert(NODE);
+        assert!(may_be_rejoining(&state, NODE, restored));
+        assert!(!may_be_rejoining(&state, reported, restored));
+        assert!(!may_be_rejoining(&state, NODE, Timestamp(3_600_000)));
     }
 
     #[test]

@@ -335,12 +335,12 @@ impl Control {
             }
             let state = self.inner.store.state();
             let mut nodes = liveness.tick(state.nodes.values().map(|node| (node.id, node.readiness)));
-            if state.awaits_hosts(self.inner.store.time()) {
-                nodes.retain(|node, readiness| {
-                    // A rejoining host restarts its daemon, so allow it more time.
-                    *readiness == Readiness::Ready || liveness.is_lost(*node, ticks(REJOIN_TIMEOUT))
-                });
-            }
+            let now = self.inner.store.time();
+            nodes.retain(|node, readiness| {
+                *readiness == Readiness::Ready
+                    || !liveness::may_be_rejoining(&state, *node, now)
+                    || liveness.is_lost(*node, ticks(REJOIN_TIMEOUT))
+            });
             if nodes.is_empty() {
                 continue;
             }
