@@ -1,18 +1,25 @@
 //! Client for an S3 or S3-compatible bucket.
 
 mod download;
+mod listing;
+mod rejection;
+mod removal;
+mod xml;
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use md5::{Digest as _, Md5};
 use reqwest::header::{CONTENT_LENGTH, ETAG};
+use reqwest::redirect::Policy;
 use reqwest::{Method, StatusCode, Url};
-use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
+
+use self::listing::Page;
+use self::xml::Element;
 
 /// Lifetime of a presigned URL. Each attempt is signed again.
 const URL_LIFETIME: Duration = Duration::from_secs(3600);
@@ -29,7 +36,9 @@ const MIN_BYTES_PER_SECOND: u64 = 32 << 10;
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(900);
 /// Timeout for the bucket check. Kept short, because a deploy waits for it.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_REDIRECTS: usize = 10;
 const CONTENT_MD5: &str = "content-md5";
+const DELETE_MARKER: &str = "x-amz-delete-marker";
 
 /// The location of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,6 +84,8 @@ impl<'a> Request<'a> {
 
 struct Response {
     etag: Option<String>,
+    /// A `DELETE` has only hidden the object.
+    is_delete_marker: bool,
     text: String,
 }
 
@@ -96,6 +107,26 @@ pub enum BucketError {
         /// The operation, as a verb for error messages.
         action: &'static str,
         status: StatusCode,
+        /// The server's error message.
+        reason: String,
+    },
+    #[error("the bucket redirected the request to {action} ({status}) to {to}: set `endpoint` to the final address")]
+    Redirect {
+        /// The operation, as a verb for error messages.
+        action: &'static str,
+        status: StatusCode,
+        /// Without the path and the query.
+        to: String,
+    },
+    /// Signatures contain the time.
+    #[error(
+        "the bucket rejected the request to {action}:{reason}; the clock of this host {offset} the server's: synchronize both with NTP"
+    )]
+    Clock {
+        /// The operation, as a verb for error messages.
+        action: &'static str,
+        /// Such as `is 90 minutes behind`.
+        offset: String,
         /// The server's error message.
         reason: String,
     },
@@ -130,13 +161,18 @@ impl BucketError {
         match self {
             Self::Transport { .. } | Self::Timeout { .. } => true,
             Self::Refused { status, reason, .. } => {
-                status.is_server_error()
+                (status.is_server_error() && *status != StatusCode::NOT_IMPLEMENTED)
                     || matches!(*status, StatusCode::OK | StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS)
                     // Amazon reports an idle connection and a body corrupted in transit with status 400.
                     || reason.starts_with(" RequestTimeout")
                     || reason.starts_with(" BadDigest")
             }
-            Self::Address { .. } | Self::Key | Self::Answer | Self::Content(_) => false,
+            Self::Address { .. }
+            | Self::Redirect { .. }
+            | Self::Clock { .. }
+            | Self::Key
+            | Self::Answer
+            | Self::Content(_) => false,
         }
     }
 }
@@ -152,17 +188,19 @@ pub fn parts(url: &str) -> Result<(&str, &str), BucketError> {
     if bucket.is_empty() { Err(wrong()) } else { Ok((bucket, prefix.trim_matches('/'))) }
 }
 
-/// Extracts the reason from an S3 XML error response.
-fn reason(text: &str) -> String {
-    let part = |tag: &str| {
-        let (_, rest) = text.split_once(&format!("<{tag}>"))?;
-        rest.split_once(&format!("</{tag}>")).map(|(inside, _)| inside.chars().take(200).collect::<String>())
-    };
-    match (part("Code"), part("Message")) {
-        (Some(code), Some(message)) => format!(" {code}: {message}"),
-        (Some(code), None) => format!(" {code}"),
-        _ => String::new(),
-    }
+fn client(redirects: Policy) -> Result<reqwest::Client, BucketError> {
+    // A Referer header would contain the signature.
+    let builder = reqwest::Client::builder().redirect(redirects).referer(false);
+    let client = builder.user_agent(concat!("stack/", env!("CARGO_PKG_VERSION"))).build();
+    client.map_err(|source| BucketError::Transport { action: "look for backups", source })
+}
+
+/// Follows only the redirects that keep the method. After the others a POST becomes a GET, so only large backups would fail.
+fn redirects_with_same_method() -> Policy {
+    Policy::custom(|attempt| {
+        let keeps_method = matches!(attempt.status(), StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT);
+        if keeps_method && attempt.previous().len() <= MAX_REDIRECTS { attempt.follow() } else { attempt.stop() }
+    })
 }
 
 impl Bucket {
@@ -173,8 +211,7 @@ impl Bucket {
     pub fn new(address: &Address, key: &str) -> Result<Self, BucketError> {
         // An error means that the same provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let client = reqwest::Client::builder().user_agent(concat!("stack/", env!("CARGO_PKG_VERSION"))).build();
-        let client = client.map_err(|source| BucketError::Transport { action: "look for backups", source })?;
+        let client = client(redirects_with_same_method())?;
         let (name, prefix) = parts(&address.url)?;
         let wrong = |reason: String| BucketError::Address { url: address.url.clone(), reason };
         let region = address.region.clone().unwrap_or_else(|| "us-east-1".to_owned());
@@ -196,6 +233,11 @@ impl Bucket {
 
     fn object(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
+    }
+
+    /// The inverse of [`Self::object`].
+    fn name<'a>(&self, object: &'a str) -> Option<&'a str> {
+        object.strip_prefix(&self.prefix)
     }
 
     async fn send(&self, request: Request<'_>) -> Result<Response, BucketError> {
@@ -225,13 +267,13 @@ impl Bucket {
             builder = builder.header(CONTENT_MD5, *checksum);
         }
         let response = builder.send().await.map_err(transport)?;
-        let status = response.status();
-        let etag = response.headers().get(ETAG).and_then(|etag| etag.to_str().ok()).map(str::to_owned);
+        let (status, headers) = (response.status(), response.headers().clone());
         let text = response.text().await.map_err(transport)?;
         if !status.is_success() || (*is_completion && !text.contains("<CompleteMultipartUploadResult")) {
-            return Err(BucketError::Refused { action, status, reason: reason(&text) });
+            return Err(rejection::error(action, status, &headers, &text, SystemTime::now()));
         }
-        Ok(Response { etag, text })
+        let etag = headers.get(ETAG).and_then(|etag| etag.to_str().ok()).map(str::to_owned);
+        Ok(Response { etag, is_delete_marker: headers.get(DELETE_MARKER).is_some_and(|value| value == "true"), text })
     }
 
     /// Checks that the bucket exists and the key is valid. Does not write a test object, because a bucket with Object
@@ -254,34 +296,45 @@ impl Bucket {
             Err(_elapsed) => Err(BucketError::Timeout { action: request.action }),
             // The key may be write-only.
             Ok(Err(error)) if error.is_access_denied() => Ok(()),
-            Ok(response) => ListObjectsV2::parse_response(&response?.text).map(drop).map_err(|_| BucketError::Answer),
+            Ok(response) => listing::objects(&response?.text).map(drop).ok_or(BucketError::Answer),
         }
     }
 
     /// Lists the names that start with `prefix`, with their sizes.
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>, BucketError> {
-        let (mut names, mut next) = (Vec::new(), None::<String>);
-        loop {
-            let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
-            action.with_prefix(self.object(prefix));
-            if let Some(next) = &next {
-                action.with_continuation_token(next.clone());
-            }
-            let response = self.send(Request::new("list backups", Method::GET, &|| action.sign(URL_LIFETIME))).await?;
-            let page = ListObjectsV2::parse_response(&response.text).map_err(|_| BucketError::Answer)?;
-            let own = |key: &str| key.strip_prefix(&self.prefix).map(str::to_owned);
-            names.extend(page.contents.iter().filter_map(|found| Some((own(&found.key)?, found.size.unwrap_or(0)))));
-            next = page.next_continuation_token;
-            if next.is_none() {
-                return Ok(names);
-            }
-        }
+        let objects = self.list_pages(prefix, ("list-type", "2"), listing::objects).await?;
+        Ok(objects.iter().filter_map(|(key, size)| Some((self.name(key)?.to_owned(), *size))).collect())
     }
 
-    pub(crate) async fn remove(&self, name: &str) -> Result<(), BucketError> {
-        let object = self.object(name);
-        let action = self.bucket.delete_object(Some(&self.credentials), &object);
-        self.send(Request::new("remove a backup", Method::DELETE, &|| action.sign(URL_LIFETIME))).await.map(drop)
+    /// `kind` is the query parameter that selects the listing.
+    async fn list_pages<T>(
+        &self,
+        prefix: &str,
+        kind: (&'static str, &'static str),
+        parse: fn(&str) -> Option<Page<T>>,
+    ) -> Result<Vec<T>, BucketError> {
+        let (mut entries, mut position) = (Vec::new(), Vec::<listing::Parameter>::new());
+        loop {
+            // The library has no action for versions, whose request differs only in the query.
+            let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
+            action.query_mut().remove("list-type");
+            action.query_mut().insert(kind.0, kind.1);
+            action.with_prefix(self.object(prefix));
+            for (name, value) in &position {
+                action.query_mut().insert(*name, value.clone());
+            }
+            let response = self.send(Request::new("list backups", Method::GET, &|| action.sign(URL_LIFETIME))).await?;
+            let page = parse(&response.text).ok_or(BucketError::Answer)?;
+            entries.extend(page.entries);
+            if page.next.is_empty() {
+                return Ok(entries);
+            }
+            // A server that ignores the position would be asked for ever.
+            if page.next == position {
+                return Err(BucketError::Answer);
+            }
+            position = page.next;
+        }
     }
 
     /// Uploads an object. `size` is only used to choose the part size.
@@ -299,11 +352,12 @@ impl Bucket {
         }
         let action = self.bucket.create_multipart_upload(Some(&self.credentials), &object);
         let response = self.send(Request::new("start a backup", Method::POST, &|| action.sign(URL_LIFETIME))).await?;
-        let upload = CreateMultipartUpload::parse_response(&response.text).map_err(|_| BucketError::Answer)?;
-        let written = self.write_parts(&object, upload.upload_id(), first, content).await;
+        let upload = Element::parse(&response.text).and_then(|root| Some(root.text("UploadId")?.to_owned()));
+        let upload = upload.ok_or(BucketError::Answer)?;
+        let written = self.write_parts(&object, &upload, first, content).await;
         if written.is_err() {
             // Uploaded parts are billed until the upload is aborted.
-            let action = self.bucket.abort_multipart_upload(Some(&self.credentials), &object, upload.upload_id());
+            let action = self.bucket.abort_multipart_upload(Some(&self.credentials), &object, &upload);
             let _ = self.send(Request::new("abort a backup", Method::DELETE, &|| action.sign(URL_LIFETIME))).await;
         }
         written

@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 
 pub use bucket::{Address, Bucket, BucketError, parts};
 pub use name::{ARCHIVE, BackupName, ENCRYPTED};
-pub use place::{Place, PlaceError};
+pub use place::{Place, PlaceError, Pruned};
 pub use stream::{ByteStream, open_stream, seal_stream};
 
 /// Maximum scrypt work factor. 2^20 rounds take seconds, while a corrupt file could demand hours.

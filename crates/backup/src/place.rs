@@ -27,6 +27,15 @@ pub enum Place {
     Bucket(Box<Bucket>),
 }
 
+/// What happened to old backups.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Pruned {
+    /// Their space is free.
+    pub removed: Vec<String>,
+    /// No longer listed, but the bucket keeps their data as noncurrent versions. With the reason.
+    pub hidden: Vec<(String, String)>,
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum PlaceError {
     #[error("cannot write to {path}")]
@@ -117,33 +126,37 @@ impl Place {
     }
 
     /// Removes all but the newest `keep` backups with this prefix and suffix.
-    pub async fn remove_old(&self, (prefix, suffix): (&str, &str), keep: usize) -> Result<Vec<String>, PlaceError> {
-        let all = self.list(prefix).await?.into_iter().map(|(name, _)| name).collect();
-        let old = surplus(all, (prefix, suffix), keep);
-        for name in &old {
-            match self {
-                Self::Directory(path) => tokio::fs::remove_file(path.join(name)).await.map_err(Self::failed(path))?,
-                Self::Bucket(bucket) => bucket.remove(name).await?,
+    pub async fn remove_old(&self, series: (&str, &str), keep: usize) -> Result<Pruned, PlaceError> {
+        let mut old: Vec<String> = self.list(series.0).await?.into_iter().map(|(name, _)| name).collect();
+        old.retain(|name| is_in_series(name, series));
+        // The rest of each name is its timestamp.
+        old.sort();
+        // While backups are missing, a hidden version may be what saves the user from an accident.
+        let Some(surplus) = old.len().checked_sub(keep) else { return Ok(Pruned::default()) };
+        let kept = old.split_off(surplus);
+        match self {
+            Self::Directory(path) => {
+                for name in &old {
+                    tokio::fs::remove_file(path.join(name)).await.map_err(Self::failed(path))?;
+                }
+                Ok(Pruned { removed: old, hidden: Vec::new() })
+            }
+            Self::Bucket(bucket) => {
+                let is_expired =
+                    |name: &str| is_in_series(name, series) && kept.iter().all(|kept| name < kept.as_str());
+                Ok(bucket.remove(old, series.0, &is_expired).await?)
             }
         }
-        Ok(old)
     }
 }
 
-/// Pure. The backups with this prefix and suffix that exceed the retention count, oldest first. The rest of each name
-/// is its timestamp.
-fn surplus(mut all: Vec<String>, (prefix, suffix): (&str, &str), keep: usize) -> Vec<String> {
+/// Pure. Whether a name is a timestamp between this prefix and suffix.
+fn is_in_series(name: &str, (prefix, suffix): (&str, &str)) -> bool {
     // Encrypted and unencrypted backups count toward the same series, because encryption may be turned on or off.
-    all.retain(|name| {
-        let ends = [Some(name.as_str()), name.strip_suffix(ENCRYPTED)];
-        ends.into_iter()
-            .flatten()
-            .any(|name| name.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix)).is_some_and(is_time))
-    });
-    all.sort();
-    let old = all.len().saturating_sub(keep);
-    all.truncate(old);
-    all
+    let ends = [Some(name), name.strip_suffix(ENCRYPTED)];
+    ends.into_iter()
+        .flatten()
+        .any(|name| name.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix)).is_some_and(is_time))
 }
 
 async fn names(directory: &Path) -> io::Result<Vec<String>> {
@@ -202,7 +215,7 @@ mod tests {
         {
             place.write(other, &mut &b""[..], None).await.unwrap();
         }
-        let removed = place.remove_old(("shop_rows-", ".tar.zst"), 2).await.unwrap();
+        let removed = place.remove_old(("shop_rows-", ".tar.zst"), 2).await.unwrap().removed;
         assert_eq!(removed, [name(1), name(2), name(3)]);
         assert!(place.has(&name(4)).await.unwrap() && !place.has(&name(3)).await.unwrap());
         let kept = std::fs::read(directory.path().join("new/backups").join(name(5))).unwrap();

@@ -207,7 +207,13 @@ impl Daemon {
             // Not an error: the access key may deliberately lack delete permission, to protect the backups from an
             // intruder.
             Err(PlaceError::Bucket(error)) if error.is_access_denied() => Ok(true),
-            removed => removed.map(|_| true).map_err(|error| chain(&error)),
+            Err(error) => Err(chain(&error)),
+            Ok(pruned) => {
+                for (backup, reason) in pruned.hidden {
+                    tracing::warn!(backup, reason, "an old backup is only hidden: the bucket keeps its version");
+                }
+                Ok(true)
+            }
         }
     }
 }

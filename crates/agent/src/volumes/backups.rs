@@ -13,7 +13,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use stack_api::ErrorCode;
 use stack_api::backups::{BackupTargetRequest, StoredBackupView, VerifiedBackupView};
 use stack_api::volumes::SaveVolumeRequest;
-use stack_backup::{ARCHIVE, Address, BackupName, Bucket, ENCRYPTED, Lock, Place, PlaceError};
+use stack_backup::{ARCHIVE, Address, BackupName, Bucket, ENCRYPTED, Lock, Place, PlaceError, Pruned};
 use stack_engine::container::ContainerId;
 use stack_engine::{Engine, Form};
 use stack_model::lifecycle::Hook;
@@ -113,16 +113,19 @@ impl Saver {
             after.map_err(|rejection| rejection.with_code(ErrorCode::Unprocessable))?;
         }
         let keep = usize::try_from(request.spec.keep).unwrap_or(usize::MAX);
-        let removed = match place.remove_old((&prefix, &suffix), keep).await {
+        let pruned = match place.remove_old((&prefix, &suffix), keep).await {
             // The access key may deliberately lack delete permission, to protect the backups from an intruder.
             Err(PlaceError::Bucket(error)) if error.is_access_denied() => {
                 tracing::warn!(volume = name, %error, "cannot delete old backups: a lifecycle rule on the bucket must remove them");
-                Vec::new()
+                Pruned::default()
             }
-            removed => removed.map_err(failed)?,
+            pruned => pruned.map_err(failed)?,
         };
-        for backup in removed {
+        for backup in pruned.removed {
             tracing::info!(volume = name, backup, "removed an old backup");
+        }
+        for (backup, reason) in pruned.hidden {
+            tracing::warn!(volume = name, backup, reason, "an old backup is only hidden: the bucket keeps its version");
         }
         Ok(())
     }

@@ -1,14 +1,16 @@
 //! Downloads a backup from a bucket, resuming after interruptions.
 
 use std::io;
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use reqwest::header::{ETAG, HeaderValue, IF_MATCH, RANGE};
+use reqwest::redirect::Policy;
 use reqwest::{Response, StatusCode};
 use rusty_s3::S3Action as _;
 
-use super::{ATTEMPTS, Bucket, BucketError, URL_LIFETIME, reason};
+use super::{ATTEMPTS, Bucket, BucketError, MAX_REDIRECTS, URL_LIFETIME, client, rejection};
 use crate::ByteStream;
 
 const ACTION: &str = "read a backup";
@@ -40,8 +42,9 @@ impl Download {
         let response = request.send().await.map_err(transport)?;
         let status = response.status();
         if status != expected {
+            let headers = response.headers().clone();
             let text = if status.is_success() { String::new() } else { response.text().await.unwrap_or_default() };
-            return Err(BucketError::Refused { action: ACTION, status, reason: reason(&text) });
+            return Err(rejection::error(ACTION, status, &headers, &text, SystemTime::now()));
         }
         self.etag = response.headers().get(ETAG).cloned();
         Ok(response)
@@ -73,8 +76,9 @@ impl Download {
 
 impl Bucket {
     pub(crate) async fn read(&self, name: &str) -> Result<ByteStream, BucketError> {
-        let mut download =
-            Download { bucket: self.clone(), object: self.object(name), response: None, offset: 0, etag: None };
+        // No redirect harms a download, and a gateway may send it to the storage behind it.
+        let bucket = Self { client: client(Policy::limited(MAX_REDIRECTS))?, ..self.clone() };
+        let mut download = Download { bucket, object: self.object(name), response: None, offset: 0, etag: None };
         let first = download.next().await?;
         let rest = futures::stream::try_unfold(download, async |mut download| {
             Ok(download.next().await.map_err(io::Error::other)?.map(|chunk| (chunk, download)))
