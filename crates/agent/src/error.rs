@@ -48,6 +48,7 @@ pub(crate) fn volume_rejection(error: &VolumeDataError) -> Rejection {
         VolumeDataError::Pause(_)
         | VolumeDataError::Pack(_)
         | VolumeDataError::Resumed
+        | VolumeDataError::PauseTimeout
         | VolumeDataError::Disk { .. }
         | VolumeDataError::Interrupted => ErrorCode::Internal,
     };

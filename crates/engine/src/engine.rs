@@ -22,6 +22,7 @@ mod mounted_images;
 mod networking;
 mod open;
 mod paths;
+mod pause;
 mod reader_pause;
 mod shutdown;
 mod socket_mounts;
@@ -146,8 +147,6 @@ struct Inner {
     events: Events,
     metrics: Metrics,
     warnings: Mutex<Vec<String>>,
-    /// Containers that are paused for readers.
-    holds: reader_pause::Holds,
     /// The host is shutting down, so restart policies are suspended.
     ending: AtomicBool,
 }
@@ -177,8 +176,8 @@ struct Data {
     health: Option<HealthState>,
     prober: Option<Prober>,
     notes: Vec<String>,
-    /// Its processes are frozen.
-    paused: bool,
+    /// Set while its processes are frozen.
+    pause: Option<pause::Pause>,
     /// A restart scheduled by its policy.
     pending: Option<tokio::task::AbortHandle>,
     /// The previous exit, if the restart policy triggered the last start.
@@ -204,7 +203,7 @@ impl Slot {
             health: None,
             prober: None,
             notes: Vec::new(),
-            paused: false,
+            pause: None,
             pending: None,
             restarted_after: None,
             last_backoff: None,
@@ -705,7 +704,7 @@ impl Engine {
         };
         let record = Arc::clone(&data.record);
         let (health, mut notes) = (data.health.clone(), data.notes.clone());
-        let paused = data.paused;
+        let paused = data.pause.is_some();
         drop(data);
         notes.extend(slot.log_troubles());
         let attachment = self.inner.launcher.networking.networks.attachment(record.id.as_str()).unwrap_or_default();

@@ -6,6 +6,7 @@
 use std::io::{self, IoSlice, IoSliceMut, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::cmsg_space;
@@ -42,7 +43,19 @@ pub enum Incoming {
     EndOfInput,
 }
 
+/// Never reused, unlike a file descriptor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ConnectionId(u64);
+
+impl ConnectionId {
+    pub fn next() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
 pub struct Connection {
+    pub id: ConnectionId,
     stream: UnixStream,
     received: Vec<u8>,
     /// File descriptors received with the data.
@@ -97,7 +110,8 @@ impl Connection {
     /// Wraps a newly accepted connection.
     pub fn new(stream: UnixStream) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
-        Ok(Self { stream, received: Vec::new(), descriptors: Vec::new(), waits: false, attached: None })
+        let id = ConnectionId::next();
+        Ok(Self { id, stream, received: Vec::new(), descriptors: Vec::new(), waits: false, attached: None })
     }
 
     pub fn fd(&self) -> BorrowedFd<'_> {

@@ -19,6 +19,7 @@ mod log_files;
 mod log_writer;
 mod mounts;
 mod oci_runtime;
+mod pauses;
 mod peer;
 mod process;
 mod run;

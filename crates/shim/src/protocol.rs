@@ -35,6 +35,23 @@ pub enum Request {
     Keep,
     /// Answered by [`Response::Kept`], with duplicates of the held file descriptors.
     Kept,
+    /// The engine is about to freeze the container for a limited time. The shim thaws it once every such pause has timed out or
+    /// lost its connection. Answered by [`Response::Done`]; by earlier shims with [`Response::BadRequest`].
+    BeginPause { freezer: Freezer, timeout_ms: u64 },
+    /// Sets a new timeout for this connection's pause. Answered by [`Response::Done`] or [`Response::PauseTimedOut`].
+    ExtendPause { timeout_ms: u64 },
+    /// Forgets this connection's pause, without a thaw. Answered by [`Response::Done`].
+    EndPause,
+}
+
+/// The control file of a container's cgroup freezer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Freezer {
+    pub file: PathBuf,
+    /// The content that freezes.
+    pub frozen: String,
+    /// The content that thaws.
+    pub thawed: String,
 }
 
 /// Maximum file descriptors per frame.
@@ -77,6 +94,8 @@ pub enum Response {
     },
     /// The process is not running.
     NotRunning,
+    /// The container may have run since [`Request::BeginPause`].
+    PauseTimedOut,
     /// The container could not be created or started.
     Failed(Failure),
     /// The request is invalid.

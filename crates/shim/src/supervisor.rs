@@ -17,8 +17,9 @@ use stack_shim::launch::OomCounter;
 use stack_shim::log_record::Stream;
 use stack_shim::protocol::{Attach, ExitRecord, Failure, Request, Response, State, TerminalSize};
 
-use crate::connection::{Backpressure, Connection, Incoming};
+use crate::connection::{Backpressure, Connection, ConnectionId, Incoming};
 use crate::log_writer::LogWriter;
+use crate::pauses::Pauses;
 use crate::syscalls;
 
 /// Maximum buffered input. Beyond it, the sender blocks.
@@ -127,6 +128,7 @@ pub struct Supervisor<P> {
     failure: Option<Failure>,
     /// File descriptors held for the engine, so that they survive its restart.
     kept: Vec<OwnedFd>,
+    pauses: Pauses,
 }
 
 /// The owner of a polled file descriptor.
@@ -161,6 +163,7 @@ impl<P: Program> Supervisor<P> {
             started_at: None,
             failure: None,
             kept: Vec::new(),
+            pauses: Pauses::default(),
         }
     }
 
@@ -171,7 +174,8 @@ impl<P: Program> Supervisor<P> {
         loop {
             let stalled = self.connections.iter().filter_map(Connection::stalled_until).min();
             let forgotten = (!self.asked_to_start && self.program.is_abandonable()).then(|| began + START_TIMEOUT);
-            let ready = self.wait(&signals, stalled.into_iter().chain(forgotten).min())?;
+            let deadlines = [stalled, forgotten, self.pauses.next_deadline()];
+            let ready = self.wait(&signals, deadlines.into_iter().flatten().min())?;
             if forgotten.is_some_and(|until| Instant::now() >= until) {
                 return Ok(Ended { code: 128, signal: None });
             }
@@ -188,6 +192,7 @@ impl<P: Program> Supervisor<P> {
             let connections: Vec<bool> =
                 (0..self.connections.len()).map(|index| is_ready(index, PollSource::Connection)).collect();
             self.serve_connections(&connections);
+            self.pauses.enforce(Instant::now(), |id| self.connections.iter().any(|connection| connection.id == id));
             self.read_outputs(&outputs);
             if ready.iter().any(|whose| matches!(whose, PollSource::Input)) {
                 self.write_input();
@@ -364,7 +369,7 @@ impl<P: Program> Supervisor<P> {
                 }
                 Ok(Some(Incoming::Request(request))) => {
                     let response = match request {
-                        Ok(request) => self.respond(&request),
+                        Ok(request) => self.respond(connection.id, &request),
                         Err(reason) => Response::BadRequest { reason },
                     };
                     if !connection.respond(&response) {
@@ -392,7 +397,7 @@ impl<P: Program> Supervisor<P> {
         }
     }
 
-    fn respond(&mut self, request: &Request) -> Response {
+    fn respond(&mut self, connection: ConnectionId, request: &Request) -> Response {
         match request {
             // All of these requests except the first are handled earlier.
             Request::Describe
@@ -422,6 +427,21 @@ impl<P: Program> Supervisor<P> {
                     Err(error) => Response::BadRequest { reason: error.to_string() },
                 },
             },
+            Request::BeginPause { freezer, timeout_ms } => {
+                self.pauses.begin(connection, freezer.clone(), *timeout_ms);
+                Response::Done
+            }
+            Request::ExtendPause { timeout_ms } => {
+                if self.pauses.extend(connection, *timeout_ms) {
+                    Response::Done
+                } else {
+                    Response::PauseTimedOut
+                }
+            }
+            Request::EndPause => {
+                self.pauses.end(connection);
+                Response::Done
+            }
             Request::Start if self.asked_to_start => Response::State(self.state()),
             Request::Start => self.start(),
         }

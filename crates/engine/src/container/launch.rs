@@ -106,8 +106,8 @@ impl Launcher {
         self.run.join(id.as_str())
     }
 
-    /// A marker file that exists while a container is paused for a commit.
-    pub fn commit_pause_file(&self, id: &ContainerId) -> PathBuf {
+    /// A marker file that exists while a container is paused for a reader of its files.
+    pub fn reader_pause_file(&self, id: &ContainerId) -> PathBuf {
         self.run_directory(id).join("held")
     }
 

@@ -12,6 +12,7 @@ use stack_shim::protocol::{Request, Response, State};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Supervisor;
+use super::pause::Pause;
 use super::{RemoveOptions, Slot, locked, now, report};
 use crate::cgroup;
 use crate::container::{
@@ -155,9 +156,9 @@ impl Supervisor<'_> {
             let state = ContainerState::Running { pid, started_at: started_at / 1_000_000 };
             tracing::info!(container = %record.id, pid, "adopted");
             self.complete_change(&record).await;
-            let is_paused = cgroup::is_frozen(&record.cgroups);
+            let pause = cgroup::is_frozen(&record.cgroups).then(|| Pause::by(0));
             let slot = Arc::new(Slot::new(record, state));
-            locked(&slot.data).paused = is_paused;
+            locked(&slot.data).pause = pause;
             let id = slot.record().id.clone();
             locked(&self.engine.inner.containers).insert(id.clone(), slot.record().name(), Arc::clone(&slot));
             self.engine.log_forwarding().start(&slot);
@@ -210,7 +211,7 @@ impl Supervisor<'_> {
 
 impl Supervisor<'_> {
     /// Completes changes to a running container that a crash may have interrupted: applies the limits in its record,
-    /// and resumes it if it was paused for a commit.
+    /// and resumes it if it was paused for a reader.
     async fn complete_change(self, record: &Record) {
         let (launcher, record) = (self.engine.inner.launcher.clone(), record.clone());
         let work = move || {
@@ -219,12 +220,12 @@ impl Supervisor<'_> {
                 let error = full_text(&error);
                 tracing::warn!(container = %id, error, "could not apply its saved resource limits");
             }
-            let held = launcher.commit_pause_file(id);
+            let held = launcher.reader_pause_file(id);
             if held.exists() {
                 match cgroup::freeze(&record.cgroups, false).and_then(|()| std::fs::remove_file(&held)) {
-                    Ok(()) => tracing::info!(container = %id, "resumed a container that was paused for a commit"),
+                    Ok(()) => tracing::info!(container = %id, "resumed a container that was paused for a reader"),
                     Err(error) => {
-                        tracing::warn!(container = %id, %error, "the container is still paused after an interrupted commit")
+                        tracing::warn!(container = %id, %error, "the container is still paused after an interrupted copy")
                     }
                 }
             }

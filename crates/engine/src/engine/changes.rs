@@ -1,4 +1,4 @@
-//! Changes to existing containers: pause, name, limits, restart.
+//! Changes to existing containers: name, limits, restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::{Data, Engine, Slot, locked};
 use crate::cgroup;
 use crate::container::{
-    ChangeError, ContainerId, ContainerState, EventKind, ExitStatus, NetworkMode, PauseError, Record, RecordedState,
-    RenameError, Resources, RestartError, RestartPolicy, SpecError, StopError, next_backoff,
+    ChangeError, ContainerId, ContainerState, EventKind, ExitStatus, NetworkMode, Record, RecordedState, RenameError,
+    Resources, RestartError, RestartPolicy, SpecError, StopError, next_backoff,
 };
 use stack_faults::crash_point;
 
@@ -39,59 +39,6 @@ impl Engine {
         self.save(&record).await.map_err(|source| ChangeError::Record { id: id.clone(), source })?;
         locked(&slot.data).record = Arc::new(record);
         Ok(true)
-    }
-
-    /// Freezes a running container's processes.
-    ///
-    /// # Errors
-    /// Fails if it is not running or already paused, or on a kernel error.
-    pub async fn pause(&self, id: &ContainerId) -> Result<(), PauseError> {
-        self.set_paused(id, true).await
-    }
-
-    /// Resumes a paused container.
-    ///
-    /// # Errors
-    /// Fails if it is not paused, or on a kernel error.
-    pub async fn unpause(&self, id: &ContainerId) -> Result<(), PauseError> {
-        self.set_paused(id, false).await
-    }
-
-    async fn set_paused(&self, id: &ContainerId, paused: bool) -> Result<(), PauseError> {
-        let slot = self.slot(id).ok_or_else(|| PauseError::Missing { id: id.clone() })?;
-        let _turn = slot.turn.lock().await;
-        if !matches!(slot.current(), ContainerState::Running { .. }) {
-            return Err(PauseError::NotRunning { id: id.clone() });
-        }
-        match (locked(&slot.data).paused, paused) {
-            (true, true) => return Err(PauseError::Paused { id: id.clone() }),
-            (false, false) => return Err(PauseError::NotPaused { id: id.clone() }),
-            (true, false) | (false, true) => {}
-        }
-        if let Some(prober) = &locked(&slot.data).prober {
-            prober.note_pause();
-        }
-        let cgroups = slot.record().cgroups.clone();
-        let outcome = tokio::task::spawn_blocking(move || cgroup::freeze(&cgroups, paused)).await;
-        outcome
-            .unwrap_or_else(|error| Err(std::io::Error::other(error)))
-            .map_err(|source| PauseError::Kernel { id: id.clone(), source })?;
-        crash_point!("pause.frozen");
-        locked(&slot.data).paused = paused;
-        self.emitter().emit(id, if paused { EventKind::Paused } else { EventKind::Unpaused });
-        Ok(())
-    }
-
-    /// Resumes a container that is being stopped, since frozen processes do not handle signals.
-    pub(super) fn thaw(&self, slot: &Slot) {
-        if !std::mem::take(&mut locked(&slot.data).paused) {
-            return;
-        }
-        let record = slot.record();
-        match cgroup::freeze(&record.cgroups, false) {
-            Ok(()) => self.emitter().emit(&record.id, EventKind::Unpaused),
-            Err(error) => tracing::warn!(container = %record.id, %error, "could not resume a paused container"),
-        }
     }
 
     /// Renames a container.

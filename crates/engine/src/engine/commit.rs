@@ -10,6 +10,7 @@ use stack_shim::mount_calls::{c_string, openat2};
 
 use super::Engine;
 use super::difference::{Difference, Ended, Ignored, differences};
+use super::reader_pause::Hold;
 use crate::container::CommitError;
 use crate::container::{ContainerId, ContainerState, EventKind, OverlayDirectories};
 use stack_faults::crash_point;
@@ -51,24 +52,35 @@ impl Engine {
             return Err(CommitError::Missing { id: id.clone() });
         }
         let runs = matches!(slot.current(), ContainerState::Running { .. });
-        let paused = pause && runs && self.volume_data().pause_for_reader(id).await.map_err(CommitError::Pause)?;
+        let hold = if pause && runs { self.volume_data().pause_for_reader(id, None).await } else { Ok(None) };
+        let hold = hold.map_err(CommitError::Pause)?;
         crash_point!("commit.paused");
         let record = slot.record();
         let images = self.images().clone();
         let shown = name.as_ref().map(Reference::familiar).unwrap_or_default();
         let engine = self.clone();
         let work = move || {
-            engine.image_mounts().mount_layers(&record).map_err(image::CommitError::Changes)?;
-            let mut layer = |packer: &mut Packer<&mut dyn Write>| pack(packer, &record.overlay, Ignored::default());
-            images.commit(&record.image_digest, name.as_ref(), &changes, &mut layer)
+            let commit = || {
+                engine.image_mounts().mount_layers(&record).map_err(image::CommitError::Changes)?;
+                let mut layer = |packer: &mut Packer<&mut dyn Write>| {
+                    pack(packer, &record.overlay, Ignored::default())?;
+                    if hold.as_ref().is_some_and(Hold::has_timed_out) {
+                        let error = io::Error::new(io::ErrorKind::TimedOut, "the pause of the container timed out");
+                        return Err(image::CommitError::Changes(error));
+                    }
+                    Ok(())
+                };
+                images.commit(&record.image_digest, name.as_ref(), &changes, &mut layer)
+            };
+            (commit(), hold)
         };
-        let outcome = tokio::task::spawn_blocking(work).await;
+        let (outcome, hold) = tokio::task::spawn_blocking(work).await.map_err(|_| CommitError::Interrupted)?;
         crash_point!("commit.made");
-        if paused {
-            self.volume_data().resume_after_reader(id).await;
+        if let Some(hold) = hold {
+            hold.release().await;
         }
         crash_point!("commit.resumed");
-        let image = outcome.map_err(|_| CommitError::Interrupted)??;
+        let image = outcome?;
         self.emitter().emit(id, EventKind::Committed { image: image.id.to_string(), name: shown });
         Ok(image)
     }

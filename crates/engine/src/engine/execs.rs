@@ -70,15 +70,14 @@ impl Execs<'_> {
     /// for a backup or a standby copy is temporary, so this function waits for it to end.
     pub(super) async fn check_awake(self, slot: &super::Slot) -> Result<(), ExecError> {
         let (id, deadline) = (slot.record().id.clone(), Instant::now() + HOLD_TIMEOUT);
-        while self.engine.volume_data().is_paused(&id) {
-            let holds = self.engine.inner.holds.lock().await;
-            if self.engine.volume_data().is_paused(&id) && (!holds.contains_key(&id) || Instant::now() > deadline) {
-                return Err(ExecError::Paused { id });
+        loop {
+            let readers = locked(&slot.data).pause.as_ref().map(|pause| pause.readers);
+            match readers {
+                None => return Ok(()),
+                Some(1..) if Instant::now() <= deadline => tokio::time::sleep(HOLD_POLL_INTERVAL).await,
+                Some(_) => return Err(ExecError::Paused { id }),
             }
-            drop(holds);
-            tokio::time::sleep(HOLD_POLL_INTERVAL).await;
         }
-        Ok(())
     }
 
     fn exec_slot(self, id: &ExecId) -> Result<Arc<ExecSlot>, ExecError> {

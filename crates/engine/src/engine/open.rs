@@ -114,7 +114,6 @@ impl Engine {
             events,
             metrics: Metrics::new(),
             warnings: Mutex::new(loaded.warnings),
-            holds: tokio::sync::Mutex::default(),
             ending: AtomicBool::new(false),
         };
         let engine = Self { inner: Arc::new(inner) };

@@ -95,7 +95,7 @@ impl Supervisor<'_> {
             let mut data = locked(&slot.data);
             data.prober = None;
             data.health = None;
-            data.paused = false;
+            data.pause = None;
         }
         crash_point!("end.noticed");
         // Do this before the exit is visible, so that a polling client does not mistake it for the final exit.

@@ -1,6 +1,6 @@
 //! Volume data: backups, restores and moves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::io::AsyncRead;
 use tokio_util::sync::CancellationToken;
 
-use super::Engine;
 use super::VolumeData;
+use super::reader_pause::Hold;
 use crate::container::{ContainerId, ContainerState, volumes};
 use crate::copying::{ArchiveStream, ChunkWriter, outgoing};
 use crate::volume::{ExclusiveClaim, Origin, ReadClaim, VolumeDataError, VolumeError, write_archive};
@@ -88,8 +88,7 @@ fn busy(name: &str) -> VolumeDataError {
 
 /// The paused containers of some volumes. Dropping it also resumes them.
 pub struct PausedVolumes {
-    engine: Engine,
-    held: Vec<ContainerId>,
+    holds: Vec<Hold>,
     claims: Vec<ReadClaim>,
 }
 
@@ -97,22 +96,16 @@ impl PausedVolumes {
     /// Resumes the containers.
     ///
     /// # Errors
-    /// Fails if a container using the volumes may have run since the pause.
-    pub async fn resume(mut self) -> Result<(), VolumeDataError> {
-        let is_intact = self.held.iter().all(|id| self.engine.volume_data().is_paused(id))
-            && !self.claims.iter().any(|claim| claim.ended.is_cancelled());
-        while let Some(id) = self.held.pop() {
-            self.engine.volume_data().resume_after_reader(&id).await;
-        }
-        if is_intact { Ok(()) } else { Err(VolumeDataError::Resumed) }
-    }
-}
-
-impl Drop for PausedVolumes {
-    fn drop(&mut self) {
-        for id in self.held.drain(..) {
-            let engine = self.engine.clone();
-            tokio::spawn(async move { engine.volume_data().resume_after_reader(&id).await });
+    /// Fails if a container using the volumes may have run since the pause. What was read is then not consistent.
+    pub async fn resume(self) -> Result<(), VolumeDataError> {
+        let is_intact =
+            self.holds.iter().all(Hold::is_intact) && !self.claims.iter().any(|claim| claim.ended.is_cancelled());
+        let has_timed_out = self.holds.iter().any(Hold::has_timed_out);
+        futures::future::join_all(self.holds.into_iter().map(Hold::release)).await;
+        match (is_intact, has_timed_out) {
+            (true, _) => Ok(()),
+            (false, true) => Err(VolumeDataError::PauseTimeout),
+            (false, false) => Err(VolumeDataError::Resumed),
         }
     }
 }
@@ -159,18 +152,18 @@ impl VolumeData<'_> {
         self.engine.volumes().inspect_local(name).and_then(|_| self.engine.volumes().set_aside(name))
     }
 
-    /// Pauses the running containers of some volumes. Not cancel-safe.
+    /// Pauses the running containers of some volumes, for at most `max_pause`. Not cancel-safe.
     ///
     /// # Errors
     /// Fails if a volume's data is being replaced or a container cannot be paused.
-    pub async fn pause_volumes(self, names: &[String]) -> Result<PausedVolumes, VolumeDataError> {
+    pub async fn pause_volumes(self, names: &[String], max_pause: Duration) -> Result<PausedVolumes, VolumeDataError> {
+        let limit = tokio::time::Instant::now().checked_add(max_pause);
         let claims = names.iter().map(|name| self.engine.volumes().claim_read(name).ok_or_else(|| busy(name)));
-        let mut paused =
-            PausedVolumes { engine: self.engine.clone(), held: Vec::new(), claims: claims.collect::<Result<_, _>>()? };
-        for id in names.iter().flat_map(|name| self.running_with(name)) {
-            if self.pause_for_reader(&id).await.map_err(|error| VolumeDataError::Pause(Box::new(error)))? {
-                paused.held.push(id);
-            }
+        let mut paused = PausedVolumes { holds: Vec::new(), claims: claims.collect::<Result<_, _>>()? };
+        let containers: BTreeSet<ContainerId> = names.iter().flat_map(|name| self.running_with(name)).collect();
+        for id in containers {
+            let hold = self.pause_for_reader(&id, limit).await;
+            paused.holds.extend(hold.map_err(|error| VolumeDataError::Pause(Box::new(error)))?);
         }
         Ok(paused)
     }
@@ -213,7 +206,7 @@ impl VolumeData<'_> {
     ) -> Result<ArchiveStream, VolumeDataError> {
         let (paused, alone) = match consistency {
             Consistency::Live => (None, None),
-            Consistency::Paused => (Some(self.pause_volumes(std::slice::from_ref(&name)).await?), None),
+            Consistency::Paused => (Some(self.pause_volumes(std::slice::from_ref(&name), Duration::MAX).await?), None),
             Consistency::Alone => (None, Some(self.lock_volume(&name)?)),
         };
         let (id, data) = (self.engine.volumes().inspect_local(&name)?.id(), self.engine.volumes().data(&name)?);

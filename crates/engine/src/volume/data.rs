@@ -50,6 +50,9 @@ pub enum VolumeDataError {
     /// A paused container was resumed by another request.
     #[error("a container was resumed, started or stopped while its volume was being read")]
     Resumed,
+    /// The pause reached its limit, or this process was stopped for so long that a shim ended it.
+    #[error("the pause of a container timed out while its volume was being read")]
+    PauseTimeout,
     #[error("cannot read the archive; the volume is unchanged")]
     Archive(#[source] TarError),
     #[error("cannot decompress the archive; the volume is unchanged")]

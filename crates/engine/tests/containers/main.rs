@@ -8,6 +8,7 @@ mod inside;
 mod isolation;
 mod lifecycle;
 mod logs;
+mod pauses;
 mod runtimes;
 #[path = "../support/mod.rs"]
 mod support;

@@ -177,16 +177,18 @@ fn groups(cgroup: &str) -> Vec<PathBuf> {
 
 /// Kills the processes in a test's cgroups and removes them.
 fn clear(cgroup: &str) -> Vec<PathBuf> {
-    let mut left = Vec::new();
-    for parent in groups(cgroup) {
+    let (parents, mut left) = (groups(cgroup), Vec::new());
+    // Frozen processes cannot exit, and so keep their groups in every hierarchy.
+    for entry in parents.iter().flat_map(fs::read_dir).flatten().filter_map(Result::ok) {
+        let _ = fs::write(entry.path().join("freezer.state"), "THAWED");
+    }
+    for parent in parents {
         for entry in fs::read_dir(&parent).into_iter().flatten().filter_map(Result::ok) {
             let path = entry.path();
             if path.is_dir() {
                 left.push(path.clone());
                 let deadline = Instant::now() + TIMEOUT;
                 while path.exists() && fs::remove_dir(&path).is_err() && Instant::now() < deadline {
-                    // Frozen processes cannot exit.
-                    let _ = fs::write(path.join("freezer.state"), "THAWED");
                     for pid in fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default().lines() {
                         let _ = nix::sys::signal::kill(
                             nix::unistd::Pid::from_raw(pid.parse().unwrap()),

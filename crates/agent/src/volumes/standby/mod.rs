@@ -119,15 +119,19 @@ impl Source<'_> {
         check: impl Fn() -> Result<(), CopyError>,
     ) -> Result<Duration, CopyError> {
         let start = Instant::now();
-        let paused = Handle::current().block_on(self.engine.volume_data().pause_volumes(self.names))?;
+        let paused = Handle::current().block_on(self.engine.volume_data().pause_volumes(self.names, max_pause))?;
         let is_late = || start.elapsed() > max_pause;
         let read =
             check().and_then(|()| self.scan(&is_late, |scanner| scanner.pass(index, Writers::Stopped, true, sink)));
-        let (read, was_late) = (read.and_then(|()| check()), is_late());
+        let read = read.and_then(|()| check());
         let resumed = Handle::current().block_on(paused.resume());
-        match read {
-            Err(CopyError::Sync(SyncError::Cancelled)) if was_late => Err(CopyError::PauseTimeout(max_pause)),
-            read => read.and(resumed.map_err(Into::into)).map(|()| start.elapsed()),
+        match read.and(resumed.map_err(Into::into)) {
+            Err(CopyError::Sync(SyncError::Cancelled) | CopyError::Volume(VolumeDataError::PauseTimeout))
+                if is_late() =>
+            {
+                Err(CopyError::PauseTimeout(max_pause))
+            }
+            read => read.map(|()| start.elapsed()),
         }
     }
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 pub use hierarchies::{Hierarchies, Legacy, Unified, read};
 pub use plan::{DeviceRule, Plan, Write, plan, plan_change};
 use stack_shim::launch::Cgroups;
+use stack_shim::protocol::Freezer;
 pub use statistics::{CpuTimes, DeviceTraffic, InterfaceTraffic, Statistics, Throttled, pids, statistics};
 
 /// The v2 controllers that are delegated to containers.
@@ -299,6 +300,16 @@ fn freezer(cgroups: &Cgroups) -> Option<(PathBuf, [&'static str; 2])> {
     let legacy = legacy.filter(|path| path.exists()).map(|path| (path, ["THAWED", "FROZEN"]));
     let unified = cgroups.unified.iter().map(|directory| (directory.join("cgroup.freeze"), ["0", "1"]));
     legacy.chain(unified.filter(|(path, _)| path.exists())).next()
+}
+
+/// The freezer of a container, for its shim.
+#[must_use]
+pub fn describe_freezer(cgroups: &Cgroups) -> Option<Freezer> {
+    freezer(cgroups).map(|(file, [thawed, frozen])| Freezer {
+        file,
+        frozen: frozen.to_owned(),
+        thawed: thawed.to_owned(),
+    })
 }
 
 /// Freezes or thaws a container's processes, and waits until that has taken effect.

@@ -1,0 +1,111 @@
+//! Freezes and thaws containers, for users and for [readers of their files](super::reader_pause).
+
+use std::io;
+
+use stack_faults::crash_point;
+use tokio_util::sync::CancellationToken;
+
+use super::{Engine, Slot, locked};
+use crate::cgroup;
+use crate::container::{ContainerId, ContainerState, EventKind, PauseError};
+
+/// One uninterrupted time in which a container is frozen.
+pub(super) struct Pause {
+    /// The readers that it is for. The pause of a user has none.
+    pub readers: usize,
+    /// Cancelled before the container runs again.
+    pub ended: CancellationToken,
+}
+
+impl Pause {
+    pub fn by(readers: usize) -> Self {
+        Self { readers, ended: CancellationToken::new() }
+    }
+}
+
+impl Drop for Pause {
+    fn drop(&mut self) {
+        self.ended.cancel();
+    }
+}
+
+impl Slot {
+    pub(super) fn check_running(&self) -> Result<(), PauseError> {
+        match self.current() {
+            ContainerState::Running { .. } => Ok(()),
+            _ => Err(PauseError::NotRunning { id: self.record().id.clone() }),
+        }
+    }
+
+    /// Writes to the freezer, and waits for the kernel.
+    pub(super) async fn set_frozen(&self, frozen: bool) -> Result<(), PauseError> {
+        if let Some(prober) = &locked(&self.data).prober {
+            prober.note_pause();
+        }
+        let record = self.record();
+        let id = record.id.clone();
+        let outcome = tokio::task::spawn_blocking(move || cgroup::freeze(&record.cgroups, frozen)).await;
+        outcome.map_err(io::Error::other).flatten().map_err(|source| PauseError::Kernel { id, source })?;
+        crash_point!("pause.frozen");
+        Ok(())
+    }
+}
+
+impl Engine {
+    /// Freezes a running container's processes until [`Engine::unpause`], also across restarts of the engine.
+    ///
+    /// # Errors
+    /// Fails if it is not running or already paused, or on a kernel error.
+    pub async fn pause(&self, id: &ContainerId) -> Result<(), PauseError> {
+        let slot = self.slot(id).ok_or_else(|| PauseError::Missing { id: id.clone() })?;
+        let _turn = slot.turn.lock().await;
+        slot.check_running()?;
+        if locked(&slot.data).pause.is_some() {
+            return Err(PauseError::Paused { id: id.clone() });
+        }
+        slot.set_frozen(true).await?;
+        locked(&slot.data).pause = Some(Pause::by(0));
+        self.emitter().emit(id, EventKind::Paused);
+        Ok(())
+    }
+
+    /// Resumes a paused container. A copy of its volumes that is in progress fails.
+    ///
+    /// # Errors
+    /// Fails if it is not paused, or on a kernel error.
+    pub async fn unpause(&self, id: &ContainerId) -> Result<(), PauseError> {
+        let slot = self.slot(id).ok_or_else(|| PauseError::Missing { id: id.clone() })?;
+        let _turn = slot.turn.lock().await;
+        slot.check_running()?;
+        self.end_pause(&slot).await
+    }
+
+    /// The caller has the container's turn.
+    pub(super) async fn end_pause(&self, slot: &Slot) -> Result<(), PauseError> {
+        let id = slot.record().id.clone();
+        let ended = locked(&slot.data).pause.as_ref().map(|pause| pause.ended.clone());
+        ended.ok_or_else(|| PauseError::NotPaused { id: id.clone() })?.cancel();
+        let thawed = slot.set_frozen(false).await;
+        // What stays frozen is left to `docker unpause`.
+        locked(&slot.data).pause = thawed.is_err().then(|| Pause::by(0));
+        thawed?;
+        self.volume_data().remove_pause_marker(&id);
+        self.emitter().emit(&id, EventKind::Unpaused);
+        Ok(())
+    }
+
+    /// Resumes a container that is being stopped, since frozen processes do not handle signals.
+    pub(super) fn thaw(&self, slot: &Slot) {
+        if locked(&slot.data).pause.take().is_none() {
+            return;
+        }
+        let record = slot.record();
+        match cgroup::freeze(&record.cgroups, false) {
+            Ok(()) => {
+                self.volume_data().remove_pause_marker(&record.id);
+                self.emitter().emit(&record.id, EventKind::Unpaused);
+            }
+            Err(error) => tracing::warn!(container = %record.id, %error, "could not resume a paused container"),
+        }
+    }
+}
