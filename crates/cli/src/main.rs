@@ -15,6 +15,7 @@ mod remote;
 mod request;
 mod ssh_agents;
 mod stack_files;
+mod temporary;
 
 use clap::{CommandFactory, Parser};
 

@@ -6,13 +6,13 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
 use crate::failure::{ExitCode, Failure};
 use crate::stack_files::with_home;
+use crate::temporary::Temporary;
 
 /// Maximum response size in bytes, as in OpenSSH.
 const MAX_RESPONSE_SIZE: u32 = 256 << 10;
@@ -23,7 +23,7 @@ pub struct Agents {
     sockets: BTreeMap<String, PathBuf>,
     connections: BTreeMap<u64, UnixStream>,
     /// Agents started for key files. They are killed on drop.
-    _started: Vec<(Child, TempDir)>,
+    _started: Vec<(Child, Temporary)>,
 }
 
 fn fail(text: String) -> Failure {
@@ -57,11 +57,14 @@ impl Agents {
             fail(format!("cannot start `ssh-agent` for {}: {error}", key.display()))
                 .with_hint("install the OpenSSH client, or specify an agent socket")
         };
-        let directory = tempfile::tempdir().map_err(missing)?;
+        let directory = Temporary::directory().map_err(missing)?;
         let socket = directory.path().join("agent");
         // The output of `ssh-agent` is only useful to shells.
         let mut command = Command::new("ssh-agent");
         command.arg("-D").arg("-a").arg(&socket).stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
+        // The agent has the key, and must also end if a signal ends this program.
+        // SAFETY: `prctl` is async-signal-safe.
+        unsafe { command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGTERM)?)) };
         let mut agent = command.spawn().map_err(missing)?;
         while !socket.exists() {
             if let Some(status) = agent.try_wait().map_err(missing)? {

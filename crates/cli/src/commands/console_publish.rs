@@ -15,6 +15,7 @@ use crate::arguments::{Arguments, Command, ImageCommand, NodeArguments};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::{QUICK, Session};
+use crate::temporary::Temporary;
 
 const STACK: &str = "stack-console";
 const PORT: u16 = 8080;
@@ -48,7 +49,7 @@ pub async fn publish(session: &Session, host: &str, tls: &str, allow: &[String])
         );
         return Err(failure.with_hint("run the command on a controller"));
     }
-    let (directory, program) = (tempfile::tempdir()?, std::env::current_exe()?);
+    let (directory, program) = (Temporary::directory()?, std::env::current_exe()?);
     let image = format!("{STACK}:{:.12}", Digest::of(&std::fs::read(&program)?).hex());
     let stack = stack_file(&image, (host, tls, allow), &nodes, (&architecture, suitable.len()));
     let (archive, file) = (directory.path().join("image.tar"), directory.path().join("stack.yaml"));

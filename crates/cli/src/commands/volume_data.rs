@@ -16,6 +16,7 @@ use crate::commands::transfers::Transfers;
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::QUICK;
+use crate::temporary::Temporary;
 
 /// Poll interval for the state of a move.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -26,7 +27,7 @@ pub enum Destination {
     /// A device or pipe.
     Opened(File),
     File {
-        partial: PathBuf,
+        partial: Temporary,
         file: File,
         path: PathBuf,
     },
@@ -59,8 +60,9 @@ impl Destination {
         partial.push(format!(".{}.partial", std::process::id()));
         let partial = path.with_file_name(partial);
         // Make the file readable only by its owner.
-        let file = File::options().write(true).create_new(true).mode(0o600).open(&partial);
-        let file = file.map_err(|error| failed("write", &partial, &error))?;
+        let create = || File::options().write(true).create_new(true).mode(0o600).open(&partial);
+        let created = Temporary::new(|| Ok((partial.clone(), create()?)));
+        let (partial, file) = created.map_err(|error| failed("write", &partial, &error))?;
         Ok(Self::File { partial, file, path: path.to_owned() })
     }
 
@@ -82,17 +84,8 @@ impl Destination {
             Self::Opened(file) => file.flush(),
             Self::File { partial, file, path } => {
                 file.sync_all()?;
-                std::fs::rename(partial, path)
+                std::fs::rename(partial.path(), path)
             }
-        }
-    }
-}
-
-impl Drop for Destination {
-    fn drop(&mut self) {
-        if let Self::File { partial, .. } = self {
-            // The partial file exists only if the backup did not complete.
-            let _ = std::fs::remove_file(partial);
         }
     }
 }

@@ -1,0 +1,73 @@
+//! Backups and restores that do not complete, with a mock of the daemon.
+
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Child, Command, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tempfile::TempDir;
+
+/// A running command whose request has arrived.
+struct Running {
+    /// Its working directory.
+    directory: TempDir,
+    process: Child,
+    /// After the head of the request.
+    connection: BufReader<UnixStream>,
+}
+
+impl Running {
+    /// `signals` is an option of `env`, so that the dispositions do not depend on how the tests were started.
+    fn start(signals: &str, arguments: &[&str]) -> Self {
+        let (home, directory) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let socket = directory.path().join("socket");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let mut command = Command::new("env");
+        command.args([signals, env!("CARGO_BIN_EXE_stack"), "--socket"]).arg(&socket).args(arguments);
+        command.current_dir(&directory).env("HOME", home.path()).stdin(Stdio::piped()).stderr(Stdio::piped());
+        let process = command.spawn().unwrap();
+        let mut connection = BufReader::new(listener.accept().unwrap().0);
+        while connection.read_line(&mut String::new()).unwrap() > 2 {}
+        // A client whose connection breaks checks whether the socket still accepts others.
+        std::thread::spawn(move || listener.incoming().for_each(drop));
+        Self { directory, process, connection }
+    }
+
+    fn files(&self) -> Vec<String> {
+        let entries = std::fs::read_dir(&self.directory).unwrap();
+        entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).filter(|name| name != "socket").collect()
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.process.id().try_into().unwrap()), signal).unwrap();
+    }
+}
+
+#[test]
+fn a_signal_leaves_no_partial_backup() {
+    let recipients = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&recipients, "age1t7rxyev2z3rw82stdlrrepyc39nvn86l5078zqkf5uasdy86jp6svpy7pa\n").unwrap();
+    let cluster = ["cluster", "backup", "state.age", "--recipients-file", recipients.path().to_str().unwrap()];
+    for arguments in [&["volume", "backup", "rows", "rows.tar"][..], &cluster] {
+        for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP] {
+            let mut backup = Running::start("--default-signal", arguments);
+            assert_eq!(backup.files().len(), 1);
+            backup.signal(signal);
+            assert_eq!(backup.process.wait().unwrap().signal(), Some(signal as i32));
+            assert_eq!(backup.files(), [""; 0], "{arguments:?}, {signal}");
+        }
+    }
+}
+
+#[test]
+fn a_backup_under_nohup_survives_a_hangup() {
+    let mut backup = Running::start("--ignore-signal=HUP", &["volume", "backup", "rows", "rows.tar"]);
+    backup.signal(Signal::SIGHUP);
+    backup.connection.get_mut().write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nrows").unwrap();
+    assert!(backup.process.wait().unwrap().success());
+    assert_eq!(backup.files(), ["rows.tar"]);
+}
