@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Child, Command, Stdio};
@@ -45,6 +45,15 @@ impl Running {
     fn signal(&self, signal: Signal) {
         kill(Pid::from_raw(self.process.id().try_into().unwrap()), signal).unwrap();
     }
+
+    /// Closes the connection, and returns the message of the failure.
+    fn break_connection(mut self) -> String {
+        drop(self.connection);
+        let mut message = String::new();
+        BufReader::new(self.process.stderr.take().unwrap()).read_line(&mut message).unwrap();
+        assert!(!self.process.wait().unwrap().success());
+        message
+    }
 }
 
 #[test]
@@ -70,4 +79,17 @@ fn a_backup_under_nohup_survives_a_hangup() {
     backup.connection.get_mut().write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nrows").unwrap();
     assert!(backup.process.wait().unwrap().success());
     assert_eq!(backup.files(), ["rows.tar"]);
+}
+
+#[test]
+fn a_broken_restore_says_what_became_of_the_data() {
+    let message = Running::start("--default-signal", &["volume", "restore", "rows", "/dev/zero"]).break_connection();
+    assert!(message.trim_end().ends_with("; volume `rows` is unchanged"), "{message}");
+
+    let mut restore = Running::start("--default-signal", &["volume", "restore", "rows", "/dev/null"]);
+    let mut last_chunk = [0; 5];
+    restore.connection.read_exact(&mut last_chunk).unwrap();
+    assert_eq!(&last_chunk, b"0\r\n\r\n");
+    let message = restore.break_connection();
+    assert!(message.trim_end().ends_with("; volume `rows` is either unchanged or completely restored"), "{message}");
 }

@@ -196,7 +196,7 @@ fn innermost(error: &reqwest::Error) -> String {
     while let Some(source) = innermost.source() {
         innermost = source;
     }
-    innermost.to_string()
+    stack_api::error::full_text(innermost)
 }
 
 fn failure(node: NodeId, address: SocketAddr, timeout: Option<Duration>, error: &reqwest::Error) -> MeshError {

@@ -2,22 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use stack_api::Client;
 use stack_api::backups::{StoredBackupView, VerifiedBackupView};
-use stack_api::routes::{self, Route};
-use stack_api::volumes::{LastBackupView, RestoreQuery, RestoredVolumeView};
+use stack_api::routes;
+use stack_api::volumes::{LastBackupView, RestoreQuery};
 use stack_backup::{Address, BackupName, Bucket, ByteStream, Key, Place};
 
 use crate::arguments::{BackupChoice, BackupCommand, BackupSource};
 use crate::commands::cluster_backup::key;
-use crate::commands::transfers::Transfers;
-use crate::commands::volume_data::print_restored;
+use crate::commands::upload::{Archive, upload};
+use crate::commands::volume_data::restore_archive;
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::{SLOW, Session};
@@ -127,26 +123,6 @@ async fn open(session: &Session, choice: &BackupChoice) -> Result<(String, ByteS
     Ok((name, content))
 }
 
-/// Uploads a backup. A read error takes precedence over the connection error that it causes.
-pub async fn upload<A: DeserializeOwned>(
-    client: &Client,
-    (route, values): (Route, &[&str]),
-    query: Option<&(impl Serialize + Sync)>,
-    (name, content): (&str, ByteStream),
-) -> Result<A, Failure> {
-    let (cause, transfers, shown) = (Arc::new(Mutex::new(None)), Transfers::default(), name.to_owned());
-    let noted = Arc::clone(&cause);
-    let content = content.inspect(move |chunk| match chunk {
-        Ok(chunk) => transfers.add(&shown, chunk.len(), 0),
-        Err(error) => *noted.lock().unwrap_or_else(PoisonError::into_inner) = Some(chain(error)),
-    });
-    let uploaded = client.upload(route, values, query, reqwest::Body::wrap_stream(content)).await;
-    match cause.lock().unwrap_or_else(PoisonError::into_inner).take() {
-        Some(cause) => Err(Failure::new(ExitCode::Failed, format!("{name}: {cause}"))),
-        None => Ok(uploaded?),
-    }
-}
-
 pub async fn run(session: &Session, command: BackupCommand) -> Result<ExitCode, Failure> {
     match command {
         BackupCommand::Ls { volume, source, format } => {
@@ -161,19 +137,17 @@ pub async fn run(session: &Session, command: BackupCommand) -> Result<ExitCode, 
         }
         BackupCommand::Verify(choice) => {
             let (name, content) = open(session, &choice).await?;
+            let archive = Archive { name: name.clone(), content, bytes: 0 };
             let verified: VerifiedBackupView =
-                upload(&session.client()?, (routes::VERIFY_BACKUP, &[]), None::<&()>, (&name, content)).await?;
+                upload(&session.client()?, (routes::VERIFY_BACKUP, &[]), None::<&()>, archive).await?;
             let digest = if verified.has_digest { "its digest matches" } else { "it has no digest" };
             output::progress(&format!("{name} is complete: {} entries, {digest}", verified.entries));
         }
         BackupCommand::Restore { choice, node } => {
             let (name, content) = open(session, &choice).await?;
             output::progress(&format!("restoring {name}"));
-            let (route, query) =
-                ((routes::RESTORE_VOLUME, &[choice.volume.as_str()][..]), RestoreQuery { node, stop: true });
-            let restored: RestoredVolumeView =
-                upload(&session.client()?, route, Some(&query), (&name, content)).await?;
-            print_restored(&choice.volume, &restored);
+            let (query, archive) = (RestoreQuery { node, stop: true }, Archive { name, content, bytes: 0 });
+            restore_archive(&session.client()?, &choice.volume, &query, archive).await?;
         }
     }
     Ok(ExitCode::Done)

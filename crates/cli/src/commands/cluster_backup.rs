@@ -19,6 +19,7 @@ use tokio_util::io::{ReaderStream, StreamReader};
 
 use crate::arguments::BackupSource;
 use crate::commands::backup::{self, failed};
+use crate::commands::upload::{Archive, upload};
 use crate::commands::volume_data::{self, Destination};
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
@@ -154,7 +155,7 @@ pub async fn open(
 pub async fn restore_images(client: &Client, Opened { name, blobs, .. }: Opened) -> Result<(), Failure> {
     let blobs = blobs.ok_or_else(|| Failure::new(ExitCode::Failed, format!("{name} was made without `--images`")))?;
     let restored: RestoredImagesView =
-        backup::upload(client, (routes::RESTORE_IMAGES, &[]), None::<&()>, (&name, blobs)).await?;
+        upload(client, (routes::RESTORE_IMAGES, &[]), None::<&()>, Archive { name, content: blobs, bytes: 0 }).await?;
     output::progress(&format!("images restored: {}", restored.manifests));
     Ok(())
 }

@@ -58,6 +58,7 @@ mod streams;
 pub mod tasks;
 mod top;
 mod transfers;
+mod upload;
 pub mod version;
 pub mod volume;
 mod volume_data;

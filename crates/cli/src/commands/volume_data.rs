@@ -6,13 +6,15 @@ use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::StreamExt as _;
+use serde::Serialize;
 use stack_api::views::{VolumeView, Written};
 use stack_api::volumes::{BackupQuery, MoveVolumeRequest, RestoredVolumeView, VolumeNodeQuery};
 use stack_api::{Client, routes};
 use tokio_util::io::ReaderStream;
 
 use crate::commands::transfers::Transfers;
+use crate::commands::upload::{Archive, UploadError, upload};
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::QUICK;
@@ -125,17 +127,37 @@ pub async fn restore(client: &Client, name: &str, path: &Path, query: &VolumeNod
     let input = || io::stdin().as_fd().try_clone_to_owned().map(File::from);
     let opened = if is_input { input() } else { File::open(path) };
     let file = opened.map_err(|error| failed("read", path, &error))?;
-    let total = file.metadata().map_or(0, |found| found.len());
-    let (transfers, shown) = (Transfers::default(), name.to_owned());
-    let pieces = ReaderStream::with_capacity(tokio::fs::File::from_std(file), 256 * 1024)
-        .inspect_ok(move |piece| transfers.add(&shown, piece.len(), total));
-    let body = reqwest::Body::wrap_stream(pieces);
-    let restored: RestoredVolumeView = client.upload(routes::RESTORE_VOLUME, &[name], Some(query), body).await?;
-    print_restored(name, &restored);
+    let bytes = file.metadata().map_or(0, |found| found.len());
+    let content = ReaderStream::with_capacity(tokio::fs::File::from_std(file), 256 * 1024).boxed();
+    let shown = if is_input { name.to_owned() } else { path.display().to_string() };
+    restore_archive(client, name, query, Archive { name: shown, content, bytes }).await?;
     Ok(ExitCode::Done)
 }
 
-pub fn print_restored(name: &str, restored: &RestoredVolumeView) {
+/// Sends an archive to the volume's host, which swaps the data atomically once it has all of it.
+pub(super) async fn restore_archive(
+    client: &Client,
+    name: &str,
+    query: &(impl Serialize + Sync),
+    archive: Archive,
+) -> Result<(), Failure> {
+    let with = |failure: Failure, data: String| Failure { message: format!("{}; {data}", failure.message), ..failure };
+    let restored = upload(client, (routes::RESTORE_VOLUME, &[name]), Some(query), archive).await;
+    print_restored(
+        name,
+        &restored.map_err(|error| match error {
+            UploadError::Rejected(failure) => failure,
+            UploadError::Incomplete(failure) => with(failure, format!("volume `{name}` is unchanged")),
+            UploadError::Unconfirmed(failure) => {
+                with(failure, format!("volume `{name}` is either unchanged or completely restored"))
+                    .with_hint("repeat the restore; replaced data is kept until `stack volume prune`")
+            }
+        })?,
+    );
+    Ok(())
+}
+
+fn print_restored(name: &str, restored: &RestoredVolumeView) {
     output::progress(&format!("{name} is restored on {}", restored.node));
     if let Some(replaced) = &restored.replaced {
         output::progress(&format!("the replaced data is kept in volume {replaced} until `stack volume prune`"));
