@@ -217,13 +217,13 @@ fn summary(service: &ServiceView, tasks: &[TaskView]) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use serde_json::json;
 
     use super::*;
 
     /// A job of three tasks, the first of which has restarted `restarts` times and is not ready.
-    fn job(completed: u32, failed: u32, restarts: u32, max_attempts: Option<u32>) -> StackStatus {
+    pub(crate) fn job(completed: u32, failed: u32, restarts: u32, max_attempts: Option<u32>) -> StackStatus {
         let node = stack_model::NodeId::from_bits(1);
         let status = json!({
             "revision": 1,

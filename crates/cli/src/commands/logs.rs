@@ -107,9 +107,14 @@ async fn show(
     query: &LogQuery,
     printer: Printer<impl io::Write>,
 ) -> Result<(), Stopped> {
+    let (removed, tasks): (Vec<_>, Vec<_>) = tasks.iter().cloned().partition(is_on_removed_host);
+    let note = removed_hosts_note(removed.len());
+    if let Some(note) = note.as_ref().filter(|_| tasks.is_empty()) {
+        return Err(Failure::new(ExitCode::Failed, note).into());
+    }
     let mut readers = Vec::new();
     let mut receivers = Vec::new();
-    for task in tasks {
+    for task in &tasks {
         let (sender, receiver) = mpsc::channel(READ_AHEAD_BLOCKS);
         let (client, id, query) = (client.clone(), task.id, query.clone());
         readers.push(tokio::spawn(async move { send_blocks(&client, id, &query, &sender).await }));
@@ -126,10 +131,24 @@ async fn show(
             output::progress(&format!("{} on {}: {}", task_name(task), task.node_name, failure.message));
         }
     }
+    note.iter().for_each(|note| output::progress(note));
     if missing > 0 && missing == tasks.len() {
         return Err(Failure::new(ExitCode::Failed, "no host could be reached").into());
     }
     Ok(())
+}
+
+/// Such a host has no name any more.
+fn is_on_removed_host(task: &TaskView) -> bool {
+    task.node_name == task.node.to_string()
+}
+
+fn removed_hosts_note(tasks: usize) -> Option<String> {
+    match tasks {
+        0 => None,
+        1 => Some("the output of 1 task is not available: its host was removed from the cluster".to_owned()),
+        _ => Some(format!("the output of {tasks} tasks is not available: their hosts were removed from the cluster")),
+    }
 }
 
 async fn send_blocks(
@@ -334,6 +353,18 @@ mod tests {
 
     fn shown(place: &mut Position, times: &[u64]) -> Vec<u64> {
         times.iter().copied().filter(|&time| place.is_new(time)).collect()
+    }
+
+    #[tokio::test]
+    async fn tasks_of_removed_hosts_get_one_message_and_no_request() {
+        let mut task = crate::progress::tests::job(0, 0, 0, None).tasks.remove(0);
+        task.node_name = task.node.to_string();
+        let client = Client::new(stack_api::Endpoint::Socket("/nowhere/stack.sock".into()), None).unwrap();
+        let failure = print_tasks(&client, &[task.clone(), task]).await.unwrap_err();
+        assert_eq!(
+            failure.message,
+            "the output of 2 tasks is not available: their hosts were removed from the cluster"
+        );
     }
 
     #[test]

@@ -47,7 +47,8 @@ fn find(state: &State, id: TaskId) -> Result<&Task, Failure> {
 }
 
 fn node_of(state: &State, id: TaskId) -> Result<&Node, Failure> {
-    find_node(state, &find(state, id)?.node.to_string())
+    let removed = || Failure::new(ErrorCode::NotFound, format!("the host of task {id} was removed from the cluster"));
+    state.nodes.get(&find(state, id)?.node).ok_or_else(removed)
 }
 
 pub async fn inspect(context: &Context, id: TaskId) -> Result<TaskView, Failure> {
