@@ -8,7 +8,7 @@ use stack_api::releases::ReleaseView;
 use stack_api::views::{ServiceView, StackStatus, TaskView};
 use stack_api::{Client, ClientError, routes};
 use stack_model::release::ReleaseOutcome;
-use stack_model::{Milliseconds, ServiceKey};
+use stack_model::{Milliseconds, ServiceKey, ServiceName};
 
 use crate::commands::logs::read_lines;
 use crate::failure::{ExitCode, Failure};
@@ -245,7 +245,20 @@ fn failure_hint(stack: &str, status: &StackStatus) -> String {
     } else {
         String::new()
     };
-    format!("`stack ps {stack}` shows all tasks, `stack logs {stack}` their output{again}{back}")
+    let once = one_shot_service(status).map_or_else(String::new, |service| {
+        format!("{service} ends with exit code 0: if it should run only once, set `restart: \"no\"`; ")
+    });
+    format!("{once}`stack ps {stack}` shows all tasks, `stack logs {stack}` their output{again}{back}")
+}
+
+/// A service that is restarted although it succeeds. Compose would not restart it, so its file may lack a `restart`.
+fn one_shot_service(status: &StackStatus) -> Option<&ServiceName> {
+    let is_job =
+        |task: &TaskView| status.services.iter().any(|service| service.key == task.service && service.job.is_some());
+    // The exits are also known while the task is in its next attempt.
+    let succeeds = |task: &TaskView| task.exits.last().map(|exit| exit.code).or(task.exit_code) == Some(0);
+    let is_looping = |task: &&TaskView| task.restarts > 0 && !task.ready && succeeds(task) && !is_job(task);
+    status.tasks.iter().find(is_looping).map(|task| &task.service.service)
 }
 
 async fn timed_out(follower: &Follower<'_>, last: Option<&StackStatus>, waiting: &[String]) -> Failure {
@@ -294,5 +307,23 @@ pub async fn show_last_lines(client: &Client, task: &TaskView) {
         Err(failure) => {
             output::progress(&format!("cannot read the logs of {name} on {}: {}", task.node_name, failure.message));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hint_for_a_service_that_keeps_succeeding_names_the_restart_policy() {
+        let mut status = progress::tests::job(0, 0, 3, None);
+        status.services[0].job = None;
+        assert!(failure_hint("app", &status).starts_with("`stack ps app`"));
+        status.tasks[0].exit_code = Some(0);
+        let hint = failure_hint("app", &status);
+        assert!(
+            hint.starts_with("job ends with exit code 0: if it should run only once, set `restart: \"no\"`"),
+            "{hint}"
+        );
     }
 }
