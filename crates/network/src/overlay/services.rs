@@ -178,8 +178,8 @@ impl Hasher for Fnv {
     }
 }
 
-/// The UDP conntrack entries to delete in a container's namespace when its table changes, since a client may keep its
-/// socket. TCP connections are left to drain.
+/// The conntrack entries to delete in a container's namespace when its table changes: those of UDP, since a client may keep its
+/// socket, and unanswered TCP connection attempts. Established connections are left to drain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StaleFlows {
     /// Pairs of a VIP and a backend that was removed from it.

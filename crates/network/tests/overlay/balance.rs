@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
+use stack_netlink::{Conntrack, Filter};
 use stack_network::overlay::{Reconciled, VirtualService};
 
 use crate::cluster::Cluster;
@@ -40,6 +41,26 @@ fn each_backend_gets_its_share_and_sees_the_client_address() {
         let responses: Vec<String> = (0..60).map(|_| one.ask_udp(service, 80, 4000).unwrap().0).collect();
         assert!(["task1", "task2", "task3"].iter().all(|name| responses.iter().any(|response| response == name)));
         one.command("busybox", &["ping", "-c", "1", "-W", "10", &service.to_string()]);
+    }
+    cluster.remove();
+}
+
+#[test]
+fn connection_attempt_to_an_unreachable_task_is_retransmitted_to_another() {
+    let (mut cluster, [one, ..]) = three();
+    // Task 4 has no container, so nothing replies for it, as on a host that has failed.
+    cluster.place("app", 4, Some(2));
+    let conntrack = one.run(Conntrack::open).unwrap();
+    for service in [cluster.networks["app"].ipv4(SERVICE), cluster.networks["app"].ipv6(SERVICE)] {
+        cluster.serve("app", SERVICE, &[4]);
+        cluster.tell();
+        std::thread::scope(|scope| {
+            let attempt = scope.spawn(|| one.ask(service, 80));
+            wait_until("the first SYN", || !conntrack.connections(Filter::TranslatedUnreplied).unwrap().is_empty());
+            cluster.serve("app", SERVICE, &[2]);
+            cluster.tell();
+            assert_eq!(attempt.join().unwrap().unwrap().0, "task2");
+        });
     }
     cluster.remove();
 }

@@ -1,17 +1,25 @@
-//! UDP conntrack entries in a container's namespace.
+//! Stale conntrack entries in a container's namespace.
 
-use std::fs::File;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
 use std::io;
+use std::net::IpAddr;
 use std::os::unix::fs::FileExt;
 
 use stack_netlink::{Connection, Conntrack, Filter};
 
 use crate::dns::NAME_SERVER;
-use crate::kernel::{KernelError, delete_flows, inside, refused};
+use crate::kernel::{KernelError, delete_flows, flush_unreplied_flows, inside, refused};
 use crate::overlay::services::StaleFlows;
 
 /// The kernel's UDP socket tables. An open file stays bound to the namespace it was opened in.
 const SOCKETS: [&str; 2] = ["/proc/thread-self/net/udp", "/proc/thread-self/net/udp6"];
+
+/// Its TCP socket tables, for IPv4 and IPv6. An IPv6 socket may also connect to an IPv4 address.
+const TCP_SOCKETS: [&str; 2] = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"];
+const COUNTERS: &str = "/proc/thread-self/net/snmp";
+/// The state in a TCP socket table.
+const SYN_SENT: &str = "02";
 
 /// A container's conntrack entries.
 #[derive(Debug, Default)]
@@ -23,6 +31,15 @@ pub struct Tracked {
 impl Tracked {
     /// Deletes the conntrack entries that match `forgotten`.
     pub fn forget(&mut self, netns: &File, forgotten: &StaleFlows) -> Result<(), KernelError> {
+        let datagrams = self.forget_datagrams(netns, forgotten);
+        let backends: BTreeSet<IpAddr> = forgotten.moved.iter().map(|(_, backend)| *backend).collect();
+        if !backends.is_empty() && inside(netns, is_connecting).unwrap_or(true) {
+            flush_unreplied_flows(netns, &backends)?;
+        }
+        datagrams
+    }
+
+    fn forget_datagrams(&mut self, netns: &File, forgotten: &StaleFlows) -> Result<(), KernelError> {
         // A conntrack dump walks the entries of all namespaces, which takes about 10 ms. Most containers have no UDP
         // socket, so skip it.
         if forgotten.is_empty() || !self.has_sockets(netns).unwrap_or(true) {
@@ -53,7 +70,28 @@ impl Tracked {
     }
 }
 
-fn is_absent(opened: &io::Result<File>) -> bool {
+/// Whether a socket of this thread's namespace waits for the reply to a SYN. Each table takes about a tenth of the time of a
+/// conntrack dump, and the counters take none.
+fn is_connecting() -> io::Result<bool> {
+    if active_opens(&fs::read_to_string(COUNTERS)?) == Some(0) {
+        return Ok(false);
+    }
+    for table in TCP_SOCKETS.iter().map(fs::read_to_string).filter(|table| !is_absent(table)) {
+        if table?.lines().any(|line| line.split_whitespace().nth(3) == Some(SYN_SENT)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// How many TCP connections were ever begun in the namespace.
+fn active_opens(counters: &str) -> Option<u64> {
+    let mut lines = counters.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
+    let (names, values) = (lines.next()?, lines.next()?);
+    names.zip(values).find(|(name, _)| *name == "ActiveOpens")?.1.parse().ok()
+}
+
+fn is_absent<T>(opened: &io::Result<T>) -> bool {
     opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
@@ -91,6 +129,12 @@ fn is_forgotten(connection: &Connection, forgotten: &StaleFlows) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn outgoing_connections_are_counted() {
+        let counters = "Ip: Forwarding\nIp: 1\nTcp: MaxConn ActiveOpens PassiveOpens\nTcp: -1 7 0\n";
+        assert_eq!((active_opens(counters), active_opens("")), (Some(7), None));
+    }
 
     #[test]
     fn dns_server_sockets_are_not_counted() {
