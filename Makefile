@@ -18,7 +18,7 @@ CLIENTS_PATH := $(CURDIR)/target/clients/bin:$$PATH
 # The same for benchmarks beside Docker: its daemon and client, and runc, without the wrapper scripts that would slow them.
 BENCH_PATH := $(CURDIR)/target/release:$(CURDIR)/target/clients/new:$$PATH:/usr/sbin:$(CURDIR)/target/clients/bin
 
-.PHONY: all build static install dist test-release demo-programs demo console console-bundle check test test-full differential bench benchmarks bench-hosts bench-quick bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress bench-access bench-scale bench-console profile fix lint preflight packages test-packages
+.PHONY: all build static install dist test-release demo-programs demo console console-bundle check test test-full differential soak bench benchmarks bench-hosts bench-quick bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress bench-access bench-scale bench-console profile fix lint preflight packages test-packages
 
 all: build
 
@@ -98,6 +98,13 @@ differential: test-packages
 	$(CARGO) build -p stack-differential $(if $(STACK_PROGRAMS),,-p stackd -p stack-shim)
 	@$(SUDO) "$(TARGET)/debug/stack-differential" --programs "$(or $(STACK_PROGRAMS),$(TARGET)/debug)" \
 		--kind $(KIND) --seeds $(SEEDS) --count $(COUNT) $(OPTIONS)
+
+# A generated operator on clusters of `stack dev`: `make soak SEEDS=500 COUNT=40`, or `MINUTES=120` instead of a count.
+soak: test-packages
+	$(CARGO) build -p stack-soak $(if $(STACK_PROGRAMS),,-p stack -p stackd -p stack-shim -p stack-tunnel -p stack-proxy)
+	@mkdir -p "$(TARGET)/soak"
+	@$(SUDO) "$(TARGET)/debug/stack-soak" --programs "$(or $(STACK_PROGRAMS),$(TARGET)/debug)" --output "$(TARGET)/soak" \
+		--seeds $(SEEDS) $(if $(MINUTES),--minutes $(MINUTES),--count $(COUNT)) $(OPTIONS)
 
 # The same work is given to the dockerd of scripts/test-clients in the same run.
 bench: bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress bench-access bench-scale bench-console

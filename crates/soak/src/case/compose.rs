@@ -1,0 +1,91 @@
+//! Pure. The stack file of a project. Each service is one line of JSON, which is also YAML.
+
+use serde_json::{Value, json};
+
+use super::project::{Kind, Mount, Project, Service, Source};
+
+const SLOT: &str = "{{.Task.Slot}}";
+
+impl Project {
+    pub fn stack_file(&self) -> String {
+        let mut text = format!("name: {}\nservices:\n", self.name);
+        for service in &self.services {
+            text += &format!("  {}: {}\n", service.name, self.service(service));
+        }
+        let is_used = |index: &usize| self.services.iter().any(|service| service.mounts_volume(*index));
+        let used: Vec<usize> = (0..self.volumes.len()).filter(is_used).collect();
+        if !used.is_empty() {
+            text += "volumes:\n";
+        }
+        for index in used {
+            text += &format!("  {}: {}\n", self.volumes[index].key, self.volume(index));
+        }
+        text
+    }
+
+    /// `operator/service.sh` reads the environment.
+    fn service(&self, service: &Service) -> Value {
+        let accesses = self
+            .accesses(service, SLOT)
+            .into_iter()
+            .map(|access| format!("{},{},{}", if access.writes { "rw" } else { "ro" }, access.directory, access.store));
+        let mode = match service.kind {
+            Kind::Job => "once",
+            Kind::Server | Kind::Sidecar { .. } if service.stops_slowly => "slow",
+            Kind::Server | Kind::Sidecar { .. } => "serve",
+        };
+        let mut keys = json!({
+            "image": "box:1",
+            "command": ["service", mode],
+            "environment": {
+                "TASK": format!("{} {}.{SLOT} {{{{.Node.Hostname}}}} {}", self.key(service), service.role, service.revision),
+                "STORES": accesses.collect::<Vec<_>>().join(" "),
+            },
+            "volumes": service.mounts.iter().map(|mount| self.mount(mount)).collect::<Vec<_>>(),
+        });
+        match service.kind {
+            Kind::Server if service.replicas == 1 => {}
+            Kind::Server => keys["deploy"]["replicas"] = json!(service.replicas),
+            Kind::Job => keys["deploy"]["mode"] = json!("replicated-job"),
+            Kind::Sidecar { .. } => keys["network_mode"] = json!(format!("service:{}", self.leader_of(service).name)),
+        }
+        if self.spares_first_host {
+            keys["deploy"]["placement"]["constraints"] = json!(["node.hostname != node1"]);
+        }
+        if service.starts_first {
+            keys["deploy"]["update_config"]["order"] = json!("start-first");
+        }
+        if service.pre_start {
+            keys["pre_start"] = json!([{"command": ["service", "once"]}]);
+        }
+        if service.canary {
+            keys["x-stack-canary"] = json!(1);
+        }
+        keys
+    }
+
+    fn mount(&self, mount: &Mount) -> String {
+        let source = match &mount.source {
+            Source::Named(index) => format!("{}:", self.volumes[*index].key),
+            Source::Anonymous => String::new(),
+            Source::Relative(path) => format!("./{path}:"),
+            Source::Absolute(path) => format!("${{WORK}}/{path}:"),
+        };
+        format!("{source}{}{}", mount.source.target(), if mount.read_only { ":ro" } else { "" })
+    }
+
+    fn volume(&self, index: usize) -> Value {
+        let (volume, mut keys) = (&self.volumes[index], json!({}));
+        if volume.per_replica {
+            keys["x-stack-per-replica"] = json!(true);
+        }
+        if volume.standby && self.can_have_standby(index) {
+            keys["x-stack-standby"] = json!({"every": "2s"});
+        }
+        if volume.backup {
+            // Only `stack backup run` may write one, so that the operator knows the age of the newest.
+            keys["x-stack-backup"] = json!({"schedule": "0 3 29 2 *", "to": "${WORK}/backups"});
+        }
+        keys
+    }
+}

@@ -1,0 +1,43 @@
+#!/bin/sh
+# service serve|slow|once|probe: the program of every generated service. rows.rs parses its output.
+# TASK is `STACK/SERVICE SEAT HOST REVISION`, and STORES has a `MODE,DIRECTORY,STORE` for each mount.
+mode=$1
+# shellcheck disable=SC2086
+set -- $TASK
+seat=$2 writer="${1#*/}@$3#$RANDOM$RANDOM" number=0
+
+append() {
+    number=$((number + 1))
+    for access in $STORES; do
+        directory=${access#*,}
+        # The first newline ends a row that a full disk has cut short.
+        case $access in rw,*) printf '\nrow %s %s %s %s ;\n' "${access##*,}" "$seat" "$writer" $number >>"${directory%,*}/rows" ;; esac
+    done
+}
+
+case $mode in
+probe)
+    echo "task $TASK"
+    for access in $STORES; do
+        directory=${access#*,}
+        echo "store ${access%%,*} ${access##*,}"
+        [ ! -e "${directory%,*}/rows" ] || cat "${directory%,*}/rows" || exit 1
+        echo
+    done
+    echo end
+    ;;
+once)
+    seat=job
+    append
+    ;;
+*)
+    last_rows=0
+    [ "$mode" = serve ] || last_rows=8
+    trap 'for _ in $(seq $last_rows); do sleep 0.25; append; done; append; exit 0' TERM
+    while :; do
+        append
+        sleep 0.4 &
+        wait
+    done
+    ;;
+esac

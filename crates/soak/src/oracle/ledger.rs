@@ -1,0 +1,167 @@
+//! Pure. The acknowledged rows of each store, and what the user has allowed to happen to them.
+//!
+//! A row is acknowledged once a client has seen it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Scope, Violation};
+use crate::case::Project;
+use crate::listing::{Observation, mentions};
+use crate::rows::{Content, Probe, Row, Store};
+
+#[derive(Default)]
+pub struct Ledger {
+    pub(super) accounts: BTreeMap<Store, Account>,
+    /// Every version that may have been deployed, with the replicas of `stack scale`.
+    pub(super) versions: Vec<Project>,
+    /// The probes of the last observation, until a command may have changed the mounts.
+    pub(super) attached: Vec<Probe>,
+    /// The last time with an injected fault.
+    pub(super) last_fault: u64,
+    last_look: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Account {
+    pub rows: BTreeMap<Row, Sighting>,
+    /// Rows that a restore has replaced, or that the user gave up.
+    pub discarded: BTreeSet<Row>,
+    pub consent: Option<Consent>,
+    /// Replicas have mounted it, so each host may have a copy of its own.
+    pub per_host: bool,
+    /// A task has started without some of its rows, so it has copies with different rows.
+    pub forked: bool,
+    /// A deploy has warned that it detaches the data.
+    pub warned: bool,
+    /// The volumes in which its rows were found.
+    pub aliases: BTreeSet<String>,
+    /// What it certainly contained from each time on.
+    pub history: BTreeMap<u64, BTreeSet<Row>>,
+    /// It had a violation, and any later one may be a consequence.
+    broken: bool,
+}
+
+/// The last time that a row was read, and by whom.
+#[derive(Clone)]
+pub(super) struct Sighting {
+    pub time: u64,
+    pub host: String,
+    pub seats: BTreeSet<String>,
+}
+
+/// The user's agreement to a loss. It ends when the result has been seen.
+pub(super) struct Consent {
+    /// The rows that must survive even so.
+    pub floor: BTreeSet<Row>,
+    /// Otherwise the command may yet take effect.
+    pub is_done: bool,
+}
+
+impl Account {
+    pub fn has_one_copy(&self) -> bool {
+        !self.per_host && !self.forked && !self.warned
+    }
+
+    pub fn requires(&self, row: &Row) -> bool {
+        self.consent.as_ref().is_none_or(|consent| consent.floor.contains(row))
+    }
+
+    pub fn rows_at(&self, time: u64) -> BTreeSet<Row> {
+        self.history.range(..=time).next_back().map(|(_, rows)| rows.clone()).unwrap_or_default()
+    }
+
+    /// Whether a text names the store. The user knows an anonymous volume only by its service.
+    pub fn is_named_in(&self, store: &Store, text: &str) -> bool {
+        let names = match store {
+            // A nested relative mount is part of the volume of the outer one.
+            Store::Volume(name) => vec![name.as_str(), name.split('-').next().unwrap_or(name)],
+            Store::Anonymous { service, .. } => vec![service.rsplit('/').next().unwrap_or(service)],
+            Store::HostPath(path) => vec![path.as_str()],
+        };
+        names.into_iter().chain(self.aliases.iter().map(String::as_str)).any(|name| mentions(text, name))
+    }
+}
+
+/// The tasks that mount a store, with what they read there.
+pub(super) fn readers<'a>(seen: &'a Observation, store: &Store) -> Vec<(&'a Probe, &'a Content)> {
+    let contents = seen.probes.iter().flat_map(|probe| probe.contents.iter().map(move |content| (probe, content)));
+    contents.filter(|(_, content)| content.store == *store).collect()
+}
+
+impl Ledger {
+    pub fn note_fault(&mut self, time: u64) {
+        self.last_fault = time;
+    }
+
+    /// The time of the last observation that was recorded.
+    pub fn last_look(&self) -> u64 {
+        self.last_look
+    }
+
+    pub(super) fn is_broken(&self, store: &Store) -> bool {
+        self.accounts.get(store).is_some_and(|account| account.broken)
+    }
+
+    pub fn write_off(&mut self, violation: &Violation) {
+        if let Some(store) = &violation.store {
+            self.accounts.entry(store.clone()).or_default().broken = true;
+        }
+    }
+
+    pub fn acknowledged(&self) -> usize {
+        self.accounts.values().map(|account| account.rows.len()).sum()
+    }
+
+    /// Whether a judgement needs the listed copies, because no task has some of the rows.
+    pub fn needs_copies(&self, seen: &Observation, scope: Scope) -> bool {
+        self.accounts.iter().filter(|(_, account)| !account.broken).any(|(store, account)| {
+            let readers = readers(seen, store);
+            let read: BTreeSet<&Row> = readers.iter().flat_map(|(_, content)| &content.rows).collect();
+            (scope == Scope::All || !readers.is_empty()) && account.rows.keys().any(|row| !read.contains(row))
+        })
+    }
+
+    /// Acknowledges the rows of an observation that has been judged. `is_calm`: no fault is active, and no command can
+    /// still take effect.
+    pub fn record(&mut self, seen: &Observation, is_calm: bool) {
+        // The hosts of `stack dev` share a file system, so the rows of a host path prove nothing.
+        let stores = seen.probes.iter().flat_map(|probe| &probe.contents).map(|content| &content.store);
+        for store in stores.filter(|store| !matches!(store, Store::HostPath(_))).collect::<BTreeSet<_>>() {
+            self.accounts.entry(store.clone()).or_default().record(seen, store, is_calm);
+        }
+        for copy in &seen.copies {
+            for store in copy.rows.iter().flatten().map(|row| &row.store).collect::<BTreeSet<_>>() {
+                self.accounts.entry(store.clone()).or_default().aliases.insert(copy.volume.clone());
+            }
+        }
+        self.last_look = seen.time;
+        self.attached = if is_calm { seen.probes.clone() } else { Vec::new() };
+    }
+}
+
+impl Account {
+    fn record(&mut self, seen: &Observation, store: &Store, is_calm: bool) {
+        let mut read: BTreeMap<Row, Sighting> = BTreeMap::new();
+        for (probe, content) in readers(seen, store) {
+            for row in content.rows.iter().filter(|row| row.store == *store) {
+                let first = || Sighting { time: seen.time, host: probe.host.clone(), seats: BTreeSet::new() };
+                read.entry(row.clone()).or_insert_with(first).seats.insert(probe.seat.clone());
+            }
+        }
+        let missing: Vec<Row> = self.rows.keys().filter(|row| !read.contains_key(row)).cloned().collect();
+        for row in missing {
+            if self.requires(&row) {
+                self.forked = true;
+            } else {
+                self.rows.remove(&row);
+                if self.has_one_copy() && matches!(store, Store::Volume(_)) {
+                    self.discarded.insert(row);
+                }
+            }
+        }
+        self.consent.take_if(|consent| consent.is_done || is_calm);
+        let is_certain = self.has_one_copy() && self.consent.is_none();
+        self.history.insert(seen.time, read.keys().filter(|_| is_certain).cloned().collect());
+        self.rows.extend(read);
+    }
+}

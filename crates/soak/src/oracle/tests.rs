@@ -1,0 +1,130 @@
+//! Each rule with a history that it must reject, and the nearest one that it must accept.
+
+use serde_json::json;
+
+use super::*;
+use crate::listing::{self, ListedCopy};
+use crate::rows::{Content, Probe, Row};
+
+fn store() -> Store {
+    Store::volume("shop_rows")
+}
+
+fn rows(writer: &str, numbers: std::ops::Range<u32>) -> Vec<Row> {
+    numbers.map(|number| Row { store: store(), seat: "0.1".to_owned(), writer: writer.to_owned(), number }).collect()
+}
+
+fn probe(service: &str, host: &str, rows: Vec<Row>) -> Probe {
+    let contents = vec![Content { store: store(), writes: true, rows }];
+    Probe { service: service.to_owned(), seat: "0.1".to_owned(), host: host.to_owned(), revision: 1, contents }
+}
+
+fn seen(time: u64, probes: Vec<Probe>) -> Observation {
+    let service = |probe: &Probe| listing::Service { key: probe.service.clone(), desired: 1, ..Default::default() };
+    Observation { time, services: probes.iter().map(service).collect(), probes, ..Default::default() }
+}
+
+fn db(time: u64, host: &str, rows: Vec<Row>) -> Observation {
+    seen(time, vec![probe("shop/db", host, rows)])
+}
+
+/// It has acknowledged five rows at time 10, and ten at time 20.
+fn ledger() -> Ledger {
+    let mut ledger = Ledger::default();
+    ledger.record(&db(10, "node1", rows("a", 0..5)), true);
+    ledger.record(&db(20, "node1", rows("a", 0..10)), true);
+    ledger
+}
+
+fn outcome(code: i32, stderr: &str) -> Outcome {
+    Outcome { code: Some(code), stderr: stderr.to_owned(), started: 25, ..Default::default() }
+}
+
+fn breaches(ledger: &Ledger, seen: &Observation) -> Vec<Breach> {
+    ledger.judge(seen, Scope::All).iter().map(|violation| violation.breach).collect()
+}
+
+#[test]
+fn rows_may_move_and_may_not_vanish() {
+    assert_eq!(breaches(&ledger(), &db(30, "node2", rows("a", 0..12))), []);
+    assert_eq!(breaches(&ledger(), &db(30, "node2", rows("a", 0..9))), [Breach::Lost]);
+    assert_eq!(breaches(&ledger(), &seen(30, Vec::new())), [Breach::Lost]);
+}
+
+#[test]
+fn a_loss_needs_a_command_that_named_the_volume() {
+    for (code, output, expected) in [
+        (0, "DATA WARNING: the only copy of volume shop_rows was on that node", vec![]),
+        (0, "DATA WARNING: the only copy of volume shop_files was on that node", vec![Breach::Lost]),
+        (1, "error: it has the only copy of volume shop_rows", vec![Breach::Lost]),
+    ] {
+        let mut ledger = ledger();
+        ledger.apply(&Intent::Discard(None), &outcome(code, output));
+        assert_eq!(breaches(&ledger, &db(30, "node2", rows("b", 0..1))), expected, "{output}");
+    }
+}
+
+#[test]
+fn a_consent_covers_one_loss() {
+    let mut ledger = ledger();
+    ledger.apply(&Intent::Discard(Some("shop_rows".to_owned())), &outcome(0, ""));
+    ledger.record(&db(30, "node2", rows("b", 0..1)), true);
+    assert_eq!(breaches(&ledger, &db(40, "node2", rows("c", 0..1))), [Breach::Lost]);
+}
+
+#[test]
+fn a_promotion_keeps_the_rows_from_before_its_copy() {
+    let mut ledger = ledger();
+    ledger.apply(&Intent::Rewind { volume: "shop_rows".to_owned(), to: Some(15) }, &outcome(0, ""));
+    assert_eq!(breaches(&ledger, &db(30, "node2", rows("a", 0..5))), []);
+    assert_eq!(breaches(&ledger, &db(30, "node2", rows("a", 0..4))), [Breach::Lost]);
+}
+
+#[test]
+fn rows_that_a_restore_replaced_do_not_return() {
+    let mut ledger = ledger();
+    ledger.apply(&Intent::Restore { volume: "shop_rows".to_owned(), rows: rows("a", 0..5) }, &outcome(0, ""));
+    assert_eq!(breaches(&ledger, &db(30, "node2", rows("a", 0..5))), []);
+    ledger.apply(&Intent::Discard(Some("shop_rows".to_owned())), &outcome(0, ""));
+    assert_eq!(breaches(&ledger, &db(40, "node1", rows("a", 0..10))), [Breach::Outdated]);
+}
+
+#[test]
+fn rows_stay_behind_only_on_a_lost_host_that_the_status_names() {
+    let (mut ledger, mut seen) = (ledger(), db(30, "node2", rows("b", 0..1)));
+    let copy = ListedCopy { volume: "shop_rows".to_owned(), host: "node1".to_owned(), rows: Some(rows("a", 0..10)) };
+    seen.copies.push(copy);
+    assert_eq!(breaches(&ledger, &seen), [Breach::LeftBehind]);
+    ledger.note_fault(25);
+    seen.status.problems.push(json!({"summary": "node1 is down"}));
+    assert_eq!(breaches(&ledger, &seen), [Breach::Unreported]);
+    seen.status.problems.push(json!({"summary": "node1 has an earlier copy of shop_rows"}));
+    assert_eq!(breaches(&ledger, &seen), []);
+}
+
+#[test]
+fn a_writer_ends_before_its_successor_starts() {
+    let in_turn = [rows("a", 0..11), rows("b", 0..2)].concat();
+    assert_eq!(breaches(&ledger(), &db(30, "node1", in_turn.clone())), []);
+    assert_eq!(breaches(&ledger(), &db(30, "node1", [in_turn, rows("a", 11..12)].concat())), [Breach::TwoWriters]);
+}
+
+#[test]
+fn services_that_share_a_store_share_a_host_and_its_rows() {
+    let pair = |host, rows_of_web| {
+        seen(30, vec![probe("shop/db", "node1", rows("a", 0..10)), probe("shop/web", host, rows_of_web)])
+    };
+    assert_eq!(breaches(&ledger(), &pair("node1", rows("a", 0..10))), []);
+    assert_eq!(breaches(&ledger(), &pair("node1", Vec::new())), [Breach::Split]);
+    assert_eq!(breaches(&ledger(), &pair("node2", Vec::new())), [Breach::Split]);
+}
+
+#[test]
+fn a_service_that_does_not_write_needs_a_problem() {
+    let (earlier, mut later) = (db(10, "node1", rows("a", 0..5)), db(20, "node1", rows("a", 0..5)));
+    assert!(health::defects(&earlier, &db(20, "node1", rows("a", 0..6))).is_empty());
+    let defects = health::defects(&earlier, &later);
+    assert!(health::unexplained(&defects, &later).is_some());
+    later.status.problems.push(json!({"summary": "shop/db is paused"}));
+    assert_eq!(health::unexplained(&defects, &later), None);
+}

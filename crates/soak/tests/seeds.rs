@@ -1,0 +1,34 @@
+//! The seeds that the tiers of tests run.
+#![expect(clippy::unwrap_used, clippy::print_stdout, reason = "part of the tests")]
+
+use std::path::Path;
+use std::process::Command;
+
+fn keep_their_data(first: u64, count: u64) {
+    let soak = Path::new(env!("CARGO_BIN_EXE_stack-soak"));
+    let programs = std::env::var_os("STACK_PROGRAMS").unwrap_or_else(|| soak.parent().unwrap().into());
+    // The checkout is read-only, and shrinking could exceed the timeout.
+    let output = tempfile::tempdir().unwrap();
+    let status = Command::new(soak)
+        .args(["--seeds", &first.to_string(), "--count", &count.to_string(), "--shrink", "0"])
+        .args([Path::new("--output"), output.path()])
+        .env("STACK_PROGRAMS", programs)
+        .env("BUSYBOX", stack_testenv::busybox())
+        .status()
+        .unwrap();
+    let files = std::fs::read_dir(output.path()).unwrap().map(|entry| entry.unwrap().path());
+    for log in files.filter(|path| !status.success() && path.extension().is_some_and(|end| end == "log")) {
+        println!("\n{}:\n{}", log.display(), std::fs::read_to_string(&log).unwrap());
+    }
+    assert!(status.success(), "for a short script: make soak SEEDS=SEED COUNT=1");
+}
+
+#[test]
+fn two_minutes_of_cases_keep_their_data() {
+    keep_their_data(1, 12);
+}
+
+#[test]
+fn twenty_minutes_of_cases_keep_their_data() {
+    keep_their_data(13, 110);
+}
