@@ -1,5 +1,7 @@
 //! Pure. What the read-only commands print with `--format json`: only fields that every release has.
 
+use std::collections::BTreeSet;
+
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -31,7 +33,7 @@ pub struct Service {
     pub job: Option<Value>,
 }
 
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Task {
     pub id: Option<String>,
     pub service: String,
@@ -65,6 +67,17 @@ pub struct Status {
     pub releases: Vec<Value>,
 }
 
+#[derive(Debug, Clone, Default, Deserialize)]
+pub struct Cluster {
+    pub controllers: Vec<Controller>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+pub struct Controller {
+    pub name: String,
+    pub voter: bool,
+}
+
 /// A copy that `stack volume ls` lists.
 #[derive(Debug, Clone)]
 pub struct ListedCopy {
@@ -84,6 +97,7 @@ pub struct Observation {
     pub tasks: Vec<Task>,
     pub volumes: Vec<Volume>,
     pub status: Status,
+    pub cluster: Cluster,
     pub probes: Vec<Probe>,
     /// Read only if the tasks lack rows.
     pub copies: Vec<ListedCopy>,
@@ -145,6 +159,10 @@ impl Observation {
         times.max().unwrap_or_default()
     }
 
+    pub fn stacks(&self) -> BTreeSet<&str> {
+        self.services.iter().filter_map(|service| service.key.split('/').next()).collect()
+    }
+
     /// Whether nothing is under way.
     pub fn is_at_rest(&self) -> bool {
         self.services.iter().all(Service::is_at_rest)
@@ -166,6 +184,16 @@ impl Status {
     /// The text of each problem.
     pub fn texts(&self) -> impl Iterator<Item = String> {
         self.problems.iter().map(Value::to_string)
+    }
+
+    /// The arguments of the first `stack volume move VOLUME --to HOST` that a problem suggests.
+    pub fn suggested_move(&self) -> Option<String> {
+        self.texts().find_map(|text| {
+            let (_, rest) = text.split_once("stack volume move ")?;
+            let mut words = rest.split(|letter: char| !letter.is_ascii_alphanumeric() && !"_-.".contains(letter));
+            let (volume, option, host) = (words.next()?, words.next()?, words.next()?.trim_end_matches('.'));
+            (option == "--to" && host.starts_with("node")).then(|| format!("{volume} --to {host}"))
+        })
     }
 }
 

@@ -76,7 +76,7 @@ const STORAGE: &[(Storage, usize)] = &[
     (Storage::Named, 70),
     (Storage::Anonymous, 30),
     (Storage::Relative, 20),
-    (Storage::Shipped, 35),
+    (Storage::Shipped, 40),
     (Storage::Nested, 12),
     (Storage::Absolute, 15),
 ];
@@ -98,9 +98,9 @@ const THEMES: &[(Theme, usize)] = &[
     (Theme::Rename, 20),
     (Theme::Reshape, 20),
     (Theme::Scale, 20),
-    (Theme::Stop, 20),
+    (Theme::Stop, 25),
     (Theme::Restart, 12),
-    (Theme::Remove, 20),
+    (Theme::Remove, 25),
     (Theme::Rollback, 12),
     (Theme::OneOff, 10),
     (Theme::Move, 25),
@@ -109,8 +109,8 @@ const THEMES: &[(Theme, usize)] = &[
     (Theme::CleanUp, 15),
     (Theme::Drain, 20),
     (Theme::Roles, 8),
-    (Theme::ReplaceHost, 20),
-    (Theme::Disaster, 20),
+    (Theme::ReplaceHost, 25),
+    (Theme::Disaster, 25),
     (Theme::Chore, 10),
     (Theme::Outage, 55),
 ];
@@ -228,6 +228,7 @@ impl Generator {
         while steps.len() < length {
             match self.random.pick(&self.themes) {
                 Theme::Outage => self.outage(&mut steps),
+                theme @ (Theme::Stop | Theme::Remove) => self.downtime(theme, &mut steps),
                 theme => steps.extend(self.step(theme)),
             }
         }
@@ -261,6 +262,23 @@ impl Generator {
             None => {}
         }
         steps.push(Step { action: Action::Repair, pace: self.pace() });
+    }
+
+    /// The services are stopped or removed, the operator does other work, and they usually come back.
+    fn downtime(&mut self, theme: Theme, steps: &mut Vec<Step>) {
+        steps.extend(self.step(theme));
+        let others: Vec<Theme> = self.themes.iter().copied().filter(|other| *other != theme).collect();
+        for _ in 0..self.random.pick(&[0, 1, 1, 2, 2]) {
+            match self.random.pick(&others) {
+                Theme::Outage => self.outage(steps),
+                other => steps.extend(self.step(other)),
+            }
+        }
+        let starts = theme == Theme::Stop && self.random.percent(50);
+        let action = if starts { Action::Start } else { Action::Deploy { edit: None, flag: None } };
+        if self.random.percent(85) {
+            steps.push(Step { action, pace: self.pace() });
+        }
     }
 
     fn step(&mut self, theme: Theme) -> Option<Step> {
@@ -312,9 +330,9 @@ impl Generator {
                 self.deploys(edits)
             }
             Theme::Scale => vec![Action::Scale { service, replicas }],
-            Theme::Stop => vec![Action::Stop { service: part }, if often { Action::Start } else { redeploy }],
+            Theme::Stop => vec![Action::Stop { service: part }],
             Theme::Restart => vec![Action::Restart { service: part }, Action::KillProcess { service }],
-            Theme::Remove => vec![Action::RemoveStack, redeploy],
+            Theme::Remove => vec![Action::RemoveStack],
             Theme::Rollback => {
                 let verbs = [RolloutVerb::Pause, RolloutVerb::Resume, RolloutVerb::Promote, RolloutVerb::Abort];
                 let mut choices = self.deploys(vec![Edit::ReviseAll]);
@@ -335,7 +353,7 @@ impl Generator {
             Theme::ReplaceHost => vec![Action::ReplaceHost { host, force: seldom, keeps_disk: !often }],
             Theme::Disaster if self.controllers > 1 => vec![Action::RecoverQuorum],
             Theme::Disaster if often => vec![Action::RestoreCluster],
-            Theme::Disaster => vec![Action::BackUpCluster],
+            Theme::Disaster => vec![Action::BackUpCluster, redeploy],
             Theme::Chore => [
                 Chore::Lock,
                 Chore::Unlock,

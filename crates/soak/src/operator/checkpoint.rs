@@ -12,12 +12,16 @@ use crate::oracle::{Scope, Violation, health};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// How long to wait for a cluster to come to rest. One that does not is judged as it is.
-const REST_TIMEOUT: Duration = Duration::from_secs(8);
+const REST_TIMEOUT: Duration = Duration::from_secs(12);
+/// Longer than a slow service takes to stop.
+const STALL: Duration = Duration::from_secs(3);
+/// Each hint joins two volumes.
+const MAX_HINTS: usize = 4;
 /// A violation that may pass must be seen this often, however slow the machine is.
 const MIN_LOOKS: usize = 5;
 
 impl Operator<'_> {
-    /// Looks until `judge` finds nothing, or the patience ends. `None` if the cluster did not answer then.
+    /// Looks until `judge` finds nothing, or the patience ends. `None` if a fault keeps the cluster from answering.
     fn insist(
         &mut self,
         scope: Scope,
@@ -43,7 +47,11 @@ impl Operator<'_> {
                         return Ok(Some(seen));
                     }
                 }
-                None if is_late || !self.faults.is_empty() => return Ok(None),
+                None if !self.faults.is_empty() => return Ok(None),
+                None if is_late => {
+                    self.report([health::unreachable()]);
+                    return Err(io::Error::other("the cluster does not answer"));
+                }
                 None => {}
             }
             clock::pause(POLL_INTERVAL * looks.min(MIN_LOOKS) as u32)?;
@@ -56,11 +64,16 @@ impl Operator<'_> {
         Ok(())
     }
 
-    fn wait_for_rest(&mut self) -> io::Result<Option<Observation>> {
-        let deadline = Instant::now() + if self.faults.is_empty() { REST_TIMEOUT } else { REST_TIMEOUT / 2 };
+    /// Gives up early if no task has changed for `stall`.
+    fn wait_for_rest(&mut self, stall: Duration) -> io::Result<Option<Observation>> {
+        let deadline = Instant::now() + if self.faults.is_empty() { REST_TIMEOUT } else { REST_TIMEOUT / 3 };
+        let (mut tasks, mut changed) = (Vec::new(), Instant::now());
         loop {
             let seen = self.survey()?;
-            if seen.as_ref().is_some_and(Observation::is_at_rest) || Instant::now() > deadline {
+            if let Some(seen) = seen.as_ref().filter(|seen| seen.tasks != tasks) {
+                (tasks, changed) = (seen.tasks.clone(), Instant::now());
+            }
+            if seen.as_ref().is_some_and(Observation::is_at_rest) || Instant::now() > deadline.min(changed + stall) {
                 return Ok(seen);
             }
             clock::pause(POLL_INTERVAL)?;
@@ -71,20 +84,25 @@ impl Operator<'_> {
     pub(super) fn checkpoint(&mut self, scope: Scope) -> io::Result<()> {
         self.wait_for_second_client()?;
         self.note("look");
-        let mut first = self.wait_for_rest()?;
+        let mut first = self.wait_for_rest(STALL)?;
         if !self.faults.is_empty() {
             self.ledger.note_fault(clock::now());
         }
         match &mut first {
-            Some(seen) => self.read_rows(seen, scope)?,
+            Some(seen) => {
+                if self.was_calm {
+                    self.ledger.record_logged(seen, self.read_logs(seen)?);
+                }
+                self.read_rows(seen, scope)?;
+            }
             None if !self.faults.is_empty() => return Ok(()),
             None => {}
         }
         let Some(seen) = self.insist(scope, first, |operator, seen| operator.ledger.judge(seen, scope))? else {
-            self.is_calm = false;
             return Ok(());
         };
         self.is_calm = self.faults.is_empty() && seen.is_healthy();
+        self.was_calm = self.is_calm;
         self.ledger.record(&seen, self.is_calm);
         let places = seen.probes.iter().map(|probe| {
             let rows: Vec<usize> = probe.contents.iter().map(|content| content.rows.len()).collect();
@@ -120,24 +138,34 @@ impl Operator<'_> {
         if self.case.has(|action| *action == Action::Chore(Chore::Lock)) {
             self.issue(Request::new("unlock", &self.project.name), Pace::Wait)?;
         }
+        self.follow_hints()?;
         self.edit_and_deploy(None, None, Pace::Settle)?;
+        self.follow_hints()?;
         self.expect_health()?;
         self.checkpoint(Scope::All)
     }
 
+    fn follow_hints(&mut self) -> io::Result<()> {
+        for _ in 0..MAX_HINTS {
+            let Some(arguments) = self.survey()?.and_then(|seen| seen.status.suggested_move()) else { break };
+            if !self.issue(Request::new("volume move", arguments), Pace::Wait)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Applies rule 4. A cause that `stack status` names is accepted once the cluster has had time to overcome it.
     fn expect_health(&mut self) -> io::Result<()> {
-        let mut earlier = self.wait_for_rest()?.unwrap_or_default();
+        let mut earlier = self.wait_for_rest(2 * STALL)?.unwrap_or_default();
         self.read_rows(&mut earlier, Scope::Mounted)?;
         clock::pause(POLL_INTERVAL)?;
         let mut defects = Vec::new();
-        let seen = self.insist(Scope::Mounted, None, |_, seen| {
+        self.insist(Scope::Mounted, None, |_, seen| {
             defects = health::defects(&std::mem::replace(&mut earlier, seen.clone()), seen);
             Vec::from_iter(health::unexplained(&defects, seen))
         })?;
-        if seen.is_none() {
-            self.report([health::unreachable()]);
-        } else if !defects.is_empty() {
+        if !defects.is_empty() {
             self.log_state()?;
         }
         self.transcript.explained = defects.into_iter().map(|defect| defect.description).collect();

@@ -6,7 +6,7 @@ use super::Operator;
 use super::request::Request;
 use crate::case::{Action, Fault, Host, Pace, choose};
 use crate::clock;
-use crate::listing::Node;
+use crate::listing::{Node, Volume};
 use crate::oracle::{Claim, Intent, Scope};
 
 const FIRST_HOST: &str = "node1";
@@ -76,7 +76,7 @@ impl Operator<'_> {
         self.is_calm = false;
         self.choose_controller(None);
         if until_noticed && can_notice && fault != Fault::FullDisk {
-            self.execute(&format!("limit=5 within 15 is {host} down"))?;
+            self.execute(&format!("limit=5 within 8 is {host} down"))?;
         }
         Ok(())
     }
@@ -216,16 +216,19 @@ impl Operator<'_> {
         if !self.project.spares_first_host || self.controllers() != [FIRST_HOST] || !self.faults.is_empty() {
             return Ok(());
         }
+        // No constraint applies to a volume without a service, so a move can have put one there.
+        let Some(volumes) = self.list::<Volume>("volume ls")? else { return Ok(()) };
+        if volumes.iter().flat_map(|volume| &volume.nodes).any(|host| host == FIRST_HOST) {
+            return Ok(());
+        }
         if self.cluster_backup.is_none() {
             self.back_up_cluster()?;
         }
         let Some(file) = self.cluster_backup.clone() else { return Ok(()) };
         self.is_calm = false;
         self.must(&format!("lose_disk {FIRST_HOST}"))?;
-        let request = Request::new("cluster restore", format!("{file} --identity-file ../secret-key"));
-        if !self.issue(request.intending(Intent::Revert), Pace::Wait)? {
-            return Err(io::Error::other("the cluster could not be restored"));
-        }
+        let outcome = self.execute(&format!("limit=180 stack cluster restore {file} --identity-file ../secret-key"))?;
+        self.conclude(&Request::new("cluster restore", "").intending(Intent::Revert), &outcome);
         self.execute(&self.patiently("have_reported"))?;
         self.ledger.note_fault(clock::now());
         Ok(())

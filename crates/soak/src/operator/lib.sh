@@ -82,10 +82,14 @@ is_at_rest() { stack services --format json | jq -e 'all(.converged or .unplaced
 look() {
     within 8 is_at_rest
     cat "$WORK"/now/* >>"$WORK/acknowledged" 2>/dev/null
+    for name in $(stack ls --format json | jq -r '.[].name'); do limit=5 stack logs "$name" --no-prefix; done >>"$WORK/acknowledged"
     rm -rf "$WORK/now" && mkdir "$WORK/now"
     for task in $(running); do limit=5 stack exec "$task" service probe >"$WORK/now/$task"; done
 }
-show() { stack ps && stack volume ls && stack status; }
+show() {
+    stack ps && stack volume ls && stack status
+    for file in "$WORK"/now/*; do grep -E '^(task|row) ' "$file" | cut -d ' ' -f 1-4 | uniq -c; done
+}
 fault() { echo "FAULT: $*" && exit 1; }
 rows_of() { grep -h "^row $1 .* ;" "${@:2}" | sort -u; }
 readers_of() { grep -l "^store .. $1\$" "$WORK"/now/*; }

@@ -45,6 +45,8 @@ struct Operator<'a> {
     nodes: Vec<Node>,
     /// The cluster was at rest and without faults, and every command since has succeeded and was waited for.
     is_calm: bool,
+    /// The same at the last checkpoint.
+    was_calm: bool,
     /// The name of the file with each text.
     stack_files: BTreeMap<String, String>,
     /// The file of the last `volume backup` of each volume.
@@ -70,6 +72,7 @@ pub fn run(case: &Case, options: &Options, until: Option<&str>) -> io::Result<Tr
         departed: BTreeMap::new(),
         nodes: Vec::new(),
         is_calm: true,
+        was_calm: false,
         stack_files: BTreeMap::new(),
         archives: BTreeMap::new(),
         backup_times: BTreeMap::new(),

@@ -38,18 +38,32 @@ impl Operator<'_> {
     /// The listings, without any rows.
     pub(super) fn survey(&mut self) -> io::Result<Option<Observation>> {
         let time = clock::now();
-        let [services, tasks, volumes, status] =
-            ["services", "ps", "volume ls", "status"].map(|name| self.start_listing(name));
-        let listings = (parse(services?)?, parse(tasks?)?, parse(volumes?)?, parse(status?)?);
-        let (Some(services), Some(tasks), Some(volumes), Some(status)) = listings else { return Ok(None) };
+        let commands = ["services", "ps", "volume ls", "status", "cluster info"];
+        let [services, tasks, volumes, status, cluster] = commands.map(|command| self.start_listing(command));
+        let listings = (parse(services?)?, parse(tasks?)?, parse(volumes?)?, parse(status?)?, parse(cluster?)?);
+        let (Some(services), Some(tasks), Some(volumes), Some(status), Some(cluster)) = listings else {
+            return Ok(None);
+        };
         // Last, so that it shows any outage that the others were affected by.
         let Some(nodes) = self.list("node ls")? else { return Ok(None) };
         self.nodes.clone_from(&nodes);
-        Ok(Some(Observation { time, nodes, services, tasks, volumes, status, ..Observation::default() }))
+        Ok(Some(Observation { time, nodes, services, tasks, volumes, status, cluster, ..Observation::default() }))
     }
 
     fn can_reach(&self, seen: &Observation, host: &str) -> bool {
         !self.faults.contains_key(host) && seen.node(host).is_some_and(|node| node.is_ready())
+    }
+
+    /// The rows that tasks have logged since the oracle last looked.
+    pub(super) fn read_logs(&self, seen: &Observation) -> io::Result<Vec<Row>> {
+        let mut rows = Vec::new();
+        for stack in seen.stacks() {
+            let since = clock::now().saturating_sub(self.ledger.last_look());
+            rows.extend(Row::all_in(
+                &self.shell.run(&format!("limit=6 stack logs {stack} --no-prefix --since {since}ms"))?.stdout,
+            ));
+        }
+        Ok(rows)
     }
 
     /// Adds what each running task reads, and the listed copies if rows are missing.

@@ -11,8 +11,8 @@ use crate::oracle::{Claim, Intent, Outcome, Scope, Violation};
 
 /// Seconds that the operator waits for a command to reach its goal. To give up is no violation.
 const TIMEOUT: u32 = 15;
-/// The same while a host is broken, when many commands cannot.
-const TIMEOUT_WITH_FAULT: u32 = 5;
+/// The same while something is broken, when many commands cannot.
+const SHORT_TIMEOUT: u32 = 6;
 
 /// A command of `stack` that changes something.
 pub(super) struct Request {
@@ -90,7 +90,8 @@ impl Request {
 impl Operator<'_> {
     /// Returns whether the command is known to have succeeded.
     pub(super) fn issue(&mut self, mut request: Request, pace: Pace) -> io::Result<bool> {
-        let line = request.line(pace, if self.faults.is_empty() { TIMEOUT } else { TIMEOUT_WITH_FAULT });
+        let is_broken = !self.faults.is_empty() || !self.was_calm && self.ledger.last_look() > 0;
+        let line = request.line(pace, if is_broken { SHORT_TIMEOUT } else { TIMEOUT });
         if let Pace::SecondClient { head_start_ms } = pace {
             let (line, head_start) = (format!("via= {line}"), Duration::from_millis(head_start_ms));
             self.note(&format!("{line} & sleep {}", head_start.as_secs_f32()));
@@ -125,7 +126,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    fn conclude(&mut self, request: &Request, outcome: &Outcome) {
+    pub(super) fn conclude(&mut self, request: &Request, outcome: &Outcome) {
         self.transcript.count(request.command, outcome.succeeded());
         let violations = self.ledger.apply(&request.intent, outcome);
         self.report(violations);

@@ -10,8 +10,9 @@ append() {
     number=$((number + 1))
     for access in $STORES; do
         directory=${access#*,}
-        # The first newline ends a row that a full disk has cut short.
-        case $access in rw,*) printf '\nrow %s %s %s %s ;\n' "${access##*,}" "$seat" "$writer" $number >>"${directory%,*}/rows" ;; esac
+        row="row ${access##*,} $seat $writer $number ;"
+        # The first newline ends a row that a full disk has cut short. The log acknowledges the row.
+        case $access in rw,*) printf '\n%s\n' "$row" >>"${directory%,*}/rows" && echo "$row" ;; esac
     done
 }
 

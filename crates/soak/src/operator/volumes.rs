@@ -139,6 +139,6 @@ impl Operator<'_> {
     }
 
     pub(super) fn prune(&mut self, pace: Pace) -> io::Result<()> {
-        self.issue(Request::new("volume prune", "--yes").intending(Intent::Discard(None)), pace).map(drop)
+        self.issue(Request::new("volume prune", "--yes").intending(Intent::Prune), pace).map(drop)
     }
 }

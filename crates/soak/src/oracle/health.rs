@@ -20,6 +20,11 @@ pub fn defects(earlier: &Observation, seen: &Observation) -> Vec<Defect> {
     for node in seen.nodes.iter().filter(|node| !node.is_ready()) {
         add(&node.name, "is down");
     }
+    for node in seen.nodes.iter().filter(|node| node.is_controller()) {
+        if !seen.cluster.controllers.iter().any(|controller| controller.name == node.name && controller.voter) {
+            add(&node.name, "is a controller without a vote");
+        }
+    }
     for volume in seen.volumes.iter().filter(|volume| !volume.is_at_rest()) {
         add(&volume.name, "is still being moved or promoted");
     }
@@ -42,7 +47,7 @@ pub fn defects(earlier: &Observation, seen: &Observation) -> Vec<Defect> {
     defects
 }
 
-/// The defects that `stack status` does not name. A host that stays down is one in any case.
+/// The defects that `stack status` does not name. That of a host is one in any case: nothing keeps it from working.
 pub fn unexplained(defects: &[Defect], seen: &Observation) -> Option<Violation> {
     let texts: Vec<String> = seen.status.texts().chain(seen.status.releases.iter().map(ToString::to_string)).collect();
     let is_explained = |defect: &&Defect| {

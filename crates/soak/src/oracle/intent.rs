@@ -20,6 +20,8 @@ pub enum Intent {
     RemoveStack(String),
     /// It gives up this volume, and those that its output names.
     Discard(Option<String>),
+    /// It gives up the volumes that its output names, but none that a service has.
+    Prune,
     /// It replaces the volume by these rows.
     Restore {
         volume: String,
@@ -52,13 +54,18 @@ impl Outcome {
         self.code == Some(0)
     }
 
+    fn is_done(&self) -> bool {
+        self.succeeded() && !self.overlapped
+    }
+
     /// Code 1 is also that of a connection that broke after the request.
     fn was_rejected(&self) -> bool {
         matches!(self.code, Some(2 | 3 | 6)) || self.code == Some(1) && !self.disturbed
     }
 
     fn data_warnings(&self) -> &str {
-        self.stderr.find("DATA WARNING").map_or("", |start| &self.stderr[start..])
+        // With a code in brackets, it is a diagnostic about the file, whatever data there is.
+        self.stderr.find("DATA WARNING:").map_or("", |start| &self.stderr[start..])
     }
 }
 
@@ -86,18 +93,18 @@ impl Ledger {
     /// Takes note of a command that has ended.
     pub fn apply(&mut self, intent: &Intent, outcome: &Outcome) -> Vec<Violation> {
         // Such a command may have done a part of its work, and its output tells which.
-        let reports_its_work = matches!(intent, Intent::Discard(None) | Intent::Deploy(_));
+        let reports_its_work = matches!(intent, Intent::Prune | Intent::Deploy(_));
         if matches!(intent, Intent::Keep) || outcome.was_rejected() && !reports_its_work {
             return Vec::new();
         }
         let attached = std::mem::take(&mut self.attached);
-        let is_done = outcome.succeeded() && !outcome.overlapped;
+        let is_done = outcome.is_done();
         let output = format!("{}\n{}", outcome.stdout, outcome.stderr);
         match intent {
             Intent::Keep => {}
             Intent::Deploy(project) => {
-                for (_, account) in self.named_in(outcome.data_warnings()) {
-                    account.warned = true;
+                if self.versions.last().is_some_and(|previous| all_stores(previous) != all_stores(project)) {
+                    self.named_in(outcome.data_warnings()).for_each(|(_, account)| account.warned = true);
                 }
                 if !outcome.was_rejected() {
                     self.add_version(project, outcome);
@@ -115,18 +122,11 @@ impl Ledger {
                     }
                 }
             }
-            Intent::Discard(volume) => {
-                // The error of a rejection names volumes too.
-                let reported = if outcome.succeeded() { &output } else { &outcome.stdout };
-                let text = format!("{} {reported}", volume.as_deref().unwrap_or_default());
-                // Ctrl-C or a broken connection can take the list away from a user who has already agreed.
-                let is_cut_short = volume.is_none() && !outcome.succeeded() && !outcome.was_rejected();
-                for (store, account) in &mut self.accounts {
-                    if is_cut_short || account.is_named_in(store, &text) {
-                        account.agree(outcome, BTreeSet::new(), is_done);
-                    }
-                }
-            }
+            Intent::Discard(Some(volume)) => self.discard(&format!("{volume} {output}"), &[], outcome),
+            Intent::Discard(None) => self.discard_listed(&output, &[], outcome),
+            // Only the standard output lists what was removed. Errors name volumes too.
+            Intent::Prune if outcome.disturbed => self.discard_listed(&outcome.stdout, &[], outcome),
+            Intent::Prune => self.discard_listed(&outcome.stdout, &attached, outcome),
             Intent::Restore { volume, rows } => {
                 for (store, account) in self.named_in(volume) {
                     let rows: BTreeSet<Row> = rows.iter().filter(|row| row.store == *store).cloned().collect();
@@ -157,6 +157,23 @@ impl Ledger {
 
     fn named_in<'a>(&'a mut self, text: &'a str) -> impl Iterator<Item = (&'a Store, &'a mut Account)> {
         self.accounts.iter_mut().filter(move |(store, account)| account.is_named_in(store, text))
+    }
+
+    /// Gives up the stores that the text names, except for the rows of these tasks.
+    fn discard(&mut self, text: &str, in_use: &[Probe], outcome: &Outcome) {
+        for (store, account) in self.named_in(text) {
+            let contents = in_use.iter().flat_map(|probe| &probe.contents).filter(|content| content.store == *store);
+            account.agree(outcome, contents.flat_map(|content| content.rows.clone()).collect(), outcome.is_done());
+        }
+    }
+
+    /// Ctrl-C or a broken connection can take the list away from a user who has already agreed.
+    fn discard_listed(&mut self, list: &str, in_use: &[Probe], outcome: &Outcome) {
+        if outcome.succeeded() || outcome.was_rejected() {
+            self.discard(list, in_use, outcome);
+        } else {
+            self.accounts.values_mut().for_each(|account| account.agree(outcome, BTreeSet::new(), false));
+        }
     }
 
     fn add_version(&mut self, project: &Project, outcome: &Outcome) {

@@ -1,6 +1,6 @@
 //! Pure. The acknowledged rows of each store, and what the user has allowed to happen to them.
 //!
-//! A row is acknowledged once a client has seen it.
+//! A row is acknowledged once a client has seen it, in a task or in a log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -110,6 +110,25 @@ impl Ledger {
 
     pub fn acknowledged(&self) -> usize {
         self.accounts.values().map(|account| account.rows.len()).sum()
+    }
+
+    /// Acknowledges rows that tasks have logged since the last observation, which must have been calm. They show the
+    /// loss of a task's last writes, which no client had the time to read.
+    pub fn record_logged(&mut self, seen: &Observation, rows: Vec<Row>) {
+        if self.last_fault.max(seen.last_outage()) >= self.last_look {
+            return;
+        }
+        for row in rows {
+            let Some(account) = self.accounts.get_mut(&row.store) else { continue };
+            let is_untouched =
+                account.consent.is_none() && account.history.range(self.last_look + 1..).next().is_none();
+            // A `pre_start` step has anonymous volumes of its own.
+            if is_untouched && !(row.seat == "job" && matches!(row.store, Store::Anonymous { .. })) {
+                let sighting =
+                    Sighting { time: self.last_look, host: "its log".to_owned(), seats: [row.seat.clone()].into() };
+                account.rows.entry(row).or_insert(sighting);
+            }
+        }
     }
 
     /// Whether a judgement needs the listed copies, because no task has some of the rows.
