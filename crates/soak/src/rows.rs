@@ -98,6 +98,14 @@ pub struct Content {
 }
 
 impl Probe {
+    /// The process of the task, unless it has written nothing.
+    pub fn writer(&self) -> Option<&str> {
+        let rows = &self.contents.iter().find(|content| content.writes)?.rows;
+        let last =
+            rows.iter().rfind(|row| row.seat == self.seat && row.writer.contains(&format!("@{}#", self.host)))?;
+        Some(&last.writer)
+    }
+
     /// `None` unless the output is complete.
     pub fn parse(output: &str) -> Option<Self> {
         let mut lines = output.strip_suffix("end\n")?.lines();

@@ -106,7 +106,7 @@ impl Runner {
         let start = Instant::now();
         let transcript = operator::run(case, &self.options, None)?;
         let mut report = format!("{name}: {} steps, {} s", case.steps.len(), start.elapsed().as_secs());
-        for defect in &transcript.explained {
+        for defect in transcript.explained.iter().filter(|_| transcript.findings.is_empty()) {
             report += &format!("\n  `stack status` explains: {defect}");
         }
         if let Some(error) = &transcript.error {

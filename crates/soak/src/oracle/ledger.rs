@@ -19,6 +19,8 @@ pub struct Ledger {
     /// The last time with an injected fault.
     pub(super) last_fault: u64,
     last_look: u64,
+    /// The processes that answered then.
+    writers: BTreeSet<String>,
 }
 
 #[derive(Default)]
@@ -118,7 +120,9 @@ impl Ledger {
         if self.last_fault.max(seen.last_outage()) >= self.last_look {
             return;
         }
-        for row in rows {
+        // Not the task that a host which has just returned is about to stop.
+        self.writers.extend(rows.iter().filter(|row| row.number == 1).map(|row| row.writer.clone()));
+        for row in rows.into_iter().filter(|row| self.writers.contains(&row.writer)) {
             let Some(account) = self.accounts.get_mut(&row.store) else { continue };
             let is_untouched =
                 account.consent.is_none() && account.history.range(self.last_look + 1..).next().is_none();
@@ -154,6 +158,7 @@ impl Ledger {
             }
         }
         self.last_look = seen.time;
+        self.writers = seen.probes.iter().filter_map(Probe::writer).map(str::to_owned).collect();
         self.attached = if is_calm { seen.probes.clone() } else { Vec::new() };
     }
 }
