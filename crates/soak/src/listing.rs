@@ -92,6 +92,8 @@ pub struct ListedCopy {
 pub struct Observation {
     /// Milliseconds since the epoch, at its start.
     pub time: u64,
+    /// The same after the last probe.
+    pub end: u64,
     pub nodes: Vec<Node>,
     pub services: Vec<Service>,
     pub tasks: Vec<Task>,

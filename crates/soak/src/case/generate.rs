@@ -114,6 +114,9 @@ const THEMES: &[(Theme, usize)] = &[
     (Theme::Chore, 10),
     (Theme::Outage, 55),
 ];
+/// What services are taken down for, with any seed.
+const MAINTENANCE: &[Theme] =
+    &[Theme::Move, Theme::Restore, Theme::CleanUp, Theme::Drain, Theme::ReplaceHost, Theme::Disaster, Theme::Outage];
 const FAULTS: &[(Fault, usize)] = &[
     (Fault::PowerOff, 50),
     (Fault::Freeze, 25),
@@ -185,8 +188,7 @@ impl Generator {
         let volumes = volumes.collect();
         let services = (0..self.random.pick(&[1, 1, 2, 2, 3, 3, 4])).map(|_| self.service()).collect();
         // The only controller cannot be lost for good, nor can a task on it outlive its host.
-        let spares_first_host =
-            self.controllers == 1 && (self.themes.contains(&Theme::Disaster) || self.random.percent(70));
+        let spares_first_host = self.controllers == 1 && self.random.percent(90);
         let mut project = Project { name: "shop".to_owned(), services, volumes, spares_first_host, shipped: 1 };
         project.normalize();
         project
@@ -264,12 +266,11 @@ impl Generator {
         steps.push(Step { action: Action::Repair, pace: self.pace() });
     }
 
-    /// The services are stopped or removed, the operator does other work, and they usually come back.
+    /// The services are stopped or removed, the operator does maintenance, and they usually come back.
     fn downtime(&mut self, theme: Theme, steps: &mut Vec<Step>) {
         steps.extend(self.step(theme));
-        let others: Vec<Theme> = self.themes.iter().copied().filter(|other| *other != theme).collect();
-        for _ in 0..self.random.pick(&[0, 1, 1, 2, 2]) {
-            match self.random.pick(&others) {
+        for _ in 0..self.random.pick(&[0, 1, 2, 2, 3]) {
+            match self.random.pick(MAINTENANCE) {
                 Theme::Outage => self.outage(steps),
                 other => steps.extend(self.step(other)),
             }

@@ -45,7 +45,7 @@ struct Operator<'a> {
     nodes: Vec<Node>,
     /// The cluster was at rest and without faults, and every command since has succeeded and was waited for.
     is_calm: bool,
-    /// The same at the last checkpoint.
+    /// The same at the last checkpoint, and no command has timed out since.
     was_calm: bool,
     /// The name of the file with each text.
     stack_files: BTreeMap<String, String>,

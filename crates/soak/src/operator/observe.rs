@@ -76,6 +76,7 @@ impl Operator<'_> {
         for probe in probes.collect::<io::Result<Vec<_>>>()? {
             seen.probes.extend(Probe::parse(&probe.finish()?.stdout));
         }
+        seen.end = clock::now();
         if !self.ledger.needs_copies(seen, scope) {
             return Ok(());
         }

@@ -10,9 +10,10 @@ use crate::clock;
 use crate::oracle::{Claim, Intent, Outcome, Scope, Violation};
 
 /// Seconds that the operator waits for a command to reach its goal. To give up is no violation.
-const TIMEOUT: u32 = 15;
+const TIMEOUT: u32 = 12;
 /// The same while something is broken, when many commands cannot.
 const SHORT_TIMEOUT: u32 = 6;
+const NOT_CONVERGED: i32 = 4;
 
 /// A command of `stack` that changes something.
 pub(super) struct Request {
@@ -102,6 +103,7 @@ impl Operator<'_> {
         let mut outcome = self.execute(&line)?;
         (outcome.disturbed, outcome.overlapped) = (!self.is_calm, !self.pending.is_empty());
         self.conclude(&request, &outcome);
+        self.was_calm &= outcome.code != Some(NOT_CONVERGED);
         self.is_calm &= outcome.succeeded() && !(pace == Pace::Detach && request.has_detach);
         // Looking takes time, which would make the hasty paces patient.
         if let Some(claim) = request.claim.take().filter(|_| self.is_calm && pace == Pace::Settle)

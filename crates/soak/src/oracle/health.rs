@@ -20,10 +20,14 @@ pub fn defects(earlier: &Observation, seen: &Observation) -> Vec<Defect> {
     for node in seen.nodes.iter().filter(|node| !node.is_ready()) {
         add(&node.name, "is down");
     }
-    for node in seen.nodes.iter().filter(|node| node.is_controller()) {
-        if !seen.cluster.controllers.iter().any(|controller| controller.name == node.name && controller.voter) {
-            add(&node.name, "is a controller without a vote");
-        }
+    let has_vote =
+        |name: &str| seen.cluster.controllers.iter().any(|controller| controller.name == name && controller.voter);
+    let (voters, others): (Vec<_>, Vec<_>) =
+        seen.nodes.iter().filter(|node| node.is_controller()).partition(|node| has_vote(&node.name));
+    // Of an even number of controllers, one has no vote.
+    let spare = usize::from((voters.len() + others.len()).is_multiple_of(2));
+    if let Some(node) = others.get(spare) {
+        add(&node.name, "is a controller without a vote");
     }
     for volume in seen.volumes.iter().filter(|volume| !volume.is_at_rest()) {
         add(&volume.name, "is still being moved or promoted");

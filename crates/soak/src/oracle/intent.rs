@@ -84,7 +84,7 @@ impl Account {
         self.discarded.retain(|row| !rows.contains(row));
         let sighting = Sighting { time: outcome.started, host: "the archive".to_owned(), seats: BTreeSet::new() };
         self.rows = rows.iter().map(|row| (row.clone(), sighting.clone())).collect();
-        self.consent = None;
+        (self.consent, self.is_replaced) = (None, true);
         self.history.insert(outcome.started, rows);
     }
 }

@@ -39,6 +39,8 @@ pub(super) struct Account {
     pub aliases: BTreeSet<String>,
     /// What it certainly contained from each time on.
     pub history: BTreeMap<u64, BTreeSet<Row>>,
+    /// A command has replaced its rows since they were last read.
+    pub is_replaced: bool,
     /// It had a violation, and any later one may be a consequence.
     broken: bool,
 }
@@ -69,7 +71,7 @@ impl Account {
     }
 
     pub fn rows_at(&self, time: u64) -> BTreeSet<Row> {
-        self.history.range(..=time).next_back().map(|(_, rows)| rows.clone()).unwrap_or_default()
+        self.history.range(..time).next_back().map(|(_, rows)| rows.clone()).unwrap_or_default()
     }
 
     /// Whether a text names the store. The user knows an anonymous volume only by its service.
@@ -124,8 +126,7 @@ impl Ledger {
         self.writers.extend(rows.iter().filter(|row| row.number == 1).map(|row| row.writer.clone()));
         for row in rows.into_iter().filter(|row| self.writers.contains(&row.writer)) {
             let Some(account) = self.accounts.get_mut(&row.store) else { continue };
-            let is_untouched =
-                account.consent.is_none() && account.history.range(self.last_look + 1..).next().is_none();
+            let is_untouched = account.consent.is_none() && !account.is_replaced;
             // A `pre_start` step has anonymous volumes of its own.
             if is_untouched && !(row.seat == "job" && matches!(row.store, Store::Anonymous { .. })) {
                 let sighting =
@@ -183,9 +184,10 @@ impl Account {
                 }
             }
         }
+        self.is_replaced = false;
         self.consent.take_if(|consent| consent.is_done || is_calm);
         let is_certain = self.has_one_copy() && self.consent.is_none();
-        self.history.insert(seen.time, read.keys().filter(|_| is_certain).cloned().collect());
+        self.history.insert(seen.end, read.keys().filter(|_| is_certain).cloned().collect());
         self.rows.extend(read);
     }
 }

@@ -21,7 +21,7 @@ fn probe(service: &str, host: &str, rows: Vec<Row>) -> Probe {
 
 fn seen(time: u64, probes: Vec<Probe>) -> Observation {
     let service = |probe: &Probe| listing::Service { key: probe.service.clone(), desired: 1, ..Default::default() };
-    Observation { time, services: probes.iter().map(service).collect(), probes, ..Default::default() }
+    Observation { time, end: time, services: probes.iter().map(service).collect(), probes, ..Default::default() }
 }
 
 fn db(time: u64, host: &str, rows: Vec<Row>) -> Observation {
