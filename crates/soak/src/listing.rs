@@ -1,11 +1,11 @@
-//! Pure. What the read-only commands print with `--format json`: only fields that every release has.
+//! Pure. What the read-only commands print with `--format json`. Fields that earlier releases lack have defaults.
 
 use std::collections::BTreeSet;
 
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::rows::{Probe, Row};
+use crate::rows::{Probe, Row, Store};
 
 #[derive(Debug, Clone, Deserialize)]
 pub struct Node {
@@ -45,10 +45,27 @@ pub struct Task {
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct Volume {
     pub name: String,
+    /// The hosts whose copies its services use.
     pub nodes: Vec<String>,
+    #[serde(default)]
+    pub copies: Vec<VolumeCopy>,
+    pub anonymous: Option<AnonymousMount>,
     pub services: Vec<String>,
     pub moving: Option<Value>,
     pub standby: Option<Standby>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+pub struct VolumeCopy {
+    pub node: String,
+    pub state: String,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+pub struct AnonymousMount {
+    pub service: String,
+    /// `{"replica": N}`.
+    pub slot: Value,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -137,6 +154,16 @@ impl Task {
 }
 
 impl Volume {
+    /// The hosts with a copy that stays until a user removes it.
+    pub fn hosts(&self) -> BTreeSet<&String> {
+        let lasting = self.copies.iter().filter(|copy| copy.state == "current" || copy.state == "kept");
+        self.nodes.iter().chain(lasting.map(|copy| &copy.node)).collect()
+    }
+
+    pub fn anonymous_store(&self) -> Option<Store> {
+        self.anonymous.as_ref().map(|mount| Store::anonymous(&mount.service, &mount.slot["replica"].to_string()))
+    }
+
     pub fn is_at_rest(&self) -> bool {
         self.moving.is_none() && !self.standby.as_ref().is_some_and(|standby| standby.promoting)
     }

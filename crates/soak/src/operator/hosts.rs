@@ -218,7 +218,7 @@ impl Operator<'_> {
         }
         // No constraint applies to a volume without a service, so a move can have put one there.
         let Some(volumes) = self.list::<Volume>("volume ls")? else { return Ok(()) };
-        if volumes.iter().flat_map(|volume| &volume.nodes).any(|host| host == FIRST_HOST) {
+        if volumes.iter().flat_map(Volume::hosts).any(|host| host == FIRST_HOST) {
             return Ok(());
         }
         if self.cluster_backup.is_none() {

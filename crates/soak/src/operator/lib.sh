@@ -98,7 +98,7 @@ expect_rows() {
     local files
     files=$(readers_of "$1") || {
         files=$WORK/copies
-        stack volume ls --format json | jq -r '.[] | .name + " - --live --node " + .nodes[]' |
+        stack volume ls --format json | jq -r '.[] | .name + " - --live --node " + (.nodes + [.copies[]?.node] | unique[])' |
             while read -ra copy; do stack volume backup "${copy[@]}"; done | tr '\0' '\n' >"$files"
     }
     for file in $files; do

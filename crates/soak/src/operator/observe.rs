@@ -82,7 +82,7 @@ impl Operator<'_> {
         }
         let mut copies = Vec::new();
         for (volume, host) in
-            seen.volumes.iter().flat_map(|volume| volume.nodes.iter().map(|host| (&volume.name, host)))
+            seen.volumes.iter().flat_map(|volume| volume.hosts().into_iter().map(|host| (&volume.name, host)))
         {
             let rows = if self.can_reach(seen, host) {
                 let archive =

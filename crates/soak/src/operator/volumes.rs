@@ -130,8 +130,9 @@ impl Operator<'_> {
     }
 
     pub(super) fn remove_volume(&mut self, index: usize, one_host: bool, pace: Pace) -> io::Result<()> {
-        let Some(Volume { name, nodes, .. }) = self.volume(index, |_| true)? else { return Ok(()) };
-        let host = choose(&nodes, index).filter(|_| one_host).cloned();
+        let Some(volume) = self.volume(index, |_| true)? else { return Ok(()) };
+        let host = choose(&Vec::from_iter(volume.hosts()), index).filter(|_| one_host).map(|host| (*host).clone());
+        let name = volume.name;
         let option = host.as_ref().map(|host| format!(" --node {host}")).unwrap_or_default();
         let request =
             Request::new("volume rm", format!("{name}{option}")).intending(Intent::Discard(Some(name.clone())));

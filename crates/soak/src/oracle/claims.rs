@@ -3,7 +3,7 @@
 use super::ledger::Ledger;
 use super::{Breach, Violation};
 use crate::case::{Kind, Project};
-use crate::listing::{Observation, Task};
+use crate::listing::{Observation, Task, Volume};
 use crate::rows::{Row, Store};
 
 /// The state that a command was asked for. A `scope` is `STACK` or `STACK/SERVICE`.
@@ -69,7 +69,7 @@ impl Claim {
             ))
         };
         let copies = |name: &str| -> Vec<&String> {
-            seen.volumes.iter().filter(|volume| volume.name == name).flat_map(|volume| &volume.nodes).collect()
+            seen.volumes.iter().filter(|volume| volume.name == name).flat_map(Volume::hosts).collect()
         };
         match self {
             Self::Deployed(project) => not_deployed(project, seen),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::ledger::{Account, Ledger, Sighting, readers};
 use super::{Breach, Scope, Violation};
-use crate::listing::{ListedCopy, Observation, mentions};
+use crate::listing::{ListedCopy, Observation, Volume, mentions};
 use crate::rows::{Probe, Row, Store};
 
 pub(super) fn violations(ledger: &Ledger, seen: &Observation, scope: Scope) -> Vec<Violation> {
@@ -86,7 +86,12 @@ impl Audit<'_> {
     fn copies_with(&self, row: &Row) -> Vec<&ListedCopy> {
         let has_row = |copy: &&ListedCopy| match &copy.rows {
             Some(rows) => rows.contains(row),
-            None => self.account.is_named_in(self.store, &copy.volume),
+            None => {
+                let is_its_own = |volume: &Volume| {
+                    volume.name == copy.volume && volume.anonymous_store().as_ref() == Some(self.store)
+                };
+                self.account.is_named_in(self.store, &copy.volume) || self.seen.volumes.iter().any(is_its_own)
+            }
         };
         self.seen.copies.iter().filter(has_row).collect()
     }

@@ -35,7 +35,7 @@ pub(super) struct Account {
     pub forked: bool,
     /// A deploy has warned that it detaches the data.
     pub warned: bool,
-    /// The volumes in which its rows were found.
+    /// The volumes in which its rows were found, or that are listed as its own.
     pub aliases: BTreeSet<String>,
     /// What it certainly contained from each time on.
     pub history: BTreeMap<u64, BTreeSet<Row>>,
@@ -156,6 +156,11 @@ impl Ledger {
         for copy in &seen.copies {
             for store in copy.rows.iter().flatten().map(|row| &row.store).collect::<BTreeSet<_>>() {
                 self.accounts.entry(store.clone()).or_default().aliases.insert(copy.volume.clone());
+            }
+        }
+        for volume in &seen.volumes {
+            if let Some(store) = volume.anonymous_store() {
+                self.accounts.entry(store).or_default().aliases.insert(volume.name.clone());
             }
         }
         self.last_look = seen.time;
