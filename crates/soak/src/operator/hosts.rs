@@ -143,17 +143,18 @@ impl Operator<'_> {
     }
 
     /// "Removing hosts" of docs/operations.md. While a host is broken, it is that one.
-    pub(super) fn replace_host(&mut self, host: Host, force: bool, keeps_disk: bool) -> io::Result<()> {
+    pub(super) fn replace_host(&mut self, choice: Host, force: bool, keeps_disk: bool) -> io::Result<()> {
         self.wait_for_second_client()?;
         let broken = self.faults.iter().next().map(|(name, (_, host))| (host.clone(), name.clone()));
         let is_broken = broken.is_some();
-        let Some((host, name)) = (if is_broken { broken } else { self.resolve(host)? }) else { return Ok(()) };
+        let Some((host, name)) = (if is_broken { broken } else { self.resolve(choice)? }) else { return Ok(()) };
         self.refresh_nodes()?;
         let Some(role) = self.nodes.iter().find(|node| node.name == name).map(|node| node.role.clone()) else {
             return Ok(());
         };
         if self.controllers() == [name.as_str()] {
-            return Ok(());
+            let has_alternative = !is_broken && choice != Host::OfService(0);
+            return if has_alternative { self.replace_host(Host::OfService(0), force, keeps_disk) } else { Ok(()) };
         }
         self.choose_controller(Some(&name));
         if !is_broken && !force {
@@ -176,7 +177,7 @@ impl Operator<'_> {
         self.departed.insert(name, Departure { host, role, keeps_disk });
         // docs/recovery.md asks for a new backup after a host has joined.
         self.cluster_backup = None;
-        if is_broken { Ok(()) } else { self.checkpoint(Scope::Mounted).and_then(|()| self.rejoin()) }
+        if is_broken { Ok(()) } else { self.checkpoint(Scope::All).and_then(|()| self.rejoin()) }
     }
 
     fn rejoin(&mut self) -> io::Result<()> {
