@@ -83,7 +83,7 @@ look() {
     within 8 is_at_rest
     cat "$WORK"/now/* >>"$WORK/acknowledged" 2>/dev/null
     for name in $(stack ls --format json | jq -r '.[].name'); do limit=5 stack logs "$name" --no-prefix; done >>"$WORK/acknowledged"
-    rm -rf "$WORK/now" && mkdir "$WORK/now"
+    rm -rf "$WORK/now" && mkdir "$WORK/now" && : >"$WORK/now/nobody"
     for task in $(running); do limit=5 stack exec "$task" service probe >"$WORK/now/$task"; done
 }
 show() {
