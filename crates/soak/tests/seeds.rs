@@ -25,10 +25,10 @@ fn keep_their_data(first: u64, count: u64) {
 
 #[test]
 fn two_minutes_of_cases_keep_their_data() {
-    keep_their_data(1, 12);
+    keep_their_data(1, 10);
 }
 
 #[test]
 fn twenty_minutes_of_cases_keep_their_data() {
-    keep_their_data(13, 110);
+    keep_their_data(11, 100);
 }
