@@ -130,9 +130,9 @@ impl Ledger {
             Intent::Restore { volume, rows } => {
                 for (store, account) in self.named_in(volume) {
                     let rows: BTreeSet<Row> = rows.iter().filter(|row| row.store == *store).cloned().collect();
-                    // The anonymous volume may be that of a replica that is gone.
-                    let is_whole =
-                        *store == Store::volume(volume) || matches!(store, Store::Volume(_)) && !rows.is_empty();
+                    // Any other name may be that of a copy that was set aside, or of a replica that is gone.
+                    let is_nested = matches!(store, Store::Volume(name) if name.starts_with(&format!("{volume}-")));
+                    let is_whole = *store == Store::volume(volume) || is_nested && !rows.is_empty();
                     if is_done && is_whole && account.has_one_copy() {
                         account.replace(outcome, rows);
                     } else {
