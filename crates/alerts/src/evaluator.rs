@@ -76,7 +76,11 @@ impl Evaluator {
                     let factor = if starting.is_some() { STARTING_FACTOR } else { factor };
                     timers.critical.is_some_and(|since| has_lasted(since, factor))
                 }
-                Some(alert) => !alert.notified && !is_silenced,
+                // A problem that was critical only during a silence is the warning that receivers already have.
+                Some(alert) => {
+                    let is_known = alerts.open.get(&problem.key).is_some_and(|open| open.was_sent);
+                    !alert.notified && !is_silenced && (!is_known || problem.severity == Severity::Critical)
+                }
             };
             if is_due && firing.len() < MAX_FIRING {
                 firing.push(problem.truncated());
