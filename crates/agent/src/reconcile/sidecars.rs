@@ -53,7 +53,9 @@ impl Member<'_> {
     /// Why a sidecar of this task can never run on this host.
     fn rejection(&self) -> Option<String> {
         self.assigned.spec.sidecars.keys().find_map(|name| {
-            let memory = self.memory(self.task.paired(name)).filter(|memory| is_rejected(memory))?;
+            // The memory of a task that has left the assignment ends with this pass.
+            let sidecar = Some(self.task.paired(name)).filter(|task| self.want.tasks.contains_key(task))?;
+            let memory = self.memory(sidecar).filter(|memory| is_rejected(memory))?;
             Some(format!("its sidecar `{name}` cannot run: {}", memory.failure.as_ref()?))
         })
     }
