@@ -1,6 +1,7 @@
 //! Pure. The built-in rules. Each finds problems and names their possible causes; [`find`] groups them by cause.
 
 mod certificates;
+mod copies;
 mod data;
 mod hosts;
 mod releases;
@@ -96,7 +97,11 @@ fn service_key(service: &ServiceKey) -> String {
 #[must_use]
 pub fn find(state: &State, now: Timestamp) -> Vec<Finding> {
     let mut findings = BTreeMap::new();
-    let all = hosts::find(state).into_iter().chain(services::find(state, now)).chain(data::find(state, now));
+    let all = hosts::find(state)
+        .into_iter()
+        .chain(services::find(state, now))
+        .chain(data::find(state, now))
+        .chain(copies::find(state));
     findings.extend(all.chain(certificates::find(state, now)).map(|found| (found.problem.key.clone(), found)));
     releases::add(state, now, &mut findings);
     let mut causes = group(&findings);

@@ -29,6 +29,9 @@ pub struct MountPreview {
     pub stored: Option<ShippedFiles>,
     /// The hosts with the volume, or with a task that mounts the path.
     pub hosts: Vec<MountHost>,
+    /// The path has no volume of its own yet, so it can be a directory in that of an enclosing path.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_nest: bool,
 }
 
 /// One host of a [`MountPreview`].

@@ -591,13 +591,22 @@ pub struct RemovedNodeView {
 pub struct VolumeView {
     /// Its full name, as on the hosts.
     pub name: String,
-    /// The names of the hosts that ran tasks with the volume and still have it.
+    /// The names of the hosts whose copies its services use, or the next deploy would.
     pub nodes: Vec<String>,
+    /// `current` if a service uses one of its copies, else `kept`. Older controllers send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<crate::volumes::CopyStateView>,
+    /// All of its copies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<crate::volumes::CopyView>,
+    /// The service, the slot and the path, if it is an anonymous volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub anonymous: Option<stack_model::inventory::AnonymousMount>,
     /// The services that currently mount it.
     pub services: Vec<ServiceKey>,
     /// The services whose only task is pinned to a host by this volume, by host name.
     pub bound: BTreeMap<String, Vec<ServiceKey>>,
-    /// The names of the hosts that hold the only copy of data that a service needs, even if that service has no tasks.
+    /// The names of the hosts whose removal would lose data of it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only_on: Vec<String>,
     /// The total size on all hosts that responded, if sizes were requested.

@@ -351,3 +351,30 @@ pub struct RemovedVolumeView {
     /// The bytes freed. `None` if measuring them took too long.
     pub freed_bytes: Option<u64>,
 }
+
+/// The data of a volume on one host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CopyView {
+    /// The name of the host.
+    pub node: String,
+    pub state: CopyStateView,
+    /// Its service continues without this data, and no user has asked for that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stranded: bool,
+}
+
+/// The state of a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum CopyStateView {
+    /// Tasks mount it.
+    Current,
+    /// It follows the current copy in rounds.
+    Standby,
+    /// It is the target of a move.
+    Incoming,
+    /// A move has left it, and it is being removed.
+    Outdated,
+    /// No task mounts it, and only a user removes it.
+    Kept,
+}

@@ -17,6 +17,7 @@ pub const OOM_WINDOW: Milliseconds = Milliseconds::from_seconds(600);
 pub enum AlertKind {
     HostDown,
     QuorumAtRisk,
+    /// Also a service that runs apart from its data. Clients of earlier releases cannot read further kinds.
     MissingReplicas,
     CrashLoop,
     OutOfMemory,
@@ -113,6 +114,9 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Timestamp>,
 }
+
+/// The start of the key of a problem about a service that runs apart from its data.
+pub const DATA_KEY: &str = "data:";
 
 /// A problem that another one causes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -1,11 +1,46 @@
 //! Pure. The volumes on the disk of a host, and those that a task expects there.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::id::TaskId;
+use crate::name::ServiceKey;
+use crate::task::Slot;
 use crate::time::Timestamp;
+
+/// Whether a file system of this type keeps its data on the disk of one host.
+#[must_use]
+pub fn is_local_file_system(kind: &str) -> bool {
+    const ELSEWHERE: [&str; 9] = ["nfs", "cifs", "smb", "ceph", "glusterfs", "9p", "fuse", "tmpfs", "ramfs"];
+    let kind = kind.to_ascii_lowercase();
+    !ELSEWHERE.iter().any(|known| kind.starts_with(known))
+}
+
+/// Whether every host has this path, so that it holds no data of a service.
+#[must_use]
+pub fn is_system_path(path: &str) -> bool {
+    const SYSTEM: [&str; 7] = ["/dev", "/etc", "/proc", "/run", "/sys", "/tmp", "/var/run"];
+    SYSTEM.iter().any(|system| Path::new(path).starts_with(system))
+}
+
+/// Whether services can exchange data through a host path. Sockets and the host's own files, which monitoring tools mount, do not count.
+#[must_use]
+pub fn is_data_path(path: &str) -> bool {
+    const TREES: [&str; 7] = ["/boot", "/lib", "/usr/bin", "/usr/lib", "/var/lib/docker", "/var/lib/stack", "/var/log"];
+    let is_of_host = ["/", "/usr", "/var", "/var/lib"].iter().any(|root| Path::new(path) == Path::new(root))
+        || TREES.iter().any(|tree| Path::new(path).starts_with(tree));
+    let is_in_tmp = path.strip_prefix("/tmp/").is_some_and(|rest| !rest.is_empty() && !rest.starts_with('.'));
+    (is_in_tmp || !is_system_path(path)) && !is_of_host && !path.ends_with(".sock")
+}
+
+/// Whether two volume names or host paths have files in common.
+#[must_use]
+pub fn overlap(one: &str, other: &str) -> bool {
+    Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
+}
 
 /// Distinguishes a volume from others with the same name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -27,7 +62,25 @@ impl VolumeIdentity {
     }
 }
 
-/// The named volumes of a host.
+/// The place of an anonymous volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AnonymousMount {
+    pub service: ServiceKey,
+    pub slot: Slot,
+    /// The path in the container.
+    pub path: String,
+}
+
+/// An anonymous volume that a task has used.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AnonymousVolume {
+    pub mount: AnonymousMount,
+    /// The newest task whose container has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task: Option<TaskId>,
+}
+
+/// The named volumes of a host, and the anonymous ones of its tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Inventory {
     /// The volumes, by name.
@@ -38,6 +91,12 @@ pub struct Inventory {
     /// Standby copies, keyed by the name of their first volume.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub standbys: BTreeMap<String, StandbyCopy>,
+    /// The anonymous ones among the volumes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub anonymous: BTreeMap<String, AnonymousVolume>,
+    /// The volumes that have no files and no running container.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub empty: BTreeSet<String>,
 }
 
 /// A copy of another host's volumes.
@@ -51,8 +110,8 @@ pub struct StandbyCopy {
     pub taken_at: Option<Timestamp>,
 }
 
-/// The preconditions for starting a task that is the only writer of its volumes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+/// The copies that a task mounts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeClaim {
     /// The generation that the host assigns to the task's volumes.
     pub generation: u64,
@@ -61,9 +120,21 @@ pub struct VolumeClaim {
     pub expected: BTreeMap<String, VolumeIdentity>,
     /// The controllers know that the volumes are on this host. Until then the container is created but not started.
     pub confirmed: bool,
+    /// The anonymous volumes that the task continues with, by path in the container.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub anonymous: BTreeMap<String, String>,
+    /// Copies on this host that the task must not mount, by full name. The host sets a named one aside.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stale: BTreeMap<String, VolumeIdentity>,
 }
 
 impl VolumeClaim {
+    /// Whether the task must not mount this copy. A restore in place keeps the id, and raises the generation.
+    #[must_use]
+    pub fn rejects(&self, name: &str, found: &VolumeIdentity) -> bool {
+        self.stale.get(name).is_some_and(|stale| stale.id == found.id && found.generation <= stale.generation)
+    }
+
     /// The first expected volume that a host does not have.
     #[must_use]
     pub fn missing(&self, inventory: &Inventory) -> Option<&str> {

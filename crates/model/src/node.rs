@@ -128,8 +128,10 @@ pub const COMPARES_COPIES: u32 = 13;
 pub const ABANDONS_MOVES: u32 = 13;
 /// The first protocol with alerts, and in which hosts keep a history of their usage.
 pub const ALERTS: u32 = 14;
+/// The first protocol in which hosts report anonymous volumes and host paths, and the leader chooses the copies that a task mounts.
+pub const RECORDS_COPIES: u32 = 15;
 /// The [`NodeDescription::protocol`] of this release.
-pub const PROTOCOL: u32 = 14;
+pub const PROTOCOL: u32 = 15;
 
 /// The properties that a node reports when it registers. Set by its agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

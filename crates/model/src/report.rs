@@ -61,6 +61,9 @@ pub struct TaskStatus {
     /// The paths in its container with an anonymous volume, such as an image's `VOLUME`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub anonymous_volumes: BTreeSet<String>,
+    /// The host paths that its container can write to, each with whether it is on a disk of the host.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub host_paths: BTreeMap<String, bool>,
     /// When `phase` or `ready` last changed, by the host's clock.
     pub since: Timestamp,
 }
@@ -109,6 +112,7 @@ impl TaskStatus {
             lacks_image: false,
             written_volumes: BTreeSet::new(),
             anonymous_volumes: BTreeSet::new(),
+            host_paths: BTreeMap::new(),
             since: now,
         }
     }
@@ -127,6 +131,17 @@ pub struct Report {
     /// The host's volumes. Sent only if the assignment has [`crate::Assignment::kept_volumes`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inventory: Option<Inventory>,
+}
+
+impl Report {
+    /// Leaves out what controllers before [`crate::node::RECORDS_COPIES`] would drop, so that all reach the same state.
+    pub fn omit_copy_details(&mut self) {
+        self.tasks.values_mut().for_each(|status| status.host_paths.clear());
+        if let Some(inventory) = &mut self.inventory {
+            inventory.anonymous.clear();
+            inventory.empty.clear();
+        }
+    }
 }
 
 /// A host's state from before it learned of a cluster restore.

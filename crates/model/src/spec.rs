@@ -143,6 +143,16 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
+    /// Whether it asks for its replicas to run on several nodes.
+    #[must_use]
+    pub fn is_spread(&self) -> bool {
+        let slots = self.mode.slots().unwrap_or(0);
+        slots > 1
+            && (self.placement.max_replicas_per_node.is_some_and(|limit| limit < slots)
+                || !self.placement.spread.is_empty()
+                || self.ports.iter().any(|port| port.mode == PublishMode::Host))
+    }
+
     /// The keys of the secrets or configs that its container or its routes use.
     pub fn file_keys(&self, kind: FileKind) -> impl Iterator<Item = &String> {
         let of_routes = self.ingress.iter().filter(move |_| kind == FileKind::Secret).flat_map(IngressRoute::secrets);
@@ -495,6 +505,13 @@ impl VolumeSpec {
     pub fn name_for(&self, slot: Slot) -> Option<Cow<'_, str>> {
         let name = self.name.as_deref()?;
         Some(if self.per_replica { name.replace(SLOT, &slot.to_string()).into() } else { name.into() })
+    }
+
+    /// Whether its data is on one node's disk: not on shared storage, and not in memory.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.driver.as_deref().is_none_or(|driver| driver == "local")
+            && self.driver_options.get("type").is_none_or(|kind| crate::inventory::is_local_file_system(kind))
     }
 
     /// The full name without the replica number. `self` must come from a task spec.

@@ -140,6 +140,12 @@ impl Task {
         matches!(self.desired, DesiredState::Running) && !self.status.phase.is_terminal()
     }
 
+    /// Whether it has completed after the backup that the cluster was restored from, and its stack has not been deployed since.
+    #[must_use]
+    pub const fn is_adopted_run(&self) -> bool {
+        self.newer && matches!((self.desired, self.status.phase), (DesiredState::Running, Phase::Complete))
+    }
+
     /// Whether it may still be running on its node.
     #[must_use]
     pub const fn holds_its_node(&self) -> bool {

@@ -81,6 +81,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
     let outcome = execute(state, entry, command)
         .map(|applied| Applied { changed: reconciliation::note_decided(state, decided) || applied.changed, ..applied });
     if outcome.is_ok() {
+        state.anonymous_index.follow(&before.volumes, &state.volumes);
         stable::track(&before, state);
         crate::sidecar_tracking::track(&before, state);
         crate::ingress::track(&before, state);
@@ -259,7 +260,7 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             Ok(changed(state))
         }
         Command::ForgetVolume { name } => {
-            volumes::forget(state, &name)?;
+            volumes::tracking::forget(state, &name)?;
             if state.controllers_support(MOVES_VOLUMES) {
                 lose_tasks_with(state, &name);
             }

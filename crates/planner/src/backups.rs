@@ -8,7 +8,7 @@ use stack_model::{Content, Contents, FileKind, Milliseconds, NodeId, Phase, Task
 
 use crate::inventory;
 use crate::state::{Stack, State};
-use crate::volumes::{self, VolumeHome};
+use crate::volumes::{self, Volume};
 
 /// A backup may take this long before it is overdue.
 const GRACE: Milliseconds = Milliseconds::from_seconds(3600);
@@ -17,7 +17,7 @@ const GRACE: Milliseconds = Milliseconds::from_seconds(3600);
 #[derive(Debug, Clone, Copy)]
 pub struct Scheduled<'a> {
     pub name: &'a str,
-    pub home: &'a VolumeHome,
+    pub home: &'a Volume,
     /// The stack that defines the schedule.
     pub stack: &'a Stack,
     /// The schedule and the target.

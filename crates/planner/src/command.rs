@@ -23,11 +23,12 @@ use crate::guests::Said;
 use crate::images::{ImageTarget, NewManifest, RegistryToken};
 use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
-use crate::moves::VolumeChange;
+use crate::moves::{GroupMove, VolumeChange};
 use crate::release::ReleaseOptions;
 use crate::state::{Unplaced, Update};
 use crate::trust::TrustRule;
 use crate::verdict::Verdict;
+use crate::volumes::claims::Chosen;
 
 /// A string that is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -384,6 +385,9 @@ pub struct NewTask {
     /// Its units of named generic resources.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub resources: NamedResources,
+    /// The task is not created if the records no longer agree with these.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub copies: Chosen,
 }
 
 /// One atomic step of a plan.
@@ -445,6 +449,8 @@ pub enum Change {
     },
     /// Ends the active run of a scheduled job.
     EndRun { service: ServiceKey, run: u64, outcome: RunOutcome, reason: Option<String> },
+    /// Begins to move the anonymous volumes of tasks that have to leave their node.
+    MoveVolumes { group: GroupMove },
     /// Removes a move of a rebalance, because it is complete or was abandoned.
     EndMove { service: ServiceKey, task: TaskId },
 }

@@ -3,13 +3,17 @@
 //! A drain takes down a ready task only while all other replicas of its service are available. The rule reads only the state, so it
 //! holds across any number of drains, and for tasks that move with their volumes.
 
+use stack_model::node::RECORDS_COPIES;
 use stack_model::{Availability, DesiredState, NodeId, Phase, ServiceKey, Slot, Task};
 
 use crate::moves::{Transfer, VolumeMove};
 use crate::rollout::{desired_slots, is_current, tasks_by_slot};
+use crate::schedule::{Scheduler, TaskRequest};
 use crate::state::{Service, State};
 use crate::verdict::{CRASH_LOOP_RESTARTS, because, located};
-use crate::volumes;
+use crate::volumes::carrying::{self, Carriage};
+use crate::volumes::location::{self, Hold};
+use crate::volumes::{self, anonymous};
 
 /// A replica that keeps a drain from taking down another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,27 +50,45 @@ pub(crate) fn blocker(state: &State, key: &ServiceKey, service: &Service) -> Opt
     blockers.min_by_key(|blocker| blocker.is_failing)
 }
 
-/// Why a volume cannot leave its drained node yet. Only a move whose tasks still run can wait.
+/// Why a move cannot stop its tasks yet. Only one whose tasks still run can wait.
 #[must_use]
 pub fn move_blocker(state: &State, moving: &VolumeMove) -> Option<String> {
-    let is_drained = state.nodes.get(&moving.from).is_some_and(|node| node.availability == Availability::Drain);
-    if !is_drained || moving.transfer != Transfer::PreCopy {
+    if moving.transfer != Transfer::PreCopy {
         return None;
     }
+    // A job that is stopped would run again. One that keeps failing does so anyway.
+    let is_working = |task: &&Task| {
+        let Some((key, service)) = state.services.get_key_value(&task.service) else { return false };
+        let of_group = || {
+            location::bound(state, key, service, task.slot)
+                .and_then(|anchor| state.volumes.get(anchor.name.as_ref())?.moving())
+        };
+        service.spec.mode.is_job()
+            && task.is_active()
+            && task.status.restarts == 0
+            && task.status.container.is_some()
+            && move_of(state, task).or_else(of_group).is_some_and(|own| own.generation == moving.generation)
+    };
+    if let Some(job) = state.tasks_on(moving.from).find(is_working) {
+        return Some(format!("waits until job {} has ended", job.service));
+    }
+    state.nodes.get(&moving.from).filter(|node| node.availability == Availability::Drain)?;
     let mut moved = state.tasks_on(moving.from).filter(|task| serves(state, task));
     moved.find_map(|task| {
         move_of(state, task).filter(|own| own.generation == moving.generation)?;
         let (key, service) = state.services.get_key_value(&task.service)?;
-        let is_ahead = |other: &VolumeMove| other.transfer != Transfer::PreCopy || other.generation < moving.generation;
+        let is_ahead = |other: VolumeMove| other.transfer != Transfer::PreCopy || other.generation < moving.generation;
         let ahead = state.tasks_of(key).find(|other| other.is_active() && move_of(state, other).is_some_and(is_ahead));
         let slot = ahead.map(|other| other.slot).or_else(|| Some(blocker(state, key, service)?.slot))?;
         Some(format!("waits until {key}.{slot} is available"))
     })
 }
 
-fn move_of<'a>(state: &'a State, task: &Task) -> Option<&'a VolumeMove> {
-    let mut names = task.spec.with_sidecars().flat_map(|spec| volumes::local_volumes(spec, task.slot));
-    names.find_map(|name| state.volumes.get(name.as_ref())?.moving.as_ref())
+fn move_of(state: &State, task: &Task) -> Option<VolumeMove> {
+    let named = task.spec.with_sidecars().flat_map(|spec| volumes::local_volumes(spec, task.slot));
+    let anonymous = anonymous::of_slot(state, &task.service, &task.spec, task.slot);
+    let mut names = named.chain(anonymous.iter().map(|volume| volume.name.into()));
+    names.find_map(|name| state.volumes.get(name.as_ref())?.moving())
 }
 
 /// How far the move of one replica has come.
@@ -74,7 +96,7 @@ fn move_of<'a>(state: &'a State, task: &Task) -> Option<&'a VolumeMove> {
 pub enum Stage {
     /// Its task is still on the node.
     Leaving,
-    /// Its task stays, because the node has its volume.
+    /// Its task stays, because the node has its data.
     Pinned,
     /// Its successor is not ready yet.
     Starting,
@@ -113,10 +135,10 @@ fn leaving(state: &State, service: &Service, task: &Task) -> (Stage, String) {
         return (Stage::Leaving, "is stopping".to_owned());
     }
     if let Some(moving) = move_of(state, task) {
-        return (Stage::Leaving, move_blocker(state, moving).unwrap_or_else(|| "moves with its volume".to_owned()));
+        return (Stage::Leaving, move_blocker(state, &moving).unwrap_or_else(|| "moves with its volume".to_owned()));
     }
-    if let Some((_, volume)) = volumes::bound(state, key, service, task.slot).filter(|(node, _)| *node == task.node) {
-        return (Stage::Pinned, format!("stays with its volume {volume}"));
+    if let Some(held) = held_by_data(state, service, task) {
+        return held;
     }
     let next = state.tasks_in(key, task.slot).find(|other| other.revision > task.revision && other.is_active());
     let reason = if let Some(next) = next.filter(|next| !service.is_canary(next)) {
@@ -130,6 +152,25 @@ fn leaving(state: &State, service: &Service, task: &Task) -> (Stage, String) {
         "is being replaced".to_owned()
     };
     (Stage::Leaving, reason)
+}
+
+/// Whether the slot's data is on the task's node, and whether it will leave.
+fn held_by_data(state: &State, service: &Service, task: &Task) -> Option<(Stage, String)> {
+    let key = &task.service;
+    let anchor = location::bound(state, key, service, task.slot).filter(|anchor| anchor.node == task.node)?;
+    let is_moving = state.volumes.get(anchor.name.as_ref()).is_some_and(|volume| volume.moving().is_some());
+    let carriage =
+        || carrying::carriage(state, &mut Scheduler::exhaustive(state), (key, service), task.slot, state.time);
+    let will_move = match anchor.hold {
+        Hold::Unreported => state.supports(task.node, RECORDS_COPIES),
+        Hold::Volume | Hold::HostPath | Hold::Anonymous => is_moving || matches!(carriage(), Some(Carriage::Begin(_))),
+    };
+    Some(match (will_move, anchor.hold) {
+        (true, _) => (Stage::Leaving, "moves with its volume".to_owned()),
+        (false, _) if service.spec.mode.is_job() => (Stage::Leaving, "runs until it has completed".to_owned()),
+        (false, Hold::Volume) => (Stage::Pinned, format!("stays with its volume {}", anchor.name)),
+        (false, _) => (Stage::Pinned, format!("stays: {}", anchor.explain(state, "is drained"))),
+    })
 }
 
 /// The state of a slot whose last task on the drained node has stopped. `None` if the slot needs nothing more.
@@ -146,7 +187,15 @@ fn successor(state: &State, service: &Service, task: &Task) -> Option<(Stage, St
         return None;
     }
     let Some(next) = later().max_by_key(|other| other.revision) else {
-        return Some(match &service.unplaced {
+        if let Some(held) = held_by_data(state, service, task) {
+            return Some(held);
+        }
+        // The reason is that of the move until the leader has planned again.
+        let has_moved = location::bound(state, key, service, task.slot).is_some_and(|anchor| {
+            let request = TaskRequest::new(key, service, None);
+            Scheduler::exhaustive(state).problem(state, request, anchor.node).is_none()
+        });
+        return Some(match service.unplaced.as_ref().filter(|_| !has_moved) {
             Some(unplaced) => (Stage::Unschedulable, format!("has no successor: {}", unplaced.reason)),
             None => (Stage::Starting, "has no successor yet".to_owned()),
         });

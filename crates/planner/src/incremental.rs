@@ -29,7 +29,7 @@ pub struct Planner {
     due: BTreeSet<(Timestamp, StackName)>,
     /// The stacks with a global service, which depend on every node.
     global: BTreeSet<StackName>,
-    /// The stacks with a volume, which depend on the records of volumes and on the nodes in them.
+    /// The stacks with a mount or an anonymous volume, which depend on the records of volumes and on the nodes in them.
     with_volumes: BTreeSet<StackName>,
 }
 
@@ -71,7 +71,8 @@ impl Planner {
         let mut specs = services().map(|service| &service.task_spec).chain(stable);
         let found = [
             services().any(|service| service.spec.mode.slots().is_none()),
-            specs.any(|spec| spec.with_sidecars().any(|spec| !spec.volumes.is_empty())),
+            specs.any(|spec| spec.with_sidecars().any(|spec| !spec.container.mounts.is_empty()))
+                || state.services_of(stack).any(|(key, _)| state.anonymous_index.of_service(key).next().is_some()),
         ];
         for (stacks, is_member) in [&mut self.global, &mut self.with_volumes].into_iter().zip(found) {
             if is_member {
@@ -97,12 +98,18 @@ impl Planner {
             let (old, new) = sides(item);
             self.dirty.extend(old.or(new).map(|(name, _)| name.clone()));
         }
+        for (old, new) in before.volumes.diff(&state.volumes).map(sides) {
+            let mount = old.or(new).and_then(|(_, volume)| volume.anonymous());
+            self.dirty.extend(mount.map(|mount| mount.service.stack.clone()));
+        }
         let nodes = self.follow_nodes(&before, state);
         self.dirty.extend(nodes.iter().flat_map(|node| state.tasks_on(*node)).map(|task| task.service.stack.clone()));
         if !nodes.is_empty() {
             self.dirty.extend(self.global.iter().cloned());
         }
-        if !nodes.is_empty() || before.volumes != state.volumes || before.inventories != state.inventories {
+        let has_new_reports =
+            before.inventories != state.inventories || before.inventory_times != state.inventory_times;
+        if !nodes.is_empty() || before.volumes != state.volumes || has_new_reports {
             self.dirty.extend(self.with_volumes.iter().cloned());
         }
         let protocol = |state: &State| {

@@ -3,32 +3,44 @@
 //! A record determines where a task must run; inventories describe what is on the disks. Inventories are authoritative
 //! if there is no record, and after a restore, when the records may be stale.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use stack_model::inventory::{Inventory, VolumeClaim, VolumeIdentity};
-use stack_model::node::{COMPARES_COPIES, REPORTS_VOLUMES};
+use stack_model::inventory::{AnonymousVolume, Inventory, VolumeClaim, VolumeIdentity};
+use stack_model::node::{COMPARES_COPIES, RECORDS_COPIES, REPORTS_VOLUMES};
 use stack_model::spec::VolumeSpec;
 use stack_model::{NodeId, Report, ServiceKey, Slot, Task, TaskId};
 
 use crate::state::{Service, State};
-use crate::volumes::{self, VolumeHome};
+use crate::volumes::claims::Chosen;
+use crate::volumes::{self, SUPERSEDED, Volume, tracking};
 
-/// A volume on the disk of a node.
+/// A volume as its node has reported it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeCopy {
+pub struct ReportedCopy {
     pub identity: VolumeIdentity,
     /// The copy's data was discarded or superseded, so no task is scheduled onto it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub outdated: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub anonymous: Option<AnonymousVolume>,
+    /// See [`Inventory::empty`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub empty: bool,
+}
+
+impl ReportedCopy {
+    fn new(state: &State, inventory: &Inventory, name: &str, identity: &VolumeIdentity) -> Self {
+        let (anonymous, empty) = (inventory.anonymous.get(name).cloned(), inventory.empty.contains(name));
+        Self { identity: normalized(state, identity), outdated: false, anonymous, empty }
+    }
 }
 
 /// Whether a node reports its volumes and checks claims.
 #[must_use]
 pub fn is_reporting(state: &State, node: NodeId) -> bool {
-    state.nodes.get(&node).is_some_and(|node| node.description.protocol >= REPORTS_VOLUMES)
-        && state.controllers_support(REPORTS_VOLUMES)
+    state.supports(node, REPORTS_VOLUMES)
 }
 
 /// Discards generations that come from another cluster.
@@ -37,25 +49,38 @@ fn normalized(state: &State, identity: &VolumeIdentity) -> VolumeIdentity {
     VolumeIdentity { generation, id: identity.id.clone() }
 }
 
-pub(crate) fn copies<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (NodeId, &'a VolumeCopy)> {
+pub(crate) fn copies<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (NodeId, &'a ReportedCopy)> {
     state.inventories.iter().filter_map(move |(node, copies)| Some((*node, copies.get(name)?)))
+}
+
+/// The copy on a node, if the node has reported one.
+#[must_use]
+pub fn reported<'a>(state: &'a State, name: &str, node: NodeId) -> Option<&'a ReportedCopy> {
+    state.inventories.get(&node)?.get(name)
+}
+
+/// Whether a node's copy is known to have no files. A node that is down may have written since its report.
+#[must_use]
+pub fn is_empty(state: &State, name: &str, node: NodeId) -> bool {
+    state.is_up(node) && reported(state, name, node).is_some_and(|copy| copy.empty)
 }
 
 /// The copy that the record of a volume expects on a node.
 #[must_use]
 pub fn expected(state: &State, name: &str, node: NodeId) -> VolumeIdentity {
-    state.volumes.get(name).and_then(|home| home.identities.get(&node)).cloned().unwrap_or_default()
+    state.volumes.get(name).map(|volume| volume.expected(node)).unwrap_or_default()
 }
 
 /// Whether a node should have a volume but reported none, or a different one.
 #[must_use]
 pub fn is_missing(state: &State, name: &str, node: NodeId) -> bool {
-    let Some(copies) = state.inventories.get(&node) else { return false };
-    state.volumes.get(name).is_some_and(|home| home.nodes().contains(&node))
+    let Some(copies) = state.inventories.get(&node).filter(|_| !volumes::is_host_path(name)) else { return false };
+    state.volumes.get(name).is_some_and(|home| home.is_on(node))
         && copies.get(name).is_none_or(|copy| !copy.identity.satisfies(&expected(state, name, node)))
 }
 
-fn has_record(state: &State, name: &str) -> bool {
+/// Whether a member of the cluster has a current copy.
+pub(crate) fn has_record(state: &State, name: &str) -> bool {
     state.volumes.get(name).is_some_and(|home| home.nodes().iter().any(|node| state.nodes.contains_key(node)))
 }
 
@@ -67,7 +92,7 @@ pub fn holders(state: &State, name: &str) -> BTreeSet<NodeId> {
     }
     let home = state.volumes.get(name);
     // A host that left and rejoined is a new node with the same disk.
-    let min = home.map(|home| expected(state, name, home.last)).unwrap_or_default();
+    let min = home.map(|home| home.expected(home.last())).unwrap_or_default();
     let usable = || copies(state, name).filter(|(_, copy)| !copy.outdated && copy.identity.satisfies(&min));
     let newest = usable().map(|(_, copy)| copy.identity.generation).max();
     usable().filter(|(_, copy)| Some(copy.identity.generation) == newest).map(|(node, _)| node).collect()
@@ -81,37 +106,20 @@ pub fn adopt(state: &mut State, name: &str) {
     }
 }
 
-/// Returns the state with records added for volumes of replicated services that appear only in a host's inventory, as
-/// happens after a restore.
-#[must_use]
-pub fn with_unrecorded(state: &State) -> State {
-    let mut adopted = state.clone();
-    for service in state.services.values().filter(|service| service.spec.mode.slots().is_some()) {
-        let reported = state.inventories.values().flat_map(|copies| of_service(copies, service));
-        for (name, _) in reported.filter(|(name, _)| !has_record(state, name)) {
-            let is_local = volumes::spec(state, name).is_some_and(volumes::is_local);
-            if is_local && !volumes::is_unwritten(&state.volumes, &service.task_spec, name) {
-                adopt(&mut adopted, name);
-            }
-        }
-    }
-    adopted
-}
-
-fn settle(state: &mut State, name: &str, node: NodeId) {
-    let identity = state.inventories.get(&node).and_then(|copies| copies.get(name)).map(|copy| copy.identity.clone());
-    let home = state.volumes.entry(name.to_owned()).or_insert_with(|| VolumeHome::new(node));
-    home.outdated.remove(&node);
-    home.settle(node);
-    home.identities = identity.map(|identity| (node, identity)).into_iter().collect();
+/// Records the copy that a node has reported as the current one.
+pub(crate) fn settle(state: &mut State, name: &str, node: NodeId) {
+    let identity = reported(state, name, node).map(|copy| copy.identity.clone()).unwrap_or_default();
+    let volume = state.volumes.entry(name.to_owned()).or_insert_with(|| Volume::new(node));
+    volume.settle(node);
+    volume.expect(identity);
 }
 
 /// Updates a record from the inventory, because a node may report its new copy before the record points to it.
 pub(crate) fn refresh(state: &mut State, name: &str, node: NodeId) {
-    let copy = state.inventories.get(&node).and_then(|copies| copies.get(name));
+    let copy = reported(state, name, node);
     let found = copy.map(|copy| copy.identity.clone()).filter(|found| found.satisfies(&expected(state, name, node)));
     if let (Some(found), Some(home)) = (found, state.volumes.get_mut(name)) {
-        home.identities.insert(node, found);
+        home.identify(node, found);
     }
 }
 
@@ -119,9 +127,13 @@ pub(crate) fn refresh(state: &mut State, name: &str, node: NodeId) {
 /// the expected one is exempt.
 pub(crate) fn give_up(state: &mut State, name: &str) {
     let is_replacement = |node: NodeId| state.is_up(node) && is_missing(state, name, node);
-    let nodes: Vec<NodeId> = copies(state, name).map(|(node, _)| node).filter(|node| !is_replacement(*node)).collect();
-    for node in &nodes {
-        if let Some(copy) = state.inventories.get_mut(node).and_then(|copies| copies.get_mut(name)) {
+    let nodes = copies(state, name).map(|(node, _)| node).filter(|node| !is_replacement(*node)).collect();
+    mark_outdated(state, name, nodes);
+}
+
+pub(crate) fn mark_outdated(state: &mut State, name: &str, nodes: Vec<NodeId>) {
+    for node in nodes {
+        if let Some(copy) = state.inventories.get_mut(&node).and_then(|copies| copies.get_mut(name)) {
             copy.outdated = true;
         }
     }
@@ -138,10 +150,11 @@ fn current<'a>(state: &State, report: &'a Report) -> Option<&'a Inventory> {
 pub(crate) fn is_changed(state: &State, report: &Report) -> bool {
     let Some(inventory) = current(state, report) else { return false };
     let Some(known) = state.inventories.get(&report.node) else { return true };
-    let is_recorded = |name: &String| state.volumes.get(name).is_some_and(|home| home.nodes().contains(&report.node));
-    let reported = inventory.volumes.iter().map(|(name, identity)| (name, normalized(state, identity)));
+    let is_recorded = |name: &String| state.volumes.get(name).is_some_and(|home| home.is_on(report.node));
+    let reported =
+        inventory.volumes.iter().map(|(name, identity)| (name, ReportedCopy::new(state, inventory, name, identity)));
     state.standbys.get(&report.node).map_or(!inventory.standbys.is_empty(), |known| *known != inventory.standbys)
-        || !reported.eq(known.iter().map(|(name, copy)| (name, copy.identity.clone())))
+        || !reported.eq(known.iter().map(|(name, copy)| (name, ReportedCopy { outdated: false, ..copy.clone() })))
         || inventory.removed.iter().any(|name| !inventory.volumes.contains_key(name) && is_recorded(name))
 }
 
@@ -150,13 +163,14 @@ pub(crate) fn take_report(state: &mut State, report: &Report) -> Vec<String> {
     let Some(inventory) = current(state, report) else { return Vec::new() };
     let before = state.inventories.get(&report.node).cloned().unwrap_or_default();
     store(state, report.node, inventory);
+    volumes::anonymous::record(state, report.node);
     // A volume that no service uses is not protected from removal, and its host may have restarted before it could
     // report the removal.
     let vanished = before.keys().filter(|name| !inventory.volumes.contains_key(*name));
-    let unused = vanished.filter(|name| volumes::services(state, name).next().is_none());
+    let was_blank = |name: &String| before.get(name).is_some_and(|copy| copy.empty && copy.anonymous.is_some());
+    let unused = vanished.filter(|name| was_blank(name) || volumes::services(state, name).next().is_none());
     let is_recorded = |name: &&String| {
-        !inventory.volumes.contains_key(*name)
-            && state.volumes.get(*name).is_some_and(|home| home.nodes().contains(&report.node))
+        !inventory.volumes.contains_key(*name) && state.volumes.get(*name).is_some_and(|home| home.is_on(report.node))
     };
     unused.chain(&inventory.removed).filter(is_recorded).cloned().collect()
 }
@@ -165,21 +179,24 @@ fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
     let before = state.inventories.get(&node).cloned().unwrap_or_default();
     let mut copies = OrdMap::new();
     for (name, identity) in &inventory.volumes {
-        let identity = normalized(state, identity);
-        let home = state.volumes.get(name);
+        let mut copy = ReportedCopy::new(state, inventory, name, identity);
+        let volume = state.volumes.get(name);
         let is_left_by_move =
-            home.and_then(|home| home.outdated.get(&node)).is_some_and(|until| identity.generation <= *until);
-        let was_outdated = before.get(name).is_some_and(|copy| copy.outdated && copy.identity == identity);
-        let is_newer = home.is_some_and(|home| {
-            home.nodes().contains(&node)
-                && home.identities.get(&node).is_none_or(|known| *known != identity && identity.satisfies(known))
-        });
-        if is_newer && let Some(home) = state.volumes.get_mut(name) {
-            home.identities.insert(node, identity.clone());
+            volume.and_then(|volume| volume.outdated_on(node)).is_some_and(|until| copy.identity.generation <= until);
+        copy.outdated =
+            is_left_by_move || before.get(name).is_some_and(|old| old.outdated && old.identity == copy.identity);
+        let known = volume.filter(|volume| volume.is_on(node)).map(|volume| volume.expected(node));
+        if known.is_some_and(|known| known != copy.identity && copy.identity.satisfies(&known))
+            && let Some(volume) = state.volumes.get_mut(name)
+        {
+            volume.identify(node, copy.identity.clone());
         }
-        copies.insert(name.clone(), VolumeCopy { identity, outdated: was_outdated || is_left_by_move });
+        copies.insert(name.clone(), copy);
     }
     state.inventories.insert(node, copies);
+    if state.controllers_support(RECORDS_COPIES) {
+        state.inventory_times.insert(node, state.time);
+    }
     if inventory.standbys.is_empty() {
         state.standbys.remove(&node);
     } else {
@@ -191,45 +208,58 @@ fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
 /// volumes whose record changed.
 pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) -> Vec<String> {
     store(state, node, inventory);
-    let is_newest = |(name, copy): &(&String, &VolumeCopy)| {
+    let is_newest = |(name, copy): &(&String, &ReportedCopy)| {
         let Some(home) = state.volumes.get(*name) else { return false };
         // Replicas that share a volume have different data on each node.
-        let is_elsewhere = home.last != node && home.nodes().len() == 1;
+        let is_elsewhere = home.last() != node && home.nodes().len() == 1;
         // The record of a service that is not in the backup has no identity, so its copy shows what to beat.
-        let reported = state.inventories.get(&home.last).and_then(|copies| copies.get(*name));
+        let reported = reported(state, name, home.last());
         let reported = reported.filter(|other| !other.outdated && state.controllers_support(COMPARES_COPIES));
-        let present =
-            expected(state, name, home.last).generation.max(reported.map_or(0, |other| other.identity.generation));
+        let present = home.expected(home.last()).generation.max(reported.map_or(0, |other| other.identity.generation));
         is_elsewhere && !copy.outdated && copy.identity.generation > present
     };
     let copies = state.inventories.get(&node).into_iter().flatten();
     let newest: Vec<String> = copies.filter(is_newest).map(|(name, _)| name.clone()).collect();
     for name in &newest {
-        let previous = state.volumes.get(name).map(|home| home.last).filter(|previous| is_reporting(state, *previous));
+        let previous = state.volumes.get(name).map(Volume::last).filter(|previous| is_reporting(state, *previous));
         settle(state, name, node);
         // A promotion left superseded data on this node.
         let until = expected(state, name, node).generation.saturating_sub(1);
-        if let Some(home) = state.volumes.get_mut(name) {
-            home.superseded.extend(previous.map(|previous| (previous, until)));
+        if let (Some(volume), Some(previous)) = (state.volumes.get_mut(name), previous) {
+            volume.mark(previous, until, SUPERSEDED);
         }
     }
     newest
 }
 
-/// The volume claim for a new task. `None` if the task is not the sole writer of any volume, or its node cannot check
-/// claims.
+/// The volume claim for a new task, with the copies that the leader has chosen.
 pub(crate) fn claim(
+    state: &State,
+    key: &ServiceKey,
+    version: (&Service, &stack_model::TaskSpec),
+    (slot, node): (Slot, NodeId),
+    chosen: &Chosen,
+) -> Option<VolumeClaim> {
+    let claim = exclusive_claim(state, key, version, slot, node);
+    match chosen.get(&key.service) {
+        Some(copies) => Some(copies.clone().add_to(claim)),
+        None => claim,
+    }
+}
+
+/// `None` if the task is not the sole writer of any volume, or its node cannot check claims.
+fn exclusive_claim(
     state: &State,
     key: &ServiceKey,
     (service, spec): (&Service, &stack_model::TaskSpec),
     slot: Slot,
     node: NodeId,
 ) -> Option<VolumeClaim> {
-    let mut exclusive = volumes::exclusive(service, spec, slot).peekable();
+    let mut exclusive = tracking::exclusive(service, spec, slot).peekable();
     exclusive.peek().filter(|_| is_reporting(state, node))?;
-    let mut claim = VolumeClaim { generation: state.revision, expected: BTreeMap::new(), confirmed: true };
+    let mut claim = VolumeClaim { generation: state.revision, confirmed: true, ..VolumeClaim::default() };
     for (volume, name) in exclusive {
-        if volumes::recorded_node(state, key, service, volume, &name) == Some(node) {
+        if tracking::recorded_node(state, key, service, volume, &name) == Some(node) {
             claim.expected.insert(name.to_string(), expected(state, &name, node));
         } else {
             claim.confirmed = false;
@@ -241,13 +271,10 @@ pub(crate) fn claim(
 /// Whether a task's volume is on another node, judging by the volume's record or, failing that, by a newer copy.
 pub(crate) fn is_misplaced(state: &State, task: &Task) -> bool {
     let Some(service) = state.services.get(&task.service) else { return false };
-    volumes::exclusive(service, &task.spec, task.slot).any(|(volume, name)| {
-        let holders = if volumes::is_unwritten(&state.volumes, &task.spec, &name) {
-            BTreeSet::new()
-        } else {
-            holders(state, &name)
-        };
-        volumes::recorded_node(state, &task.service, service, volume, &name).is_some_and(|node| node != task.node)
+    tracking::exclusive(service, &task.spec, task.slot).any(|(volume, name)| {
+        let holders =
+            if volumes::is_unwritten(state, &task.spec, &name) { BTreeSet::new() } else { holders(state, &name) };
+        tracking::recorded_node(state, &task.service, service, volume, &name).is_some_and(|node| node != task.node)
             || !(holders.is_empty() || holders.contains(&task.node))
     })
 }
@@ -255,7 +282,7 @@ pub(crate) fn is_misplaced(state: &State, task: &Task) -> bool {
 /// Records the volumes of a task whose container has been created, and allows the task to start.
 pub(crate) fn confirm(state: &mut State, id: TaskId, inventory: Option<&Inventory>) {
     let Some(task) = state.tasks.get(&id).cloned() else { return };
-    volumes::note(&mut state.volumes, &task, true);
+    tracking::note(state, &task, true);
     let Some(mut claim) = task.claim else { return };
     claim.confirmed = true;
     for name in volumes::local_volumes(&task.spec, task.slot) {
@@ -270,12 +297,12 @@ pub(crate) fn confirm(state: &mut State, id: TaskId, inventory: Option<&Inventor
         let is_exclusive = state
             .services
             .get(&task.service)
-            .is_some_and(|service| volumes::exclusive(service, &task.spec, task.slot).any(|(_, other)| other == name));
+            .is_some_and(|service| tracking::exclusive(service, &task.spec, task.slot).any(|(_, other)| other == name));
         if is_exclusive
             && let (Some(identity), Some(home)) = (found, state.volumes.get_mut(name.as_ref()))
             && claim.expected.get(name.as_ref()).is_none_or(|expected| identity.satisfies(expected))
         {
-            home.identities.insert(task.node, identity.clone());
+            home.identify(task.node, identity.clone());
             claim.expected.entry(name.into_owned()).or_insert(identity);
         }
     }
@@ -307,16 +334,21 @@ pub(crate) fn of_volume<'a, T>(
     })
 }
 
-/// The volumes on a node that deployed services mount, from their records or else the node's inventory. `None` if the
-/// node does not support inventories.
+/// The volumes on a node that hold data of deployed services, also copies that those no longer mount. `None` if the node does not
+/// support inventories.
 pub(crate) fn kept(state: &State, node: NodeId) -> Option<BTreeSet<String>> {
     is_reporting(state, node).then(|| {
-        let mut kept = BTreeSet::new();
-        for service in state.services.values() {
-            let recorded = of_service(&state.volumes, service).filter(|(_, home)| home.keepers().contains(&node));
+        let (mut kept, keeps_stranded) = (BTreeSet::new(), state.controllers_support(RECORDS_COPIES));
+        let reported = state.inventories.get(&node);
+        for (key, service) in state.services.iter() {
+            let anonymous = state.anonymous_index.of_service(key).filter(|_| !service.removing);
+            let anonymous = anonymous.filter_map(|name| state.volumes.get_key_value(name));
+            let recorded =
+                of_service(&state.volumes, service).chain(anonymous).filter(|(_, home)| home.keepers().contains(&node));
             kept.extend(recorded.map(|(name, _)| name.clone()));
-            let reported = state.inventories.get(&node).into_iter().flat_map(|copies| of_service(copies, service));
-            let unrecorded = reported.filter(|(name, copy)| !copy.outdated && !has_record(state, name));
+            let copies = reported.into_iter().flat_map(|copies| of_service(copies, service));
+            let unrecorded =
+                copies.filter(|(name, copy)| !copy.outdated && (keeps_stranded || !has_record(state, name)));
             kept.extend(unrecorded.map(|(name, _)| name.clone()));
         }
         kept

@@ -10,7 +10,7 @@ use crate::rollout::{
 };
 use crate::schedule;
 use crate::state::{Service, State};
-use crate::volumes;
+use crate::volumes::location;
 
 /// Whether a slot of a job needs no further task of this version.
 pub(crate) fn has_succeeded(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> bool {
@@ -83,17 +83,18 @@ fn stand<'a>(
         let fits = |node: &stack_model::Node| {
             node.availability != Availability::Drain && schedule::matches_constraints(node, &service.spec)
         };
+        // It could not run anywhere else, so it completes here.
+        let is_pinned =
+            |task: &Task| location::bound(state, key, service, slot).is_some_and(|anchor| anchor.node == task.node);
         if is_down(task.node) {
-            let bound = volumes::bound(state, key, service, slot).filter(|(node, _)| *node == task.node);
+            let bound = location::bound(state, key, service, slot).filter(|anchor| anchor.node == task.node);
             match (slot, bound) {
                 (Slot::Node(_), _) => {}
-                (Slot::Replica(_), Some((node, volume))) => {
-                    needs.awaits_data.push((slot, volumes::waits(state, node, &volume, "is down")));
-                }
+                (Slot::Replica(_), Some(anchor)) => needs.awaits_data.push((slot, anchor.explain(state, "is down"))),
                 (Slot::Replica(_), None) if !is_occupied => start(Some(task.id)),
                 (Slot::Replica(_), None) => {}
             }
-        } else if !state.nodes.get(&task.node).is_some_and(fits) {
+        } else if !state.nodes.get(&task.node).is_some_and(fits) && !is_pinned(task) {
             needs.stops.push(task.id);
         } else if task.held && !is_occupied {
             needs.launches.push(task.id);

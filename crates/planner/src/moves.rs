@@ -5,25 +5,24 @@
 //! authoritative, and the outdated source is removed last. A move therefore survives a leader change and the loss of
 //! any host.
 //!
-//! The volumes of one task move together: their copies become authoritative in the same command.
+//! The volumes of a task and of its storage group move together: their copies become authoritative in the same command.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stack_model::node::REPORTS_VOLUMES;
+use stack_model::node::{RECORDS_COPIES, REPORTS_VOLUMES};
 use stack_model::{Availability, NodeId, Readiness, ServiceKey, Slot, TaskId, Timestamp};
 
 use crate::rejected::Rejected;
 use crate::rollout::{Needs, desired_slots};
-use crate::schedule::{self, Hints, Scheduler, TaskRequest};
 use crate::standby::Promotion;
 use crate::state::{Service, State};
-use crate::volumes::{self, VolumeHome};
-use crate::{drain, inventory, jobs, standby};
+use crate::volumes::{self, CopyState, SUPERSEDED, Volume, anonymous, carrying, groups, tracking};
+use crate::{drain, inventory, jobs, schedule, standby};
 
 /// A move in progress.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeMove {
     /// The source node.
     pub from: NodeId,
@@ -39,6 +38,15 @@ pub struct VolumeMove {
     /// How the data is sent.
     #[serde(default, skip_serializing_if = "Transfer::is_archive")]
     pub transfer: Transfer,
+}
+
+/// Volumes that move together.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GroupMove {
+    pub volumes: BTreeSet<String>,
+    pub from: NodeId,
+    pub to: NodeId,
 }
 
 /// How a move sends its data.
@@ -69,6 +77,9 @@ pub struct FailedMove {
     pub generation: u64,
     /// A human-readable reason.
     pub reason: String,
+    /// `None` if a controller of an earlier release was a member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<Timestamp>,
 }
 
 /// The last scheduled backup of a volume.
@@ -104,6 +115,8 @@ pub enum VolumeChange {
     Move { to: NodeId },
     /// The same as `Move`, with [`Transfer::PreCopy`].
     MoveWithPreCopy { to: NodeId },
+    /// Starts a move that the controller has planned. See [`carrying::plan_move`].
+    MoveGroup { group: GroupMove, transfer: Transfer },
     /// The pre-copy of a move is complete.
     PreCopied {
         /// Identifies the move.
@@ -180,33 +193,55 @@ pub enum VolumeStep {
 /// The next steps for all volumes. Different volumes do not wait for each other.
 #[must_use]
 pub fn steps(state: &State) -> Vec<(String, VolumeStep)> {
-    let is_ready = |id: NodeId| state.is_up(id);
     let mut steps = Vec::new();
     for (name, home) in &state.volumes {
         steps.extend(promotion_steps(state, name, home).into_iter().map(|step| (name.clone(), step)));
         // Clean up first, so that a new copy does not collide with an old one.
-        let mut cleans = home.outdated.iter().filter(|(node, _)| is_ready(**node)).peekable();
-        if cleans.peek().is_some() {
-            let clean =
-                |(node, generation): (&NodeId, &u64)| VolumeStep::Clean { node: *node, generation: *generation };
-            steps.extend(cleans.map(|found| (name.clone(), clean(found))));
-        }
-        let Some(moving) = &home.moving else { continue };
-        if !is_ready(moving.to) {
-            let reason = format!("{} is down", node_name(state, moving.to));
-            steps.push((name.clone(), VolumeStep::Abandon { generation: moving.generation, reason }));
-        } else if !moving.copied && is_ready(moving.from) && can_copy(state, name, moving) {
-            steps.push((name.clone(), VolumeStep::Copy(moving.clone())));
+        let outdated = home.marked(&CopyState::Outdated).filter(|(node, _)| state.is_up(*node));
+        steps.extend(outdated.map(|(node, generation)| (name.clone(), VolumeStep::Clean { node, generation })));
+        let Some(moving) = home.moving() else { continue };
+        let abandon = |reason: String| (name.clone(), VolumeStep::Abandon { generation: moving.generation, reason });
+        if !state.is_up(moving.to) {
+            steps.push(abandon(format!("{} is down", node_name(state, moving.to))));
+        } else if state.nodes.get(&moving.to).is_some_and(|node| node.availability != Availability::Active) {
+            steps.push(abandon(format!("{} no longer accepts tasks", node_name(state, moving.to))));
+        } else if let Some(other) = carrying::left_behind(state, name, &moving) {
+            steps.push(abandon(format!(
+                "its tasks have begun to use `{other}`, which must move as well: run the move again"
+            )));
+        } else if let Some(generation) = replaced_on_target(state, name, &moving) {
+            steps.push((name.clone(), VolumeStep::SetAside { node: moving.to, generation }));
+        } else if !moving.copied && state.is_up(moving.from) && can_copy(state, name, &moving) {
+            steps.push((name.clone(), VolumeStep::Copy(moving)));
         }
     }
     steps
 }
 
+/// The generation of a copy that a user has replaced, if it is in the way of a move.
+fn replaced_on_target(state: &State, name: &str, moving: &VolumeMove) -> Option<u64> {
+    let copy = inventory::reported(state, name, moving.to).filter(|copy| copy.outdated && !moving.copied)?;
+    state.volumes.get(name)?.outdated_on(moving.to).is_none().then_some(copy.identity.generation)
+}
+
 fn can_copy(state: &State, name: &str, moving: &VolumeMove) -> bool {
     let is_free = |name: &str| {
-        state.volumes.get(name).is_some_and(|home| !home.outdated.contains_key(&moving.to))
+        state.volumes.get(name).is_some_and(|home| home.outdated_on(moving.to).is_none())
+            && replaced_on_target(state, name, moving).is_none()
             && (moving.transfer == Transfer::PreCopy || volumes::tasks(state, name).next().is_none())
     };
+    // Only its final report shows whether such a task has written to a relative mount.
+    let may_write = |task: &stack_model::Task| {
+        state.services.get(&task.service).is_some_and(|service| {
+            schedule::occupies_slot(state, task)
+                && volumes::may_become_bound(state, service, task)
+                && move_of_group(state, &task.service, service)
+                    .is_some_and(|(_, own)| own.generation == moving.generation)
+        })
+    };
+    if state.tasks_on(moving.from).any(may_write) {
+        return false;
+    }
     if moving.transfer == Transfer::Archive {
         return is_free(name);
     }
@@ -219,17 +254,17 @@ fn can_copy(state: &State, name: &str, moving: &VolumeMove) -> bool {
         && together.iter().all(|name| is_free(name))
 }
 
-fn promotion_steps(state: &State, name: &str, home: &VolumeHome) -> Vec<VolumeStep> {
-    match &home.promotion {
+fn promotion_steps(state: &State, name: &str, home: &Volume) -> Vec<VolumeStep> {
+    match home.promotion() {
         Some(promotion) => {
             let is_first =
                 standby::of_promotion(state, promotion.generation).first().is_some_and(|first| first == name);
-            let step = VolumeStep::Promote { node: home.last, promotion: promotion.clone() };
-            Vec::from_iter((is_first && state.is_up(home.last)).then_some(step))
+            let step = VolumeStep::Promote { node: home.last(), promotion: promotion.clone() };
+            Vec::from_iter((is_first && state.is_up(home.last())).then_some(step))
         }
         None => {
-            let returned = home.superseded.iter().filter(|(node, _)| state.is_up(**node));
-            returned.map(|(node, generation)| VolumeStep::SetAside { node: *node, generation: *generation }).collect()
+            let returned = home.marked(&SUPERSEDED).filter(|(node, _)| state.is_up(*node));
+            returned.map(|(node, generation)| VolumeStep::SetAside { node, generation }).collect()
         }
     }
 }
@@ -241,22 +276,44 @@ pub fn node_name(state: &State, node: NodeId) -> String {
 }
 
 /// The move that blocks a slot's task, and the volume's name.
-pub(crate) fn moving<'a>(state: &'a State, service: &'a Service, slot: Slot) -> Option<(Cow<'a, str>, &'a VolumeMove)> {
+pub(crate) fn moving<'a>(
+    state: &'a State,
+    key: &ServiceKey,
+    service: &'a Service,
+    slot: Slot,
+) -> Option<(Cow<'a, str>, VolumeMove)> {
     let volumes = service.task_spec.with_sidecars().flat_map(|spec| spec.volumes.values());
-    volumes.filter_map(|volume| volume.name_for(slot)).find_map(|name| {
-        let moving = state.volumes.get(name.as_ref())?.moving.as_ref()?;
+    let anonymous =
+        anonymous::of_slot(state, key, &service.task_spec, slot).into_iter().map(|volume| volume.name.into());
+    volumes.filter_map(|volume| volume.name_for(slot)).chain(anonymous).find_map(|name| {
+        let moving = state.volumes.get(name.as_ref())?.moving()?;
         (moving.transfer != Transfer::PreCopy).then_some((name, moving))
     })
 }
 
+/// A move that blocks another service of the storage group, and so this one.
+fn move_of_group<'a>(
+    state: &'a State,
+    key: &'a ServiceKey,
+    service: &'a Service,
+) -> Option<(Cow<'a, str>, VolumeMove)> {
+    groups::peers(state, key, service).into_iter().find_map(|(key, peer)| moving(state, key, peer, Slot::Replica(1)))
+}
+
 /// Stops the tasks whose volumes are moving and blocks new ones. Returns the reason for each slot.
 pub(crate) fn hold(state: &State, service: &Service, needs: &mut Needs<'_>, key: &ServiceKey) -> Vec<String> {
-    if service.removing || service.task_spec.with_sidecars().all(|spec| spec.volumes.is_empty()) {
+    let has_storage = |(key, spec): (Cow<'_, ServiceKey>, &stack_model::TaskSpec)| {
+        !spec.container.mounts.is_empty() || state.anonymous_index.of_service(&key).next().is_some()
+    };
+    if service.removing || !crate::sidecars::members(key, &service.task_spec).any(has_storage) {
         return Vec::new();
     }
+    let of_group = move_of_group(state, key, service);
     let is_done = |slot: &Slot| service.spec.mode.is_job() && jobs::has_succeeded(state, key, service, *slot);
     let desired = desired_slots(state, key, service).into_iter().filter(|slot| !is_done(slot));
-    let slots: BTreeMap<Slot, _> = desired.filter_map(|slot| Some((slot, moving(state, service, slot)?))).collect();
+    let slots: BTreeMap<Slot, _> = desired
+        .filter_map(|slot| Some((slot, moving(state, key, service, slot).or_else(|| of_group.clone())?)))
+        .collect();
     if slots.is_empty() {
         return Vec::new();
     }
@@ -269,7 +326,7 @@ pub(crate) fn hold(state: &State, service: &Service, needs: &mut Needs<'_>, key:
     let active = state.tasks_of(key).filter(|task| task.is_active() && is_held(&task.slot)).map(|task| task.id);
     let stops: Vec<TaskId> = active.filter(|task| !needs.stops.contains(task)).collect();
     needs.stops.extend(stops);
-    let reason = |(name, moving): &(Cow<'_, str>, &VolumeMove)| {
+    let reason = |(name, moving): &(Cow<'_, str>, VolumeMove)| {
         let (from, to) = (node_name(state, moving.from), node_name(state, moving.to));
         format!("volume `{name}` is moving from {from} to {to}: the task will start there")
     };
@@ -281,30 +338,33 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
     match change {
         VolumeChange::Settle { node } => {
             check_settled(state, name, node)?;
-            if let Some(moving) = state.volumes.get(name).and_then(|home| home.moving.as_ref()) {
+            if let Some(moving) = state.volumes.get(name).and_then(Volume::moving) {
                 // Otherwise the task's other volumes would wait for this one.
-                let (generation, reason) = (moving.generation, "a backup was restored".to_owned());
-                self::change(state, name, VolumeChange::Abandon { generation, reason })?;
+                abandon(state, name, moving.generation, "a backup was restored");
             }
             let is_reporting = inventory::is_reporting(state, node);
-            let home = state.volumes.entry(name.to_owned()).or_insert_with(|| VolumeHome::new(node));
-            home.outdated.remove(&node);
+            let home = state.volumes.entry(name.to_owned()).or_insert_with(|| Volume::new(node));
+            let replaced = home.nodes().into_iter().filter(|other| *other != node).collect();
             home.settle(node);
             if is_reporting {
-                home.expect_copy(node, 0);
+                home.expect_new(0);
                 inventory::refresh(state, name, node);
+            }
+            if state.controllers_support(RECORDS_COPIES) {
+                inventory::mark_outdated(state, name, replaced);
             }
             Ok(true)
         }
         VolumeChange::Remove { node } => {
             let Some(home) = state.volumes.get_mut(name) else { return Ok(false) };
-            let was_there = home.nodes().contains(&node);
+            let was_there = home.is_on(node);
             if !home.leave(node) {
-                state.volumes.remove(name);
+                anonymous::drop_record(state, name);
                 inventory::give_up(state, name);
             }
             Ok(was_there)
         }
+        VolumeChange::MoveGroup { group, transfer } => begin_group(state, &group, transfer).map(|()| true),
         VolumeChange::Move { to } | VolumeChange::MoveWithPreCopy { to } => {
             let transfer = if change == (VolumeChange::Move { to }) { Transfer::Archive } else { Transfer::PreCopy };
             let mut adopted = state.clone();
@@ -316,10 +376,11 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
         VolumeChange::PreCopied { generation } => {
             let (revision, mut is_changed) = (state.revision, false);
             for name in of_generation(state, generation) {
-                let moving = state.volumes.get_mut(&name).and_then(|home| home.moving.as_mut());
-                if let Some(moving) = moving.filter(|moving| moving.transfer == Transfer::PreCopy) {
+                let Some(home) = state.volumes.get_mut(&name) else { continue };
+                if let Some(moving) = home.moving().filter(|moving| moving.transfer == Transfer::PreCopy) {
                     // A task that started in the meantime has raised the source's generation.
-                    (moving.transfer, moving.generation, is_changed) = (Transfer::Remainder, revision, true);
+                    home.set_moving(Some(VolumeMove { transfer: Transfer::Remainder, generation: revision, ..moving }));
+                    is_changed = true;
                 }
             }
             Ok(is_changed)
@@ -329,15 +390,13 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
             let promoted = standby::of_promotion(state, generation);
             for name in &promoted {
                 if let Some(home) = state.volumes.get_mut(name) {
-                    (home.promotion, home.standby_problem) = (None, None);
+                    home.set_promotion(None);
+                    home.standby_problem = None;
                 }
             }
             Ok(!promoted.is_empty())
         }
-        VolumeChange::SetAside { node, generation } => {
-            let home = state.volumes.get_mut(name).filter(|home| home.superseded.get(&node) == Some(&generation));
-            Ok(home.and_then(|home| home.superseded.remove(&node)).is_some())
-        }
+        VolumeChange::SetAside { node, generation } => Ok(unmark(state, name, (node, generation), &SUPERSEDED)),
         VolumeChange::Standby { problem } => {
             let home = state.volumes.get_mut(name).filter(|home| home.standby_problem != problem);
             Ok(home.map(|home| home.standby_problem = problem).is_some())
@@ -345,28 +404,16 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
         VolumeChange::Arrive { generation } => {
             // Nothing writes to the source any more.
             let is_used = volumes::tasks(state, name).next().is_some();
-            let moving = state.volumes.get_mut(name).and_then(|home| home.moving.as_mut());
-            let fits = |moving: &&mut VolumeMove| {
+            let Some(home) = state.volumes.get_mut(name) else { return Ok(false) };
+            let fits = |moving: &VolumeMove| {
                 moving.generation == generation && moving.transfer != Transfer::PreCopy && !moving.copied && !is_used
             };
-            let Some(moving) = moving.filter(fits) else { return Ok(false) };
-            moving.copied = true;
+            let Some(moving) = home.moving().filter(fits) else { return Ok(false) };
+            home.set_moving(Some(VolumeMove { copied: true, ..moving }));
             complete(state, generation);
             Ok(true)
         }
-        VolumeChange::Abandon { generation, reason } => {
-            let together = of_generation(state, generation);
-            if !together.iter().any(|other| other == name) {
-                return Ok(false);
-            }
-            for name in together {
-                let Some(home) = state.volumes.get_mut(&name) else { continue };
-                let Some(moving) = home.moving.take() else { continue };
-                home.outdated.insert(moving.to, generation);
-                home.failed = Some(FailedMove { to: moving.to, generation, reason: reason.clone() });
-            }
-            Ok(true)
-        }
+        VolumeChange::Abandon { generation, reason } => Ok(abandon(state, name, generation, &reason)),
         VolumeChange::BackUp(last) => {
             let Some(home) = state.volumes.get_mut(name) else { return Ok(false) };
             let is_changed = home.backup.as_ref() != Some(&last);
@@ -374,25 +421,52 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
             Ok(is_changed)
         }
         VolumeChange::Clean { node, generation } => {
-            let Some(home) = state.volumes.get_mut(name) else { return Ok(false) };
-            let is_same = home.outdated.get(&node) == Some(&generation);
-            if is_same {
-                home.outdated.remove(&node);
+            let is_cleaned = unmark(state, name, (node, generation), &CopyState::Outdated);
+            // Until the host's next report, the copy would look like one that its service has left behind.
+            let is_gone =
+                inventory::reported(state, name, node).is_some_and(|copy| copy.identity.generation <= generation);
+            if is_cleaned && is_gone && state.controllers_support(RECORDS_COPIES) {
+                state.inventories.get_mut(&node).map(|copies| copies.remove(name));
             }
-            Ok(is_same)
+            Ok(is_cleaned)
         }
+    }
+}
+
+/// Drops the record of a copy that its host has removed or renamed, unless it has been marked again since.
+fn unmark(state: &mut State, name: &str, (node, generation): (NodeId, u64), marked: &CopyState) -> bool {
+    let home = state.volumes.get_mut(name).filter(|home| home.marked(marked).any(|found| found == (node, generation)));
+    home.map(|home| home.unmark(node, marked)).is_some()
+}
+
+/// Ends a move for all of its volumes. Returns false if this volume is not among them.
+pub(crate) fn abandon(state: &mut State, name: &str, generation: u64, reason: &str) -> bool {
+    let together = of_generation(state, generation);
+    if !together.contains(name) {
+        return false;
+    }
+    together.iter().for_each(|name| fail(state, name, reason));
+    true
+}
+
+fn fail(state: &mut State, name: &str, reason: &str) {
+    let time = state.controllers_support(RECORDS_COPIES).then_some(state.time);
+    let Some(home) = state.volumes.get_mut(name) else { return };
+    if let Some(VolumeMove { to, generation, .. }) = home.set_moving(None) {
+        home.mark(to, generation, CopyState::Outdated);
+        home.failed = Some(FailedMove { to, generation, reason: reason.to_owned(), time });
     }
 }
 
 /// The volumes that are being moved by the same command.
 #[must_use]
 pub fn of_generation(state: &State, generation: u64) -> BTreeSet<String> {
-    let is_meant = |home: &VolumeHome| home.moving.as_ref().is_some_and(|moving| moving.generation == generation);
+    let is_meant = |home: &Volume| home.moving().is_some_and(|moving| moving.generation == generation);
     state.volumes.iter().filter(|(_, home)| is_meant(home)).map(|(name, _)| name.clone()).collect()
 }
 
 fn is_copied(state: &State, name: &str) -> bool {
-    state.volumes.get(name).and_then(|home| home.moving.as_ref()).is_some_and(|moving| moving.copied)
+    state.volumes.get(name).and_then(Volume::moving).is_some_and(|moving| moving.copied)
 }
 
 /// Makes the copies authoritative once all of them are complete.
@@ -404,12 +478,11 @@ fn complete(state: &mut State, generation: u64) {
     for name in together {
         let has_identities = state.controllers_support(REPORTS_VOLUMES);
         let Some(home) = state.volumes.get_mut(&name) else { continue };
-        let Some(moving) = home.moving.take() else { continue };
-        home.outdated.remove(&moving.to);
-        home.outdated.insert(moving.from, generation.saturating_sub(1));
+        let Some(moving) = home.set_moving(None) else { continue };
+        home.mark(moving.from, generation.saturating_sub(1), CopyState::Outdated);
         home.settle(moving.to);
         if has_identities {
-            home.expect_copy(moving.to, generation);
+            home.expect_new(generation);
             inventory::refresh(state, &name, moving.to);
         }
     }
@@ -421,9 +494,7 @@ fn check_settled(state: &State, name: &str, node: NodeId) -> Result<(), Rejected
         return Err(Rejected::UnknownNode { node });
     }
     let is_up = |id: NodeId| state.is_up(id);
-    if let Some(moving) =
-        state.volumes.get(name).and_then(|home| home.moving.as_ref()).filter(|moving| is_up(moving.from))
-    {
+    if let Some(moving) = state.volumes.get(name).and_then(Volume::moving).filter(|moving| is_up(moving.from)) {
         let reason = format!("it is currently moving to {}", node_name(state, moving.to));
         return Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
     }
@@ -433,163 +504,137 @@ fn check_settled(state: &State, name: &str, node: NodeId) -> Result<(), Rejected
     }
 }
 
-fn begin(state: &mut State, name: &str, to: NodeId, transfer: Transfer) -> Result<bool, Rejected> {
-    let rejected = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
-    let Some(home) = state.volumes.get(name) else {
-        return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });
-    };
-    let Some(target) = state.nodes.get(&to) else { return Err(Rejected::UnknownNode { node: to }) };
-    if let Some(moving) = &home.moving {
-        if moving.to == to {
-            return Ok(false);
-        }
-        if moving.from != to {
-            return rejected(format!("it is already moving to {}", node_name(state, moving.to)));
-        }
-        let generation = moving.generation;
-        return change(state, name, VolumeChange::Abandon { generation, reason: "the move was cancelled".to_owned() });
-    }
-    if let Some(hosts) = crate::reconciliation::awaited_hosts(state) {
-        return rejected(format!("newer data may be on {hosts}"));
-    }
-    let from = source(state, name, home)?;
-    if inventory::is_missing(state, name, from) {
-        return rejected(format!("{} no longer has its data", node_name(state, from)));
-    }
-    if from == to {
-        return rejected(format!("it is already on {}", target.name));
-    }
-    if state.nodes.get(&from).is_none_or(|node| node.readiness == Readiness::Down) {
-        let reason = format!("{} is down: start it, or restore a backup on another host", node_name(state, from));
-        return rejected(reason);
-    }
-    let problem = match (target.readiness, target.availability) {
-        (Readiness::Down, _) => Some("down"),
-        (Readiness::Ready, Availability::Drain) => Some("drained"),
-        (Readiness::Ready, Availability::Pause) => Some("paused"),
-        (Readiness::Ready, Availability::Active) => None,
-    };
-    if let Some(problem) = problem {
-        return rejected(format!("{} is {problem}", target.name));
-    }
-    let together = together(state, name);
-    for name in &together {
-        if let Some(home) = state.volumes.get(name) {
-            source(state, name, home)?;
-        }
-        for (key, service, _) in volumes::services(state, name) {
-            if service.spec.mode.slots().is_none() {
-                return rejected(format!("the global service `{key}` has different data on every host"));
-            }
-            if !schedule::matches_constraints(target, &service.spec) {
-                return rejected(format!("the placement constraints of `{key}` exclude {}", target.name));
-            }
-        }
-    }
-    let moving = VolumeMove { from, to, generation: state.revision, since: state.time, copied: false, transfer };
-    for name in together {
-        if let Some(home) = state.volumes.get_mut(&name) {
-            home.failed = None;
-            home.moving = Some(moving.clone());
-        }
-    }
-    Ok(true)
+pub(crate) fn stays<T>(name: &str, reason: String) -> Result<T, Rejected> {
+    Err(Rejected::VolumeStays { volume: name.to_owned(), reason })
 }
 
-/// The best other node for a volume and its task.
-///
-/// # Errors
-/// Fails if no other node can run the task.
-pub fn best_target(state: &State, name: &str) -> Result<NodeId, Rejected> {
-    let rejected = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
-    let Some(home) = state.volumes.get(name) else {
-        return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });
-    };
-    let from = source(state, name, home)?;
-    let mut without_it = state.clone();
-    if let Some(node) = without_it.nodes.get_mut(&from) {
-        node.availability = Availability::Drain;
-    }
-    let Some((key, service, slot)) = volumes::services(state, name).next() else {
-        return rejected("no service uses it: specify a host".to_owned());
-    };
-    let instead_of = state.tasks_in(key, slot).find(|task| task.is_active());
-    let desired = TaskRequest::new(key, service, instead_of);
-    Scheduler::exhaustive(&without_it).choose(&without_it, desired, Hints::default()).or_else(rejected)
-}
-
-/// Checks that a volume's tasks fit on the target of a move. Not part of [`crate::apply`], where controllers of
-/// different releases must reach the same decision.
-pub fn check_target(state: &State, name: &str, to: NodeId) -> Result<(), Rejected> {
-    // Check this first, because its errors are more specific.
-    begin(&mut state.clone(), name, to, Transfer::Archive)?;
-    let (mut scheduler, together) = (Scheduler::exhaustive(state), together(state, name));
-    for (key, service, slot) in together.iter().flat_map(|name| volumes::services(state, name)) {
-        let instead_of = state.tasks_in(key, slot).find(|task| task.is_active() && task.node != to);
-        let desired = TaskRequest::new(key, service, instead_of);
-        if instead_of.is_some()
-            && let Err(reason) = scheduler.choose(state, desired, Hints { only: Some(to), ..Hints::default() })
+/// Checks that the volumes are where a move expects them, and that both nodes can take part. `name` is for the error.
+pub(crate) fn check(state: &State, name: &str, group: &GroupMove) -> Result<(), Rejected> {
+    check_nodes(state, name, group.from, group.to)?;
+    for other in &group.volumes {
+        let volume = state.volumes.get(other);
+        if let Some(moving) = volume.and_then(Volume::moving) {
+            return stays(other, format!("it is already moving to {}", node_name(state, moving.to)));
+        }
+        let is_there = volume.is_some_and(|volume| volume.is_on(group.from))
+            || inventory::holders(state, other).contains(&group.from);
+        if !is_there || inventory::is_missing(state, other, group.from) {
+            return stays(other, format!("{} no longer has its data", node_name(state, group.from)));
+        }
+        if let Some((key, ..)) =
+            volumes::services(state, other).find(|(_, service, _)| service.spec.mode.slots().is_none())
         {
-            let reason = format!("`{key}` could not start on {}: {reason}", node_name(state, to));
-            return Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
+            return stays(name, format!("the global service `{key}` has different data on every host"));
         }
     }
     Ok(())
 }
 
-/// The only node with the data of a volume that is not moving.
-fn source(state: &State, name: &str, home: &VolumeHome) -> Result<NodeId, Rejected> {
-    let rejected = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
-    if let Some(moving) = &home.moving {
-        return rejected(format!("it is already moving to {}", node_name(state, moving.to)));
+fn check_nodes(state: &State, name: &str, from: NodeId, to: NodeId) -> Result<(), Rejected> {
+    let Some(target) = state.nodes.get(&to) else { return Err(Rejected::UnknownNode { node: to }) };
+    if let Some(hosts) = crate::reconciliation::awaited_hosts(state) {
+        return stays(name, format!("newer data may be on {hosts}"));
     }
-    let nodes: BTreeSet<NodeId> = home.nodes().into_iter().filter(|node| state.nodes.contains_key(node)).collect();
-    match nodes.first() {
-        Some(from) if nodes.len() == 1 => Ok(*from),
-        Some(_) => {
-            let names: Vec<String> = nodes.iter().map(|node| node_name(state, *node)).collect();
-            let names = names.join(" and ");
-            rejected(format!("{names} have different data: remove one with `stack volume rm {name} --node NODE`"))
-        }
-        None => rejected("its host is no longer a member: restore a backup".to_owned()),
+    if inventory::is_missing(state, name, from) {
+        return stays(name, format!("{} no longer has its data", node_name(state, from)));
+    }
+    if from == to {
+        return stays(name, format!("it is already on {}", target.name));
+    }
+    if state.nodes.get(&from).is_none_or(|node| node.readiness == Readiness::Down) {
+        return stays(
+            name,
+            format!("{} is down: start it, or restore a backup on another host", node_name(state, from)),
+        );
+    }
+    match (target.readiness, target.availability) {
+        (Readiness::Down, _) => stays(name, format!("{} is down", target.name)),
+        (Readiness::Ready, Availability::Drain) => stays(name, format!("{} is drained", target.name)),
+        (Readiness::Ready, Availability::Pause) => stays(name, format!("{} is paused", target.name)),
+        (Readiness::Ready, Availability::Active) => Ok(()),
     }
 }
 
-/// A volume plus the other volumes that its tasks need on the same node.
-#[must_use]
-pub fn together(state: &State, name: &str) -> BTreeSet<String> {
-    let mut together = BTreeSet::from([name.to_owned()]);
-    let mut new = vec![name.to_owned()];
-    let home = state.volumes.get(name).map(|home| home.last);
-    while let Some(next) = new.pop() {
-        for (key, service, slot) in volumes::services(state, &next) {
-            for (node, volume) in volumes::needed(state, key, service, slot) {
-                if Some(node) == home && together.insert(volume.clone().into_owned()) {
-                    new.push(volume.into_owned());
-                }
+/// Records a move, unless the state has changed since it was planned.
+pub(crate) fn begin_group(state: &mut State, group: &GroupMove, transfer: Transfer) -> Result<(), Rejected> {
+    let name = group.volumes.first().map_or("", String::as_str);
+    check(state, name, group)?;
+    // The revision identifies a move, so an entry begins only one.
+    if !of_generation(state, state.revision).is_empty() {
+        return stays(name, "another move begins at the same time".to_owned());
+    }
+    for name in &group.volumes {
+        if !inventory::has_record(state, name) {
+            inventory::settle(state, name, group.from);
+        }
+    }
+    record(state, group, transfer);
+    Ok(())
+}
+
+fn record(state: &mut State, &GroupMove { ref volumes, from, to }: &GroupMove, transfer: Transfer) {
+    let moving = VolumeMove { from, to, generation: state.revision, since: state.time, copied: false, transfer };
+    for name in volumes {
+        if let Some(home) = state.volumes.get_mut(name) {
+            home.failed = None;
+            home.set_moving(Some(moving));
+        }
+    }
+}
+
+/// Repeats or cancels a move. Begins one only for controllers without [`VolumeChange::MoveGroup`], by their rules.
+fn begin(state: &mut State, name: &str, to: NodeId, transfer: Transfer) -> Result<bool, Rejected> {
+    let Some(home) = state.volumes.get(name) else {
+        return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });
+    };
+    let Some(target) = state.nodes.get(&to) else { return Err(Rejected::UnknownNode { node: to }) };
+    match home.moving() {
+        Some(moving) if moving.to == to => return Ok(false),
+        Some(moving) if moving.from == to => {
+            return Ok(abandon(state, name, moving.generation, "the move was cancelled"));
+        }
+        Some(_) | None => {}
+    }
+    let from = source(state, name, home)?;
+    check_nodes(state, name, from, to)?;
+    let volumes = tracking::moved_together(state, name);
+    for other in &volumes {
+        if let Some(home) = state.volumes.get(other) {
+            source(state, other, home)?;
+        }
+        for (key, service, _) in volumes::services(state, other) {
+            if service.spec.mode.slots().is_none() {
+                return stays(name, format!("the global service `{key}` has different data on every host"));
+            }
+            if !schedule::matches_constraints(target, &service.spec) {
+                return stays(name, format!("the placement constraints of `{key}` exclude {}", target.name));
             }
         }
     }
-    together
+    record(state, &GroupMove { volumes, from, to }, transfer);
+    Ok(true)
+}
+
+/// The only recorded node of a volume that is not moving.
+fn source(state: &State, name: &str, home: &Volume) -> Result<NodeId, Rejected> {
+    if let Some(moving) = home.moving() {
+        return stays(name, format!("it is already moving to {}", node_name(state, moving.to)));
+    }
+    carrying::only_node(state, name, &home.nodes().into_iter().filter(|node| state.nodes.contains_key(node)).collect())
 }
 
 /// Abandons the moves and forgets the copies of a node that left the cluster.
 pub(crate) fn forget_node(state: &mut State, node: NodeId) {
-    let concerned = |home: &VolumeHome| {
-        home.outdated.contains_key(&node)
-            || home.superseded.contains_key(&node)
-            || home.moving.as_ref().is_some_and(|moving| moving.from == node || moving.to == node)
-    };
-    let names: Vec<String> =
-        state.volumes.iter().filter(|(_, home)| concerned(home)).map(|(name, _)| name.clone()).collect();
-    for name in names {
-        let Some(home) = state.volumes.get_mut(&name) else { continue };
-        if let Some(moving) = home.moving.take_if(|moving| moving.from == node || moving.to == node) {
-            home.outdated.insert(moving.to, moving.generation);
-            let reason = "the source or target host left the cluster".to_owned();
-            home.failed = Some(FailedMove { to: moving.to, generation: moving.generation, reason });
+    let is_involved = |home: &Volume| home.moving().is_some_and(|moving| moving.from == node || moving.to == node);
+    let concerned =
+        state.volumes.iter().filter(|(_, home)| is_involved(home) || home.copies().any(|copy| copy.node == node));
+    for (name, was_moving) in concerned.map(|(name, home)| (name.clone(), is_involved(home))).collect::<Vec<_>>() {
+        if was_moving {
+            fail(state, &name, "the source or target host left the cluster");
         }
-        home.outdated.remove(&node);
-        home.superseded.remove(&node);
+        if let Some(home) = state.volumes.get_mut(&name) {
+            home.unmark(node, &CopyState::Outdated);
+            home.unmark(node, &SUPERSEDED);
+        }
     }
 }

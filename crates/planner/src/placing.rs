@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::{NodeId, ServiceKey, Slot, Task};
+use stack_model::{Availability, Node, NodeId, Phase, ServiceKey, Slot, Task};
 
 use crate::command::NewTask;
 use crate::plan::Ids;
-use crate::schedule::{Hints, Scheduler, TaskRequest};
+use crate::schedule::{Hints, Scheduler, TaskRequest, matches_constraints};
 use crate::state::{Service, State};
+use crate::volumes::groups::{self, Member};
+use crate::volumes::{claims, location, writers};
 use crate::{affinity, moves, reconciliation, rollout, volumes};
 
 /// The replacement for a task.
@@ -39,27 +41,36 @@ impl<'a> Placing<'a, '_, '_> {
         self
     }
 
+    /// The service, then the others of its storage group.
+    fn group(&self) -> Vec<Member<'a>> {
+        [(self.key, self.service)].into_iter().chain(groups::peers(self.state, self.key, self.service)).collect()
+    }
+
     /// The best node. Nodes in `avoid` are used only if no other fits.
     fn choose(&mut self, slot: Slot, avoid: &[NodeId], instead_of: Option<&Task>) -> Result<NodeId, String> {
-        if let Some(reason) = volumes::apart(self.state, self.key, self.service, slot) {
-            return Err(reason);
-        }
-        if let Some(reason) = reconciliation::awaits_volume(self.state, self.service, slot) {
-            return Err(reason);
-        }
-        let bound = volumes::bound(self.state, self.key, self.service, slot);
-        let only = match slot {
-            Slot::Replica(_) => bound.as_ref().map(|(node, _volume)| *node),
-            Slot::Node(node) => Some(node),
-        };
         let (state, desired) = (self.state, TaskRequest::new(self.key, self.service, instead_of));
-        let unrecorded = volumes::unrecorded(self.state, self.service, slot);
+        let only = |node| Hints { only: Some(node), ..Hints::default() };
+        if let Slot::Node(node) = slot {
+            return self.scheduler.choose(state, desired, only(node));
+        }
+        let (group, bound) = (self.group(), location::bound(state, self.key, self.service, slot));
+        let apart = bound.as_ref().and_then(|anchor| location::apart(state, (self.key, self.service), slot, anchor));
+        let awaited =
+            || group.iter().find_map(|(key, service)| reconciliation::awaits_volume(state, key, service, slot));
+        if let Some(reason) = apart.or_else(awaited) {
+            return Err(reason);
+        }
+        // The slot's own data counts first, so that a split group keeps running.
+        let is_held = bound.as_ref().is_some_and(|anchor| anchor.is_own);
+        let unrecorded =
+            location::unrecorded(state, if is_held { group.get(..1).unwrap_or_default() } else { &group }, slot);
         if !unrecorded.is_empty() {
             let lacks_one = |node: &NodeId| unrecorded.iter().any(|(_, holders)| !holders.contains(node));
-            let others: Vec<NodeId> = self.state.nodes.keys().copied().filter(lacks_one).collect();
+            let others: Vec<NodeId> = state.nodes.keys().copied().filter(lacks_one).collect();
+            let only = bound.map(|anchor| anchor.node);
             return self.scheduler.choose(state, desired, Hints { only, avoid: &others, home: None }).map_err(|_| {
                 let place = |(volume, holders): &(_, BTreeSet<NodeId>)| {
-                    let names: Vec<String> = holders.iter().map(|node| moves::node_name(self.state, *node)).collect();
+                    let names: Vec<String> = holders.iter().map(|node| moves::node_name(state, *node)).collect();
                     format!("volume `{volume}` is on {}", names.join(" and "))
                 };
                 format!(
@@ -69,25 +80,79 @@ impl<'a> Placing<'a, '_, '_> {
                 )
             });
         }
-        let anonymous = volumes::anonymous_node(self.state, self.key, slot);
-        // A version that cannot start must not move the slot away from its data.
-        let avoid = if anonymous.is_some_and(|node| avoid.contains(&node)) { &[] } else { avoid };
-        let home = volumes::home(self.state, self.service, slot)
-            .or(anonymous)
-            .or_else(|| volumes::former_node(self.state, self.key, self.service, slot))
+        if let Some(anchor) = bound {
+            return self.scheduler.choose(state, desired, only(anchor.node)).map_err(|reason| {
+                self.scheduler
+                    .problem(state, desired, anchor.node)
+                    .map_or(reason, |problem| anchor.explain(state, &problem))
+            });
+        }
+        if let Some((peer, node)) = self.node_of_group(&group, slot) {
+            return self.scheduler.choose(state, desired, only(node)).map_err(|reason| {
+                let shares = |problem| {
+                    format!("it shares storage with `{peer}` on {}, which {problem}", moves::node_name(state, node))
+                };
+                self.scheduler.problem(state, desired, node).map_or(reason, shares)
+            });
+        }
+        let home = group
+            .iter()
+            .find_map(|(key, service)| location::preferred(state, key, service, slot))
             .or_else(|| {
                 self.scheduler.sharing_node(&self.service.task_spec).filter(|_| volumes::is_alone(self.service))
             })
             .or_else(|| affinity::followed_node(state, self.key, slot));
-        let choice = match self.scheduler.choose(state, desired, Hints { only, avoid, home }) {
-            Err(_) if !avoid.is_empty() => self.scheduler.choose(state, desired, Hints { only, avoid: &[], home }),
-            choice => choice,
+        let (excluded, tight) = self.unfit_nodes(&group, slot);
+        let mut choice =
+            self.scheduler.choose(state, desired, Hints { only: None, avoid: &[avoid, &tight].concat(), home });
+        for avoid in [&tight, &excluded].into_iter().filter(|_| !(avoid.is_empty() && tight.is_empty())) {
+            choice = choice.or_else(|_| self.scheduler.choose(state, desired, Hints { only: None, avoid, home }));
+        }
+        choice
+    }
+
+    /// The node of a group that has no data yet: that of another of its tasks.
+    fn node_of_group(&self, group: &[Member<'a>], slot: Slot) -> Option<(&'a ServiceKey, NodeId)> {
+        let is_usable = |node: &NodeId| {
+            let suits =
+                |node: &Node| node.availability != Availability::Drain && matches_constraints(node, &self.service.spec);
+            self.state.is_up(*node) && self.state.nodes.get(node).is_some_and(suits)
         };
-        choice.map_err(|reason| {
-            let problem =
-                bound.and_then(|(node, volume)| Some((node, volume, self.scheduler.problem(state, desired, node)?)));
-            problem.map_or(reason, |(node, volume, problem)| volumes::waits(self.state, node, &volume, &problem))
+        group.iter().filter(|_| group.len() > 1).find_map(|(key, _)| {
+            let others =
+                self.state.tasks_of(key).filter(|task| task.is_active() && (*key != self.key || task.slot != slot));
+            let node =
+                self.scheduler.planned_node(key).into_iter().chain(others.map(|task| task.node)).find(is_usable)?;
+            Some((*key, node))
         })
+    }
+
+    /// For the first task of a group: the nodes that the constraints of its other services exclude, and all that cannot take it whole.
+    fn unfit_nodes(&self, group: &[Member<'a>], slot: Slot) -> (Vec<NodeId>, Vec<NodeId>) {
+        if group.len() == 1 {
+            return Default::default();
+        }
+        let (state, mut requests) = (self.state, Vec::new());
+        for (key, service) in group {
+            let slots = rollout::desired_slots(state, key, service)
+                .into_iter()
+                .filter(|other| *key != self.key || *other >= slot);
+            requests.extend(
+                slots.map(|slot| {
+                    TaskRequest::new(key, service, state.tasks_in(key, slot).find(|task| task.is_active()))
+                }),
+            );
+        }
+        requests.sort_by_key(|request| !request.service.placement.affinity.is_empty());
+        let is_excluded = |node: &&Node| group.iter().any(|(_, service)| !matches_constraints(node, &service.spec));
+        let mut excluded: Vec<NodeId> = state.nodes.values().filter(is_excluded).map(|node| node.id).collect();
+        if excluded.len() == state.nodes.len() {
+            excluded.clear();
+        }
+        let is_tight =
+            |node: &NodeId| excluded.contains(node) || self.scheduler.problem_of_all(state, &requests, *node).is_some();
+        let tight = state.nodes.keys().copied().filter(is_tight).collect();
+        (excluded, tight)
     }
 
     /// With `instead_of`, the new task is held until that one has stopped.
@@ -102,6 +167,7 @@ impl<'a> Placing<'a, '_, '_> {
             held: instead_of.is_some(),
             surge: false,
             resources,
+            copies: claims::choose(self.state, (self.key, self.service), slot, node),
         }
     }
 
@@ -117,15 +183,19 @@ impl<'a> Placing<'a, '_, '_> {
     /// # Errors
     /// Explains, with counts, why no node fits.
     pub(crate) fn start(&mut self, slot: Slot, avoid: &[NodeId]) -> Result<NewTask, String> {
-        if let (Some(reason), Slot::Replica(_)) = (&self.no_fit_reason, slot) {
+        if let (Some(reason), Slot::Replica(_)) = (&self.no_fit_reason, slot)
+            && location::bound(self.state, self.key, self.service, slot).is_none()
+        {
             return Err(reason.clone());
         }
         match self.choose(slot, avoid, None) {
-            Ok(node) => Ok(self.place(slot, node, None)),
+            Ok(node) => match writers::handover(self.state, (self.key, self.service), slot, node) {
+                Some(reason) => Err(reason),
+                None => Ok(self.place(slot, node, None)),
+            },
             Err(reason) => {
-                let is_free = volumes::bound(self.state, self.key, self.service, slot).is_none()
-                    && volumes::unrecorded(self.state, self.service, slot).is_empty()
-                    && reconciliation::awaits_volume(self.state, self.service, slot).is_none();
+                let is_free = volumes::accesses(&self.service.task_spec, slot).next().is_none()
+                    && location::bound(self.state, self.key, self.service, slot).is_none();
                 self.no_fit_reason = (is_free && matches!(slot, Slot::Replica(_))).then(|| reason.clone());
                 Err(reason)
             }
@@ -144,7 +214,9 @@ impl<'a> Placing<'a, '_, '_> {
             return Ok(Successor::AfterStop);
         }
         let mut rejected = None;
-        let mut starts_first = rollout::starts_first(self.state, self.service, old);
+        // Until the old task has run, nothing shows whether it has anonymous volumes.
+        let mut starts_first =
+            old.status.phase >= Phase::Running && rollout::starts_first(self.state, self.service, old);
         if volumes::may_become_bound(self.state, self.service, old) {
             // Only the old task's final report shows whether the slot may leave its node.
             if self.choose(old.slot, avoid, Some(old))? != old.node {
@@ -171,8 +243,8 @@ impl<'a> Placing<'a, '_, '_> {
     /// Whether another eligible node has the images that a task cannot pull.
     pub(crate) fn has_image_elsewhere(&mut self, task: &Task) -> bool {
         if matches!(task.slot, Slot::Node(_))
-            || volumes::bound(self.state, self.key, self.service, task.slot).is_some()
-            || volumes::anonymous_node(self.state, self.key, task.slot) == Some(task.node)
+            || location::bound(self.state, self.key, self.service, task.slot).is_some()
+            || self.node_of_group(&self.group(), task.slot).is_some()
         {
             return false;
         }

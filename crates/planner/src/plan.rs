@@ -102,7 +102,7 @@ fn plan_services(
         // The tasks of a job depend on its run, so they are planned once that change is committed.
         if plan.changes.len() == before {
             let stable = service.as_stable();
-            is_settled &= ServicePlan::new(state, key, service, stable.as_ref(), plan).build(now, ids, scheduler);
+            is_settled &= ServicePlan::new(state, key, service, stable.as_ref(), plan, now).build(ids, scheduler);
         }
     }
     sidecars::merge_stops(state, plan);
@@ -167,6 +167,7 @@ impl Plan {
             | Change::FireSchedule { .. }
             | Change::EndRun { .. }
             | Change::EndMove { .. }
+            | Change::MoveVolumes { .. }
             | Change::ForgetStack { .. } => (starts, stops),
         })
     }

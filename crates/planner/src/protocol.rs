@@ -3,8 +3,8 @@
 
 use stack_model::node::{
     ACCESS, ALERTS, CHANGES_ROLES, COPIES_BLOCKS, EDITS, FORGETS_VOLUMES, INGRESS, KEEPS_IMAGES, MOVES_VOLUMES,
-    PLACEMENT, PREPARES, READS_BACKUPS, RELEASES, REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES, SIDECARS,
-    SWARM_OPTIONS,
+    PLACEMENT, PREPARES, READS_BACKUPS, RECORDS_COPIES, RELEASES, REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES,
+    SIDECARS, SWARM_OPTIONS,
 };
 use stack_model::{Availability, Node, StackSpec};
 
@@ -28,6 +28,7 @@ pub const RELATIVE_MOUNTS: MinProtocol = needs(SHIPS_FILES, "relative mounts");
 pub const ROUTES: MinProtocol = needs(INGRESS, "the ingress");
 const REBALANCING: MinProtocol = needs(PLACEMENT, "rebalancing");
 const GENERIC_RESOURCES: MinProtocol = needs(PLACEMENT, "generic resources");
+const COPIES: MinProtocol = needs(RECORDS_COPIES, "anonymous volumes and storage groups");
 pub const USERS: MinProtocol = needs(ACCESS, "users, roles and CA rotation");
 
 const fn needs(version: u32, feature: &'static str) -> MinProtocol {
@@ -115,6 +116,8 @@ impl Change {
     fn min_protocol(&self) -> MinProtocol {
         const HELD_TASKS: MinProtocol = needs(PREPARES, "pulling an image before the previous task stops");
         match self {
+            Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if !start.copies.is_empty() => COPIES,
+            Self::MoveVolumes { .. } => COPIES,
             Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if !start.resources.is_empty() => {
                 GENERIC_RESOURCES
             }
@@ -155,6 +158,7 @@ impl VolumeChange {
             | Self::Arrive { .. }
             | Self::Abandon { .. }
             | Self::Clean { .. } => needs(MOVES_VOLUMES, "moving volumes between hosts"),
+            Self::MoveGroup { .. } => COPIES,
             Self::MoveWithPreCopy { .. } | Self::PreCopied { .. } => needs(COPIES_BLOCKS, "pre-copying volumes"),
             Self::Promote { .. } | Self::Promoted { .. } | Self::SetAside { .. } | Self::Standby { .. } => {
                 needs(COPIES_BLOCKS, "standby copies")

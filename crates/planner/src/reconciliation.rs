@@ -92,14 +92,15 @@ pub fn awaited_hosts(state: &State) -> Option<String> {
 }
 
 /// Why a slot gets no task yet: a host that has not reported may have newer data.
-pub(crate) fn awaits_volume(state: &State, service: &Service, slot: Slot) -> Option<String> {
+pub(crate) fn awaits_volume(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<String> {
     let resumed = waiting(state)?.resumed;
-    let is_settled = |name: &str| {
-        let mut identities = state.volumes.get(name).into_iter().flat_map(|home| home.identities.values());
-        identities.any(|identity| identity.generation >= resumed)
-    };
-    let mut exclusive = service.task_spec.with_sidecars().flat_map(|spec| volumes::exclusive(service, spec, slot));
-    let (_, name) = exclusive.find(|(_, name)| !is_settled(name))?;
+    let is_settled = |name: &str| state.volumes.get(name).is_some_and(|volume| volume.generation() >= resumed);
+    let exclusive =
+        service.task_spec.with_sidecars().flat_map(|spec| volumes::tracking::exclusive(service, spec, slot));
+    let mut anonymous = volumes::anonymous::of_slot(state, key, &service.task_spec, slot);
+    anonymous.retain(|volume| volume.revision < resumed);
+    let mut names = exclusive.map(|(_, name)| name).chain(anonymous.iter().map(|volume| volume.name.into()));
+    let name = names.find(|name| !is_settled(name))?;
     Some(format!("newer data of volume `{name}` may be on {}", awaited_hosts(state)?))
 }
 

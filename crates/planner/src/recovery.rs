@@ -81,10 +81,11 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
 
 /// Cancels moves and promotions, because only the disks show whether and how they finished.
 fn cancel_moves(state: &mut State) {
-    let moving = state.volumes.iter().filter(|(_, home)| home.moving.is_some() || home.promotion.is_some());
+    let moving = state.volumes.iter().filter(|(_, home)| home.moving().is_some() || home.promotion().is_some());
     for name in moving.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
         if let Some(home) = state.volumes.get_mut(&name) {
-            (home.moving, home.promotion) = (None, None);
+            home.set_moving(None);
+            home.set_promotion(None);
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::apply::can_roll_back;
 use crate::drain::is_on_drained_node;
 use crate::stable::Lanes;
 use crate::state::{Service, State, Update, UpdateState};
+use crate::volumes::location;
 use crate::{affinity, jobs, rebalance, reconciliation, schedule, sidecars, volumes};
 
 /// The number of finished tasks kept per slot, with their logs.
@@ -108,6 +109,7 @@ impl Needs<'_> {
             && self.stops.is_empty()
             && self.lack_images.is_empty()
             && self.awaits_data.is_empty()
+            && self.launches.is_empty()
     }
 
     pub(crate) fn wake(&mut self, at: Timestamp) {
@@ -126,8 +128,8 @@ impl Needs<'_> {
     ) {
         let (instead_of_lost, obstacle) = match standing {
             SlotState::Lost(task) => {
-                let bound = volumes::bound(state, key, service, slot).filter(|(node, _)| *node == task.node);
-                (Some(task.id), bound.map(|(node, volume)| volumes::waits(state, node, &volume, "is down")))
+                let bound = location::bound(state, key, service, slot).filter(|anchor| anchor.node == task.node);
+                (Some(task.id), bound.map(|anchor| anchor.explain(state, "is down")))
             }
             SlotState::Empty => (None, tasks.last().and_then(|last| reconciliation::awaits_successor(state, last))),
             SlotState::Waiting(until) => return self.wake(*until),
@@ -286,7 +288,9 @@ pub(crate) fn needs<'a>(
         if !desired.contains(slot) {
             let is_drained =
                 |task: &Task| state.nodes.get(&task.node).is_none_or(|node| node.availability == Availability::Drain);
-            let stays = |task: &Task| task.newer && task.is_active() && !service.removing && !is_drained(task);
+            let stays = |task: &Task| {
+                !service.removing && (task.is_adopted_run() || (task.newer && task.is_active() && !is_drained(task)))
+            };
             let leaving: Vec<&Task> = tasks.iter().copied().filter(|task| !stays(task)).collect();
             retire(state, &leaving, &mut needs);
             continue;
@@ -383,6 +387,7 @@ pub(crate) fn stand<'a>(
         state.nodes.get(&task.node).is_some_and(|node| {
             node.availability != Availability::Drain && schedule::matches_constraints(node, &service.spec)
         }) && !affinity::is_violated(state, service, task)
+            && !location::is_displaced(state, service, task)
     };
     let active: Vec<&'a Task> = tasks.iter().copied().filter(|task| task.is_active()).collect();
     let good = |task: &&&'a Task| is_current(service, task) && fits(task) && !is_down(task.node);

@@ -1,7 +1,7 @@
 //! Pure. Turns what one service needs into the changes of a plan, placing its new tasks.
 
 use stack_model::node::RELEASES;
-use stack_model::{ServiceKey, Task, Timestamp};
+use stack_model::{ServiceKey, Slot, Task, Timestamp};
 
 use crate::command::{Change, NewTask, Plan};
 use crate::drain::{self, Blocker};
@@ -10,7 +10,9 @@ use crate::plan::Ids;
 use crate::rollout::{self, Candidate, Start};
 use crate::schedule::Scheduler;
 use crate::state::{Service, State, Unplaced};
-use crate::{gates, moves, rebalance, volumes};
+use crate::volumes::carrying::{self, Carriage};
+use crate::volumes::{location, writers};
+use crate::{gates, moves, rebalance};
 
 /// The part of a plan that concerns one service.
 pub(crate) struct ServicePlan<'a, 'p> {
@@ -21,6 +23,7 @@ pub(crate) struct ServicePlan<'a, 'p> {
     stable: Option<&'a Service>,
     plan: &'p mut Plan,
     unplaced: Option<Unplaced>,
+    now: Timestamp,
 }
 
 impl<'a, 'p> ServicePlan<'a, 'p> {
@@ -30,13 +33,14 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
         service: &'a Service,
         stable: Option<&'a Service>,
         plan: &'p mut Plan,
+        now: Timestamp,
     ) -> Self {
-        Self { state, key, service, stable, plan, unplaced: None }
+        Self { state, key, service, stable, plan, unplaced: None, now }
     }
 
     /// Returns whether the service is settled: nothing is left whose outcome depends on the rest of the cluster.
-    pub(crate) fn build(mut self, now: Timestamp, ids: &mut Ids<'_>, scheduler: &mut Scheduler) -> bool {
-        let Self { state, key, service, .. } = self;
+    pub(crate) fn build(mut self, ids: &mut Ids<'_>, scheduler: &mut Scheduler) -> bool {
+        let Self { state, key, service, now, .. } = self;
         let has_gate = service.waits && !service.removing && !service.stopped;
         let gate = has_gate.then(|| gates::unmet(state, key, service)).flatten();
         let mut needs = rollout::needs(state, key, service, self.stable, gate.is_some(), now);
@@ -50,7 +54,13 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
         }
         changes.extend(needs.update.map(|update| Change::SetUpdate { service: key.clone(), version, update }));
         changes.extend(needs.stops.into_iter().map(|stop| Change::StopTask { stop }));
-        changes.extend(needs.launches.into_iter().map(|launch| Change::LaunchTask { launch }));
+        let mut handovers = Vec::new();
+        for task in needs.launches.iter().filter_map(|id| state.tasks.get(id)) {
+            match writers::handover(state, (key, service), task.slot, task.node) {
+                Some(reason) => handovers.push(reason),
+                None => changes.push(Change::LaunchTask { launch: task.id }),
+            }
+        }
         let is_frozen = needs.frozen > 0;
         if let Some(reason) = gate {
             let blocked = needs.starts.iter().filter(|start| !start.is_stable).count() + needs.turn.candidates.len();
@@ -62,7 +72,7 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
             changes.push(Change::OpenGate { service: key.clone(), version });
         }
         let mut unplaceable = held.len();
-        for reason in needs.awaits_data.into_iter().map(|(_slot, reason)| reason).chain(held) {
+        for reason in needs.awaits_data.into_iter().map(|(_slot, reason)| reason).chain(held).chain(handovers) {
             self.pending(1, reason);
         }
         let mut placing = Placing { state, key, service, ids, scheduler, no_fit_reason: None };
@@ -118,7 +128,7 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
                 continue;
             }
             let version = self.version(is_stable);
-            let mut placed = match moves::moving(self.state, version, slot) {
+            let mut placed = match moves::moving(self.state, self.key, version, slot) {
                 Some((volume, _)) => Err(format!("volume `{volume}` is moving to another host")),
                 None => placing.select(version).start(slot, &avoid),
             };
@@ -133,7 +143,7 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
                     room -= 1;
                 }
                 (Err(reason), _) => {
-                    self.pending(1, reason);
+                    self.carry_or_wait(placing, version, slot, reason);
                     unplaceable += usize::from(!holds_up_rollout);
                 }
             }
@@ -168,23 +178,57 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
         evicted
     }
 
-    /// Whether the task cannot leave its node, because its volume is there.
+    /// Whether the task cannot leave its node, because its data is there.
     fn is_pinned(&self, version: &Service, task: &Task) -> bool {
-        volumes::bound(self.state, self.key, version, task.slot).is_some_and(|(node, _)| node == task.node)
+        location::bound(self.state, self.key, version, task.slot).is_some_and(|anchor| anchor.node == task.node)
+    }
+
+    /// Handles a slot that got no node. If only anonymous volumes hold it back, they move. Returns whether they do.
+    fn carry_or_wait(
+        &mut self,
+        placing: &mut Placing<'a, '_, '_>,
+        version: &Service,
+        slot: Slot,
+        reason: String,
+    ) -> bool {
+        let carriage = carrying::carriage(self.state, placing.scheduler, (self.key, version), slot, self.now);
+        let is_carried = matches!(carriage, Some(Carriage::Begin(_) | Carriage::UnderWay));
+        match carriage {
+            Some(Carriage::Begin(group)) if !placing.scheduler.has_move => {
+                placing.scheduler.has_move = true;
+                self.plan.changes.push(Change::MoveVolumes { group });
+            }
+            Some(Carriage::Failed(retry_at, failure)) => {
+                self.plan.wake(retry_at);
+                self.pending(1, format!("its volumes could not move to another host: {failure}"));
+            }
+            Some(Carriage::Begin(_) | Carriage::UnderWay) => {}
+            None => self.pending(1, reason),
+        }
+        is_carried
     }
 
     /// Begins to replace a task. Returns false if it stays.
     fn replace(&mut self, placing: &mut Placing<'a, '_, '_>, candidate: &Candidate<'a>) -> bool {
         let (task, version) = (candidate.task, self.version(candidate.is_stable));
-        if moves::moving(self.state, version, task.slot).is_some() {
+        if moves::moving(self.state, self.key, version, task.slot).is_some() {
             return false;
         }
         let change = match placing.select(version).successor(task, &candidate.avoid) {
             Ok(Successor::Start(start)) => Change::StartTask { start },
             Ok(Successor::AfterStop) => Change::StopTask { stop: task.id },
             Err(reason) => {
-                self.pending(1, reason);
-                if (!candidate.is_misplaced || self.is_pinned(version, task)) && task.status.ready {
+                if self.carry_or_wait(placing, version, task.slot, reason) {
+                    return true;
+                }
+                let may_stay = !candidate.is_misplaced
+                    || self.is_pinned(version, task)
+                    || (location::is_displaced(self.state, version, task)
+                        && !drain::is_on_drained_node(self.state, task));
+                // Its host restarts a task that crashes, but could not be given a new one.
+                let is_irreplaceable = self.is_pinned(version, task)
+                    && (candidate.is_misplaced || drain::is_on_drained_node(self.state, task));
+                if is_irreplaceable || (may_stay && task.status.ready) {
                     return false;
                 }
                 // The task must leave its node or is not ready, so nothing is lost by stopping it to make room for its

@@ -16,6 +16,7 @@ use crate::command::{Change, Plan};
 use crate::rejected::Rejected;
 use crate::rollout::{self, Needs};
 use crate::state::{Service, State};
+use crate::volumes::claims::Chosen;
 use crate::{drain, inventory, moves, networks};
 
 pub(crate) fn partner_name(container: &ContainerSpec) -> Option<&ServiceName> {
@@ -138,12 +139,12 @@ pub(crate) fn extend_request<T: Copy + PartialEq>(
 }
 
 /// Creates the tasks of the sidecars for a new task of `service`.
-pub(crate) fn start(state: &mut State, service: &Service, task: &Task) -> Option<()> {
+pub(crate) fn start(state: &mut State, service: &Service, task: &Task, copies: &Chosen) -> Option<()> {
     for (name, spec) in &task.spec.sidecars {
         let (id, key) = (task.id.paired(name), sibling(&task.service, name));
         let sidecar = Task {
             id,
-            claim: inventory::claim(state, &key, (service, spec), task.slot, task.node),
+            claim: inventory::claim(state, &key, (service, spec), (task.slot, task.node), copies),
             addresses: networks::join(state, id, &key, task.node, spec)?,
             service: key,
             spec: Arc::clone(spec),
@@ -183,7 +184,7 @@ pub(crate) fn plan(state: &State, key: &ServiceKey, service: &Service, plan: &mu
             !desired.contains(&task.slot)
                 || has_successor(task.slot)
                 || drain::is_on_drained_node(state, task)
-                || moves::moving(state, service, task.slot).is_some()
+                || moves::moving(state, key, service, task.slot).is_some()
         };
         rollout::retire(state, &ordinary.into_iter().filter(leaves).collect::<Vec<_>>(), &mut needs);
     }

@@ -11,9 +11,10 @@ use stack_model::node::COPIES_BLOCKS;
 use stack_model::spec::{StandbySpec, VolumeSpec};
 use stack_model::{Availability, Digest, Milliseconds, Node, NodeId, Readiness, Timestamp};
 
-use crate::moves::{self, VolumeChange, node_name};
+use crate::moves::{self, node_name};
 use crate::rejected::Rejected;
 use crate::state::{RETURN, State};
+use crate::volumes::{SUPERSEDED, Volume};
 use crate::{inventory, reconciliation, schedule, volumes};
 
 /// A copy is overdue when it is this much older than three intervals.
@@ -95,8 +96,7 @@ fn only_node(state: &State, name: &str) -> Option<NodeId> {
     nodes.first().copied().filter(|_| nodes.len() == 1)
 }
 
-/// A volume and those used alongside it. Unlike [`moves::together`], this does not depend on the number of replicas, so
-/// scaling to 0 keeps the copy.
+/// A volume and those used alongside it. This does not depend on the number of replicas, so scaling to 0 keeps the copy.
 fn with_siblings(state: &State, name: &str, source: NodeId) -> BTreeSet<String> {
     let (mut all, mut new) = (BTreeSet::from([name.to_owned()]), vec![name.to_owned()]);
     while let Some(next) = new.pop() {
@@ -135,7 +135,8 @@ pub fn groups(state: &State) -> Vec<Group> {
 /// Whether a copy belongs to the recorded volume. A volume with the same name but a different id holds different data.
 fn is_of_record(state: &State, name: &str, copied: &VolumeIdentity) -> bool {
     state.volumes.get(name).is_some_and(|home| {
-        home.identities.get(&home.last).is_none_or(|expected| expected.id.is_none() || expected.id == copied.id)
+        let expected = home.expected(home.last());
+        expected.id.is_none() || expected.id == copied.id
     })
 }
 
@@ -226,7 +227,7 @@ pub fn status(state: &State, now: Timestamp) -> BTreeMap<String, Option<String>>
 /// Whether a host that is up has the data of a volume.
 fn is_available(state: &State, name: &str) -> bool {
     state.volumes.get(name).is_some_and(|home| {
-        state.is_up(home.last) && home.promotion.is_none() && !inventory::is_missing(state, name, home.last)
+        state.is_up(home.last()) && home.promotion().is_none() && !inventory::is_missing(state, name, home.last())
     })
 }
 
@@ -242,7 +243,7 @@ pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
         (group, target)
     };
     let groups: Vec<(Group, Option<NodeId>)> = groups(state).into_iter().map(with_target).collect();
-    let is_moving = |name: &str| state.volumes.get(name).is_some_and(|home| home.moving.is_some());
+    let is_moving = |name: &str| state.volumes.get(name).is_some_and(|home| home.moving().is_some());
     let mut steps = Vec::new();
     for (group, target) in &groups {
         let is_ready = group.volumes.iter().all(|name| is_available(state, name) && !is_moving(name));
@@ -257,7 +258,8 @@ pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
     };
     for (node, copies) in state.standbys.iter().filter(|(node, _)| state.is_up(**node)) {
         for (name, copy) in copies {
-            let is_promoted = |volume: &String| state.volumes.get(volume).is_some_and(|home| home.promotion.is_some());
+            let is_promoted =
+                |volume: &String| state.volumes.get(volume).is_some_and(|home| home.promotion().is_some());
             let is_target = groups.iter().any(|(group, target)| group.name == *name && *target == Some(*node));
             if is_target || is_moving(name) || copy.volumes.keys().any(is_promoted) {
                 continue;
@@ -307,8 +309,8 @@ pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> 
         return rejected(format!("its standby copy is on {host}, which is down"));
     }
     let mut users = promoted(state, name, &found).into_iter().filter_map(|volume| {
-        let waits = |task: &&stack_model::Task| task.claim.is_some() && task.status.container.is_none();
-        let user = volumes::tasks(state, volume).find(|task| state.is_up(task.node) && !waits(task))?;
+        let user =
+            volumes::tasks(state, volume).find(|task| state.is_up(task.node) && !volumes::is_waiting(state, task))?;
         Some(Rejected::VolumeInUse { volume: volume.to_owned(), service: user.service.clone() })
     });
     users.next().map_or(Ok(found), Err)
@@ -317,7 +319,7 @@ pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> 
 /// The volumes of a copy that are promoted together with the named volume.
 #[must_use]
 pub fn promoted<'a>(state: &State, name: &str, found: &Found<'a>) -> Vec<&'a str> {
-    let node = |name: &str| state.volumes.get(name).map(|home| home.last);
+    let node = |name: &str| state.volumes.get(name).map(Volume::last);
     let is_lost_too =
         |(other, id): &(&String, &VolumeIdentity)| node(other) == node(name) && is_of_record(state, other, id);
     found.copy.volumes.iter().filter(is_lost_too).map(|(name, _)| name.as_str()).collect()
@@ -328,24 +330,23 @@ pub(crate) fn promote(state: &mut State, name: &str, node: NodeId) -> Result<(),
     let found = promotable(state, name, Some(node))?;
     // The command may be repeated before the node has reported the result, and by then the standby copy no longer
     // exists.
-    let expected = state.volumes.get(name).and_then(|home| home.identities.get(&node));
+    let expected = state.volumes.get(name).map(|home| home.expected(node));
     let repeated = expected.filter(|expected| expected.id.is_none() && expected.generation > 0);
     let (copy, generation) = (found.name.to_owned(), repeated.map_or(state.revision, |expected| expected.generation));
     let names: Vec<String> = promoted(state, name, &found).into_iter().map(str::to_owned).collect();
     for name in &names {
-        if let Some(moving) = state.volumes.get(name).and_then(|home| home.moving.as_ref()) {
-            let (generation, reason) = (moving.generation, "a standby copy was promoted".to_owned());
-            moves::change(state, name, VolumeChange::Abandon { generation, reason })?;
+        if let Some(moving) = state.volumes.get(name).and_then(Volume::moving) {
+            moves::abandon(state, name, moving.generation, "a standby copy was promoted");
         }
     }
     for name in &names {
         let Some(home) = state.volumes.get_mut(name) else { continue };
-        let previous = home.nodes().into_iter().filter(|previous| state.nodes.contains_key(previous));
-        home.superseded.extend(previous.map(|previous| (previous, generation.saturating_sub(1))));
+        for previous in home.nodes().into_iter().filter(|previous| state.nodes.contains_key(previous)) {
+            home.mark(previous, generation.saturating_sub(1), SUPERSEDED);
+        }
         home.settle(node);
-        home.outdated.remove(&node);
-        home.expect_copy(node, generation);
-        home.promotion = Some(Promotion { copy: copy.clone(), generation });
+        home.expect_new(generation);
+        home.set_promotion(Some(Promotion { copy: copy.clone(), generation }));
         home.standby_problem = None;
     }
     Ok(())
@@ -354,6 +355,6 @@ pub(crate) fn promote(state: &mut State, name: &str, node: NodeId) -> Result<(),
 /// The volumes promoted by the same command that their host has not confirmed yet.
 #[must_use]
 pub fn of_promotion(state: &State, generation: u64) -> BTreeSet<String> {
-    let pending = state.volumes.iter().filter_map(|(name, home)| Some((name, home.promotion.as_ref()?)));
+    let pending = state.volumes.iter().filter_map(|(name, home)| Some((name, home.promotion()?)));
     pending.filter(|(_, promotion)| promotion.generation == generation).map(|(name, _)| name.clone()).collect()
 }

@@ -24,7 +24,7 @@ use crate::guests::Said;
 use crate::history::Version;
 use crate::images::Images;
 use crate::ingress::Ingress;
-use crate::inventory::VolumeCopy;
+use crate::inventory::ReportedCopy;
 use crate::moves::LastBackup;
 use crate::networks::{Network, NetworkIndex};
 use crate::rebalance::TaskMove;
@@ -33,7 +33,8 @@ use crate::runs::Runs;
 use crate::shared_map::SharedMap;
 use crate::stable::StableVersion;
 use crate::stored_state::StoredState;
-use crate::volumes::VolumeHome;
+use crate::volumes::Volume;
+use crate::volumes::anonymous::AnonymousIndex;
 
 /// Hosts of a restored cluster that do not rejoin within this time are considered lost.
 pub const RETURN: Milliseconds = Milliseconds::from_seconds(600);
@@ -70,10 +71,12 @@ pub struct State {
     pub configs: OrdMap<String, StoredFile>,
     /// The incarnation and sequence number of each host's latest declaration of standalone containers.
     pub said: OrdMap<NodeId, Said>,
-    /// The nodes with each volume's data, by full name. Like the volumes, these records outlive their stack.
-    pub volumes: OrdMap<String, VolumeHome>,
+    /// The copies of each volume, by full name. Like the volumes, these records outlive their stack.
+    pub volumes: OrdMap<String, Volume>,
     /// The volumes that each node has reported, by name.
-    pub inventories: OrdMap<NodeId, OrdMap<String, VolumeCopy>>,
+    pub inventories: OrdMap<NodeId, OrdMap<String, ReportedCopy>>,
+    /// When each of those inventories last changed.
+    pub inventory_times: OrdMap<NodeId, Timestamp>,
     /// The standby copies that each node has reported, by name. A node without any has no entry.
     pub standbys: OrdMap<NodeId, BTreeMap<String, StandbyCopy>>,
     /// The last scheduled backup of the cluster on each controller.
@@ -104,6 +107,8 @@ pub struct State {
     pub(crate) newer: OrdSet<TaskId>,
     /// Index over `services`, by [`ServiceKey::docker_id`].
     pub(crate) service_ids: OrdMap<String, ServiceKey>,
+    /// Index over `volumes`, as of the last entry.
+    pub(crate) anonymous_index: AnonymousIndex,
     pub(crate) network_index: NetworkIndex,
     pub(crate) references: References,
 }
@@ -410,6 +415,13 @@ impl State {
     pub fn controllers_support(&self, protocol: u32) -> bool {
         let knows = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.description.protocol >= protocol);
         self.controllers.keys().all(knows)
+    }
+
+    /// Whether a node and every controller support at least this protocol.
+    #[must_use]
+    pub fn supports(&self, node: NodeId, protocol: u32) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.description.protocol >= protocol)
+            && self.controllers_support(protocol)
     }
 
     /// The services whose [`ServiceKey::docker_id`] starts with `prefix`.

@@ -3,6 +3,7 @@
 use stack_model::{DesiredState, Phase, Readiness, ServiceKey, Slot};
 
 use crate::rollout::{desired_slots, is_current};
+use crate::schedule::matches_constraints;
 use crate::sidecars;
 use crate::state::{Service, State, UpdateState};
 
@@ -57,7 +58,9 @@ pub(crate) fn status_of(state: &State, key: &ServiceKey, service: &Service) -> S
                 // Statuses from a lost node or from a backup are stale.
                 let serves = task.status.ready && state.is_up(task.node);
                 ready |= serves;
-                updated |= serves && current && !is_job;
+                let is_allowed =
+                    state.nodes.get(&task.node).is_some_and(|node| matches_constraints(node, &service.spec));
+                updated |= serves && current && is_allowed && !is_job;
                 leftovers |= !current;
             } else if current && task.desired == DesiredState::Running {
                 completed |= task.status.phase == Phase::Complete;

@@ -22,12 +22,12 @@ use crate::dedup::Results;
 use crate::guests::Said;
 use crate::images::Images;
 use crate::ingress::Ingress;
-use crate::inventory::VolumeCopy;
+use crate::inventory::ReportedCopy;
 use crate::moves::LastBackup;
 use crate::networks::Network;
 use crate::reconciliation::Reconciliation;
 use crate::state::{ControllerMember, Service, Stack, State, StoredFile};
-use crate::volumes::VolumeHome;
+use crate::volumes::Volume;
 
 /// [`State`] as it is written into snapshots: without the indexes.
 #[derive(Clone, Serialize, Deserialize)]
@@ -63,11 +63,13 @@ pub(crate) struct StoredState {
     #[serde(default)]
     said: OrdMap<NodeId, Said>,
     #[serde(default)]
-    volumes: OrdMap<String, VolumeHome>,
+    volumes: OrdMap<String, Volume>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
-    inventories: OrdMap<NodeId, OrdMap<String, VolumeCopy>>,
+    inventories: OrdMap<NodeId, OrdMap<String, ReportedCopy>>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     standbys: OrdMap<NodeId, BTreeMap<String, StandbyCopy>>,
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    inventory_times: OrdMap<NodeId, Timestamp>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     cluster_backups: OrdMap<NodeId, LastBackup>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -119,6 +121,7 @@ impl TryFrom<StoredState> for State {
             said: stored.said,
             volumes: stored.volumes,
             inventories: stored.inventories,
+            inventory_times: stored.inventory_times,
             cluster_backups: stored.cluster_backups,
             standbys: stored.standbys,
             reconciliation: stored.reconciliation,
@@ -145,6 +148,7 @@ impl TryFrom<StoredState> for State {
             state.insert_task(task.into_task(spec));
         }
         state.update_network_index();
+        state.anonymous_index.follow(&OrdMap::new(), &state.volumes);
         Ok(state)
     }
 }
@@ -171,6 +175,7 @@ impl From<State> for StoredState {
             said: state.said,
             volumes: state.volumes,
             inventories: state.inventories,
+            inventory_times: state.inventory_times,
             cluster_backups: state.cluster_backups,
             standbys: state.standbys,
             reconciliation: state.reconciliation,

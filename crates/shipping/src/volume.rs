@@ -42,6 +42,9 @@ pub struct Mountpoint {
     pub path: String,
     /// Whether it is a file instead of a directory.
     pub is_file: bool,
+    /// The user and group of a new directory that is itself mounted. `None` means root.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<(u32, u32)>,
 }
 
 /// The shipped files of one volume. All methods block, and the caller must serialize calls.
@@ -193,11 +196,11 @@ impl VolumeFiles {
         Ok(merge.conflicts)
     }
 
-    /// Creates the targets of nested mounts. The runtime cannot create them in a read-only mount, and they must not be
+    /// Creates the targets of nested mounts, and missing subdirectories that are mounted. The runtime cannot create them in a read-only mount, and they must not be
     /// mistaken for container data.
     pub fn make_mountpoints(&mut self, mountpoints: &[Mountpoint]) -> io::Result<()> {
         let root = self.open()?;
-        for Mountpoint { path, is_file } in mountpoints {
+        for Mountpoint { path, is_file, owner } in mountpoints {
             let chain: Vec<&str> = std::iter::once(path.as_str()).chain(ancestors(path)).collect();
             for part in chain.into_iter().rev().skip(1) {
                 let place = DirEntryRef::of(&root, part)?;
@@ -213,6 +216,10 @@ impl VolumeFiles {
                     place.create_file()?;
                 } else {
                     make_directory(&root, part, 0o755)?;
+                    if let Some((user, group)) = owner.filter(|_| part == path) {
+                        let directory = crate::beneath::open(&root, part, nix::fcntl::OFlag::O_DIRECTORY)?;
+                        fchown(&directory, Some(user), Some(group))?;
+                    }
                 }
             }
         }

@@ -231,7 +231,7 @@ fn an_interrupted_update_leaves_no_data_and_no_conflict() {
 fn mountpoints_are_not_data() {
     let mut mount = Mount::new();
     mount.deploy();
-    let point = |path: &str, is_file| Mountpoint { path: path.to_owned(), is_file };
+    let point = |path: &str, is_file| Mountpoint { path: path.to_owned(), is_file, owner: None };
     mount.volume.make_mountpoints(&[point("node_modules", false), point("conf/site", true)]).unwrap();
     assert!(mount.data.join("node_modules").is_dir() && !mount.volume.is_written().unwrap());
     write(&mount.client, "conf/site", "1");

@@ -1,7 +1,8 @@
 //! Pure. Relative mounts, whose source paths exist on the client but not on the hosts. Each becomes a named volume that
 //! the client uploads its files to. A small file that no service can write becomes a config instead.
 //!
-//! A volume's name depends only on the stack file, never on the contents of the client's disk.
+//! A volume's name depends only on the stack file, never on the contents of the client's disk. A path within another one becomes a
+//! directory in that one's volume only at the deploy, because it may have a volume from an earlier release.
 
 use std::collections::BTreeSet;
 
@@ -56,7 +57,6 @@ impl Usage {
 pub(crate) fn replace(root: &mut Node, directory: &str, reader: &dyn Files, journal: &mut Journal) -> Vec<MountedPath> {
     let mut usages = usages(root, directory, reader);
     usages.retain(|_, usage| usage.is_supported());
-    note_nested(&usages, journal);
     note_collisions(&usages, journal);
     let Some(top) = root.as_mapping_mut() else { return Vec::new() };
     for (_, entry) in top.get_mut("services").and_then(|entry| entry.node.as_mapping_mut()).into_iter().flatten() {
@@ -153,19 +153,6 @@ fn note_collisions(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
             );
             journal.push(Problem::new(Code::Noted, *place, &Path::Root.key("services"), message));
         }
-    }
-}
-
-/// Warns about nested paths, because in Compose writes under one are also visible in the other.
-fn note_nested(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
-    for inner in usages.values().filter(|usage| !matches!(usage.found, Found::File(_))) {
-        let above = std::path::Path::new(&inner.mounted.path).ancestors().skip(1);
-        let mut outer = above.filter_map(|path| usages.get(path.to_str()?));
-        let Some(outer) = outer.find(|outer| outer.mounted.writable || inner.mounted.writable) else { continue };
-        let (one, other) = (&inner.mounted.source, &outer.mounted.source);
-        let message = format!("`{one}` and `{other}` are separate volumes: writes to one do not appear in the other");
-        let problem = Problem::new(Code::Noted, inner.place, &Path::Root.key("services"), message);
-        journal.push(problem.hint("to share written files, mount the same path in each service"));
     }
 }
 

@@ -519,8 +519,22 @@ fn a_small_read_only_file_is_a_config_and_a_socket_is_refused() {
     {
         assert!(with(mount).unwrap_err().contains("E0603"), "{mount}");
     }
-    assert!(render_all(&with("'.:/app', './data:/data'").unwrap().warnings).contains("separate volumes"));
     assert!(render_all(&with("'./a/b:/a', './a-b:/b'").unwrap().warnings).contains("`./a-b` uses `a-b-2`"));
+}
+
+#[test]
+fn replicas_are_warned_of_separate_data_unless_a_storage_group_keeps_them_together() {
+    let warnings = |rest: &str| {
+        let text =
+            format!("services:\n  web: {{image: 'web:1', volumes: ['./data:/data'], deploy: {{replicas: 2}}}}\n{rest}");
+        render_all(&parse_beside(&text, "/srv/shop").unwrap().warnings)
+    };
+    assert!(
+        warnings("").contains("DATA WARNING[E0909]") && warnings("").contains("do not share `./data`"),
+        "{}",
+        warnings("")
+    );
+    assert_eq!(warnings("  backup: {image: 'backup:1', volumes: ['./data:/data:ro']}"), "");
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use stack_agent::{Host, HostNetworks, Observed, ObservedContainer, ObservedState, Step, StepFailure};
-use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
-use stack_model::spec::PublishMode;
+use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, StandbyCopy, VolumeIdentity};
+use stack_model::spec::{MountSource, PublishMode};
 use stack_model::{AssignedTask, Health, Milliseconds, ServiceKey, TaskId, Timestamp};
 
 /// What a running container does, selected by the first word of its command.
@@ -62,15 +62,22 @@ struct Container {
     starts: u64,
     /// For a sidecar, the incarnation of its partner at its start.
     joined: Option<u64>,
+    /// The name of its anonymous volume.
+    anonymous: Option<String>,
 }
 
-/// A named volume.
+/// The path of the anonymous volume that the command `keep` has.
+const KEPT_PATH: &str = "/data";
+
+/// A volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FakeVolume {
     /// The identity reported to the controllers.
     pub identity: VolumeIdentity,
     /// Its data: the number of rows.
     pub rows: u64,
+    /// Set for an anonymous volume, once a container on this host has run with it.
+    pub mount: Option<AnonymousMount>,
 }
 
 /// A complete standby copy.
@@ -103,19 +110,38 @@ pub struct FakeHost {
     pub problem: Faults,
 }
 
+/// Whether a task's command has this word.
+#[must_use]
+pub fn does(assigned: &AssignedTask, word: &str) -> bool {
+    assigned.spec.container.command.iter().flatten().any(|argument| argument == word)
+}
+
 impl Container {
     /// The command `write` writes to its relative mounts, and `keep` has an anonymous volume.
     fn volumes(&self) -> stack_agent::ObservedVolumes {
         let spec = &self.assigned.spec;
-        let does = |word: &str| spec.container.command.iter().flatten().any(|argument| argument == word);
-        let has_written = does("write") && self.state != ObservedState::Created;
+        let has_written = does(&self.assigned, "write") && self.state != ObservedState::Created;
         let written = spec.container.relative_mounts.keys().filter(|_| has_written);
         stack_agent::ObservedVolumes {
             written: written.filter_map(|key| spec.volumes.get(key)?.name.clone()).collect(),
-            anonymous: does("keep").then(|| "/data".to_owned()).into_iter().collect(),
-            heir: does("keep").then(|| stack_agent::reconcile::plan::slot_name(&self.assigned)),
+            anonymous: self.anonymous.iter().map(|_| KEPT_PATH.to_owned()).collect(),
+            heir: self.anonymous.as_ref().map(|_| stack_agent::reconcile::plan::slot_name(&self.assigned)),
+            writes: written_volumes(&self.assigned).collect(),
+            host_paths: BTreeMap::new(),
         }
     }
+
+    fn names(&self) -> impl Iterator<Item = String> {
+        volume_names(&self.assigned).chain(self.anonymous.clone())
+    }
+}
+
+/// The named volumes that a task mounts without `:ro`.
+pub fn written_volumes(assigned: &AssignedTask) -> impl Iterator<Item = String> {
+    assigned.spec.container.mounts.iter().filter(|mount| !mount.read_only).filter_map(|mount| {
+        let MountSource::Volume { name: Some(key), .. } = &mount.source else { return None };
+        assigned.spec.volumes.get(key)?.name_for(assigned.slot).map(Into::into)
+    })
 }
 
 fn volume_names(assigned: &AssignedTask) -> impl Iterator<Item = String> {
@@ -145,13 +171,57 @@ impl FakeHost {
     fn inventory(&self) -> Inventory {
         let volumes = self.volumes.iter().map(|(name, volume)| (name.clone(), volume.identity.clone()));
         let standbys = self.standbys.iter().map(|(name, copy)| (name.clone(), copy.reported())).collect();
-        Inventory { volumes: volumes.collect(), removed: self.removed.clone(), standbys }
+        let anonymous = self.volumes.iter().filter_map(|(name, volume)| {
+            let users = self.containers.iter().filter(|(_, container)| container.anonymous.as_ref() == Some(name));
+            let task = users.map(|(task, _)| *task).max();
+            Some((name.clone(), AnonymousVolume { mount: volume.mount.clone()?, task }))
+        });
+        let runs_with = |name: &String| {
+            let running = self.containers.values().filter(|one| matches!(one.state, ObservedState::Running { .. }));
+            running.flat_map(Container::names).any(|other| other == *name)
+        };
+        let empty = self.volumes.iter().filter(|(name, volume)| volume.rows == 0 && !runs_with(name));
+        Inventory {
+            volumes: volumes.collect(),
+            removed: self.removed.clone(),
+            standbys,
+            anonymous: anonymous.collect(),
+            empty: empty.map(|(name, _)| name.clone()).collect(),
+        }
     }
 
     /// Whether any container, running or exited, uses a volume.
     #[must_use]
     pub fn is_in_use(&self, name: &str) -> bool {
-        self.containers.values().any(|container| volume_names(&container.assigned).any(|other| other == name))
+        self.containers.values().any(|container| container.names().any(|other| other == name))
+    }
+
+    /// The anonymous volume of a task's container.
+    #[must_use]
+    pub fn anonymous(&self, task: TaskId) -> Option<&String> {
+        self.containers.get(&task)?.anonymous.as_ref()
+    }
+
+    /// The anonymous volume for a new container: the claimed one, that of the slot's last container, or a new one.
+    fn inherit(&mut self, task: TaskId, assigned: &AssignedTask) -> String {
+        let claim = assigned.claim.clone().unwrap_or_default();
+        let of_slot = || {
+            let all = self.containers.iter().rev();
+            all.filter(|(_, other)| {
+                (&other.assigned.service, other.assigned.slot) == (&assigned.service, assigned.slot)
+            })
+        };
+        let previous =
+            of_slot().filter_map(|(_, other)| other.anonymous.as_ref()).filter(|name| !claim.stale.contains_key(*name));
+        let found =
+            claim.anonymous.get(KEPT_PATH).into_iter().chain(previous).find(|name| self.volumes.contains_key(*name));
+        let found = found.filter(|_| of_slot().all(|(other, _)| self.life(*other).is_none()));
+        let name = found.cloned().unwrap_or_else(|| format!("t{}.own_data", task.bits()));
+        let volume = self.volumes.entry(name.clone()).or_default();
+        volume.identity.id.get_or_insert_with(|| task.to_string());
+        volume.mount =
+            Some(AnonymousMount { service: assigned.service.clone(), slot: assigned.slot, path: KEPT_PATH.to_owned() });
+        name
     }
 
     /// Creates a task's missing volumes and increments their generations.
@@ -159,6 +229,13 @@ impl FakeHost {
         let claimed = stack_agent::claimed_volumes(assigned);
         for name in volume_names(assigned) {
             self.removed.remove(&name);
+            let is_stale = |volume: &FakeVolume| {
+                assigned.claim.as_ref().is_some_and(|claim| claim.rejects(&name, &volume.identity))
+            };
+            if let Some(stale) = self.volumes.get(&name).filter(|volume| is_stale(volume)).cloned() {
+                self.volumes.remove(&name);
+                self.volumes.insert(format!("{name}.superseded-{}", self.made), stale);
+            }
             let claim = assigned.claim.as_ref().filter(|_| claimed.contains(&name));
             let identity = &mut self.volumes.entry(name).or_default().identity;
             identity.id.get_or_insert_with(|| task.to_string());
@@ -258,6 +335,7 @@ impl FakeHost {
                         state: ObservedState::Created,
                         starts: 0,
                         joined: None,
+                        anonymous: does(assigned, "keep").then(|| self.inherit(*task, assigned)),
                     };
                     self.containers.insert(*task, container);
                 }
@@ -285,6 +363,11 @@ impl FakeHost {
                     found.joined = joined;
                     let health = has_check.then_some(Health::Starting);
                     found.state = ObservedState::Running { pid, since: now, health };
+                    let generation = found.assigned.claim.as_ref().map_or(0, |claim| claim.generation).max(1);
+                    for name in found.volumes().written {
+                        let volume = self.volumes.get_mut(&name).filter(|volume| volume.identity.generation == 0);
+                        volume.into_iter().for_each(|volume| volume.identity.generation = generation);
+                    }
                 }
             }
             Step::Stop { task, container, .. } => {

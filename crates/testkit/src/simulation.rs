@@ -19,6 +19,7 @@ mod faults;
 mod images;
 mod ingress;
 mod invariants;
+mod kept;
 mod networks;
 mod operator;
 mod placement;

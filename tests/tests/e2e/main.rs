@@ -46,6 +46,7 @@ mod sharing;
 mod sidecars;
 mod stack_files;
 mod standby;
+mod storage;
 mod subnets;
 mod swarm;
 mod tutorial;

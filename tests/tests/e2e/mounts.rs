@@ -240,6 +240,10 @@ fn the_volume_of_an_image_survives_restarts_and_updates() {
     assert!(project.run("plan").contains("no longer mounts its anonymous volume at /data"));
     let volumes = project.0.host_directory(&project.node("db")).join("state/volumes");
     project.0.stack_ok(&["rm", "shop"]);
-    project.0.wait("their removal", || fs::read_dir(&volumes).unwrap().next().map_or(Ok(()), Err));
+    assert_eq!(project.0.stack_ok(&["volume", "ls"]).matches(".own_").count(), 3, "they are kept");
+    project.0.wait("their removal", || {
+        let _ = project.0.stack(&["volume", "prune", "--yes"]);
+        fs::read_dir(&volumes).unwrap().next().map_or(Ok(()), Err)
+    });
     project.0.down();
 }

@@ -103,9 +103,10 @@ volumes: {{rows: }}
     let mut volumes = cluster.json(&["volume", "ls"]);
     let size = volumes[0].as_object_mut().and_then(|volume| volume.remove("size_bytes"));
     assert!(size.is_some_and(|size| size.as_u64() > Some(0)), "{volumes}");
-    let expected = serde_json::json!([
-        {"name": "shop_rows", "nodes": [home], "services": ["shop/db"], "bound": {home.as_str(): ["shop/db"]}, "only_on": [home]}
-    ]);
+    let expected = serde_json::json!([{
+        "name": "shop_rows", "nodes": [home], "state": "current", "copies": [{"node": home, "state": "current"}],
+        "services": ["shop/db"], "bound": {home.as_str(): ["shop/db"]}, "only_on": [home]
+    }]);
     assert_eq!(volumes, expected);
     let drained = text(&cluster.stack(&["node", "drain", &home]));
     assert!(drained.contains("shop/db stays on the node: its volume shop_rows exists only there"), "{drained}");

@@ -128,7 +128,7 @@ pub(crate) async fn run(State(host): State<OneOff>, body: Body) -> Result<Respon
     let id: ContainerId = task.to_string().parse().map_err(|error| internal(&error))?;
     let cleaning = CleanupGuard { engine: engine.clone(), id: id.clone(), files: files.clone(), task };
     files.prepare(task, &assigned.spec.files, &|text| filled(text, task, &assigned, place)).map_err(rejection)?;
-    relative.configure(&assigned.spec, &mut config).await.map_err(rejection)?;
+    relative.configure(&assigned, &mut config).await.map_err(rejection)?;
     let config = adapted(config, run, task, joins);
     engine.create(Some(id.clone()), config).await.map_err(|error| Rejection::of(ErrorCode::Unprocessable, &error))?;
     let attachment = engine.streams().attach_with_backpressure(&id, streams).await.map_err(|error| internal(&error))?;

@@ -16,7 +16,7 @@ use crate::reconcile::plan::Step;
 pub struct Observed {
     /// The containers, by task.
     pub containers: BTreeMap<TaskId, ObservedContainer>,
-    /// The named volumes, read after the containers.
+    /// The volumes, read after the containers.
     pub inventory: Inventory,
 }
 
@@ -30,11 +30,10 @@ pub struct ObservedContainer {
     pub ports: Vec<(u16, &'static str)>,
     /// The output of the latest health check, if that check made the container unhealthy.
     pub complaint: Option<String>,
-    /// The container's data outside the volumes named in the stack file.
     pub volumes: ObservedVolumes,
 }
 
-/// A container's data outside the volumes named in the stack file.
+/// A container's data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedVolumes {
     /// The volumes of relative mounts that a container has written to.
@@ -44,6 +43,10 @@ pub struct ObservedVolumes {
     /// The slot whose next container inherits the anonymous volumes, as `STACK/SERVICE.SLOT`. `None` if there are no
     /// such volumes.
     pub heir: Option<String>,
+    /// The named volumes and the host paths that it can write to.
+    pub writes: BTreeSet<String>,
+    /// See [`stack_model::TaskStatus::host_paths`].
+    pub host_paths: BTreeMap<String, bool>,
 }
 
 /// The state of a container.

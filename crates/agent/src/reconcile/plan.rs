@@ -120,12 +120,14 @@ pub fn plan(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Steps
     let mut leaving_ports = LeavingPorts::new();
     // Slots whose anonymous volumes a stopping container still writes to.
     let mut handing_over = BTreeSet::new();
+    let mut leaving_writers = Vec::new();
     for (task, container) in &have.containers {
         let assigned = want.tasks.get(task);
         let stays = assigned.is_some_and(|assigned| assigned.desired == DesiredState::Running);
         let runs = matches!(container.state, ObservedState::Running { .. });
         if runs && !stays {
             handing_over.extend(&container.volumes.heir);
+            leaving_writers.extend(container.volumes.writes.iter().map(|storage| (storage.as_str(), assigned)));
             leaving_ports.extend(container.ports.iter().map(|(number, protocol)| (*number, *protocol, assigned)));
         }
         if inputs.busy.contains(task) || stays {
@@ -165,7 +167,10 @@ pub fn plan(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Steps
                     handing_over.contains(&slot_name(assigned)) || lacks_volume() || member.blocks_creation()
                 }
                 Some(Step::Start { .. }) => {
-                    claim.is_some_and(|claim| !claim.confirmed) || lacks_volume() || member.blocks_start()
+                    claim.is_some_and(|claim| !claim.confirmed)
+                        || lacks_volume()
+                        || member.blocks_start()
+                        || container.is_some_and(|container| awaits_writer(container, assigned, &leaving_writers))
                 }
                 _ => false,
             };
@@ -182,10 +187,25 @@ pub fn slot_name(assigned: &AssignedTask) -> String {
     format!("{}.{}", assigned.service, assigned.slot)
 }
 
-/// Whether removing a container would delete anonymous volumes that its slot still needs on this host.
+/// Whether a container's first start would give its storage a second writer. The leader cannot wait for a container that it has given
+/// up while the host was away. The replicas of one service share their storage anyway.
+fn awaits_writer(
+    container: &ObservedContainer,
+    assigned: &AssignedTask,
+    leaving: &[(&str, Option<&AssignedTask>)],
+) -> bool {
+    let is_rival = |(storage, other): &(&str, Option<&AssignedTask>)| {
+        other.is_none_or(|other| other.service != assigned.service || other.slot == assigned.slot)
+            && container.volumes.writes.iter().any(|own| stack_model::inventory::overlap(own, storage))
+    };
+    container.state == ObservedState::Created && leaving.iter().any(is_rival)
+}
+
+/// Whether removing a container would hide its anonymous volumes from the slot's next one, whose claim may not name them.
 fn awaits_heir(container: &ObservedContainer, want: &Assignment, have: &Observed) -> bool {
     let Some(slot) = &container.volumes.heir else { return false };
-    let mut heirs = want.tasks.iter().filter(|(_, assigned)| slot_name(assigned) == *slot).peekable();
+    let is_heir = |assigned: &AssignedTask| assigned.desired == DesiredState::Running && slot_name(assigned) == *slot;
+    let mut heirs = want.tasks.iter().filter(|(_, assigned)| is_heir(assigned)).peekable();
     heirs.peek().is_some() && heirs.all(|(task, _)| !have.containers.contains_key(task))
 }
 

@@ -70,6 +70,7 @@ fn status(member: Member<'_>, memory: &TaskMemory) -> TaskStatus {
         container: container.map(|container| container.id.clone()),
         written_volumes: container.map(|container| container.volumes.written.clone()).unwrap_or_default(),
         anonymous_volumes: container.map(|container| container.volumes.anonymous.clone()).unwrap_or_default(),
+        host_paths: container.map(|container| container.volumes.host_paths.clone()).unwrap_or_default(),
         ..TaskStatus::assigned(now)
     };
     // When the phase began, if the container reports it.

@@ -14,6 +14,7 @@ use stack_engine::volume::{VolumeError, Volumes};
 use stack_engine::{Engine, RemoveOptions};
 use stack_images::registry::{Credentials, PullError};
 use stack_images::{Reach, Reference};
+use stack_model::inventory::AnonymousVolume;
 use stack_model::lifecycle::Hook;
 use stack_model::spec::{Image, PullPolicy};
 use stack_model::{AssignedTask, Health, NodeId, RegistryCredential, TaskId, Timestamp, registry_of};
@@ -32,6 +33,7 @@ use crate::reconcile::host::{Host, Observed, ObservedContainer, ObservedState, O
 use crate::reconcile::networks::{HostNetworks, Networks};
 use crate::reconcile::plan::Step;
 use crate::runtime::docker_socket;
+use crate::runtime::mounts::host_paths::{self, HostPaths};
 use crate::runtime::mounts::{RelativeVolumes, anonymous};
 use crate::runtime::translate::{
     DescribedVolume, TASK_LABEL, TaskHost, container_config, described_volumes, external_volumes, filled, slot_of,
@@ -76,6 +78,7 @@ pub struct EngineHost {
     files: Files,
     address: IpAddr,
     inventory: InventoryCache,
+    host_paths: HostPaths,
 }
 
 impl EngineHost {
@@ -91,7 +94,18 @@ impl EngineHost {
         address: IpAddr,
     ) -> Self {
         let (engine, inventory) = (relative.engine().clone(), InventoryCache::default());
-        Self { engine, relative, tunnels, node, node_name, networks, files, address, inventory }
+        Self {
+            engine,
+            relative,
+            tunnels,
+            node,
+            node_name,
+            networks,
+            files,
+            address,
+            inventory,
+            host_paths: HostPaths::default(),
+        }
     }
 
     /// Wakes the reconcile loop on every container event, until `stop`.
@@ -129,6 +143,7 @@ impl EngineHost {
             networks: &known.assigned,
             files: self.files.root(),
         };
+        inventory::set_stale_aside(&self.engine, assigned).await?;
         inventory::claim(self.engine.volumes(), assigned).await?;
         require_volumes(self.engine.volumes(), &external_volumes(task, assigned, place))?;
         make_volumes(self.engine.volumes(), &described_volumes(task, assigned, place))?;
@@ -139,8 +154,9 @@ impl EngineHost {
             super::translate::join_partner(&mut config, sidecar, &partner);
         }
         docker_socket::give(&mut config, self.engine.run_directory());
-        self.relative.configure(&assigned.spec, &mut config).await?;
-        anonymous::inherit(&self.engine, &id, &mut config)?;
+        self.relative.configure(assigned, &mut config).await?;
+        inventory::create_claimed(self.engine.volumes(), assigned)?;
+        anonymous::inherit(&self.engine, &id, assigned.claim.as_ref(), &mut config)?;
         let created = self.engine.create(Some(id), config).await;
         created.map_err(|error| StepFailure { may_heal: error.is_retryable(), message: full_text(&error) })?;
         // Claim again, to cover the volumes that were created with the container.
@@ -239,10 +255,18 @@ impl EngineHost {
     async fn remove(&self, container: &str) -> Result<(), StepFailure> {
         let Some(container) = self.engine.inspect(&container_id(container)?) else { return Ok(()) };
         let (engine, volumes) = (self.engine.clone(), anonymous::of(&self.engine, &container));
-        let options = RemoveOptions { force: true, volumes: true };
+        // Once the container is gone, nothing else tells what its volumes belong to.
+        let used = anonymous::mounts(&engine, &container, self.node);
+        if !used.is_empty() {
+            let (volumes, used) = (engine.volumes().clone(), used.clone());
+            let attached = tokio::task::spawn_blocking(move || inventory::attach(&volumes, used));
+            attached.await.map_err(|error| StepFailure::retryable(&error))?;
+        }
+        let options = RemoveOptions { force: true, volumes: used.is_empty() };
         engine.remove(&container.id, options).await.map_err(|error| StepFailure::retryable(&error))?;
         self.relative.release(&container).await;
-        let released = tokio::task::spawn_blocking(move || anonymous::release(&engine, &volumes));
+        self.host_paths.forget(&container.id);
+        let released = tokio::task::spawn_blocking(move || anonymous::release(&engine, &volumes, &used));
         released.await.map_err(|error| StepFailure::retryable(&error))
     }
 
@@ -338,16 +362,22 @@ fn observed(container: &Container, volumes: ObservedVolumes) -> ObservedContaine
 
 impl Host for EngineHost {
     async fn observe(&self) -> Observed {
-        let mut containers = BTreeMap::new();
-        for container in self.engine.list() {
+        let (mut containers, mut used) = (BTreeMap::new(), BTreeMap::new());
+        let mut listed = self.engine.list();
+        // Of the containers with one anonymous volume, the newest is reported.
+        listed.sort_by_key(|container| container.created_at);
+        for container in listed {
             let Some(task) = container.labels.get(TASK_LABEL).and_then(|task| task.parse().ok()) else { continue };
-            let anonymous: BTreeSet<String> =
-                anonymous::in_use(&self.engine, &container).into_iter().map(|volume| volume.target).collect();
+            let mounts = anonymous::mounts(&self.engine, &container, self.node);
+            let anonymous: BTreeSet<String> = mounts.values().map(|mount| mount.path.clone()).collect();
+            used.extend(mounts.into_iter().map(|(name, mount)| (name, AnonymousVolume { mount, task: Some(task) })));
             let heir = if anonymous.is_empty() { None } else { slot_of(&container.labels) };
-            let volumes = ObservedVolumes { written: self.relative.written(&container).await, anonymous, heir };
-            containers.insert(task, observed(&container, volumes));
+            let (written, writes) = (self.relative.written(&container).await, host_paths::writes(&container));
+            let host_paths = self.host_paths.of(&container, &writes);
+            containers
+                .insert(task, observed(&container, ObservedVolumes { written, anonymous, heir, writes, host_paths }));
         }
-        Observed { containers, inventory: self.inventory.get(self.engine.volumes()).await }
+        Observed { containers, inventory: self.inventory.get(&self.engine, used).await }
     }
 
     fn keep_volumes(&self, names: &BTreeSet<String>) {

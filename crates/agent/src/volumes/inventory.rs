@@ -1,11 +1,15 @@
-//! The named volumes of this host, for its reports and for the claims of its tasks.
+//! The volumes of this host, for its reports and for the claims of its tasks.
 
+use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use stack_engine::volume::{Volume, VolumeError, Volumes};
+use serde::{Deserialize, Serialize};
+use stack_engine::Engine;
+use stack_engine::container::ContainerState;
+use stack_engine::volume::{Volume, VolumeDataError, VolumeError, Volumes};
 use stack_model::AssignedTask;
-use stack_model::inventory::{Inventory, VolumeIdentity};
+use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeIdentity};
 
 use crate::reconcile::host::StepFailure;
 use crate::reconcile::report::missing_volume;
@@ -21,27 +25,92 @@ pub(crate) fn identity(volume: &Volume) -> VolumeIdentity {
     VolumeIdentity { id: Some(volume.id()), generation: volume.generation }
 }
 
-fn is_anonymous(volume: &Volume) -> bool {
+/// What [`Volume::attachment`] holds. Data that is set aside keeps its record under another name, and is then no longer attached.
+#[derive(Serialize, Deserialize)]
+struct Attachment {
+    volume: String,
+    mount: AnonymousMount,
+}
+
+fn mount_of(volume: &Volume) -> Option<AnonymousMount> {
+    let attachment: Attachment = serde_json::from_str(volume.attachment.as_deref()?).ok()?;
+    (attachment.volume == volume.name).then_some(attachment.mount)
+}
+
+/// Makes anonymous volumes of tasks part of the inventory. Blocks.
+pub(crate) fn attach(volumes: &Volumes, mounts: impl IntoIterator<Item = (String, AnonymousMount)>) {
+    for (volume, mount) in mounts {
+        let Ok(attachment) = serde_json::to_string(&Attachment { volume: volume.clone(), mount }) else { continue };
+        match volumes.attach(&volume, attachment) {
+            // An exited container outlives a volume that has moved.
+            Ok(()) | Err(VolumeError::Missing { .. } | VolumeError::Busy { .. }) => {}
+            Err(error) => tracing::warn!(volume, %error, "cannot record an anonymous volume"),
+        }
+    }
+}
+
+/// Whether it is the anonymous volume of a standalone container, or of a task that has not run yet.
+fn is_private(volume: &Volume) -> bool {
     volume.owner.is_some() || (volume.name.len() == 64 && volume.name.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
+fn read(volumes: &Volumes) -> Inventory {
+    let standbys = crate::volumes::standby::store::list(volumes);
+    let mut inventory = Inventory { removed: volumes.removed(), standbys, ..Inventory::default() };
+    for volume in volumes.list().into_iter().filter(|volume| !is_private(volume)) {
+        inventory
+            .anonymous
+            .extend(mount_of(&volume).map(|mount| (volume.name.clone(), AnonymousVolume { mount, task: None })));
+        inventory.empty.extend(volumes.is_empty(&volume).then(|| volume.name.clone()));
+        inventory.volumes.insert(volume.name.clone(), identity(&volume));
+    }
+    inventory
+}
+
 impl InventoryCache {
-    pub(crate) async fn get(&self, volumes: &Volumes) -> Inventory {
+    /// `used` has the anonymous volumes of the tasks' containers.
+    pub(crate) async fn get(&self, engine: &Engine, used: BTreeMap<String, AnonymousVolume>) -> Inventory {
+        let mut inventory = self.cached(engine.volumes()).await;
+        let new = used.iter().filter(|(name, _)| !inventory.anonymous.contains_key(*name));
+        let new: Vec<_> = new.map(|(name, volume)| (name.clone(), volume.mount.clone())).collect();
+        if !new.is_empty() {
+            let volumes = engine.volumes().clone();
+            // After a panic, the next pass tries again.
+            let _ = tokio::task::spawn_blocking(move || attach(&volumes, new)).await;
+            inventory = self.cached(engine.volumes()).await;
+        }
+        for (name, volume) in &mut inventory.anonymous {
+            volume.task = used.get(name).and_then(|used| used.task);
+        }
+        // The controllers leave an empty volume behind, so this must not be stale.
+        let (mut empty, engine) = (std::mem::take(&mut inventory.empty), engine.clone());
+        if !empty.is_empty() {
+            let check = move || {
+                let (users, volumes) = (engine.volume_users(), engine.volumes());
+                let runs = |id: &String| {
+                    let container = id.parse().ok().and_then(|id| engine.inspect(&id));
+                    container.is_some_and(|found| {
+                        matches!(found.state, ContainerState::Starting | ContainerState::Running { .. })
+                    })
+                };
+                empty.retain(|name| {
+                    !users.get(name).into_iter().flatten().any(runs)
+                        && volumes.inspect(name).is_ok_and(|volume| volumes.is_empty(&volume))
+                });
+                empty
+            };
+            inventory.empty = tokio::task::spawn_blocking(check).await.unwrap_or_default();
+        }
+        inventory
+    }
+
+    async fn cached(&self, volumes: &Volumes) -> Inventory {
         let (version, cached) = (volumes.version(), self.0.lock().unwrap_or_else(PoisonError::into_inner).clone());
         match cached {
             Some((known, at, inventory)) if known == version && at.elapsed() < MAX_AGE => inventory,
             previous => {
                 let volumes = volumes.clone();
-                let read = tokio::task::spawn_blocking(move || {
-                    let named = volumes.list().into_iter().filter(|volume| !is_anonymous(volume));
-                    let found = named.map(|volume| (volume.name.clone(), identity(&volume))).collect();
-                    Inventory {
-                        volumes: found,
-                        removed: volumes.removed(),
-                        standbys: crate::volumes::standby::store::list(&volumes),
-                    }
-                });
-                let Ok(inventory) = read.await else {
+                let Ok(inventory) = tokio::task::spawn_blocking(move || read(&volumes)).await else {
                     return previous.map(|(_, _, previous)| previous).unwrap_or_default();
                 };
                 *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -50,6 +119,24 @@ impl InventoryCache {
             }
         }
     }
+}
+
+/// Renames the copies that a task must not mount, so that it starts with new ones and the old data stays.
+pub(crate) async fn set_stale_aside(engine: &Engine, assigned: &AssignedTask) -> Result<(), StepFailure> {
+    let Some(claim) = assigned.claim.clone().filter(|claim| !claim.stale.is_empty()) else { return Ok(()) };
+    let names = assigned.spec.volumes.values().filter_map(|volume| volume.name_for(assigned.slot));
+    let (names, engine): (Vec<String>, _) = (names.map(Into::into).collect(), engine.clone());
+    let work = move || {
+        let is_stale =
+            |name: &&String| engine.volumes().inspect(name).is_ok_and(|found| claim.rejects(name, &identity(&found)));
+        // Another task may set the same copy aside, and create the new one, between the check and the rename.
+        static RENAMING: Mutex<()> = Mutex::new(());
+        let _renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
+        let renamed: Result<(), VolumeDataError> =
+            names.iter().filter(is_stale).try_for_each(|name| engine.volume_data().set_volume_aside(name));
+        renamed.map_err(|error| StepFailure::retryable(&error))
+    };
+    tokio::task::spawn_blocking(work).await.map_err(|error| StepFailure::retryable(&error))?
 }
 
 /// The volumes that get the generation of a task's claim. A copy of shipped files without a recorded write keeps
@@ -81,4 +168,14 @@ pub(crate) async fn claim(volumes: &Volumes, assigned: &AssignedTask) -> Result<
         })
     };
     tokio::task::spawn_blocking(work).await.map_err(|error| StepFailure::retryable(&error))?
+}
+
+/// Creates the volumes that a task claims. The engine would do so only at the start, too late for the controllers to record their
+/// identities in the claim.
+pub(crate) fn create_claimed(volumes: &Volumes, assigned: &AssignedTask) -> Result<(), StepFailure> {
+    claimed_volumes(assigned).iter().try_for_each(|name| match volumes.ensure(name, &BTreeMap::new(), None) {
+        // A name with a placeholder is not the one on the host.
+        Ok(_) | Err(VolumeError::Name { .. }) => Ok(()),
+        Err(error) => Err(StepFailure::retryable(&error)),
+    })
 }

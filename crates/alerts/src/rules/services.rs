@@ -159,7 +159,7 @@ impl Subject<'_> {
 
     /// The key of the lost host that has the slot's task or data, or had its task until the present one replaced it.
     fn lost_host(&self, slot: Slot) -> Option<String> {
-        let pinned = volumes::bound(self.state, self.key, self.service, slot).map(|(node, _)| node);
+        let pinned = volumes::location::bound(self.state, self.key, self.service, slot).map(|anchor| anchor.node);
         let tasks = self.newest_first(slot);
         let is_replacement = tasks.first().is_some_and(|task| task.status.exit_code.is_none());
         let replaced = tasks.get(1).filter(|task| is_replacement && task.status.phase == Phase::Lost);

@@ -16,9 +16,11 @@ use stack_model::{Digest, Milliseconds, NodeRole, ServiceKey, ServiceName, Stack
 use crate::arguments::DeployArguments;
 use crate::commands::build::{self, Choice};
 use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
+use crate::commands::nesting;
 use crate::commands::restart::restart_rest;
 use crate::commands::route_report::RouteReport;
 use crate::commands::shipping::Mounts;
+use crate::commands::status::warn_about_data;
 use crate::commands::wait::{Follower, Goal, wait_for};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
@@ -37,11 +39,18 @@ const MIN_DEPLOY_TIMEOUT: Duration = Duration::from_secs(1);
 pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<ExitCode, Failure> {
     let mut asked = stack_files::read(&arguments.files)?;
     let services: BTreeSet<ServiceName> = arguments.service.iter().cloned().collect();
-    restrict(&mut asked, &services)?;
-    let mut request = DeployRequest { prune: arguments.prune, ..asked.request };
+    if let Some(unknown) = services.iter().find(|name| !asked.request.spec.services.contains_key(*name)) {
+        return Err(Failure::new(ExitCode::NotFound, format!("the service `{unknown}` is not in the stack file")));
+    }
     let client = session.client()?;
+    for warning in nesting::join(&client, &mut asked.request.spec, &mut asked.mounted_paths).await? {
+        output::data_warning(&warning);
+    }
+    restrict(&mut asked, &services);
+    let mut request = DeployRequest { prune: arguments.prune, ..asked.request };
     let name = request.spec.name.clone();
     let has_routes = request.spec.services.values().any(|service| !service.ingress.is_empty());
+    let has_mounts = request.spec.services.values().any(|service| !service.container.mounts.is_empty());
     let choice = match (arguments.build, arguments.no_build) {
         (true, _) => Choice::All,
         (false, true) => Choice::None,
@@ -116,11 +125,14 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         if has_routes || routes.had_routes() {
             routes.finish(&client, name.as_str(), timeout.left()).await?;
         }
+        if has_mounts {
+            warn_about_data(&client, Some(name.as_str())).await;
+        }
         // An image's `VOLUME` declarations are known only to the hosts, not to the client.
         for (service, path) in anonymous_volumes(&client, name.as_str()).await.difference(&known_volumes) {
             output::note(&format!(
-                "{service} has an anonymous volume at {}, which is not backed up. It survives restarts and updates \
-                 on its host; mount a named volume there for important data",
+                "{service} has an anonymous volume at {}, which is not backed up. It follows its task, unless the \
+                 host is lost; mount a named volume there for important data",
                 path.escape_debug()
             ));
         }
@@ -132,13 +144,10 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
 }
 
 /// Drops the builds and uploads that the services named with `--service` do not need.
-fn restrict(files: &mut ParsedFiles, names: &BTreeSet<ServiceName>) -> Result<(), Failure> {
+fn restrict(files: &mut ParsedFiles, names: &BTreeSet<ServiceName>) {
     let all = &files.request.spec.services;
-    if let Some(unknown) = names.iter().find(|name| !all.contains_key(*name)) {
-        return Err(Failure::new(ExitCode::NotFound, format!("the service `{unknown}` is not in the stack file")));
-    }
     if names.is_empty() {
-        return Ok(());
+        return;
     }
     let is_named = |name: &str| names.iter().any(|named| named.as_str() == name);
     let chosen =
@@ -151,7 +160,6 @@ fn restrict(files: &mut ParsedFiles, names: &BTreeSet<ServiceName>) -> Result<()
         files.builds.iter().filter(|build| is_used(&build.image)).map(|build| build.service.to_string()).collect();
     let needed = if builders.is_empty() { BTreeSet::new() } else { build::needed(&files.builds, &builders) };
     files.builds.retain(|build| needed.contains(build.service.as_str()));
-    Ok(())
 }
 
 async fn supports_releases(client: &Client, timeout: Timeouts) -> Result<bool, Failure> {
@@ -286,6 +294,18 @@ pub async fn scale(
     if !detach {
         for stack in stacks {
             wait_for(&client, &stack, Goal { ignores_updates: true, ..Goal::services(&asked) }, timeouts).await?;
+            warn_about_data(&client, Some(&stack)).await;
+        }
+        // Older controllers cannot list volumes.
+        let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], timeouts.quick()).await.unwrap_or_default();
+        for volume in volumes.iter().filter(|volume| volume.nodes.len() > 1 && !volume.only_on.is_empty()) {
+            if let Some(service) = volume.services.iter().find(|service| asked.contains(service)) {
+                output::data_warning(&format!(
+                    "the replicas of {service} do not share volume {}: {} each have their own data (`stack explain E0909`)",
+                    volume.name,
+                    volume.nodes.join(" and ")
+                ));
+            }
         }
     }
     Ok(ExitCode::Done)
@@ -300,7 +320,9 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
         return Err(suggest_stack(&client, error.into(), stack).await);
     }
     let is_of_it = |volume: &&VolumeView| volume.services.iter().any(|service| service.stack.as_str() == stack);
-    let kept: Vec<String> = volumes.iter().filter(is_of_it).map(|volume| volume.name.clone()).collect();
+    let has_data = |volume: &&VolumeView| volume.anonymous.is_none() || !volume.only_on.is_empty();
+    let kept: Vec<String> =
+        volumes.iter().filter(is_of_it).filter(has_data).map(|volume| volume.name.clone()).collect();
     if !kept.is_empty() {
         output::progress(&format!("volumes kept: {}", kept.join(" ")));
         output::hint("`stack volume rm NAME` deletes a volume and its data");

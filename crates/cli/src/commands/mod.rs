@@ -39,6 +39,7 @@ mod log_printer;
 pub mod logs;
 mod long_lines;
 pub mod names;
+mod nesting;
 pub mod network;
 pub mod node;
 pub mod node_drain;

@@ -17,7 +17,7 @@ use crate::request::{QUICK, Timeouts};
 /// Timeout for copying all of a node's images to other hosts.
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The volumes that pin tasks to a node, including those of services that currently have no tasks.
+/// The volumes with data that only this node has, including those that no task uses.
 async fn binding(client: &Client, node: &str) -> Vec<VolumeView> {
     // Older controllers cannot list volumes, and they reschedule every task.
     let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
@@ -25,6 +25,10 @@ async fn binding(client: &Client, node: &str) -> Vec<VolumeView> {
         .into_iter()
         .filter(|volume| volume.bound.contains_key(node) || volume.only_on.iter().any(|only| only == node))
         .collect()
+}
+
+fn is_movable(volume: &VolumeView, node: &str) -> bool {
+    volume.nodes == [node] || volume.bound.contains_key(node)
 }
 
 async fn tasks_on(client: &Client, node: &str) -> Result<Vec<TaskView>, Failure> {
@@ -53,16 +57,24 @@ pub async fn finish_drain(
     if move_volumes {
         move_all(client, node, &mut left).await?;
     }
-    let staying = binding(client, node).await;
+    let mut staying = binding(client, node).await;
+    // The leader moves the anonymous volumes of tasks.
+    staying.retain(|volume| volume.anonymous.is_none() || volume.services.is_empty());
     for volume in &staying {
         for service in volume.bound.get(node).into_iter().flatten() {
             output::progress(&format!("{service} stays on the node: its volume {} exists only there", volume.name));
         }
-        if !volume.bound.contains_key(node) {
+        if !is_movable(volume, node) {
+            let name = &volume.name;
+            output::data_warning(&format!(
+                "{node} keeps its own copy of volume {name}, which cannot be merged with another. `stack volume backup {name} FILE \
+                 --node {node}` saves it, and `stack volume rm {name} --node {node}` discards it"
+            ));
+        } else if !volume.bound.contains_key(node) {
             output::progress(&format!("volume {} exists only on this node and is not moved", volume.name));
         }
     }
-    if !staying.is_empty() {
+    if staying.iter().any(|volume| is_movable(volume, node)) {
         output::hint(&format!(
             "`stack node drain {node} --move-volumes` moves them too; `stack scale SERVICE=0` stops a service"
         ));
@@ -102,6 +114,7 @@ pub async fn finish_drain(
     };
     let at = |stage: EvictionStage| evictions.iter().filter(move |eviction| eviction.stage == stage);
     if let count @ 1.. = at(EvictionStage::Pinned).count() {
+        at(EvictionStage::Pinned).for_each(|eviction| output::progress(&line(eviction)));
         return Err(Failure::new(
             ExitCode::NotConverged,
             format!("{count} tasks cannot leave {node} because of their volumes"),
@@ -191,19 +204,23 @@ async fn wait_for_standbys(client: &Client, node: &str, timeouts: Timeouts) -> R
     }
 }
 
-/// Moves all volumes that pin tasks to a node.
+/// Moves all volumes that are only on this node.
 async fn move_all(client: &Client, node: &str, timeout: &mut Duration) -> Result<(), Failure> {
     let mut begun = Vec::new();
     let mut failed: Option<Failure> = None;
-    for volume in binding(client, node).await {
-        // The volumes of one task move together.
-        let present = binding(client, node).await.into_iter().find(|other| other.name == volume.name);
-        if present.as_ref().is_none_or(|present| present.moving.is_some()) {
+    for volume in binding(client, node).await.into_iter().filter(|volume| is_movable(volume, node)) {
+        // The volumes of a storage group move together, and the leader moves anonymous ones by itself.
+        let has_begun = async || {
+            let present = binding(client, node).await.into_iter().find(|other| other.name == volume.name);
+            present.is_none_or(|present| present.moving.is_some())
+        };
+        if has_begun().await {
             begun.push((volume.name, 0));
             continue;
         }
         match begin_move(client, &volume.name, None).await {
             Ok(written) => begun.push((volume.name, written.revision)),
+            Err(_) if has_begun().await => begun.push((volume.name, 0)),
             Err(failure) => {
                 output::progress(&format!("{} was not moved: {}", volume.name, failure.message));
                 failed.get_or_insert(failure);

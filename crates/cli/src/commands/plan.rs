@@ -7,9 +7,9 @@ use stack_api::views::{Difference, PlanAction, PlanView};
 use stack_stackfile::{Build, NamedSource};
 
 use crate::arguments::PlanArguments;
-use crate::commands::build;
 use crate::commands::deploy::{ask, warn_about_images};
 use crate::commands::shipping::Mounts;
+use crate::commands::{build, nesting};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::{SLOW, Session, Timeouts};
@@ -19,17 +19,18 @@ use crate::stack_files;
 const MAX_LISTED_ENTRIES: usize = 50;
 
 pub async fn plan(session: &Session, arguments: PlanArguments) -> Result<ExitCode, Failure> {
-    let asked = stack_files::read(&arguments.files)?;
+    let mut asked = stack_files::read(&arguments.files)?;
     let mut request = DeployRequest { prune: arguments.prune, ..asked.request };
     let (name, client) = (request.spec.name.clone(), session.client()?);
     let built = build::for_plan(&client, &mut request.spec, &asked.builds).await?;
+    let unnested = nesting::join(&client, &mut request.spec, &mut asked.mounted_paths).await?;
     let mounts = Mounts::preview(&client, &request.spec, asked.mounted_paths).await?;
     let mut uploads = mounts.plan(&mut request.spec);
     uploads.extend(other_uploads(&request, asked.builds.iter().filter(|build| built.contains_key(&build.service))));
     let mut plan: PlanView = ask(&client, routes::PLAN, request, Timeouts::new(SLOW)).await?;
     build::show_in_plan(&mut plan, &built);
     plan.uploads = uploads;
-    plan.data_warnings.extend(mounts.warnings());
+    plan.data_warnings.extend(unnested.into_iter().chain(mounts.warnings()));
     warn_about_images(&plan.images);
     if arguments.format == Format::Json {
         output::json(&plan)?;

@@ -27,6 +27,24 @@ pub async fn run(session: &Session, arguments: &StatusArguments) -> Result<ExitC
     Ok(if arguments.exit_code && has_problems { ExitCode::NotConverged } else { ExitCode::Done })
 }
 
+/// Prints the services that run apart from their data, after a command that may have caused that. It has succeeded in any case, so
+/// errors are ignored.
+pub async fn warn_about_data(client: &stack_api::Client, stack: Option<&str>) {
+    let Ok(StatusView { problems, .. }) = client.invoke(routes::STATUS, &[], QUICK).await else { return };
+    let is_meant = |key: &str, of: Option<&stack_model::StackName>| {
+        key.starts_with(stack_model::alert::DATA_KEY)
+            && stack.is_none_or(|stack| of.is_some_and(|of| of.as_str() == stack))
+    };
+    for ProblemView { problem, .. } in &problems {
+        if is_meant(&problem.key, problem.stack.as_ref()) {
+            output::data_warning(&problem.summary);
+            output::hint(&problem.hint);
+        }
+        let consequences = problem.consequences.iter().filter(|one| is_meant(&one.key, one.stack.as_ref()));
+        consequences.for_each(|one| output::data_warning(&one.summary));
+    }
+}
+
 /// Pure.
 fn text(view: &StatusView, stale: Option<&str>) -> Vec<String> {
     let StatusView { nodes, controllers, replicas, .. } = view;

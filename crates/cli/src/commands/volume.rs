@@ -1,10 +1,12 @@
 //! `stack volume`.
 
-use stack_api::views::{VolumeView, Written};
+use stack_api::views::{NodeView, VolumeView, Written};
 use stack_api::volumes::{
-    BackupQuery, RemovedVolumeView, UnusedVolumeView, VolumeDetail, VolumeNodeQuery, VolumesQuery,
+    BackupQuery, CopyStateView, CopyView, RemovedVolumeView, UnusedVolumeView, VolumeDetail, VolumeNodeQuery,
+    VolumesQuery,
 };
 use stack_api::{Client, routes};
+use stack_model::Availability;
 
 use crate::arguments::VolumeCommand;
 use crate::commands::{volume_data, volume_standby};
@@ -23,7 +25,7 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
             output::listing(
                 arguments.format,
                 &volumes,
-                &["NAME", "SIZE", "NODES", "SERVICES", "STANDBY", "BACKUP"],
+                &["NAME", "SIZE", "NODES", "SERVICES", "STANDBY", "BACKUP", "OTHER COPIES"],
                 |volume| {
                     let services: Vec<String> = volume.services.iter().map(ToString::to_string).collect();
                     let backup = volume.backup.as_ref().map_or_else(
@@ -38,7 +40,17 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
                     );
                     let (size, nodes) = (size(volume.size_bytes), volume.nodes.join(" "));
                     let standby = volume_standby::column(volume.standby.as_ref(), now);
-                    vec![volume.name.clone(), size, nodes, services.join(" "), standby, backup]
+                    let path = volume.anonymous.as_ref().filter(|_| !services.is_empty());
+                    let path = path.map(|mount| format!(" at {}", mount.path.escape_debug())).unwrap_or_default();
+                    vec![
+                        volume.name.clone(),
+                        size,
+                        nodes,
+                        services.join(" ") + &path,
+                        standby,
+                        backup,
+                        other_copies(volume),
+                    ]
                 },
             )?;
         }
@@ -64,10 +76,37 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
         VolumeCommand::Prune { yes } => return prune(&session.client()?, yes).await,
         VolumeCommand::Forget { name } => {
             let _: Written = session.client()?.invoke(routes::FORGET_VOLUME, &[&name], QUICK).await?;
-            output::progress(&format!("discarded the data of volume {name}: its tasks can now start on other hosts"));
+            output::progress(&match name.starts_with('/') {
+                true => format!("forgot a host of {name}; its files stay there"),
+                false => format!("discarded the data of volume {name}: its tasks can now start on other hosts"),
+            });
         }
     }
     Ok(ExitCode::Done)
+}
+
+/// Pure. The copies that the other columns do not show.
+fn other_copies(volume: &VolumeView) -> String {
+    let describe = |CopyView { node, state, .. }: &CopyView| match state {
+        CopyStateView::Current | CopyStateView::Standby => None,
+        CopyStateView::Kept if volume.nodes.contains(node) => None,
+        CopyStateView::Kept => Some(format!("{node} (kept)")),
+        CopyStateView::Incoming => Some(format!("{node} (incoming)")),
+        CopyStateView::Outdated => Some(format!("{node} (outdated)")),
+    };
+    let copies: Vec<String> = volume.copies.iter().filter_map(describe).collect();
+    if copies.is_empty() { "-".to_owned() } else { copies.join(", ") }
+}
+
+/// Says whether the tasks of a volume can start on the host that now has its data.
+pub(super) async fn tasks_start(client: &Client, node: &str) -> String {
+    let found: Option<NodeView> = client.invoke(routes::NODE, &[node], QUICK).await.ok();
+    match found.map(|node| node.availability) {
+        Some(Availability::Active) | None => "its tasks start there".to_owned(),
+        Some(Availability::Pause | Availability::Drain) => {
+            format!("its tasks stay pending until `stack node activate {node}`")
+        }
+    }
 }
 
 fn size(bytes: Option<u64>) -> String {

@@ -61,8 +61,9 @@ pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Resul
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    let tasks = super::volume::tasks_start(client, &promoted.node).await;
     for volume in &promoted.volumes {
-        output::progress(&format!("{volume} is on {}; its tasks start there", promoted.node));
+        output::progress(&format!("{volume} is on {}; {tasks}", promoted.node));
     }
     if let Some(previous) = promoted.former_node.filter(|_| promoted.down_since.is_some()) {
         output::progress(&format!(

@@ -113,7 +113,10 @@ impl Control {
         let error = |message: String| ErrorBody::new(ErrorCode::Conflict, message);
         let no_data = || error(format!("no host has the data of volume `{volume}`"));
         let found = scheduled(&state).find(|found| found.name == volume).ok_or_else(no_data)?;
-        let hosts: Vec<_> = found.home.nodes().iter().filter_map(|node| state.nodes.get(node)).collect();
+        let hosts: Vec<_> = stack_planner::volumes::copies::current_nodes(&state, volume)
+            .iter()
+            .filter_map(|node| state.nodes.get(node))
+            .collect();
         if hosts.is_empty() {
             return Err(no_data());
         }
@@ -131,12 +134,7 @@ impl Control {
                 spec: found.spec.clone(),
                 key: credentials(&state, &found.stack.spec, found.spec, &Contents::new()),
                 task: found.hook_task(&state, node.id).filter(|_| found.spec.has_hooks()),
-                expected: found
-                    .home
-                    .identities
-                    .get(&node.id)
-                    .filter(|_| node.description.protocol >= READS_BACKUPS)
-                    .cloned(),
+                expected: (node.description.protocol >= READS_BACKUPS).then(|| found.home.expected(node.id)),
             };
             let path = (routes::HOST_VOLUME_SAVE.path, volume, "");
             let saved: Result<(), ErrorBody> = self.ask(node, http::Method::POST, path, &request).await;

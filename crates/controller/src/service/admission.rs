@@ -4,7 +4,7 @@
 use stack_api::ErrorCode;
 use stack_model::access::ObjectKind;
 use stack_model::node::{
-    ACCESS, ALERTS, CHANGES_ROLES, INGRESS, RELEASES, REPORTS_VOLUMES, SHARED_SPECS, SWARM_OPTIONS,
+    ACCESS, ALERTS, CHANGES_ROLES, INGRESS, RECORDS_COPIES, RELEASES, REPORTS_VOLUMES, SHARED_SPECS, SWARM_OPTIONS,
 };
 use stack_model::spec::Protocol;
 use stack_model::{Availability, Contents, NodeRole, StackSpec};
@@ -143,6 +143,7 @@ fn stack(state: &State, spec: &StackSpec, contents: &Contents) -> Result<(), Fai
     shipping::check(state, spec)?;
     check_cluster_ports(state, spec)?;
     ingress_checks::check_stack(state, spec, contents)?;
+    volumes::keep_plain_volumes(state, spec)?;
     volumes::keep_per_replica_data(state, spec)
 }
 
@@ -191,6 +192,7 @@ pub(super) fn new_controller(state: &State, protocol: u32) -> Result<(), Failure
         || (protocol < ACCESS && !(state.access.is_untouched() && state.audit.is_empty()))
         || (protocol < ALERTS && !state.alerts.is_untouched())
         || (protocol < INGRESS && state.ingress.generation > 0)
+        || (protocol < RECORDS_COPIES && has_workload && state.controllers_support(RECORDS_COPIES))
         || (protocol < SHARED_SPECS && has_workload && state.controllers_support(SHARED_SPECS))
     {
         "this host runs an older release than all controllers, and cannot read their log"

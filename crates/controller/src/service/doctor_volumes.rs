@@ -5,20 +5,22 @@ use std::collections::BTreeSet;
 use stack_api::examination::{Finding, Verdict};
 use stack_model::schedule::stamp;
 use stack_model::{Node, Timestamp};
-use stack_planner::volumes::{needed, services};
+use stack_planner::volumes::{copies, groups, location, services};
 use stack_planner::{State, backups, images, inventory, standby};
 
 /// Findings for tasks that wait for a host's data, failed backups, and tasks that are missing from the restored state.
 pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (name, _) in state.volumes.iter().filter(|(_, home)| home.nodes().contains(&node.id)) {
+    for (name, _) in state.volumes.iter().filter(|(_, home)| home.is_on(node.id)) {
         let promote = standby::newest(state, name).map(|found| {
             format!("`stack volume promote {name}` uses a standby copy that is {} old; or ", now.since(found.taken_at))
         });
         let promote = promote.unwrap_or_default();
         let users = || {
             services(state, name).filter(|(key, service, slot)| {
-                needed(state, key, service, *slot).any(|(home, volume)| home == node.id && volume == name.as_str())
+                location::volumes_of(state, key, service, *slot)
+                    .iter()
+                    .any(|one| one.node == node.id && one.name == name.as_str())
             })
         };
         for (key, ..) in users().filter(|(_, service, _)| service.unplaced.is_some()) {
@@ -29,7 +31,10 @@ pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding
             let text = format!("{key} is waiting for its volume {name}, which exists only on this host");
             findings.push(Finding::of("data", Verdict::Failure, text, remedy));
         }
-        if inventory::is_missing(state, name, node.id) && services(state, name).next().is_some() {
+        if inventory::is_missing(state, name, node.id)
+            && services(state, name).next().is_some()
+            && copies::current_nodes(state, name).contains(&node.id)
+        {
             let text = format!("volume {name} should be on this host, but is missing or was replaced by an older one");
             let remedy = format!("{promote}`stack backup restore {name}`, or discard it: `stack volume forget {name}`");
             findings.push(Finding::of("data", Verdict::Failure, text, remedy));
@@ -86,10 +91,18 @@ pub(super) fn of_cluster(state: &State, now: Timestamp) -> Vec<Finding> {
              contains it";
         Finding::of("images", Verdict::Warning, format!("no host has a copy of {image}"), remedy)
     });
-    let has_ended = |key: &&_| state.is_placeholder(key) && !state.tasks_of(key).any(stack_model::Task::is_active);
+    let splits = state.stacks.keys().flat_map(|stack| groups::splits(state, stack)).map(|split| split.describe(state));
+    let stranded =
+        copies::stranded(state).map(|found| format!("{} runs without some data of {}", found.service, found.name));
+    let apart = splits
+        .chain(stranded)
+        .map(|text| Finding::of("data", Verdict::Warning, text, "`stack status` has the hosts and the remedy"));
+    let has_ended = |key: &&_| {
+        state.is_placeholder(key) && !state.tasks_of(key).any(|task| task.is_active() || task.is_adopted_run())
+    };
     let ended = state.services.keys().filter(has_ended).map(|key| {
         let text = format!("{key} is newer than the restored state, and its tasks have stopped");
         Finding::of("restore", Verdict::Failure, text, format!("deploy the current files of stack {}", key.stack))
     });
-    impossible.chain(standbys).chain(lost).chain(ended).collect()
+    impossible.chain(standbys).chain(lost).chain(ended).chain(apart).collect()
 }

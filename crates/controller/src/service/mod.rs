@@ -24,6 +24,7 @@ pub mod cluster;
 pub mod cluster_images;
 mod confinement;
 mod deadline;
+mod detached;
 pub mod doctor;
 mod doctor_volumes;
 mod error;

@@ -145,7 +145,10 @@ fn keep_data(node: &Node, volumes: &[String], images: &[String]) -> Result<(), F
     }
     let message = format!("`{}` has the only copy of {}", node.name, lists.join("; and of "));
     let remedy = match node.readiness {
-        Readiness::Ready => format!("move them with `stack node drain {} --move-volumes --wait`", node.name),
+        Readiness::Ready => format!(
+            "move them with `stack node drain {0} --move-volumes --wait`, or remove one with `stack volume rm NAME --node {0}`",
+            node.name
+        ),
         Readiness::Down => "start the host, promote standby copies, or restore backups on other hosts".to_owned(),
     };
     Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!("{remedy}; `--force` discards them")))

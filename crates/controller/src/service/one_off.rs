@@ -13,7 +13,8 @@ use stack_model::{
     AssignedTask, Availability, DesiredState, Node, NodeId, Phase, Readiness, ServiceKey, Slot, StackName, TaskId,
     registry_of,
 };
-use stack_planner::{Service, State as ClusterState, matches_constraints, sidecars, volumes};
+use stack_planner::volumes::location::{self, Anchor, Hold};
+use stack_planner::{Service, State as ClusterState, matches_constraints, sidecars};
 
 use super::hosts;
 use super::nodes::find_node;
@@ -52,13 +53,16 @@ fn place<'state>(
     };
     let slot = tasks.first().map_or(first, |task| task.slot);
     let mut node = desired;
-    for (home, volume) in volumes::needed(state, key, service, slot) {
+    // A one-off container has anonymous volumes of its own.
+    let of_group = location::bound(state, key, service, slot).filter(|anchor| anchor.hold <= Hold::HostPath);
+    let anchors = location::volumes_of(state, key, service, slot).into_iter();
+    for Anchor { node: home, name: volume, .. } in anchors.chain(of_group.filter(|_| desired.is_none())) {
         let found = find_node(state, &home.to_string())?;
         if let Some(other) = node.filter(|node| node.id != home) {
             let message = format!("the data of volume `{volume}` is on {}, not on {}", found.name, other.name);
             return Err(reject(message).with_hint("omit `--node` to run the command on the host that has the data"));
         }
-        if state.volumes.get(volume.as_ref()).is_some_and(|home| home.moving.is_some()) {
+        if state.volumes.get(volume.as_ref()).is_some_and(|home| home.moving().is_some()) {
             return Err(
                 reject(format!("volume `{volume}` is moving to another host")).with_hint("try again after the move")
             );

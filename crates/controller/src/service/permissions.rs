@@ -7,6 +7,7 @@ use stack_model::release::RolloutAction;
 use stack_model::{FileKind, ServiceKey, StackName, Task, TaskId};
 use stack_planner::access::{AccessChange, owners};
 use stack_planner::ingress::{self, IngressChange};
+use stack_planner::moves::VolumeChange;
 use stack_planner::{Change, Command, State, secrets};
 
 use super::confinement::{Limits, Violation};
@@ -258,6 +259,9 @@ impl Context {
                 of_object(ObjectKind::Network, name, &|limits| limits.of_network(name, spec))
             }
             Command::RemoveNetwork { name } => self.require_object(state, Right::Deploy, ObjectKind::Network, name),
+            Command::ChangeVolume { change: VolumeChange::MoveGroup { group, .. }, .. } => {
+                group.volumes.iter().try_for_each(|name| self.require_volume(state, Right::Deploy, name))
+            }
             Command::ForgetVolume { name } | Command::ChangeVolume { name, .. } => {
                 self.require_volume(state, Right::Deploy, name)
             }

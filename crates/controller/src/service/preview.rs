@@ -7,7 +7,7 @@ use stack_api::views::{Difference, PlanAction, PlanView, ResolvedImage, ServiceP
 use stack_model::shipping::RelativeMount;
 use stack_model::spec::{ServiceSpec, StackSpec};
 use stack_model::{Contents, NodeId, ServiceKey, Slot, StackName, TaskFile, TaskId, TaskSpec, Timestamp};
-use stack_planner::volumes::left_path;
+use stack_planner::volumes::location::left_path;
 use stack_planner::{Change, Command, Entry, Ids, NewTask, Rejected, Service, State};
 
 /// Simulates a deploy without modifying `state`.
@@ -128,6 +128,7 @@ impl Moves {
             | Change::FireSchedule { .. }
             | Change::EndRun { .. }
             | Change::EndMove { .. }
+            | Change::MoveVolumes { .. }
             | Change::ForgetStack { .. } => {}
         }
     }

@@ -12,7 +12,7 @@ use stack_api::session::{
 use stack_api::views::{NetworkView, Written};
 use stack_api::{ErrorBody, ErrorCode};
 use stack_model::capacity::Capacity;
-use stack_model::node::{CHANGES_ROLES, PLACEMENT};
+use stack_model::node::{CHANGES_ROLES, PLACEMENT, RECORDS_COPIES};
 use stack_model::{DesiredState, HostState, NodeDescription, NodeId, NodeRole, Report};
 use stack_planner::inventory::is_reporting;
 use stack_planner::networks::networks_of;
@@ -161,6 +161,9 @@ pub async fn reconcile(context: &Context, mut host: HostState) -> Result<Written
         return Err(Failure::new(ErrorCode::Forbidden, "the report is for another node"));
     }
     context.control.heard(node);
+    if !context.store.state().controllers_support(RECORDS_COPIES) {
+        host.report.omit_copy_details();
+    }
     // Finished tasks make up most of an assignment and would bloat the entry.
     host.assignment.tasks.retain(|_, assigned| assigned.desired == DesiredState::Running);
     context.write(Command::Reconcile { host: Box::new(host) }).await
@@ -216,6 +219,9 @@ pub async fn all_networks(context: &Context, _: AllNetworksQuery) -> Result<Vec<
 pub async fn report(context: &Context, mut report: Report) -> Result<Written, Failure> {
     only_the_leader(context)?;
     report.inventory.take_if(|_| !is_reporting(&context.store.state(), report.node));
+    if !context.store.state().controllers_support(RECORDS_COPIES) {
+        report.omit_copy_details();
+    }
     context.control.heard(report.node);
     Ok(written(context.control.report(report).await?))
 }

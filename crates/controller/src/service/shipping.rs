@@ -6,10 +6,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use stack_api::shipping::{HostMountPreview, HostMountRequest, MountHost, MountPreview, MountRequest, TaskPath};
 use stack_api::{ErrorCode, routes};
+use stack_model::node::RECORDS_COPIES;
 use stack_model::shipping::{RelativeMount, Shipment, ShippedFiles};
 use stack_model::spec::MountSource;
 use stack_model::{ContainerSpec, NodeId, Phase, Readiness, ServiceKey, StackName, StackSpec};
-use stack_planner::{State as ClusterState, protocol, volumes};
+use stack_planner::{Stack, State as ClusterState, inventory, protocol, volumes};
 
 use super::sharing::is_available;
 use super::{Context, Failure, admission, hosts};
@@ -38,7 +39,7 @@ pub async fn preview(context: &Context, name: StackName, request: MountRequest) 
     let state = context.read().await?;
     admission::require_on_nodes(&state, protocol::RELATIVE_MOUNTS)?;
     let volume = format!("{name}_{}", request.volume);
-    let homes = state.volumes.get(&volume).map(volumes::VolumeHome::nodes).unwrap_or_default();
+    let homes = state.volumes.get(&volume).map(volumes::Volume::nodes).unwrap_or_default();
     let users = volumes::tasks(&state, &volume).map(|task| task.node);
     let is_up = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.readiness == Readiness::Ready);
     let with_volume: BTreeSet<NodeId> = homes.into_iter().chain(users.filter(is_up)).collect();
@@ -72,7 +73,16 @@ pub async fn preview(context: &Context, name: StackName, request: MountRequest) 
             MountHost { node: node.name.clone(), has_stranded_data: preview.is_written && !is_home, preview, problem }
         }
     });
-    Ok(MountPreview { stored: stored(&state, &name, &request), hosts: join_all(questions).await })
+    let is_writable =
+        |stack: &Stack| stack.spec.relative_mounts().any(|(key, mount)| *key == request.volume && mount.writable);
+    let has_volume = state.stacks.get(&name).is_some_and(is_writable)
+        || state.volumes.contains_key(&volume)
+        || state
+            .nodes
+            .keys()
+            .any(|node| inventory::reported(&state, &volume, *node).is_some_and(|copy| copy.identity.generation > 0));
+    let can_nest = !has_volume && state.nodes.keys().all(|node| state.supports(*node, RECORDS_COPIES));
+    Ok(MountPreview { stored: stored(&state, &name, &request), hosts: join_all(questions).await, can_nest })
 }
 
 fn volume_at<'a>(container: &'a ContainerSpec, target: &str) -> Option<&'a String> {
@@ -82,8 +92,8 @@ fn volume_at<'a>(container: &'a ContainerSpec, target: &str) -> Option<&'a Strin
     }
 }
 
-/// Pure. Rejects a deploy that would detach the data of an unchanged relative mount. Returns warnings for data that is
-/// detached because the stack file was edited.
+/// Pure. Rejects a deploy that would detach the data of an unchanged relative mount. Returns warnings for replicas that do not share
+/// one.
 pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String>, Failure> {
     let reject = |message: String, hint: &str| Err(Failure::new(ErrorCode::Unprocessable, message).with_hint(hint));
     if let Some((_, mount)) = spec.relative_mounts().find(|(_, mount)| mount.files == Shipment::Pending) {
@@ -95,22 +105,26 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
     let full_name = |spec: &StackSpec, key: &String| {
         spec.name.full_name(spec.volumes.get(key).and_then(|volume| volume.name.as_ref()), key)
     };
-    let keys: BTreeMap<&String, &String> = spec.relative_mounts().map(|(key, mount)| (&mount.source, key)).collect();
-    for (key, RelativeMount { source, .. }) in old.relative_mounts() {
+    let places = sources(spec);
+    for (source, (key, subpath)) in sources(old) {
         let volume = full_name(old, key);
-        if let Some(new) = keys.get(source).filter(|new| **new != key && state.volumes.contains_key(&volume)) {
+        if let Some((new, _)) =
+            places.get(&source).filter(|new| **new != (key, subpath) && state.volumes.contains_key(&volume))
+        {
+            let cause = match subpath {
+                None => "a volume, config or path with a similar name was added, removed or moved".to_owned(),
+                Some(_) => "the mount of a path around it was removed, or the client is an older release".to_owned(),
+            };
+            let subpath = subpath.map(|subpath| format!(" and `subpath: {subpath}`")).unwrap_or_default();
             return reject(
                 format!(
                     "the data of `{source}` is in volume {volume}, but this file maps it to {}",
                     full_name(spec, new)
                 ),
-                &format!(
-                    "a volume, config or path with a similar name was added, removed or moved: undo that, or mount a volume with `name: {volume}` in place of `{source}`"
-                ),
+                &format!("{cause}: undo that, or mount a volume with `name: {volume}`{subpath} in place of `{source}`"),
             );
         }
     }
-    let mut warnings = unshared(state, Some(old), spec);
     for (name, service) in &spec.services {
         let Some(before) = old.services.get(name).map(|service| &service.container) else { continue };
         let after = &service.container;
@@ -126,7 +140,6 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
                 );
             }
         }
-        warnings.extend(covered(state, &ServiceKey { stack: spec.name.clone(), service: name.clone() }, after));
         for target in before.mounts.iter().map(|mount| &mount.target) {
             let Some(key) = volume_at(before, target) else { continue };
             let (volume, new) = (full_name(old, key), volume_at(after, target));
@@ -146,26 +159,24 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
                      the current release",
                 );
             }
-            warnings.push(format!("`{name}` no longer mounts its data at {target}. The data stays in volume {volume}"));
         }
     }
-    Ok(warnings)
+    Ok(unshared(state, Some(old), spec))
 }
 
-/// Pure. Warnings about anonymous volumes of running tasks that another mount replaces.
-fn covered(state: &ClusterState, key: &ServiceKey, desired: &ContainerSpec) -> Vec<String> {
-    let active = state.tasks_of(key).filter(|task| task.is_active());
-    let paths: BTreeSet<&str> =
-        active.flat_map(|task| &task.status.anonymous_volumes).map(|path| path.trim_end_matches('/')).collect();
-    let others = desired.mounts.iter().filter(|mount| !matches!(mount.source, MountSource::Volume { name: None, .. }));
-    let warning = |path: &str| {
-        format!(
-            "`{}` no longer mounts its anonymous volume at {path}. Copy the data with `stack cp` before this \
-             deploy, or after an immediate `stack rollback`",
-            key.service
-        )
-    };
-    others.map(|mount| mount.target.as_str()).filter(|path| paths.contains(path)).map(warning).collect()
+/// Pure. The key of the volume of each relative path, and the directory in it if the path lies within another.
+fn sources(spec: &StackSpec) -> BTreeMap<String, (&String, Option<&String>)> {
+    let containers = spec.services.values().map(|service| &service.container);
+    let mounts = containers.flat_map(|container| container.mounts.iter().map(move |mount| (container, &mount.source)));
+    let sources = mounts.filter_map(|(container, source)| {
+        let MountSource::Volume { name: Some(key), subpath, .. } = source else { return None };
+        let outer = &container.relative_mounts.get(key)?.source;
+        let source = subpath
+            .as_ref()
+            .map_or_else(|| outer.clone(), |subpath| format!("{}/{subpath}", outer.trim_end_matches('/')));
+        Some((source, (key, subpath.as_ref())))
+    });
+    sources.collect()
 }
 
 /// Pure. Warnings about relative mounts with data whose services have, or had until now, several replicas.
@@ -176,7 +187,14 @@ fn unshared(state: &ClusterState, old: Option<&StackSpec>, spec: &StackSpec) -> 
     let mut warnings = Vec::new();
     for (name, service) in spec.services.iter().filter(|_| state.nodes.len() > 1) {
         let was_spread = old.and_then(|old| old.services.get(name)).is_some_and(is_spread);
-        for (key, mount) in service.container.relative_mounts.iter().filter(|_| was_spread || is_spread(service)) {
+        // A storage group keeps all replicas on one host.
+        let is_shared = |key: &String| {
+            spec.services
+                .iter()
+                .any(|(other, found)| other != name && found.container.relative_mounts.contains_key(key))
+        };
+        let own = service.container.relative_mounts.iter().filter(|(key, _)| !is_shared(key));
+        for (key, mount) in own.filter(|_| was_spread || is_spread(service)) {
             if mount.is_for_data() || mount.writable && state.volumes.contains_key(&spec.name.full_name(None, key)) {
                 let source = &mount.source;
                 warnings.push(format!(

@@ -17,7 +17,7 @@ pub(super) fn view(
     name: &str,
 ) -> Option<StandbyView> {
     let (home, newest) = (state.volumes.get(name)?, standby::newest(state, name));
-    let promoting = home.promotion.is_some();
+    let promoting = home.promotion().is_some();
     (promoting || newest.is_some() || status.contains_key(name)).then(|| StandbyView {
         node: newest.and_then(|found| state.nodes.get(&found.node)).map(|node| node.name.clone()),
         taken_at: newest.map(|found| found.taken_at),
@@ -44,7 +44,7 @@ pub async fn promote(
     }
     let change = VolumeChange::Promote { node: found.node };
     context.propose(Command::ChangeVolume { name: name.clone(), change }).await?;
-    let previous = state.volumes.get(&name).and_then(|home| state.nodes.get(&home.last));
+    let previous = state.volumes.get(&name).and_then(|home| state.nodes.get(&home.last()));
     Ok(PromotedView {
         volumes: promoted.into_iter().map(str::to_owned).collect(),
         node: find_node(&state, &found.node.to_string())?.name.clone(),

@@ -14,7 +14,7 @@ use stack_model::spec::BackupSpec;
 use stack_model::{Contents, Node, StackSpec};
 use stack_planner::backups::{credentials, schedule_of};
 use stack_planner::protocol::MinProtocol;
-use stack_planner::volumes::VolumeHome;
+use stack_planner::volumes::copies::current_nodes;
 
 use super::nodes::find_node;
 use super::proxy::{self, Forwarded, Proxied};
@@ -32,7 +32,7 @@ fn no_schedule(name: &str) -> Failure {
 
 /// A host that can access the target: the volume's host or, for a bucket, any other.
 fn host<'a>(context: &Context, state: &'a stack_planner::State, name: &str, spec: &BackupSpec) -> Option<&'a Node> {
-    let homes = state.volumes.get(name).map(VolumeHome::nodes).unwrap_or_default();
+    let homes = current_nodes(state, name);
     let own = (!spec.to.starts_with('/') || state.nodes.len() == 1).then(|| context.store.node());
     homes.into_iter().chain(own).filter(|node| state.is_up(*node)).find_map(|node| state.nodes.get(&node))
 }

@@ -7,13 +7,15 @@ use http::HeaderMap;
 use stack_api::operation::Binary;
 use stack_api::routes::operations;
 use stack_api::views::Written;
-use stack_api::volumes::{BackupQuery, MoveVolumeRequest, RestoreQuery, RestoredVolumeView, VolumeUserView};
+use stack_api::volumes::{
+    BackupQuery, HostVolumeView, MoveVolumeRequest, RestoreQuery, RestoredVolumeView, VolumeUserView,
+};
 use stack_api::{ErrorCode, routes};
-use stack_model::node::{COPIES_BLOCKS, MOVES_VOLUMES, READS_BACKUPS};
+use stack_model::node::{COPIES_BLOCKS, MOVES_VOLUMES, READS_BACKUPS, RECORDS_COPIES};
 use stack_model::{Node, NodeId, Readiness, ServiceKey};
-use stack_planner::moves::{self, VolumeChange};
+use stack_planner::moves::{Transfer, VolumeChange};
 use stack_planner::protocol::MinProtocol;
-use stack_planner::volumes::{self, VolumeHome};
+use stack_planner::volumes::{self, Volume, carrying, copies};
 use stack_planner::{Command, Rejected};
 
 use super::nodes::find_node;
@@ -30,10 +32,9 @@ fn several(name: &str, nodes: &[&Node]) -> Failure {
     Failure::new(ErrorCode::Conflict, message).with_hint("specify one of them with `--node`")
 }
 
-/// Pure. The member nodes recorded for a volume.
+/// Pure. The nodes with the data of a volume.
 fn homes<'a>(state: &'a stack_planner::State, name: &str) -> Vec<&'a Node> {
-    let homes: BTreeSet<NodeId> = state.volumes.get(name).map(VolumeHome::nodes).unwrap_or_default();
-    homes.iter().filter_map(|id| state.nodes.get(id)).collect()
+    copies::current_nodes(state, name).iter().filter_map(|id| state.nodes.get(id)).collect()
 }
 
 pub async fn backup(
@@ -133,7 +134,8 @@ async fn replace_data(
     // The command's revision becomes the data's generation, which must exceed that of every task that used the volume.
     let state = context.store.state();
     let (node, homes) = (find_node(&state, &node.to_string())?, homes(&state, name));
-    let settles = homes.iter().map(|node| node.id).ne([node.id]);
+    let settles = homes.iter().map(|node| node.id).ne([node.id])
+        || state.volumes.get(name).is_none_or(|found| !found.is_on(node.id));
     let settle = Command::ChangeVolume { name: name.to_owned(), change: VolumeChange::Settle { node: node.id } };
     if settles {
         context.check(&state, &settle)?;
@@ -148,6 +150,16 @@ async fn replace_data(
     let response = proxy::send(context, node, (routes::HOST_VOLUME_RESTORE, &[name]), upload).await?;
     // The data is replaced even if the rest of the response is lost.
     let replaced = hosts::successful(node, response).await?.json().await.unwrap_or_default();
+    let after = context.read().await?;
+    let is_moving = |state: &stack_planner::State| {
+        state.volumes.get(name).and_then(Volume::moving).is_some_and(|moving| state.is_up(moving.from))
+    };
+    let now = copies::current_nodes(&after, name);
+    if is_moving(&after) || !now.iter().all(|other| *other == node.id || homes.iter().any(|home| home.id == *other)) {
+        let message =
+            format!("volume `{name}` was moved during the restore, so its services may not get the restored data");
+        return Err(Failure::new(ErrorCode::Conflict, message).with_hint("restore it again when the move has ended"));
+    }
     if settles {
         context.propose(settle).await?;
     }
@@ -161,30 +173,34 @@ pub async fn begin_move(
     name: String,
     MoveVolumeRequest { to }: MoveVolumeRequest,
 ) -> Result<Written, Failure> {
-    context.store.read_barrier().await?;
-    let mut state = stack_planner::State::clone(&context.store.state());
-    stack_planner::inventory::adopt(&mut state, &name);
-    let home = state.volumes.get(&name).ok_or_else(|| unknown(&name))?;
-    let target = match to {
-        Some(to) => find_node(&state, &to)?,
-        None => find_node(&state, &moves::best_target(&state, &name)?.to_string())?,
-    };
-    context
-        .check(&state, &Command::ChangeVolume { name: name.clone(), change: VolumeChange::Move { to: target.id } })?;
-    if home.moving.is_none() && !home.nodes().contains(&target.id) {
-        for name in moves::together(&state, &name) {
-            for task in stack_planner::volumes::tasks(&state, &name) {
-                stack_planner::reconciliation::check_replaceable(&state, &task.service)?;
-            }
-            check_hosts(context, &state, &name, target).await?;
-        }
-        moves::check_target(&state, &name, target.id)?;
+    let state = context.read().await?;
+    let to = to.map(|to| find_node(&state, &to)).transpose()?.map(|node| node.id);
+    if let (Some(to), Some(_)) = (to, state.volumes.get(&name).and_then(Volume::moving)) {
+        // This repeats or cancels the move.
+        return context.write(Command::ChangeVolume { name, change: VolumeChange::Move { to } }).await;
     }
-    let can_pre_copy = state.controllers_support(COPIES_BLOCKS)
-        && homes(&state, &name).into_iter().chain([target]).all(|node| node.description.protocol >= COPIES_BLOCKS);
-    let to = target.id;
-    let change = if can_pre_copy { VolumeChange::MoveWithPreCopy { to } } else { VolumeChange::Move { to } };
-    context.write(Command::ChangeVolume { name: name.clone(), change }).await
+    if volumes::is_host_path(&name) || (!state.volumes.contains_key(&name) && copies::of(&state, &name).is_empty()) {
+        return Err(unknown(&name));
+    }
+    let group = carrying::plan_move(&state, &name, to)?;
+    let (source, target) = (find_node(&state, &group.from.to_string())?, find_node(&state, &group.to.to_string())?);
+    let pre_copies = [source, target].iter().all(|node| state.supports(node.id, COPIES_BLOCKS));
+    let (volumes, to) = (group.volumes.clone(), group.to);
+    let change = match (state.controllers_support(RECORDS_COPIES), pre_copies) {
+        (true, true) => VolumeChange::MoveGroup { group, transfer: Transfer::PreCopy },
+        (true, false) => VolumeChange::MoveGroup { group, transfer: Transfer::Archive },
+        (false, true) => VolumeChange::MoveWithPreCopy { to },
+        (false, false) => VolumeChange::Move { to },
+    };
+    let command = Command::ChangeVolume { name, change };
+    context.check(&state, &command)?;
+    for name in &volumes {
+        for task in volumes::tasks(&state, name) {
+            stack_planner::reconciliation::check_replaceable(&state, &task.service)?;
+        }
+        check_hosts(context, &state, name, (source, target)).await?;
+    }
+    context.write(command).await
 }
 
 /// Checks that the hosts support moving a volume. The planner and the hosts check the remaining conditions.
@@ -192,12 +208,10 @@ async fn check_hosts(
     context: &Context,
     state: &stack_planner::State,
     name: &str,
-    target: &Node,
+    (source, target): (&Node, &Node),
 ) -> Result<(), Failure> {
     let rejected = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason }.into());
-    let homes = homes(state, name);
-    let [source] = homes.as_slice() else { return Ok(()) };
-    for node in [*source, target] {
+    for node in [source, target] {
         if node.description.protocol < MOVES_VOLUMES {
             return rejected(format!("{} runs an older release: upgrade `stackd` there first", node.name));
         }
@@ -222,7 +236,16 @@ async fn check_hosts(
         let path = routes::fill(routes::HOST_VOLUME_DISCARD.path, &[name]);
         hosts::call::<()>(context, target, (http::Method::POST, &path), super::shipping::HOST_TIMEOUT).await?;
     }
-    let is_outdated = state.volumes.get(name).is_some_and(|home| home.outdated.contains_key(&target.id));
+    if stack_planner::inventory::is_empty(state, name, target.id)
+        && !copies::current_nodes(state, name).contains(&target.id)
+    {
+        let (path, timeout) = (routes::fill(routes::HOST_VOLUME_REMOVE.path, &[name]), super::shipping::HOST_TIMEOUT);
+        // A copy that is still there is reported below.
+        let _: Result<HostVolumeView, Failure> =
+            hosts::call(context, target, (http::Method::DELETE, &path), timeout).await;
+    }
+    let is_outdated = state.volumes.get(name).is_some_and(|home| home.outdated_on(target.id).is_some())
+        || stack_planner::inventory::reported(state, name, target.id).is_some_and(|copy| copy.outdated);
     if !is_outdated && !ask_host(context, target, Some(name)).await?.is_empty() {
         let remedy = format!(
             "if you do not need its data (`stack volume inspect {name}`), `stack volume rm {name} --node {}` deletes it",

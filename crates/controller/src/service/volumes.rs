@@ -6,16 +6,17 @@ use std::time::Duration;
 use futures::future::join_all;
 use stack_api::views::{VolumeView, Written};
 use stack_api::volumes::{
-    FailedMoveView, HostVolumeView, LastBackupView, RemovedVolumeView, UnusedVolumeView, VolumeDetail, VolumeHostView,
-    VolumeMoveView, VolumeNodeQuery, VolumeTaskView, VolumeUserView, VolumesQuery,
+    CopyStateView, CopyView, FailedMoveView, HostVolumeView, LastBackupView, RemovedVolumeView, UnusedVolumeView,
+    VolumeDetail, VolumeHostView, VolumeMoveView, VolumeNodeQuery, VolumeTaskView, VolumeUserView, VolumesQuery,
 };
 use stack_api::{ErrorCode, routes};
 use stack_model::access::ObjectKind;
 use stack_model::node::MOVES_VOLUMES;
 use stack_model::{Node, NodeId, Readiness, ServiceKey, StackSpec, Task};
-use stack_planner::moves::{Transfer, VolumeChange};
+use stack_planner::moves::{Transfer, VolumeChange, node_name};
 use stack_planner::volumes::{
-    VolumeHome, is_host_path, is_only_on, needed, services, spec as volume_spec, tasks, users,
+    CopyState, KeptReason, Volume, VolumeCopy, copies, is_host_path, location, services, spec as volume_spec, tasks,
+    users,
 };
 use stack_planner::{Command, Rejected, standby};
 
@@ -33,8 +34,8 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 fn bound_to(state: &stack_planner::State, name: &str) -> BTreeMap<String, Vec<ServiceKey>> {
     let mut bound_to: BTreeMap<String, Vec<ServiceKey>> = BTreeMap::new();
     for (key, service, slot) in services(state, name) {
-        let node = needed(state, key, service, slot).find(|(_, volume)| *volume == name);
-        if let Some(node) = node.and_then(|(node, _)| state.nodes.get(&node)) {
+        let anchor = location::volumes_of(state, key, service, slot).into_iter().find(|anchor| anchor.name == name);
+        if let Some(node) = anchor.and_then(|anchor| state.nodes.get(&anchor.node)) {
             bound_to.entry(node.name.clone()).or_default().push(key.clone());
         }
     }
@@ -48,8 +49,9 @@ pub(super) fn keep_per_replica_data(state: &stack_planner::State, stack: &StackS
         let shared = stack.name.full_name(volume.name.as_ref(), key);
         let first = format!("{shared}.1");
         let (old, new) = if volume.per_replica { (shared, first) } else { (first, shared) };
-        let is_mounted = services(state, &old).any(|(service, ..)| service.stack == stack.name);
-        if is_mounted && state.volumes.contains_key(&old) && !state.volumes.contains_key(&new) {
+        let is_own = services(state, &old).any(|(service, ..)| service.stack == stack.name)
+            || copies::left_by(state, &stack.name).any(|left| left == old);
+        if is_own && state.volumes.contains_key(&old) && !state.volumes.contains_key(&new) {
             let message = format!(
                 "with this change to `x-stack-per-replica`, volume `{key}` would be {new}, which is empty: its \
                  data is in {old}"
@@ -64,11 +66,33 @@ pub(super) fn keep_per_replica_data(state: &stack_planner::State, stack: &StackS
     Ok(())
 }
 
+/// Rejects a deploy that gives `driver_opts` to a volume on the hosts' disks. The old task would stop, and the new one could not start.
+pub(super) fn keep_plain_volumes(state: &stack_planner::State, stack: &StackSpec) -> Result<(), Failure> {
+    let Some(deployed) = state.stacks.get(&stack.name).map(|deployed| &deployed.spec) else { return Ok(()) };
+    for (key, volume) in
+        stack.volumes.iter().filter(|(_, volume)| !volume.driver_options.is_empty() && !volume.external)
+    {
+        let name = stack.name.full_name(volume.name.as_ref(), key);
+        let was_plain = deployed
+            .volumes
+            .get(key)
+            .is_some_and(|old| old.name == volume.name && old.driver_options.is_empty() && !old.external);
+        if was_plain && state.volumes.contains_key(&name) {
+            let message = format!("volume `{name}` exists without `driver_opts`, which cannot be added to it");
+            let hint = format!(
+                "give the volume with options another name, or stop its services and run `stack volume rm {name}`"
+            );
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+        }
+    }
+    Ok(())
+}
+
 pub async fn list(context: &Context, query: VolumesQuery) -> Result<Vec<VolumeView>, Failure> {
-    context.store.read_barrier().await?;
-    let state = stack_planner::inventory::with_unrecorded(&context.store.state());
+    let state = context.read().await?;
+    let names = copies::names(&state);
     let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
-    if query.sizes && !state.volumes.is_empty() {
+    if query.sizes && !names.is_empty() {
         let responses = ask_all(context, &state, None).await;
         for volume in responses.into_iter().flat_map(|(_, response)| response.unwrap_or_default()) {
             if let Some(bytes) = volume.size_bytes {
@@ -77,30 +101,57 @@ pub async fn list(context: &Context, query: VolumesQuery) -> Result<Vec<VolumeVi
         }
     }
     let standbys = standby::status(&state, context.store.time());
-    let view = |(name, home): (&String, &VolumeHome)| VolumeView {
-        name: name.clone(),
-        nodes: home.nodes().iter().filter_map(|id| state.nodes.get(id)).map(|node| node.name.clone()).collect(),
-        services: services(&state, name).map(|(key, ..)| key.clone()).collect(),
-        bound: bound_to(&state, name),
-        only_on: home
-            .nodes()
-            .iter()
-            .filter(|id| is_only_on(&state, name, **id))
-            .filter_map(|id| state.nodes.get(id))
-            .map(|node| node.name.clone())
-            .collect(),
-        size_bytes: sizes.get(name).copied(),
-        moving: moving(&state, name).0,
-        failed_move: moving(&state, name).1,
-        backup: last_backup(home),
-        standby: super::standby::view(&state, &standbys, name),
+    let named = |nodes: BTreeSet<NodeId>| nodes.into_iter().map(|node| node_name(&state, node)).collect();
+    let view = |name: &str| {
+        let (found, volume) = (copies::of(&state, name), state.volumes.get(name));
+        let is_used = found.iter().any(VolumeCopy::is_current);
+        (!found.is_empty()).then(|| VolumeView {
+            name: name.to_owned(),
+            nodes: named(copies::current_nodes(&state, name)),
+            state: Some(if is_used { CopyStateView::Current } else { CopyStateView::Kept }),
+            copies: found.iter().map(|copy| copy_view(&state, copy)).collect(),
+            anonymous: volume.and_then(Volume::anonymous).cloned(),
+            services: services(&state, name).map(|(key, ..)| key.clone()).collect(),
+            bound: bound_to(&state, name),
+            only_on: named(copies::irreplaceable(&state, name)),
+            size_bytes: sizes.get(name).copied(),
+            moving: moving(&state, name).0,
+            failed_move: moving(&state, name).1,
+            backup: volume.and_then(last_backup),
+            standby: super::standby::view(&state, &standbys, name),
+        })
     };
-    let is_listed = |name: &str| !is_host_path(name) && context.sees_object(&state, ObjectKind::Volume, name);
-    Ok(state.volumes.iter().filter(|(name, _)| is_listed(name)).map(view).collect())
+    let is_listed = |name: &&str| !is_host_path(name) && context.sees_object(&state, ObjectKind::Volume, name);
+    Ok(names.into_iter().filter(is_listed).filter_map(view).collect())
+}
+
+const STRANDED: CopyState = CopyState::Kept(KeptReason::Stranded);
+
+fn copy_view(state: &stack_planner::State, copy: &VolumeCopy) -> CopyView {
+    let view = match copy.state {
+        CopyState::Current(_) => CopyStateView::Current,
+        CopyState::Standby => CopyStateView::Standby,
+        CopyState::Incoming(_) => CopyStateView::Incoming,
+        CopyState::Outdated => CopyStateView::Outdated,
+        CopyState::Kept(_) => CopyStateView::Kept,
+    };
+    CopyView { node: node_name(state, copy.node), state: view, stranded: copy.state == STRANDED }
 }
 
 pub async fn forget(context: &Context, name: String) -> Result<Written, Failure> {
-    context.write(Command::ForgetVolume { name }).await
+    let state = context.read().await?;
+    // Of a host path, the files that a service has left are forgotten first. Its present ones keep holding it.
+    let left = copies::of(&state, &name).into_iter().filter(|copy| is_host_path(&name) && copy.state == STRANDED);
+    let mut written = None;
+    for VolumeCopy { node, .. } in left.collect::<Vec<_>>() {
+        written = Some(
+            context.write(Command::ChangeVolume { name: name.clone(), change: VolumeChange::Remove { node } }).await?,
+        );
+    }
+    match written {
+        Some(written) => Ok(written),
+        None => context.write(Command::ForgetVolume { name }).await,
+    }
 }
 
 /// Lists a host's volumes, optionally filtered by name.
@@ -170,11 +221,11 @@ fn moving(state: &stack_planner::State, name: &str) -> (Option<VolumeMoveView>, 
     let named = |id: NodeId| state.nodes.get(&id).map_or_else(|| id.to_string(), |node| node.name.clone());
     let Some(home) = state.volumes.get(name) else { return (None, None) };
     let stops = tasks(state, name).next().is_some();
-    let moving = home.moving.as_ref().map(|moving| VolumeMoveView {
+    let moving = home.moving().map(|moving| VolumeMoveView {
         from: named(moving.from),
         to: named(moving.to),
         since: moving.since,
-        step: stack_planner::drain::move_blocker(state, moving).unwrap_or_else(|| {
+        step: stack_planner::drain::move_blocker(state, &moving).unwrap_or_else(|| {
             match moving.transfer {
                 Transfer::PreCopy => "pre-copies its data",
                 Transfer::Archive | Transfer::Remainder if stops => "stops its tasks",
@@ -191,7 +242,7 @@ fn moving(state: &stack_planner::State, name: &str) -> (Option<VolumeMoveView>, 
     (moving, failed)
 }
 
-fn last_backup(home: &VolumeHome) -> Option<LastBackupView> {
+fn last_backup(home: &Volume) -> Option<LastBackupView> {
     home.backup.as_ref().map(|last| LastBackupView {
         due: last.due,
         problem: last.problem.clone(),
@@ -207,7 +258,8 @@ pub(super) fn unknown(name: &str) -> Failure {
 pub async fn inspect(context: &Context, name: String) -> Result<VolumeDetail, Failure> {
     let state = context.read().await?;
     let responses = ask_all(context, &state, Some(&name)).await;
-    let homes: BTreeSet<NodeId> = state.volumes.get(&name).map(VolumeHome::nodes).unwrap_or_default();
+    let found = copies::of(&state, &name).into_iter().filter(|copy| copy.state != CopyState::Standby);
+    let homes: BTreeSet<NodeId> = found.map(|copy| copy.node).collect();
     let mut hosts = Vec::new();
     for node in state.nodes.values() {
         let response = responses.iter().find(|(asked, _)| asked.id == node.id).map(|(_, response)| response);
@@ -254,7 +306,8 @@ pub async fn inspect(context: &Context, name: String) -> Result<VolumeDetail, Fa
     })
 }
 
-/// Lists unused volumes: those that belong to no service and that no container on the host needs.
+/// Lists unused volumes: those that belong to no service and that no container on the host needs. Data that a service has left
+/// behind is not among them.
 pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure> {
     let state = context.read().await?;
     if let Some(hosts) = stack_planner::reconciliation::awaited_hosts(&state) {
@@ -263,13 +316,15 @@ pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure>
             format!("services that need these volumes may be running on {hosts}"),
         ));
     }
+    let stranded: BTreeSet<&str> = copies::stranded(&state).map(|found| found.name).collect();
     let mut unused = Vec::new();
     for (node, response) in ask_all(context, &state, None).await {
         for volume in response? {
             let is_needed = volume.containers.iter().any(VolumeUserView::needs_volume);
             let is_of_stack =
                 services(&state, &volume.name).next().is_some() || tasks(&state, &volume.name).next().is_some();
-            if !is_needed && !is_of_stack {
+            let is_moving = state.volumes.get(&volume.name).is_some_and(|found| found.moving().is_some());
+            if !is_needed && !is_of_stack && !is_moving && !stranded.contains(volume.name.as_str()) {
                 unused.push(UnusedVolumeView {
                     name: volume.name,
                     node: node.id,
@@ -293,10 +348,10 @@ pub async fn remove(
     let only = query.node.as_deref().map(|node| find_node(&state, node)).transpose()?;
     let is_meant = |node: NodeId| only.is_none_or(|only| only.id == node);
     wait_for_ends(context, &name, is_meant).await?;
-    if state.volumes.get(&name).is_some_and(|home| home.moving.is_some()) {
+    if state.volumes.get(&name).is_some_and(|home| home.moving().is_some()) {
         return Err(Failure::new(ErrorCode::Conflict, format!("volume `{name}` is currently moving to another host")));
     }
-    let homes: BTreeSet<NodeId> = state.volumes.get(&name).map(VolumeHome::nodes).unwrap_or_default();
+    let homes: BTreeSet<NodeId> = state.volumes.get(&name).map(Volume::nodes).unwrap_or_default();
     let down = |node: &Node| {
         let message = format!("{} is down, and may have data of volume `{name}`", node.name);
         let hint = format!(

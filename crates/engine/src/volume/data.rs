@@ -266,7 +266,7 @@ impl Volumes {
         let aside = format!("{name:.170}.superseded-{}", Volume::new(name, &BTreeMap::new()).created_at);
         self.rename_durably(&self.root.join(name), &self.root.join(&aside), RenameFlags::RENAME_NOREPLACE)
             .map_err(|source| VolumeDataError::Disk { action: "move the data aside", name: name.to_owned(), source })?;
-        tracing::warn!(volume = name, aside, "a standby copy has superseded a volume; its data was moved aside");
+        tracing::warn!(volume = name, aside, "a volume was superseded; its data was moved aside");
         self.emit(name, VolumeEvent::Removed);
         self.emit(&aside, VolumeEvent::Created);
         Ok(())

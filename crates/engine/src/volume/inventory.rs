@@ -79,17 +79,39 @@ impl Volumes {
     /// # Errors
     /// Fails if the volume is missing or being replaced, or on an I/O error.
     pub fn raise_generation(&self, name: &str, generation: u64) -> Result<(), VolumeError> {
-        // Two tasks that share the volume must not lower each other's generation.
+        self.update(name, |volume| volume.generation = volume.generation.max(generation))
+    }
+
+    /// Durably sets [`Volume::attachment`], and takes the volume from the container that owns it.
+    ///
+    /// # Errors
+    /// Fails if the volume is missing or being replaced, or on an I/O error.
+    pub fn attach(&self, name: &str, attachment: String) -> Result<(), VolumeError> {
+        self.update(name, |volume| (volume.owner, volume.attachment) = (None, Some(attachment)))
+    }
+
+    /// Whether a volume on this host's disk has no files. One that cannot be read counts as having some.
+    #[must_use]
+    pub fn is_empty(&self, volume: &Volume) -> bool {
+        volume.options.is_empty()
+            && fs::read_dir(self.root.join(&volume.name).join("_data"))
+                .is_ok_and(|mut entries| entries.next().is_none())
+    }
+
+    fn update(&self, name: &str, change: impl FnOnce(&mut Volume)) -> Result<(), VolumeError> {
+        // Two tasks that share the volume must not undo each other's changes.
         static WRITING: Mutex<()> = Mutex::new(());
         let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
         let _not_replaced = self.claim_read(name).ok_or_else(|| VolumeError::Busy { name: name.to_owned() })?;
-        let volume = self.inspect(name)?;
-        if volume.generation >= generation {
+        let before = self.inspect(name)?;
+        let mut volume = before.clone();
+        change(&mut volume);
+        if volume == before {
             return Ok(());
         }
         let record = self.root.join(name).join(RECORD);
         let write = || -> io::Result<()> {
-            let content = serde_json::to_vec_pretty(&Volume { generation, ..volume })?;
+            let content = serde_json::to_vec_pretty(&volume)?;
             let replacement = stack_durable::Replacement::new(&record, stack_durable::PUBLIC)?.with(&content)?;
             replacement.file().set_modified(fs::metadata(&record)?.modified()?)?;
             replacement.commit()

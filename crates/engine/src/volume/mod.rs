@@ -62,6 +62,9 @@ pub struct Volume {
     /// The cluster state revision at which the volume was last restored, moved or given to a new task; 0 if never.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub generation: u64,
+    /// For an anonymous volume that outlives its container, the agent's note of what it belongs to. Unlike a label, no client sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attachment: Option<String>,
     /// See [`Volume::id`]. Earlier releases stored none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     id: Option<String>,
@@ -77,6 +80,7 @@ impl Volume {
             owner: None,
             options: BTreeMap::new(),
             generation: 0,
+            attachment: None,
             id: Some(hex::encode(rand::random::<[u8; ID_BYTES]>())),
         }
     }

@@ -135,7 +135,9 @@ fn describe(state: &State, command: &Command) -> (String, Vec<Object>) {
         Command::ForgetVolume { name } => ("volume forget", owned(ObjectKind::Volume, name)),
         Command::ChangeVolume { name, change } => {
             let action = match change {
-                VolumeChange::Move { .. } | VolumeChange::MoveWithPreCopy { .. } => "volume move",
+                VolumeChange::Move { .. } | VolumeChange::MoveWithPreCopy { .. } | VolumeChange::MoveGroup { .. } => {
+                    "volume move"
+                }
                 VolumeChange::Promote { .. } => "volume promote",
                 VolumeChange::Remove { .. } => "volume rm",
                 _ => "volume update",

@@ -37,7 +37,10 @@ pub fn record<'a>(state: &'a State, kind: ObjectKind, name: &str) -> Option<&'a 
 #[must_use]
 pub fn owner<'a>(state: &'a State, kind: ObjectKind, name: &str) -> Option<&'a StackName> {
     let network = state.networks.get(name).filter(|_| kind == ObjectKind::Network);
-    network.and_then(|network| network.stack.as_ref()).or_else(|| Some(&record(state, kind, name)?.stack))
+    let anonymous =
+        state.volumes.get(name).filter(|_| kind == ObjectKind::Volume).and_then(|volume| volume.anonymous());
+    let own = network.and_then(|network| network.stack.as_ref()).or(anonymous.map(|mount| &mount.service.stack));
+    own.or_else(|| Some(&record(state, kind, name)?.stack))
 }
 
 /// Whether the cluster knows an object of this name.

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use stack_model::inventory::VolumeClaim;
+use stack_model::node::RECORDS_COPIES;
 use stack_model::spec::{ServiceMode, ServiceSpec, StackSpec};
-use stack_model::{AssignedTask, DesiredState, HostState, NetworkService, ServiceKey, Task, TaskId, TaskStatus};
+use stack_model::{AssignedTask, DesiredState, HostState, NetworkService, Phase, ServiceKey, Task, TaskId, TaskStatus};
 
 use super::tasks::{lose, take_report};
 use crate::rollout::desired_slots;
@@ -26,7 +27,8 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     follow_known_tasks(state, &host);
     if is_ahead {
         for (id, assigned) in &host.assignment.tasks {
-            let status = host.report.tasks.get(id).filter(|status| is_running(assigned, status));
+            let counts = |status: &&TaskStatus| is_running(assigned, status) || has_completed(state, assigned, status);
+            let status = host.report.tasks.get(id).filter(counts);
             // Work on a copy, so that a task that cannot be adopted leaves no partial changes.
             let mut next = state.clone();
             if status.is_some() && !state.tasks.contains_key(id) && adopt(&mut next, &host, *id, assigned).is_some() {
@@ -34,6 +36,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
             }
         }
     }
+    volumes::anonymous::record(state, node);
     take_report(state, &host.report);
     reconciliation::dismiss(state, node);
     true
@@ -42,6 +45,16 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
 fn is_running(assigned: &AssignedTask, status: &TaskStatus) -> bool {
     let may_run = !assigned.held && assigned.claim.as_ref().is_none_or(|claim| claim.confirmed);
     assigned.desired == DesiredState::Running && may_run && status.container.is_some() && !status.phase.is_terminal()
+}
+
+/// A job or a step that has completed since the backup must not run again.
+fn has_completed(state: &State, assigned: &AssignedTask, status: &TaskStatus) -> bool {
+    let is_scheduled = state.services.get(&assigned.service).is_some_and(|service| service.runs.is_some());
+    assigned.desired == DesiredState::Running
+        && (status.phase, status.exit_code) == (Phase::Complete, Some(0))
+        && assigned.spec.container.sidecar.is_none()
+        && !is_scheduled
+        && state.controllers_support(RECORDS_COPIES)
 }
 
 /// Updates known tasks from the host's state. A task that the host was told to stop never runs again.
@@ -76,6 +89,9 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     let (node, key) = (host.assignment.node, &assigned.service);
     // The best estimate of the task's age: a partitioned host has an older assignment than its successor's host.
     let revision = host.assignment.generation;
+    if let Some(status) = host.report.tasks.get(&id).filter(|status| status.phase == Phase::Complete) {
+        return adopt_completed(state, host, (id, assigned), status);
+    }
     let rivals: Vec<&Task> =
         state.tasks_in(key, assigned.slot).filter(|task| task.is_active() && task.node != node).collect();
     let resumed = state.reconciliation.as_ref()?.resumed;
@@ -91,27 +107,9 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     service.stopped &= is_decided;
     let service = state.services.get(key)?;
     let is_same = reconciliation::is_same_spec(&assigned.spec, &service.task_spec);
-    let task = Task {
-        id,
-        service: key.clone(),
-        slot: assigned.slot,
-        node,
-        spec: Arc::clone(&assigned.spec),
-        spec_version: if is_same || !is_decided { service.version } else { 0 },
-        desired: DesiredState::Running,
-        held: false,
-        claim: assigned.claim.clone(),
-        newer: !is_decided && (!is_same || !desired_slots(state, key, service).contains(&assigned.slot)),
-        addresses: assigned.addresses.clone(),
-        resources: assigned.resources.clone(),
-        draining: None,
-        request: assigned.request.clone(),
-        created_at: state.time,
-        revision,
-        status: TaskStatus::assigned(state.time),
-        ready_since: None,
-        ended_at: None,
-    };
+    let spec_version = if is_same || !is_decided { service.version } else { 0 };
+    let newer = !is_decided && (!is_same || !desired_slots(state, key, service).contains(&assigned.slot));
+    let task = adopted(state, host, (id, assigned), (spec_version, newer));
     if inventory::is_misplaced(state, &task) {
         return None;
     }
@@ -126,6 +124,64 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     networks::settle_service(state, key);
     inventory::confirm(state, id, host.report.inventory.as_ref());
     Some(())
+}
+
+/// Adds a completed task to the history of its slot. It counts for the restored version, and for a deploy of its own specification.
+fn adopt_completed(
+    state: &mut State,
+    host: &HostState,
+    (id, assigned): (TaskId, &AssignedTask),
+    status: &TaskStatus,
+) -> Option<()> {
+    let key = &assigned.service;
+    // A host also keeps the runs of earlier versions. Its newest one stands for the slot.
+    let is_later = |(other_id, other): (&TaskId, &AssignedTask)| {
+        let since = host.report.tasks.get(other_id).map(|status| status.since);
+        (&other.service, other.slot) == (key, assigned.slot) && since > Some(status.since)
+    };
+    let is_outrun = state.tasks_in(key, assigned.slot).any(|task| task.newer && task.status.since > status.since);
+    if is_outrun || host.assignment.tasks.iter().any(is_later) || state.reconciliation.as_ref()?.is_decided(key) {
+        return None;
+    }
+    if !state.services.contains_key(key) {
+        add_service(state, host, assigned)?;
+    }
+    let spec_version = state.services.get(key).filter(|service| !service.removing)?.version;
+    let earlier: Vec<TaskId> =
+        state.tasks_in(key, assigned.slot).filter(|task| task.newer && !task.is_active()).map(|task| task.id).collect();
+    earlier.into_iter().for_each(|task| state.clear_newer(task));
+    let task = adopted(state, host, (id, assigned), (spec_version, true));
+    state.insert_task(Task { status: status.clone(), ended_at: Some(state.time), addresses: BTreeMap::new(), ..task });
+    Some(())
+}
+
+fn adopted(
+    state: &State,
+    host: &HostState,
+    (id, assigned): (TaskId, &AssignedTask),
+    (spec_version, newer): (u64, bool),
+) -> Task {
+    Task {
+        id,
+        service: assigned.service.clone(),
+        slot: assigned.slot,
+        node: host.assignment.node,
+        spec: Arc::clone(&assigned.spec),
+        spec_version,
+        desired: DesiredState::Running,
+        held: false,
+        claim: assigned.claim.clone(),
+        newer,
+        addresses: assigned.addresses.clone(),
+        resources: assigned.resources.clone(),
+        draining: None,
+        request: assigned.request.clone(),
+        created_at: state.time,
+        revision: host.assignment.generation,
+        status: TaskStatus::assigned(state.time),
+        ready_since: None,
+        ended_at: None,
+    }
 }
 
 fn network_service<'a>(host: &'a HostState, network: &str, key: &ServiceKey) -> Option<&'a NetworkService> {
@@ -189,5 +245,17 @@ pub(super) fn release(state: &mut State, is_meant: impl Fn(&Task) -> bool) -> bo
     let tasks = state.newer_tasks().filter(|task| is_meant(task));
     let ids: Vec<TaskId> = tasks.map(|task| task.id).collect();
     ids.iter().for_each(|id| state.clear_newer(*id));
-    !ids.is_empty()
+    let completed =
+        state.newer.iter().filter_map(|id| state.tasks.get(id)).filter(|task| task.is_adopted_run() && is_meant(task));
+    let with_version = |task: &Task| {
+        let service = state.services.get(&task.service);
+        let is_same = |service: &&Service| reconciliation::is_same_spec(&task.spec, &service.task_spec);
+        (task.id, service.filter(is_same).map(|service| service.version))
+    };
+    let completed: Vec<_> = completed.filter(|_| state.controllers_support(RECORDS_COPIES)).map(with_version).collect();
+    for (id, version) in &completed {
+        state.clear_newer(*id);
+        state.tasks.get_mut(id).into_iter().for_each(|task| task.spec_version = version.unwrap_or(0));
+    }
+    !ids.is_empty() || !completed.is_empty()
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
 use stack_model::inventory::VolumeClaim;
-use stack_model::node::REPORTS_VOLUMES;
+use stack_model::node::{RECORDS_COPIES, REPORTS_VOLUMES};
 use stack_model::spec::{EndpointMode, PublishedPort};
 use stack_model::{DesiredState, Node, NodeEncryption, NodeId, Readiness, RequestId, Task, TaskSpec};
 
@@ -157,7 +157,8 @@ impl Changed {
 
     /// Marks the nodes whose [`stack_model::Assignment::kept_volumes`] changed.
     fn by_volumes(&mut self, before: &State, state: &State) {
-        if before.controllers_support(REPORTS_VOLUMES) != state.controllers_support(REPORTS_VOLUMES) {
+        let differs = |protocol: u32| before.controllers_support(protocol) != state.controllers_support(protocol);
+        if differs(REPORTS_VOLUMES) || differs(RECORDS_COPIES) {
             self.nodes.extend(state.nodes.keys());
         }
         if !state.controllers_support(REPORTS_VOLUMES) {
@@ -168,7 +169,8 @@ impl Changed {
             let (name, nodes) = match difference {
                 DiffItem::Add(name, home) | DiffItem::Remove(name, home) => (name, home.keepers()),
                 DiffItem::Update { old: (_, old), new: (name, new) } => {
-                    let differ = (old.nodes(), old.keepers()) != (new.nodes(), new.keepers());
+                    let differ =
+                        (old.nodes(), old.keepers(), old.anonymous()) != (new.nodes(), new.keepers(), new.anonymous());
                     (name, if differ { &old.keepers() | &new.keepers() } else { BTreeSet::new() })
                 }
             };
@@ -182,15 +184,17 @@ impl Changed {
             concerned.insert(*node);
         }
         for difference in before.services.diff(&state.services) {
-            let services = match difference {
-                DiffItem::Add(_, service) | DiffItem::Remove(_, service) => [service, service],
-                DiffItem::Update { old: (_, old), new: (_, new) }
+            let (key, services) = match difference {
+                DiffItem::Add(key, service) | DiffItem::Remove(key, service) => (key, [service, service]),
+                DiffItem::Update { old: (_, old), new: (key, new) }
                     if (old.removing, &old.task_spec.volumes) != (new.removing, &new.task_spec.volumes) =>
                 {
-                    [old, new]
+                    (key, [old, new])
                 }
                 DiffItem::Update { .. } => continue,
             };
+            let anonymous = state.anonymous_index.of_service(key);
+            concerned.extend(anonymous.filter_map(|name| state.volumes.get(name)).flat_map(|volume| volume.keepers()));
             for service in services {
                 concerned.extend(inventory::of_service(&state.volumes, service).flat_map(|(_, home)| home.keepers()));
                 let reporting = state

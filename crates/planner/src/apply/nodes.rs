@@ -29,8 +29,7 @@ pub(super) fn add_node(
     if let Some(old) = &predecessor {
         // The node's tasks wait for their volumes to be restored on the new disk instead of starting with empty
         // volumes.
-        let names =
-            state.volumes.iter().filter(|(_, home)| home.nodes().contains(&old.id)).map(|(name, _)| name.clone());
+        let names = state.volumes.iter().filter(|(_, home)| home.is_on(old.id)).map(|(name, _)| name.clone());
         for name in names.collect::<Vec<_>>() {
             if let Some(home) = state.volumes.get_mut(&name) {
                 home.replace_node(old.id, id);
@@ -143,6 +142,7 @@ fn forget_node(state: &mut State, id: NodeId) {
     networks::settle_all_hosts(state);
     state.generations.remove(&id);
     state.inventories.remove(&id);
+    state.inventory_times.remove(&id);
     state.standbys.remove(&id);
     state.cluster_backups.remove(&id);
     reconciliation::dismiss(state, id);

@@ -10,9 +10,10 @@ use stack_model::{
 
 use super::stacks::{roll_back, services_of};
 use crate::command::{Change, NewTask};
-use crate::moves::VolumeChange;
+use crate::moves::{Transfer, VolumeChange};
 use crate::schedule::{self, Load, TaskRequest};
 use crate::state::State;
+use crate::volumes::tracking;
 use crate::{drain, inventory, jobs, moves, networks, reconciliation, rollout, runs, secrets, sidecars, volumes};
 
 /// Marks a task as lost because its node is down or left the cluster.
@@ -76,6 +77,7 @@ pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
             let _ = moves::change(state, &name, VolumeChange::Remove { node: report.node });
         }
     }
+    let mut successors = BTreeSet::new();
     for (&id, status) in &report.tasks {
         let Some(task) = state.tasks.get_mut(&id) else { continue };
         if task.node != report.node || !changes_status(task, status) {
@@ -95,18 +97,26 @@ pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
         let begins = task.status.phase < Phase::Running && status.phase >= Phase::Running && status.container.is_some();
         let is_unconfirmed = task.claim.as_ref().is_some_and(|claim| !claim.confirmed);
         let before = std::mem::replace(&mut task.status, status.clone());
-        if begins && !is_unconfirmed {
-            volumes::note(&mut state.volumes, task, with_paths);
+        let (spec, started) = (Arc::clone(&task.spec), (begins && !is_unconfirmed).then(|| task.clone()));
+        if let Some(task) = started {
+            tracking::note(state, &task, with_paths);
         }
         if has_ended {
-            let spec = Arc::clone(&task.spec);
             end_draining(state, id);
             networks::leave(state, id, &spec);
         }
-        volumes::note_written(state, id, &before.written_volumes);
+        tracking::note_status(state, id, &before);
         if is_unconfirmed && status.container.is_some() {
             confirm_or_stop(state, id, report);
         }
+        // The anonymous volumes of a promoted canary count from now on.
+        if let Some(task) = state.tasks.get(&id).filter(|_| has_ended && !status.anonymous_volumes.is_empty()) {
+            let running = state.tasks_in(&task.service, task.slot).filter(|other| other.is_active() && !other.held);
+            successors.extend(running.map(|other| other.node));
+        }
+    }
+    for node in successors {
+        volumes::anonymous::record(state, node);
     }
     any
 }
@@ -140,6 +150,7 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
             lose(state, stop);
             true
         }
+        Change::MoveVolumes { group } => moves::begin_group(state, &group, Transfer::PreCopy).is_ok(),
         Change::StopTask { stop } => stop_task(state, stop),
         Change::ReleaseTask { task } => end_draining(state, task),
         Change::ForgetTask { task } => {
@@ -207,6 +218,7 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
             let removing = state.stacks.get(&stack).is_some_and(|stack| stack.removing);
             if empty && removing {
                 state.stacks.remove(&stack);
+                volumes::anonymous::detach_stack(state, &stack);
                 networks::sweep(state);
                 secrets::sweep(state);
             }
@@ -270,7 +282,11 @@ impl Loads {
 /// Starts a held task whose predecessor has stopped.
 fn launch_task(state: &mut State, id: TaskId) -> bool {
     let Some(task) = state.tasks.get(&id).filter(|task| task.held && task.is_active()) else { return false };
-    if state.services.get(&task.service).is_some_and(|service| moves::moving(state, service, task.slot).is_some()) {
+    if state
+        .services
+        .get(&task.service)
+        .is_some_and(|service| moves::moving(state, &task.service, service, task.slot).is_some())
+    {
         return false;
     }
     let is_canary = |other: &Task| state.services.get(&task.service).is_some_and(|service| service.is_canary(other));
@@ -305,7 +321,9 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         return false;
     }
     // The slot's volume is being moved.
-    if moves::moving(state, service, start.slot).is_some() {
+    if moves::moving(state, &start.service, service, start.slot).is_some()
+        || !start.copies.values().all(|copies| copies.is_current(state, start.node))
+    {
         return false;
     }
     let Some(node) = state.nodes.get(&start.node) else { return false };
@@ -338,7 +356,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
     let previous = spec.sidecars.values().any(|sidecar| !sidecar.networks.is_empty()).then(|| state.clone());
     let Some(addresses) = networks::join(state, start.id, &start.service, start.node, &spec) else { return false };
     let task = Task {
-        claim: inventory::claim(state, &start.service, (service, &spec), start.slot, start.node),
+        claim: inventory::claim(state, &start.service, (service, &spec), (start.slot, start.node), &start.copies),
         newer: false,
         id: start.id,
         service: start.service,
@@ -358,7 +376,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         ready_since: None,
         ended_at: None,
     };
-    if let (None, Some(previous)) = (sidecars::start(state, service, &task), previous) {
+    if let (None, Some(previous)) = (sidecars::start(state, service, &task, &start.copies), previous) {
         *state = previous;
         return false;
     }

@@ -8,7 +8,6 @@ use stack_model::{Digest, NodeId, Phase, ServiceKey, Task, TaskId, TaskSpec};
 
 use super::overlap;
 use crate::state::State;
-use crate::volumes;
 
 /// What one task takes from its node.
 #[derive(Debug, Clone, Copy)]
@@ -152,6 +151,15 @@ pub(crate) struct ClusterLoad {
     pub(super) shared_volumes: BTreeMap<String, BTreeMap<TaskId, NodeId>>,
 }
 
+/// The full names of a task's volumes whose writes are visible to other services' tasks on the same node.
+pub(super) fn shareable(spec: &TaskSpec) -> impl Iterator<Item = &str> {
+    let shareable = spec.volumes.iter().filter(|(key, volume)| {
+        let is_written = spec.container.relative_mounts.get(*key).is_none_or(|mount| mount.writable);
+        is_written && volume.is_local() && !volume.per_replica
+    });
+    shareable.filter_map(|(_, volume)| volume.name.as_deref())
+}
+
 /// The image that a task's node is known to have.
 fn pulled_image(task: &Task) -> Option<&Digest> {
     task.spec.container.image.digest.as_ref().filter(|_| task.status.phase >= Phase::Starting)
@@ -187,7 +195,7 @@ impl ClusterLoad {
         if let Some(digest) = pulled_image(task) {
             *self.images.entry(digest.clone()).or_default().entry(task.node).or_default() += 1;
         }
-        for name in volumes::shareable(&task.spec) {
+        for name in shareable(&task.spec) {
             self.shared_volumes.entry(name.to_owned()).or_default().insert(task.id, task.node);
         }
     }
@@ -205,7 +213,7 @@ impl ClusterLoad {
                 self.images.remove(digest);
             }
         }
-        for name in volumes::shareable(&task.spec) {
+        for name in shareable(&task.spec) {
             let Some(tasks) = self.shared_volumes.get_mut(name) else { continue };
             tasks.remove(&task.id);
             if tasks.is_empty() {

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use stack_model::capacity::{GenericResource, NamedResources};
 use stack_model::{Node, NodeId, ServiceKey, Task, TaskSpec};
 
-use super::load::{ClusterLoad, Load, Usage};
+use super::load::{ClusterLoad, Load, Usage, shareable};
 use super::ranking::{Inputs, Rank, Ranking};
 use super::{TaskRequest, Unschedulable, attribute, free_units, rejection};
 use crate::affinity::sibling;
 use crate::networks::subnets;
 use crate::state::{Service, State};
-use crate::volumes;
 
 /// The load of the nodes, including the tasks of the plan that is being built.
 #[derive(Debug, Clone, Default)]
@@ -26,6 +25,10 @@ pub(crate) struct Scheduler {
     taken_addresses: BTreeMap<String, u32>,
     /// By full volume name, the node of the last task of this plan that uses the volume.
     shared_volumes: BTreeMap<String, NodeId>,
+    /// The node of each service's last task in this plan.
+    planned: BTreeMap<ServiceKey, NodeId>,
+    /// This plan begins a move of volumes. Its revision identifies that move, so it cannot begin another.
+    pub(crate) has_move: bool,
     /// The ranking for the service and version that was placed last.
     ranking: Option<(ServiceKey, u64, Ranking)>,
 }
@@ -67,6 +70,8 @@ impl Scheduler {
         }
         self.taken_addresses.clear();
         self.shared_volumes.clear();
+        self.planned.clear();
+        self.has_move = false;
         self.ranking = None;
     }
 
@@ -74,8 +79,13 @@ impl Scheduler {
     pub(crate) fn sharing_node(&self, task: &TaskSpec) -> Option<NodeId> {
         let existing = |name: &str| self.load.shared_volumes.get(name)?.values().next_back();
         task.with_sidecars()
-            .flat_map(volumes::shareable)
+            .flat_map(shareable)
             .find_map(|name| self.shared_volumes.get(name).or_else(|| existing(name)).copied())
+    }
+
+    /// The node of a service's last task in this plan.
+    pub(crate) fn planned_node(&self, key: &ServiceKey) -> Option<NodeId> {
+        self.planned.get(key).copied()
     }
 
     /// Adds a task to a node that was chosen for it, and returns its named resources.
@@ -95,6 +105,9 @@ impl Scheduler {
             );
         }
         self.add(state, Placed { node, service: key.clone(), spec, named: named.clone() });
+        if !service.task_spec.with_sidecars().all(|spec| spec.container.mounts.is_empty()) {
+            self.planned.insert(key.clone(), node);
+        }
         let request = TaskRequest::new(key, service, None);
         self.ranking.take_if(|(ranked, version, _)| (&*ranked, *version) != (key, service.version));
         if let Some((.., ranking)) = &mut self.ranking {
@@ -104,7 +117,7 @@ impl Scheduler {
     }
 
     fn add(&mut self, state: &State, placed: Placed) {
-        self.shared_volumes.extend(volumes::shareable(&placed.spec).map(|name| (name.to_owned(), placed.node)));
+        self.shared_volumes.extend(shareable(&placed.spec).map(|name| (name.to_owned(), placed.node)));
         for name in placed.spec.networks.keys() {
             let comes_anew = state.networks.get(name).is_some_and(|network| !network.hosts.contains_key(&placed.node));
             *self.taken_addresses.entry(name.clone()).or_default() += 1 + u32::from(comes_anew);
@@ -154,6 +167,24 @@ impl Scheduler {
     /// Why a node cannot take another task of the service, phrased to follow the node's name in a message.
     pub(crate) fn problem(&self, state: &State, desired: TaskRequest<'_>, node: NodeId) -> Option<String> {
         rejection(state, state.nodes.get(&node)?, self.load.of(node)?, desired).map(|rejection| rejection.of(true))
+    }
+
+    /// Like [`Self::problem`], for tasks that are to run together. Those with an affinity come after their partners.
+    pub(crate) fn problem_of_all(&self, state: &State, requests: &[TaskRequest<'_>], node: NodeId) -> Option<String> {
+        let (found, mut load) = (state.nodes.get(&node)?, self.load.of(node)?.clone());
+        for request in requests {
+            if let Some(rejection) = rejection(state, found, &load, *request) {
+                return Some(format!("{} for `{}`", rejection.of(true), request.key));
+            }
+            if request.instead_of.is_none_or(|task| task.node != node) {
+                let named = NamedResources::new();
+                load.add(Usage { service: request.key, spec: request.task, named: &named });
+                for (name, spec) in &request.task.sidecars {
+                    load.add(Usage { service: &sibling(request.key, name), spec, named: &named });
+                }
+            }
+        }
+        None
     }
 
     /// The best node for another task of the service. Ranking criteria, in order: has the task's data, fewest of the

@@ -8,6 +8,7 @@
     reason = "a test that cannot go on fails"
 )]
 
+mod copies;
 mod deploys;
 mod drains;
 mod edits;
@@ -15,6 +16,7 @@ mod encryption;
 mod events;
 mod files;
 mod gates;
+mod groups;
 mod guests;
 mod healing;
 mod history;

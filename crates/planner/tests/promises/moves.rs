@@ -3,8 +3,9 @@
 use stack_model::spec::{Mount, MountSource, VolumeSpec};
 use stack_model::{Availability, Readiness, StackSpec};
 use stack_planner::Command;
-use stack_planner::moves::{VolumeChange, VolumeStep, check_target, steps};
-use stack_planner::volumes::only_on;
+use stack_planner::moves::{VolumeChange, VolumeStep, steps};
+use stack_planner::volumes::carrying::plan_move;
+use stack_planner::volumes::copies::only_on;
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{Service, service, stack};
 
@@ -170,9 +171,12 @@ fn a_target_needs_room_for_the_task() {
     cluster.settle_over_time();
     cluster.join(2, 1_000, 1 << 30);
     cluster.join(3, 1_000, 2 << 30);
-    let rejected = check_target(&cluster.state, VOLUME, node(2)).expect_err("it is full").to_string();
-    assert!(rejected.contains("`shop/db` could not start") && rejected.contains("memory"), "{rejected}");
-    assert_eq!(check_target(&cluster.state, VOLUME, node(3)), Ok(()));
+    let rejected = plan_move(&cluster.state, VOLUME, Some(node(2))).expect_err("it is full").to_string();
+    assert!(
+        rejected.contains("could not start") && rejected.contains("`shop/db`") && rejected.contains("memory"),
+        "{rejected}"
+    );
+    assert_eq!(plan_move(&cluster.state, VOLUME, None).map(|planned| planned.to), Ok(node(3)));
 }
 
 #[test]
@@ -316,7 +320,7 @@ fn a_restore_ends_the_move_of_all_volumes_of_a_task() {
     cluster.must(Command::ChangeVolume { name: "shop_log".to_owned(), change: arrive });
     cluster.set_readiness(home, Readiness::Down);
     cluster.must(change(VolumeChange::Settle { node: node(third) }));
-    assert!(cluster.state.volumes.values().all(|home| home.moving.is_none()), "no volume waits for the restored one");
+    assert!(cluster.state.volumes.values().all(|home| home.moving().is_none()), "no volume waits for the restored one");
     let settle = VolumeChange::Settle { node: node(third) };
     cluster.must(Command::ChangeVolume { name: "shop_log".to_owned(), change: settle });
     cluster.settle_over_time();

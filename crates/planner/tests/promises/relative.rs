@@ -56,7 +56,7 @@ fn a_first_write_at_the_shutdown_keeps_a_drained_task_with_its_data() {
         status.written_volumes = ["shop_html".to_owned()].into();
     });
     cluster.settle();
-    assert!(cluster.unplaced("shop/web").contains("stack volume move shop_html"));
+    assert!(cluster.state.volumes["shop_html"].moving().is_some(), "the drain moves it");
 }
 
 #[test]
@@ -121,5 +121,5 @@ fn a_first_write_during_a_move_abandons_it_and_the_next_one_takes_both_volumes()
     let failed = cluster.state.volumes["shop_rows"].failed.clone().unwrap();
     assert!(failed.reason.contains("`shop_html`, which must move as well"), "{}", failed.reason);
     cluster.must(begin());
-    assert!(cluster.state.volumes["shop_html"].moving.is_some());
+    assert!(cluster.state.volumes["shop_html"].moving().is_some());
 }

@@ -121,6 +121,10 @@ fn a_drained_host_keeps_a_task_whose_only_data_is_there() {
     cluster.settle_over_time();
     assert_eq!((number_of(&cluster, "shop/db"), cluster.ready("shop/db")), (home, 1));
     assert!(cluster.unplaced("shop/db").contains("which is drained"), "{}", cluster.unplaced("shop/db"));
+    let task = cluster.active("shop/db")[0].id;
+    cluster.say(task, |status| (status.ready, status.restarts) = (false, 1));
+    cluster.settle_over_time();
+    assert_eq!((cluster.active("shop/db")[0].id, cluster.ready("shop/db")), (task, 1), "it is restarted after a crash");
 }
 
 #[test]
@@ -170,8 +174,9 @@ fn a_task_returns_to_its_bind_mounts_while_the_host_has_room() {
     let other = home % 3 + 1;
     let left = |cluster: &Cluster| {
         let slot = stack_model::Slot::Replica(1);
-        let found = stack_planner::volumes::left_path(&cluster.state, cluster.service("shop/db"), slot, node(other));
-        found.map(|(path, previous)| (path.to_owned(), previous))
+        let found =
+            stack_planner::volumes::location::left_path(&cluster.state, cluster.service("shop/db"), slot, node(other));
+        found.map(|(path, previous)| (path.into_owned(), previous))
     };
     assert_eq!(left(&cluster), Some(("/srv/db".to_owned(), node(home))));
     cluster.settle_over_time();

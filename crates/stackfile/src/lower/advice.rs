@@ -76,6 +76,18 @@ fn has_shipped_files(service: &ServiceSpec, volume: &str) -> bool {
     service.container.relative_mounts.get(volume).is_some_and(|mount| mount.files != Shipment::Missing)
 }
 
+/// Whether another service mounts the volume too, so that all replicas run on one host with it.
+fn is_grouped(spec: &StackSpec, name: &stack_model::ServiceName, service: &ServiceSpec, volume: &str) -> bool {
+    let mounts_it = |other: &ServiceSpec| {
+        let mut sources = other.container.mounts.iter().map(|mount| &mount.source);
+        sources.any(|source| matches!(source, MountSource::Volume { name: Some(key), .. } if key == volume))
+    };
+    let is_peer =
+        |other: &ServiceSpec| other.mode.slots().is_some() && other.container.sidecar.is_none() && !other.is_spread();
+    !service.is_spread()
+        && spec.services.iter().any(|(other_name, other)| other_name != name && is_peer(other) && mounts_it(other))
+}
+
 /// Warns when several replicas write to the same volume, because each host has a separate copy. A single replica is
 /// fine, because it is scheduled on the host that has its volume.
 fn data_on_one_host(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
@@ -84,15 +96,15 @@ fn data_on_one_host(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
     for (name, service) in spec.services.iter().filter(|(_, service)| is_spread(service)) {
         for mount in service.container.mounts.iter().filter(|mount| !mount.read_only) {
             let MountSource::Volume { name: Some(key), .. } = &mount.source else { continue };
-            // For relative mounts, the cluster emits this warning instead, because only the cluster knows whether they
-            // contain data.
-            let Some(volume) = spec.volumes.get(key).filter(|_| !service.container.relative_mounts.contains_key(key))
-            else {
+            // Only the cluster knows whether a mount with shipped files has data, and warns then.
+            let Some(volume) = spec.volumes.get(key).filter(|_| !has_shipped_files(service, key)) else { continue };
+            if is_grouped(spec, name, service, key) {
                 continue;
-            };
+            }
             if volume.driver_options.is_empty() && !volume.start_empty && !volume.per_replica {
-                let message =
-                    format!("the replicas of `{name}` do not share volume `{key}`: each host has its own data");
+                let source = service.container.relative_mounts.get(key).map(|mount| format!("`{}`", mount.source));
+                let what = source.unwrap_or_else(|| format!("volume `{key}`"));
+                let message = format!("the replicas of `{name}` do not share {what}: each host has its own data");
                 journal.push(
                     Problem::new(Code::DataOnOneHost, volumes.key_place(key), &volumes.path.key(key), message).hint(
                         "use one volume per replica (`x-stack-per-replica: true`), mount shared storage with \

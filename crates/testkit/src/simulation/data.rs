@@ -8,16 +8,17 @@ use stack_model::spec::{Mount, MountSource, VolumeSpec};
 use stack_model::{AssignedTask, Digest, NodeId, StackSpec, TaskId};
 use stack_planner::Command;
 use stack_planner::moves::{Transfer, VolumeChange, VolumeMove, VolumeStep, steps};
-use stack_planner::volumes::VolumeHome;
+use stack_planner::volumes::{Volume, carrying};
 
+use super::kept::Unbound;
 use super::world::{Event, World};
-use crate::fake_host::FakeVolume;
+use crate::fake_host::{FakeVolume, does, written_volumes};
 use crate::specs;
 
 /// The stack whose services have data.
 pub(super) const STACK: &str = "data";
 /// Its single-replica services.
-pub(super) const ALONE: [&str; 3] = ["data/db", "data/db-vpn", "data/wiki"];
+pub(super) const ALONE: [&str; 5] = ["data/db", "data/db-vpn", "data/wiki", "data/cache", "data/export"];
 /// A relative mount without `:ro` that its service only reads.
 const READ_ONLY: &str = "html";
 
@@ -29,6 +30,7 @@ pub(super) struct Disks {
     pub(super) images: BTreeMap<NodeId, BTreeSet<Digest>>,
     /// The revision of the last promotion of a volume.
     pub(super) promotions: BTreeMap<String, u64>,
+    pub(super) unbound: Unbound,
 }
 
 fn volumes(assigned: &AssignedTask) -> Vec<String> {
@@ -78,8 +80,19 @@ impl World {
         let wiki = specs::service("wiki").command(&["serve", &version, "write"]).start_first();
         let site = specs::service("site").command(&["serve", &version]).start_first();
         let mut spec: StackSpec = specs::stack(STACK, [("db", db), ("ring", ring), ("wiki", wiki), ("site", site)]);
+        let cache = specs::service("cache").command(&["serve", &version, "keep"]).start_first();
+        spec.services.insert(specs::key("data/cache").service, cache.spec());
         specs::ship(&mut spec, "wiki", "pages", &version);
         specs::ship(&mut spec, "site", READ_ONLY, &version);
+        if self.dice.chance(50) {
+            // It reads the data of two services, which makes all three one storage group.
+            let export = specs::service("export").with(|spec| spec.container.mounts.push(mount("log")));
+            spec.services.insert(specs::key("data/export").service, export.spec());
+            specs::ship(&mut spec, "export", "pages", &version);
+            let mounts =
+                spec.services.get_mut(&specs::key("data/export").service).map(|export| &mut export.container.mounts);
+            mounts.into_iter().flatten().for_each(|mount| mount.read_only = true);
+        }
         for volume in ["rows", "log", "part"] {
             let per_replica = volume == "part";
             spec.volumes.insert(volume.to_owned(), VolumeSpec { per_replica, ..VolumeSpec::default() });
@@ -89,47 +102,79 @@ impl World {
 
     /// Simulates a user moving a volume.
     pub(super) fn move_volume(&mut self) -> Result<(), String> {
-        let names: Vec<String> = self.state.volumes.keys().filter(|name| name.starts_with(STACK)).cloned().collect();
+        let names: Vec<String> = self.state.volumes.keys().cloned().collect();
         let nodes: Vec<NodeId> = self.state.nodes.keys().copied().collect();
         let (Some(name), Some(to)) = (self.dice.pick(&names).cloned(), self.dice.pick(&nodes).copied()) else {
             return Ok(());
         };
+        self.move_to(name, to)
+    }
+
+    pub(super) fn move_to(&mut self, name: String, to: NodeId) -> Result<(), String> {
+        if self.state.volumes.get(&name).is_some_and(|volume| volume.moving().is_some()) {
+            return self.commit(Command::ChangeVolume { name, change: VolumeChange::Move { to } }).map(drop);
+        }
+        let Ok(group) = carrying::plan_move(&self.state, &name, Some(to)) else { return Ok(()) };
         // The controller checks with the host first.
-        let together = stack_planner::moves::together(&self.state, &name);
         let is_free = |name: &String| {
-            let is_outdated = self.state.volumes.get(name).is_some_and(|home| home.outdated.contains_key(&to));
-            is_outdated || self.volume(to, name).is_none()
+            let is_outdated = self.state.volumes.get(name).is_some_and(|volume| volume.outdated_on(to).is_some());
+            let is_unwritten = |volume: &FakeVolume| volume.identity.generation == 0 && volume.rows == 0;
+            is_outdated || self.volume(to, name).is_none_or(is_unwritten)
         };
-        let is_moving = self.state.volumes.get(&name).is_some_and(|home| home.moving.is_some());
-        if is_moving || together.iter().all(is_free) {
+        if group.volumes.iter().all(is_free) {
+            self.change_volumes(to, |volumes| {
+                volumes.retain(|name, volume| volume.identity.generation > 0 || !group.volumes.contains(name))
+            });
             // Hosts of an earlier release move without a pre-copy.
-            let change =
-                if self.dice.chance(25) { VolumeChange::Move { to } } else { VolumeChange::MoveWithPreCopy { to } };
-            let _ = self.commit(Command::ChangeVolume { name, change })?;
+            let transfer = if self.dice.chance(25) { Transfer::Archive } else { Transfer::PreCopy };
+            let _ = self.commit(Command::ChangeVolume { name, change: VolumeChange::MoveGroup { group, transfer } })?;
         }
         Ok(())
     }
 
     pub(super) fn runs_with(&self, node: NodeId, volume: &str) -> bool {
         let host = self.hosts.get(&node).filter(|host| host.up);
-        host.is_some_and(|host| host.host.running().any(|assigned| volumes(assigned).iter().any(|name| name == volume)))
+        host.is_some_and(|host| {
+            let mut running = host.host.containers().filter(|(.., runs)| *runs);
+            running.any(|(task, ..)| host.host.anonymous(task).is_some_and(|name| name == volume))
+                || host.host.running().any(|assigned| volumes(assigned).iter().any(|name| name == volume))
+        })
+    }
+
+    fn writes_to(&self, node: NodeId, volume: &str) -> bool {
+        let host = self.hosts.get(&node).filter(|host| host.up);
+        host.is_some_and(|host| host.host.running().flat_map(written_volumes).any(|name| name == volume))
     }
 
     /// Checks at a container start that all rows are present and that no other host is writing.
     pub(super) fn check_data(&mut self, node: NodeId, task: TaskId) -> Result<(), String> {
-        let assigned = self.hosts.get(&node).and_then(|host| host.host.assigned(task));
-        let is_shipped = assigned.is_some_and(|assigned| !assigned.spec.container.relative_mounts.is_empty());
         if self.state.volumes.contains_key(&format!("{STACK}_{READ_ONLY}")) {
             return Err("a service that only reads its shipped files is bound to a host".to_owned());
         }
-        for name in assigned.map(volumes).unwrap_or_default() {
-            if !self.state.nodes.contains_key(&node) {
-                // The node was removed and has not noticed yet.
-                continue;
-            }
-            let homes = self.state.volumes.get(&name).map(VolumeHome::nodes).unwrap_or_default();
-            if is_shipped && !homes.contains(&node) && !self.disks.rows.contains_key(&name) {
-                // Shipped files are guaranteed only once their first write is reported.
+        // A node that was removed may not have noticed yet.
+        let host = self.hosts.get(&node).filter(|_| self.state.nodes.contains_key(&node)).map(|host| &host.host);
+        let Some((host, assigned)) = host.and_then(|host| Some((host, host.assigned(task)?.clone()))) else {
+            return Ok(());
+        };
+        let is_database = |one: &AssignedTask| ["data/db", "data/database"].contains(&one.service.to_string().as_str());
+        if is_database(&assigned) && host.running().any(|other| is_database(other) && other.service != assigned.service)
+        {
+            return Err(format!("the database runs under both of its names on {}", self.name(node)));
+        }
+        if let Some(name) = host.anonymous(task).cloned() {
+            self.write_unbound(node, task, format!("{}.{}", assigned.service, assigned.slot), &name)?;
+        }
+        for name in volumes(&assigned) {
+            let homes = self.state.volumes.get(&name).map(Volume::nodes).unwrap_or_default();
+            let writes = written_volumes(&assigned).any(|other| other == name)
+                && (!name.ends_with("_pages") || does(&assigned, "write"));
+            if name.ends_with("_pages")
+                && !homes.contains(&node)
+                && (!self.disks.rows.contains_key(&name) || !self.is_active(task))
+            {
+                if writes {
+                    self.write_unbound(node, task, name.clone(), &name)?;
+                }
                 continue;
             }
             let generation = self.volume(node, &name).map_or(0, |volume| volume.identity.generation);
@@ -139,8 +184,9 @@ impl World {
                 // The node was partitioned during the promotion, which discarded its later writes.
                 continue;
             }
-            let mut others = homes.into_iter().filter(|other| *other != node && self.state.nodes.contains_key(other));
-            if let Some(other) = others.find(|other| self.runs_with(*other, &name)) {
+            let mut others =
+                homes.into_iter().filter(|other| writes && *other != node && self.state.nodes.contains_key(other));
+            if let Some(other) = others.find(|other| self.writes_to(*other, &name)) {
                 return Err(format!("{} and {} write to {name}", self.name(other), self.name(node)));
             }
             let written = self.disks.rows.get(&name).copied().unwrap_or(0);
@@ -149,6 +195,10 @@ impl World {
                 let task = task.bits();
                 return Err(format!("t{task} on {} finds {rows} of {written} rows of {name}", self.name(node)));
             }
+            if !writes {
+                continue;
+            }
+            let written = rows;
             self.tell(|world| format!("{}: t{} writes row {} of {name}", world.name(node), task.bits(), written + 1));
             self.change_volumes(node, |volumes| volumes.entry(name.clone()).or_default().rows = written + 1);
             self.disks.rows.insert(name, written + 1);
@@ -162,16 +212,19 @@ impl World {
         for name in names {
             self.lose_copy(node, &name);
         }
-        self.change_volumes(node, BTreeMap::clear);
+        let left: Vec<String> =
+            self.hosts.get(&node).into_iter().flat_map(|host| host.host.volumes.keys().cloned()).collect();
+        left.iter().for_each(|name| self.lose_copy(node, name));
     }
 
     /// Discards a host's copy, and its rows too if it is the authoritative copy.
     pub(super) fn lose_copy(&mut self, node: NodeId, name: &str) {
         let has_all = |node: NodeId| self.volume(node, name).map(|volume| &volume.rows) == self.disks.rows.get(name);
-        let homes = self.state.volumes.get(name).map(VolumeHome::nodes).unwrap_or_default();
+        let homes = self.state.volumes.get(name).map(Volume::nodes).unwrap_or_default();
         if has_all(node) && !homes.into_iter().any(|other| other != node && has_all(other)) {
             self.disks.rows.remove(name);
         }
+        self.discard_unbound(node, name);
         self.change_volumes(node, |volumes| drop(volumes.remove(name)));
     }
 
@@ -233,8 +286,11 @@ impl World {
         if let Some(present) = self.volume(moving.to, name) {
             return Some(present.identity.generation == moving.generation);
         }
-        let copy =
-            FakeVolume { identity: VolumeIdentity { generation: moving.generation, ..source.identity }, ..source };
+        let copy = FakeVolume {
+            identity: VolumeIdentity { generation: moving.generation, ..source.identity },
+            mount: None,
+            ..source
+        };
         self.hosts.get_mut(&moving.to)?.host.removed.remove(name);
         self.change_volumes(moving.to, |volumes| drop(volumes.insert(name.to_owned(), copy)));
         Some(true)

@@ -238,7 +238,11 @@ impl World {
         unplaced: u32,
     ) -> Result<(), String> {
         let is_global = service.spec.mode.slots().is_none();
-        for node in self.state.nodes.values() {
+        // A task that data holds on a full node waits for room there.
+        let held_on = stack_planner::volumes::location::bound(&self.state, key, service, Slot::Replica(1))
+            .map(|anchor| anchor.node);
+        let held_on = held_on.filter(|_| service.spec.mode.slots() == Some(1));
+        for node in self.state.nodes.values().filter(|node| held_on.is_none_or(|held_on| held_on == node.id)) {
             // A job's task that was stopped, or is of an earlier version, has not done the slot's work.
             let is_done = |task: &Task| {
                 service.spec.mode.is_job()
@@ -279,6 +283,7 @@ impl World {
                     self.slot(start.slot),
                     self.name(start.node)
                 ),
+                Change::MoveVolumes { group } => format!("move {:?} to {}", group.volumes, self.name(group.to)),
                 Change::StopTask { stop } => format!("stop t{}", stop.bits()),
                 Change::ReplaceLostTask { stop, start } => {
                     format!("replace t{} by t{} on {}", stop.bits(), start.id.bits(), self.name(start.node))

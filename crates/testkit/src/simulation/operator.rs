@@ -3,8 +3,8 @@
 
 use stack_model::spec::StandbySpec;
 use stack_model::{Availability, Milliseconds, NodeId, ServiceKey};
-use stack_planner::moves::VolumeChange;
 use stack_planner::recovery::recover_without_controllers;
+use stack_planner::volumes::copies;
 use stack_planner::{Command, State, inventory};
 
 use super::data::{STACK, mount};
@@ -62,8 +62,7 @@ impl World {
     /// Renames the database or scales it to 0, and adds or removes other services, one of which shares its volume.
     fn edit_stack(&mut self) -> Result<(), String> {
         let mut spec = self.data_stack();
-        // Shipped files have weaker guarantees, which other runs check.
-        spec.services.retain(|name, _| ["db", "ring"].contains(&name.as_str()));
+        spec.services.retain(|name, _| name.as_str() != "site");
         let name = |text: &str| specs::key(&format!("{STACK}/{text}")).service;
         if let Some(mut db) = spec.services.remove(&name("db")) {
             if self.dice.chance(15) {
@@ -135,11 +134,7 @@ impl World {
             return Ok(());
         }
         self.summary.retired += 1;
-        let is_deployed = |name: &String| {
-            stack_planner::volumes::services(&self.state, name).any(|(_, service, _)| !service.removing)
-        };
-        let mut needed = self.disks.rows.clone();
-        needed.retain(|name, _| is_deployed(name));
+        let needed = self.disks.rows.clone();
         self.forget_data(node);
         self.disks.rows.extend(needed);
         self.drop_images(node, &Default::default())
@@ -150,7 +145,8 @@ impl World {
         let Some(mut state) = self.dice.pick(&self.operator.backups).cloned() else { return Ok(()) };
         self.tell(|_| format!("operator: restores the backup of revision {}", state.revision));
         self.summary.restores += 1;
-        // A restored state cannot wait for a host that joined after the backup. See docs/recovery.md.
+        // A restored state cannot wait for a host that joined after the backup. Its copies are listed once it has joined again.
+        self.disks.unbound.detach(|_| true);
         for (_, host) in self.hosts.iter().filter(|(node, _)| !state.nodes.contains_key(*node)) {
             self.disks.rows.retain(|name, _| !host.host.volumes.contains_key(name));
         }
@@ -170,19 +166,23 @@ impl World {
         if self.state.services.keys().any(|key| self.state.is_placeholder(key)) {
             self.deploy_data()?;
         }
-        // One of two volumes was moved while no service used both.
-        let [name, other] = ["rows", "log"].map(|volume| format!("{STACK}_{volume}"));
-        let holder = |name: &String| inventory::holders(&self.state, name).first().copied();
-        let home = |name: &String| holder(name).or_else(|| Some(self.state.volumes.get(name)?.last));
-        let Some(to) = home(&other).filter(|to| home(&name).is_some_and(|from| from != *to)) else { return Ok(()) };
-        self.hosts.get_mut(&to).and_then(|host| host.host.volumes.remove(&name));
-        self.commit(Command::ChangeVolume { name, change: VolumeChange::Move { to } }).map(drop)
+        // Volumes that a service mounts together were apart before it did.
+        let [name, log, pages] = ["rows", "log", "pages"].map(|volume| format!("{STACK}_{volume}"));
+        let home = |world: &Self, name: &String| copies::current_nodes(&world.state, name).first().copied();
+        for name in [name, pages] {
+            let Some(to) = home(self, &log).filter(|to| home(self, &name).is_some_and(|from| from != *to)) else {
+                continue;
+            };
+            self.lose_copy(to, &name);
+            self.move_to(name, to)?;
+        }
+        Ok(())
     }
 
     /// Forgets volumes that were pruned after the backup.
     fn give_up_lost_volumes(&mut self) -> Result<(), String> {
         let is_missing = |name: &String, node: NodeId| inventory::is_missing(&self.state, name, node);
-        let missing = self.state.volumes.iter().filter(|(name, home)| is_missing(name, home.last));
+        let missing = self.state.volumes.iter().filter(|(name, home)| is_missing(name, home.last()));
         let lost = missing.map(|(name, _)| name.clone()).filter(|name| !self.disks.rows.contains_key(name));
         for name in lost.collect::<Vec<_>>() {
             let _ = self.commit(Command::ForgetVolume { name })?;

@@ -7,7 +7,7 @@ use stack_planner::moves::VolumeChange;
 use stack_planner::standby::{self, Group, Promotion, StandbyStep};
 
 use super::world::World;
-use crate::fake_host::FakeStandby;
+use crate::fake_host::{FakeStandby, FakeVolume};
 
 impl World {
     fn standby(&self, node: NodeId, name: &str) -> Option<&FakeStandby> {
@@ -105,7 +105,11 @@ impl World {
             return false;
         }
         if self.volume(node, name).is_some_and(|volume| volume.identity.generation <= until) {
-            self.change_volumes(node, |volumes| drop(volumes.remove(name)));
+            let aside = format!("{name}.superseded-{}", self.now);
+            self.change_volumes(node, |volumes| {
+                let superseded = volumes.remove(name).map(|volume| (aside, FakeVolume { mount: None, ..volume }));
+                volumes.extend(superseded);
+            });
         }
         true
     }

@@ -214,6 +214,7 @@ impl World {
     pub(super) fn remove_stack(&mut self) -> Result<(), String> {
         let names: Vec<StackName> = self.state.stacks.keys().cloned().collect();
         let Some(stack) = self.dice.pick(&names).cloned() else { return Ok(()) };
+        self.disks.unbound.detach(|place| place.starts_with(&format!("{stack}/")));
         self.must(Command::RemoveStack { stack })
     }
 

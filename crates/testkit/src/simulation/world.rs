@@ -92,6 +92,8 @@ pub struct Summary {
     pub restores: u64,
     /// Promotions of standby copies.
     pub promotions: u64,
+    /// Tasks that started without their data, because its host was lost.
+    pub stranded: u64,
     /// Hosts that were removed without `--force`.
     pub retired: u64,
     /// Faults injected.
@@ -231,6 +233,7 @@ impl World {
             ));
         }
         self.check_convergence()?;
+        self.check_kept()?;
         self.check_alerts()?;
         self.check_stored_state()?;
         Ok(self.summary)

@@ -1,5 +1,7 @@
-//! Anonymous volumes, such as an image's `VOLUME`. As in Compose, a slot's next container inherits them. They are
-//! removed with the last container that uses them.
+//! Anonymous volumes, such as an image's `VOLUME`. As in Compose, a slot's next container inherits them. Once a program has had one,
+//! it is a volume of the cluster, and stays after its containers unless it is empty.
+
+use std::collections::BTreeMap;
 
 use stack_engine::Engine;
 use stack_engine::container::{
@@ -7,6 +9,8 @@ use stack_engine::container::{
     volumes,
 };
 use stack_engine::volume::VolumeError;
+use stack_model::inventory::{AnonymousMount, VolumeClaim};
+use stack_model::{NodeId, ServiceKey, Slot};
 
 use crate::reconcile::host::StepFailure;
 use crate::runtime::translate::{TASK_LABEL, slot_of};
@@ -35,8 +39,27 @@ pub(crate) fn in_use(engine: &Engine, container: &Container) -> Vec<ContainerVol
     volumes
 }
 
-/// Gives a new container the anonymous volumes that its slot's previous containers have at the same paths.
-pub(crate) fn inherit(engine: &Engine, id: &ContainerId, config: &mut ContainerConfig) -> Result<(), StepFailure> {
+/// The mounts of [`in_use`], by the name of the volume.
+pub(crate) fn mounts(engine: &Engine, container: &Container, node: NodeId) -> BTreeMap<String, AnonymousMount> {
+    let mount = |volume: ContainerVolume| {
+        let label = |name: &str| container.labels.get(name);
+        let service =
+            ServiceKey { stack: label("stack.stack")?.parse().ok()?, service: label("stack.service")?.parse().ok()? };
+        let slot = label("stack.slot")?;
+        let slot = if *slot == node.short() { Slot::Node(node) } else { Slot::Replica(slot.parse().ok()?) };
+        Some((volume.name, AnonymousMount { service, slot, path: volume.target }))
+    };
+    in_use(engine, container).into_iter().filter_map(mount).collect()
+}
+
+/// Gives a new container the anonymous volumes that its claim names. For other paths it gets those of its slot's previous containers,
+/// which the controllers may not know yet.
+pub(crate) fn inherit(
+    engine: &Engine,
+    id: &ContainerId,
+    claim: Option<&VolumeClaim>,
+    config: &mut ContainerConfig,
+) -> Result<(), StepFailure> {
     config.labels.remove(INHERITED);
     let mut own = volumes(id, config, &super::image_of(engine, config)?.1);
     own.retain(|volume| volume.anonymous);
@@ -46,18 +69,22 @@ pub(crate) fn inherit(engine: &Engine, id: &ContainerId, config: &mut ContainerC
     let slot = slot_of(&config.labels);
     let mut previous = engine.list();
     previous.retain(|container| container.labels.contains_key(TASK_LABEL) && slot_of(&container.labels) == slot);
-    // A leader on an earlier release starts the new task before stopping the old one, and two running databases must
-    // never share their files.
+    // A canary runs beside the old task, and two running databases must never share their files.
     if previous.iter().any(|container| matches!(container.state, ContainerState::Running { .. })) {
         return Ok(());
     }
     previous.sort_by_key(|container| std::cmp::Reverse(container.created_at));
-    let previous: Vec<ContainerVolume> = previous.iter().flat_map(|container| in_use(engine, container)).collect();
+    let of_containers =
+        previous.iter().flat_map(|container| in_use(engine, container)).map(|volume| (volume.target, volume.name));
+    let is_stale = |name: &String| claim.is_some_and(|claim| claim.stale.contains_key(name));
+    let claimed = claim.map(|claim| claim.anonymous.clone()).unwrap_or_default();
+    let previous: Vec<(String, String)> =
+        claimed.into_iter().chain(of_containers.filter(|(_, name)| !is_stale(name))).collect();
     let mut inherited = Vec::new();
     for ContainerVolume { target, .. } in own {
-        let is_same = |volume: &&ContainerVolume| volume.target.trim_end_matches('/') == target.trim_end_matches('/');
-        let exists = |volume: &&ContainerVolume| engine.volumes().inspect(&volume.name).is_ok();
-        let Some(ContainerVolume { name, .. }) = previous.iter().filter(is_same).find(exists) else { continue };
+        let is_same = |(path, _): &&(String, String)| path.trim_end_matches('/') == target.trim_end_matches('/');
+        let exists = |(_, name): &&(String, String)| engine.volumes().inspect(name).is_ok();
+        let Some((_, name)) = previous.iter().filter(is_same).find(exists) else { continue };
         inherited.push(name.as_str());
         let present = config.mounts.iter_mut().find(|mount| mount.target == target);
         if let Some(ContainerMount { source: ContainerMountSource::Volume { name: unnamed, .. }, .. }) = present {
@@ -73,12 +100,18 @@ pub(crate) fn inherit(engine: &Engine, id: &ContainerId, config: &mut ContainerC
     Ok(())
 }
 
-/// Removes a removed container's anonymous volumes, unless another container uses them. Blocks.
-pub(crate) fn release(engine: &Engine, volumes: &[ContainerVolume]) {
-    for volume in volumes {
-        match engine.remove_volume(&volume.name) {
+/// Removes those anonymous volumes of a removed container that have no data, unless a container or a service still has them. `used`
+/// are the ones that a program has had. Blocks.
+pub(crate) fn release(engine: &Engine, volumes: &[ContainerVolume], used: &BTreeMap<String, AnonymousMount>) {
+    for ContainerVolume { name, .. } in volumes {
+        let Ok(volume) = engine.volumes().inspect(name) else { continue };
+        let is_used = used.contains_key(name) || volume.attachment.is_some();
+        if is_used && (engine.volumes().is_kept(name) || !engine.volumes().is_empty(&volume)) {
+            continue;
+        }
+        match engine.remove_volume(name) {
             Ok(()) | Err(VolumeError::Missing { .. } | VolumeError::InUse { .. }) => {}
-            Err(error) => tracing::warn!(volume = volume.name, %error, "cannot remove an anonymous volume"),
+            Err(error) => tracing::warn!(volume = name, %error, "cannot remove an anonymous volume"),
         }
     }
 }

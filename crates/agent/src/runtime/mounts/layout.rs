@@ -20,6 +20,9 @@ pub(super) struct Backing {
     pub owner: (u32, u32),
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mountpoints: Vec<Mountpoint>,
+    /// The generation that the volume gets at its first write: that of the task's claim.
+    #[serde(default)]
+    pub generation: u64,
 }
 
 /// Reads the container's own label, never that of its image, and only for volumes that it mounts.
@@ -41,15 +44,32 @@ fn is_of(mount: &ContainerMount, volume: &str) -> bool {
     matches!(&mount.source, ContainerMountSource::Volume { name: Some(name), .. } if name == volume)
 }
 
+fn subpath(mount: &ContainerMount) -> Option<&str> {
+    let ContainerMountSource::Volume { subpath, .. } = &mount.source else { return None };
+    subpath.as_deref()
+}
+
+fn is_plain(path: &str) -> bool {
+    path.split('/').all(|name| !matches!(name, "" | "." | ".."))
+}
+
+/// The parts of a volume that are mounted by themselves, as `./data/up` is in the volume of `./data`.
+pub(super) fn subdirectories(config: &ContainerConfig, volume: &str, owner: (u32, u32)) -> Vec<Mountpoint> {
+    let paths = config.mounts.iter().filter(|mount| is_of(mount, volume)).filter_map(subpath);
+    let directories = paths.filter(|path| is_plain(path) && *path != SINGLE_FILE);
+    directories.map(|path| Mountpoint { path: path.to_owned(), is_file: false, owner: Some(owner) }).collect()
+}
+
 /// The paths under a volume's mounts, relative to the volume, with their values.
 pub(super) fn nested<'a, T>(
     config: &ContainerConfig,
     volume: &str,
     targets: &'a [(String, T)],
-) -> Vec<(&'a str, &'a T)> {
+) -> Vec<(String, &'a T)> {
     let below = |outer: &ContainerMount, (target, value): &'a (String, T)| {
         let path = Path::new(target).strip_prefix(&outer.target).ok()?.to_str()?;
-        path.split('/').all(|name| !matches!(name, "" | "." | "..")).then_some((path, value))
+        let path = subpath(outer).map_or_else(|| path.to_owned(), |subpath| format!("{subpath}/{path}"));
+        is_plain(&path).then_some((path, value))
     };
     let outer = config.mounts.iter().filter(|mount| is_of(mount, volume));
     outer.flat_map(|outer| targets.iter().filter_map(move |target| below(outer, target))).collect()

@@ -1,6 +1,7 @@
 //! Task mounts whose content outlives a container without being a volume in the stack file.
 
 pub(crate) mod anonymous;
+pub(crate) mod host_paths;
 pub(crate) mod http;
 mod layout;
 mod relative;

@@ -15,7 +15,7 @@ use stack_engine::{Engine, ImageFiles};
 use stack_images::content::Lease;
 use stack_images::{Reach, Reference};
 use stack_model::shipping::{Conflict, Listing, REPOSITORY, SINGLE_FILE, ShippedFiles};
-use stack_model::{Digest, TaskSpec};
+use stack_model::{AssignedTask, Digest, TaskSpec};
 use stack_shipping::{Mountpoint, Unpacked, VolumeFiles};
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
@@ -145,7 +145,12 @@ impl RelativeVolumes {
     }
 
     /// Populates a new container's volumes and completes its mounts.
-    pub(crate) async fn configure(&self, spec: &TaskSpec, config: &mut ContainerConfig) -> Result<(), StepFailure> {
+    pub(crate) async fn configure(
+        &self,
+        assigned: &AssignedTask,
+        config: &mut ContainerConfig,
+    ) -> Result<(), StepFailure> {
+        let (spec, generation) = (&assigned.spec, assigned.claim.as_ref().map_or(0, |claim| claim.generation));
         let mut backings = Vec::new();
         if !spec.container.relative_mounts.is_empty() {
             let (image, defaults) = super::image_of(&self.engine, config)?;
@@ -153,7 +158,8 @@ impl RelativeVolumes {
             let owner = self.owner(image, user).await.map_err(|error| StepFailure::retryable(&error))?;
             for (key, mount) in &spec.container.relative_mounts {
                 let Some(volume) = spec.volumes.get(key).and_then(|volume| volume.name.clone()) else { continue };
-                let backing = Backing { volume, mount: mount.clone(), owner, mountpoints: Vec::new() };
+                let mountpoints = layout::subdirectories(config, &volume, owner);
+                let backing = Backing { volume, mount: mount.clone(), owner, mountpoints, generation };
                 if self.attach(&backing, config, &defaults.volumes).await.map_err(failure(&mount.source))? {
                     backings.push(backing);
                 }
@@ -162,9 +168,8 @@ impl RelativeVolumes {
             let targets = targets(config, &defaults.volumes);
             for backing in &mut backings {
                 let nested = layout::nested(config, &backing.volume, &targets).into_iter();
-                let mountpoint =
-                    |(path, is_file): (&str, &bool)| Mountpoint { path: path.to_owned(), is_file: *is_file };
-                backing.mountpoints = nested.map(mountpoint).collect();
+                let mountpoint = |(path, is_file): (String, &bool)| Mountpoint { path, is_file: *is_file, owner: None };
+                backing.mountpoints.extend(nested.map(mountpoint));
             }
         }
         // All containers take the locks in the same order.
@@ -200,7 +205,7 @@ impl RelativeVolumes {
     /// Updates a volume to a container's shipped files. `retry_conflicts` merges the same version again if it had
     /// conflicts.
     async fn update(&self, mut files: Locked, backing: &Backing, retry_conflicts: bool) -> io::Result<Locked> {
-        let Backing { volume, mount, owner, mountpoints } = backing.clone();
+        let Backing { volume, mount, owner, mut mountpoints, .. } = backing.clone();
         let outdated = match mount.shipped() {
             Some(shipped) if !files.has_version(&shipped.listing, retry_conflicts)? => {
                 Some((shipped.listing.clone(), self.open(shipped).await?))
@@ -223,9 +228,8 @@ impl RelativeVolumes {
                 tracing::info!(volume, conflicts, "updated the files of a relative mount");
             }
             // The shim copies the image's files only into an empty volume.
-            if mount.shipped().is_some() || !mount.writable {
-                files.make_mountpoints(&mountpoints)?;
-            }
+            mountpoints.retain(|mountpoint| mountpoint.owner.is_some() || mount.shipped().is_some() || !mount.writable);
+            files.make_mountpoints(&mountpoints)?;
             Ok(files)
         })
         .await
@@ -247,31 +251,38 @@ impl RelativeVolumes {
     }
 
     /// Scans a volume for writes. Returns whether it found the first one.
-    async fn scan(&self, volume: &str) -> io::Result<bool> {
+    async fn scan(&self, Backing { volume, generation, .. }: &Backing) -> io::Result<bool> {
         if self.known().written.contains(volume) || self.engine.volumes().inspect(volume).is_err() {
             return Ok(false);
         }
-        let mut files = self.lock(volume).await?;
-        Ok(blocking(move || files.is_written()).await? && self.known().written.insert(volume.to_owned()))
+        let (mut files, volumes) = (self.lock(volume).await?, self.engine.volumes().clone());
+        let (name, generation) = (volume.clone(), (*generation).max(1));
+        let is_written = blocking(move || {
+            let is_written = files.is_written()?;
+            // The generation tells the controllers that this copy has data, also when they know no task of it.
+            if is_written && let Err(error) = volumes.raise_generation(&name, generation) {
+                tracing::warn!(volume = name, %error, "cannot record the first write to a volume");
+            }
+            Ok(is_written)
+        });
+        Ok(is_written.await? && self.known().written.insert(volume.clone()))
     }
 
     /// A container's volumes that hold data. For an exited container the result is exact, because the leader uses it to
     /// place the successor and programs may write during shutdown.
     pub(crate) async fn written(&self, container: &Container) -> BTreeSet<String> {
-        let mut volumes: BTreeSet<String> =
-            layout::read(&container.config).into_iter().map(|backing| backing.volume).collect();
-        if !volumes.is_empty() && matches!(container.state, ContainerState::Exited(_)) {
+        let backings = layout::read(&container.config);
+        if !backings.is_empty() && matches!(container.state, ContainerState::Exited(_)) {
             let scanned = self.known().scanned_exits.insert(container.id.clone(), container.starts);
-            for volume in volumes.iter().filter(|_| scanned != Some(container.starts)) {
-                if let Err(error) = self.scan(volume).await {
+            for backing @ Backing { volume, .. } in backings.iter().filter(|_| scanned != Some(container.starts)) {
+                if let Err(error) = self.scan(backing).await {
                     tracing::warn!(volume, %error, "cannot scan a volume; assuming that it was written to");
                     self.known().written.insert(volume.clone());
                 }
             }
         }
         let known = self.known();
-        volumes.retain(|volume| known.written.contains(volume));
-        volumes
+        backings.into_iter().map(|backing| backing.volume).filter(|volume| known.written.contains(volume)).collect()
     }
 
     /// Tracks the running containers until `stop`. Wakes the reconcile loop after a first write.
@@ -287,7 +298,7 @@ impl RelativeVolumes {
                     tracing::warn!(volume, %error, "cannot update the files of a relative mount");
                 }
                 let begun = Instant::now();
-                let scanned = self.scan(&volume).await;
+                let scanned = self.scan(&backing).await;
                 scanning += begun.elapsed();
                 match scanned {
                     Ok(true) => wake.notify_one(),

@@ -1,0 +1,62 @@
+//! Pure. Services that run apart from their data, or from each other's.
+
+use stack_model::alert::{AlertKind, DATA_KEY};
+use stack_planner::State;
+use stack_planner::moves::node_name;
+use stack_planner::volumes::copies::{self, Stranded};
+use stack_planner::volumes::{Volume, groups, is_host_path};
+
+use super::Finding;
+use super::hosts::lost_key;
+
+pub(super) fn find(state: &State) -> Vec<Finding> {
+    let mut findings: Vec<Finding> = copies::stranded(state).map(|found| stranded(state, &found)).collect();
+    for stack in state.stacks.keys() {
+        for split in groups::splits(state, stack) {
+            let name = &split.storage;
+            let hint = if is_host_path(name) {
+                "merge the files on one host, and give these services the same placement constraint".to_owned()
+            } else {
+                format!(
+                    "stop the services of one host, save what they wrote (`stack volume backup {name} FILE --node NODE`), remove that \
+                     copy (`stack volume rm {name} --node NODE`), and start them"
+                )
+            };
+            let key = format!("{DATA_KEY}split:{stack}:{name}");
+            findings.push(
+                Finding::new(key, AlertKind::MissingReplicas, name, split.describe(state), hint).of_stack(Some(stack)),
+            );
+        }
+    }
+    findings
+}
+
+fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> Finding {
+    let names: Vec<String> = nodes.iter().map(|node| node_name(state, *node)).collect();
+    let (first, all) = (names.first().map_or("NODE", String::as_str), names.join(" and "));
+    let (what, hint) = if is_host_path(name) {
+        (
+            format!("its files in {name}"),
+            format!("copy them to its present host, then run `stack volume forget {name}`"),
+        )
+    } else {
+        let mount = state.volumes.get(*name).and_then(Volume::anonymous);
+        let place = mount.map(|mount| format!(" (anonymous, at {})", mount.path)).unwrap_or_default();
+        let back = copies::successor(state, name).map(|present| {
+            let stack = &service.stack;
+            format!(
+                "; `stack stop {stack} && stack volume restore {present} FILE && stack start {stack}` then puts it in the place of the \
+                 present data"
+            )
+        });
+        let hint = format!(
+            "`stack volume backup {name} FILE --node {first}` saves that data{}; `stack volume rm {name} --node {first}` discards it",
+            back.unwrap_or_default()
+        );
+        (format!("the data of volume {name}{place}"), hint)
+    };
+    let summary = format!("{service} runs without {what} on {all}");
+    Finding::new(format!("{DATA_KEY}{name}"), AlertKind::MissingReplicas, name, summary, hint)
+        .of_stack(Some(&service.stack))
+        .caused_by(nodes.iter().filter_map(|node| lost_key(state, *node)))
+}

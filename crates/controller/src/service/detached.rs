@@ -1,0 +1,245 @@
+//! Pure. Warnings about data that a deploy leaves behind, or that its services will not share.
+
+use std::collections::BTreeSet;
+
+use stack_model::spec::{MountSource, ServiceSpec, VolumeSpec};
+use stack_model::{Contents, Digest, Origin, ServiceKey, ServiceName, StackSpec};
+use stack_planner::moves::node_name;
+use stack_planner::volumes::{copies, groups};
+use stack_planner::{Command, Entry, Stack, State};
+
+/// A named volume at a path of a service.
+struct Mounted<'a> {
+    service: &'a ServiceName,
+    target: &'a str,
+    key: &'a String,
+    /// Without the number of a replica.
+    name: String,
+    volume: &'a VolumeSpec,
+    is_relative: bool,
+}
+
+fn mounted(spec: &StackSpec) -> Vec<Mounted<'_>> {
+    // A step has the mounts of its service.
+    let services = spec.services.iter().filter(|(_, service)| service.pre_start_of().is_none());
+    let all =
+        services.flat_map(|(name, service)| service.container.mounts.iter().map(move |mount| (name, service, mount)));
+    let mounted = all.filter_map(|(name, service, mount)| {
+        let MountSource::Volume { name: Some(key), .. } = &mount.source else { return None };
+        let volume = spec.volumes.get(key).filter(|volume| volume.is_local())?;
+        let (full, is_relative) =
+            (spec.name.full_name(volume.name.as_ref(), key), service.container.relative_mounts.contains_key(key));
+        Some(Mounted { service: name, target: &mount.target, key, name: full, volume, is_relative })
+    });
+    mounted.collect()
+}
+
+/// The names of the cluster's volumes that have data.
+struct Data<'a> {
+    state: &'a State,
+    names: BTreeSet<&'a str>,
+}
+
+impl<'a> Data<'a> {
+    /// The volume, or its first one for a replica, if that has data.
+    fn of(&self, name: &str) -> Option<&'a str> {
+        let names = [name, &format!("{name}.1")].map(|name| self.names.get(name).copied());
+        names.into_iter().flatten().find(|name| !copies::irreplaceable(self.state, name).is_empty())
+    }
+
+    /// `first`, or the volumes of all replicas.
+    fn with_replicas(&self, first: &str, mounted: &Mounted<'_>) -> String {
+        let is_replica = |name: &&&str| {
+            let number = name.strip_prefix(&mounted.name).and_then(|rest| rest.strip_prefix('.'));
+            mounted.volume.per_replica
+                && number.is_some_and(|number| number.parse::<u32>().is_ok_and(|number| number > 1))
+        };
+        std::iter::once(first).chain(self.names.iter().filter(is_replica).copied()).collect::<Vec<_>>().join(", ")
+    }
+
+    /// The commands that give a new volume the data of an old one.
+    fn carry_over(&self, spec: &StackSpec, old: &str, new: &Mounted<'_>) -> String {
+        let users: BTreeSet<_> =
+            mounted(spec).iter().filter(|one| one.name == new.name).map(|one| one.service).collect();
+        let is_partner =
+            |name: &&ServiceName| spec.services.get(*name).is_some_and(|found| found.container.sidecar.is_none());
+        let services = match users.iter().all(is_partner) {
+            true => users.iter().map(|service| format!("{}/{service}", spec.name)).collect::<Vec<_>>().join(" "),
+            false => spec.name.to_string(),
+        };
+        // A relative mount has no host before its first write.
+        let node = copies::current_nodes(self.state, old)
+            .first()
+            .filter(|_| new.is_relative)
+            .map(|node| node_name(self.state, *node));
+        let node = node.map(|node| format!(" --node {node}")).unwrap_or_default();
+        let (replica, others) =
+            if new.volume.per_replica { (".1", ", and likewise for the other replicas") } else { ("", "") };
+        format!(
+            "To carry the data over after the deploy: `stack stop {services} && stack volume backup {old} - | stack volume restore \
+             {}{replica} -{node} && stack start {services}`{others}",
+            new.name
+        )
+    }
+}
+
+/// `sees` tells whether the caller may know of a volume.
+pub(super) fn warnings(
+    state: &State,
+    spec: &StackSpec,
+    origin: Option<&Origin>,
+    sees: &dyn Fn(&str) -> bool,
+) -> Vec<String> {
+    let deployed = state.stacks.get(&spec.name).filter(|stack| !stack.removing);
+    let (before, after) = (deployed.map(|stack| mounted(&stack.spec)).unwrap_or_default(), mounted(spec));
+    let mut warnings = deployed.map(|stack| anonymous(state, &stack.spec, spec)).unwrap_or_default();
+    let is_new = |one: &&Mounted<'_>| before.iter().all(|old| old.name != one.name);
+    let is_dropped = |one: &&Mounted<'_>| after.iter().all(|new| new.name != one.name) && !one.volume.start_empty;
+    if !before.iter().any(|one| is_dropped(&one)) && (deployed.is_some() || after.is_empty()) {
+        return warnings;
+    }
+    let (data, mut seen) = (Data { state, names: copies::names(state) }, BTreeSet::new());
+    for old in before.iter().filter(is_dropped).filter(|old| seen.insert(&old.name)) {
+        let Some(volume) = data.of(&old.name) else { continue };
+        let candidates =
+            after.iter().filter(is_new).filter(|new| new.target == old.target && data.of(&new.name).is_none());
+        let remedy = match candidates.min_by_key(|new| new.service != old.service) {
+            Some(new) => data.carry_over(spec, volume, new),
+            None => {
+                let mut inner = after.iter().filter(|new| new.service == old.service);
+                let subpath = inner.find_map(|new| new.target.strip_prefix(old.target)?.strip_prefix('/'));
+                let subpath =
+                    subpath.map(|subpath| format!(", and `subpath: {subpath}` for that directory")).unwrap_or_default();
+                format!("To use it again, mount a volume with `name: {volume}`{subpath}")
+            }
+        };
+        let volume = data.with_replicas(volume, old);
+        warnings.push(format!(
+            "`{}` no longer mounts its data at {}. The data stays in volume {volume}. {remedy}",
+            old.service, old.target
+        ));
+    }
+    if deployed.is_none() {
+        warnings.extend(of_removed_stack(&data, spec, &after, sees));
+    }
+    let own = after.iter().filter(|new| deployed.is_none() && new.volume.name.is_none() && !new.volume.external);
+    for new in own.filter(|new| seen.insert(&new.name) && data.of(&new.name).is_none()) {
+        let Some(old) = of_former_name(&data, spec, origin, new).filter(|old| sees(old)) else { continue };
+        let remedy = data.carry_over(spec, old, new);
+        warnings.push(format!(
+            "volume {} is new and empty. If the project was renamed, its data is in volume {old}. {remedy}",
+            new.name
+        ));
+    }
+    warnings
+}
+
+/// Volumes that the stack had before its removal, if it now begins with empty ones instead.
+fn of_removed_stack(
+    data: &Data<'_>,
+    spec: &StackSpec,
+    after: &[Mounted<'_>],
+    sees: &dyn Fn(&str) -> bool,
+) -> Vec<String> {
+    let empty: Vec<&Mounted<'_>> =
+        after.iter().filter(|new| !new.volume.start_empty && data.of(&new.name).is_none()).collect();
+    let Some(first) = empty.first() else { return Vec::new() };
+    let is_mounted =
+        |name: &str| after.iter().any(|new| name == new.name || name.strip_suffix(".1") == Some(&new.name));
+    let left = copies::left_by(data.state, &spec.name)
+        .filter(|name| !is_mounted(name) && sees(name) && data.of(name).is_some());
+    let warning = |old: &str| {
+        let reuse = format!("To use it again, mount a volume with `name: {old}`");
+        let remedy = match (first.is_relative, empty.iter().all(|other| other.name == first.name)) {
+            (false, true) => data.carry_over(spec, old, first),
+            (false, false) => reuse,
+            (true, _) => format!("{reuse}, and a `subpath` for a relative mount that was within it"),
+        };
+        format!("volume {old} has data of an earlier deploy of this stack, and is no longer mounted. {remedy}")
+    };
+    left.map(warning).collect()
+}
+
+/// The volume with the same key in a stack that may be this project under its former name.
+fn of_former_name<'a>(
+    data: &Data<'a>,
+    spec: &StackSpec,
+    origin: Option<&Origin>,
+    new: &Mounted<'_>,
+) -> Option<&'a str> {
+    let is_same = |stack: &Stack| {
+        let (Some(ours), Some(theirs)) = (origin, &stack.origin) else { return false };
+        // A renamed directory changes the origin, too.
+        let is_renamed =
+            ours.names_stack && ours.host == theirs.host && stack.spec.services.keys().eq(spec.services.keys());
+        ours.is_same_project(theirs) || is_renamed
+    };
+    let suffix = format!("_{}", new.key);
+    let similar = data.names.iter().filter_map(|name| {
+        let name = name.strip_suffix(".1").filter(|_| new.volume.per_replica).unwrap_or(name);
+        Some((name, name.strip_suffix(&suffix)?.parse::<stack_model::StackName>().ok()?))
+    });
+    let mut former =
+        similar.filter(|(name, stack)| match data.state.stacks.get(stack).filter(|stack| !stack.removing) {
+            Some(stack) => is_same(stack),
+            None => copies::deployed_users(data.state, name).is_empty(),
+        });
+    former.find_map(|(name, _)| data.of(name))
+}
+
+/// Anonymous volumes whose service is removed, or gets another mount at their path.
+fn anonymous(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<String> {
+    let (mut warnings, after) = (Vec::new(), mounted(spec));
+    for name in old.services.keys() {
+        let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
+        let covers = |service: &ServiceSpec, path: &str| {
+            let mut others = service.container.mounts.iter().filter(|mount| mount.target == path.trim_end_matches('/'));
+            others.any(|mount| !matches!(mount.source, MountSource::Volume { name: None, .. }))
+        };
+        let mut paths = BTreeSet::new();
+        for (volume, path) in copies::anonymous_of(state, &key) {
+            if spec.services.get(name).is_some_and(|service| !covers(service, path)) || !paths.insert(path) {
+                continue;
+            }
+            let remedy = match after.iter().find(|new| new.target == path.trim_end_matches('/') && new.service == name)
+            {
+                Some(new) => Data { state, names: BTreeSet::new() }.carry_over(spec, volume, new),
+                None => format!(
+                    "To carry it over to a stopped service: `stack volume backup {volume} - | stack volume restore NEW -`; `stack volume \
+                     ls` shows NEW"
+                ),
+            };
+            warnings.push(format!(
+                "`{name}` no longer mounts its anonymous volume at {path}. The data stays in volume {volume}. {remedy}"
+            ));
+        }
+    }
+    warnings
+}
+
+/// Services whose placement rules keep them from sharing what they both mount.
+pub(super) fn separated(state: &State, spec: &StackSpec, contents: &Contents) -> Vec<String> {
+    let is_placed = |service: &ServiceSpec| service.placement != Default::default() || !service.ports.is_empty();
+    let with_mounts = || spec.services.values().filter(|service| !service.container.mounts.is_empty());
+    if state.nodes.len() < 2 || with_mounts().count() < 2 || !with_mounts().any(is_placed) {
+        return Vec::new();
+    }
+    let warning = |(one, other, storage): (&ServiceKey, &ServiceKey, String)| {
+        format!(
+            "`{}` and `{}` both mount {storage}, but their placement rules or host ports put them on different hosts, and each host \
+             has its own data",
+            one.service, other.service
+        )
+    };
+    let mut after = state.clone();
+    after.stacks.get_mut(&spec.name).into_iter().for_each(|stack| stack.lock = None);
+    let (name, mut spec) = (spec.name.clone(), spec.clone());
+    // Images are resolved later, and do not matter here.
+    for image in spec.services.values_mut().flat_map(|service| service.container.images_mut()) {
+        image.digest.get_or_insert_with(|| Digest::of(b""));
+    }
+    let command = Command::PutStack { spec: Box::new(spec), expected_revision: None, contents: contents.clone() };
+    // The deploy itself reports a rejection.
+    let applied = stack_planner::apply(&mut after, Entry::new(state.revision + 1, state.time), command);
+    applied.map(|_| groups::separated(&after, &name).into_iter().map(warning).collect()).unwrap_or_default()
+}

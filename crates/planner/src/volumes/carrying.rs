@@ -1,0 +1,285 @@
+//! Pure. What a move carries, and where to: all data of a task and of its storage group.
+
+use std::collections::BTreeSet;
+
+use stack_model::node::RECORDS_COPIES;
+use stack_model::{Availability, Milliseconds, NodeId, Slot, Task, Timestamp};
+
+use super::groups::{self, Member};
+use super::location::{self, Anchor, Hold};
+use super::mounts::{accesses, services};
+use super::{anonymous, copies};
+use crate::moves::{self, GroupMove, VolumeMove, node_name, stays};
+use crate::rejected::Rejected;
+use crate::schedule::{self, Hints, Scheduler, TaskRequest};
+use crate::state::State;
+use crate::{drain, inventory, reconciliation, sidecars};
+
+/// The leader waits this long before it repeats a move of anonymous volumes that has failed.
+const RETRY: Milliseconds = Milliseconds::from_seconds(60);
+
+/// Volumes on one node, and the slots that go where they go.
+#[derive(Debug, Default)]
+struct Load<'a> {
+    volumes: BTreeSet<String>,
+    slots: Vec<(Member<'a>, Slot)>,
+}
+
+/// Follows a volume to its services, their groups and their other volumes on the same node.
+fn load<'a>(state: &'a State, name: &str, from: NodeId) -> Load<'a> {
+    let mut load = Load { volumes: BTreeSet::from([name.to_owned()]), slots: Vec::new() };
+    let (mut new, mut seen) = (vec![name.to_owned()], BTreeSet::new());
+    while let Some(next) = new.pop() {
+        let is_for_all = super::spec(state, &next).is_some_and(|volume| !volume.per_replica);
+        for (key, service, slot) in services(state, &next).filter(|(_, service, _)| !service.is_sidecar()) {
+            let member = (key, service);
+            let peers = groups::peers(state, member.0, member.1);
+            let is_whole = is_for_all || !peers.is_empty();
+            for (key, service) in peers.into_iter().chain([member]) {
+                let count = service.spec.mode.slots().unwrap_or(1).max(1);
+                let slots = if is_whole { (1..=count).map(Slot::Replica).collect() } else { vec![slot] };
+                for slot in slots.into_iter().filter(|slot| seen.insert((key, *slot))) {
+                    load.slots.push(((key, service), slot));
+                    let named = accesses(&service.task_spec, slot).filter(|access| {
+                        access
+                            .volume
+                            .is_some_and(|volume| !volume.start_empty && (is_whole || count == 1 || volume.per_replica))
+                    });
+                    let attached = anonymous::of_slot(state, key, &service.task_spec, slot);
+                    for other in named.map(|access| access.name).chain(attached.iter().map(|volume| volume.name.into()))
+                    {
+                        let has_data =
+                            state.volumes.contains_key(other.as_ref()) || !copies::of(state, &other).is_empty();
+                        if has_data
+                            && copies::current_nodes(state, &other) == [from].into()
+                            && load.volumes.insert(other.to_string())
+                        {
+                            new.push(other.into_owned());
+                        }
+                    }
+                }
+            }
+        }
+    }
+    load
+}
+
+/// The node that a volume can move from, of those with its data.
+pub(crate) fn only_node(state: &State, name: &str, nodes: &BTreeSet<NodeId>) -> Result<NodeId, Rejected> {
+    match nodes.first() {
+        Some(from) if nodes.len() == 1 => Ok(*from),
+        Some(_) => {
+            let names = nodes.iter().map(|node| node_name(state, *node)).collect::<Vec<_>>().join(" and ");
+            stays(name, format!("{names} have different data: remove one with `stack volume rm {name} --node NODE`"))
+        }
+        None if state.volumes.contains_key(name) => {
+            stays(name, "its host is no longer a member: restore a backup".to_owned())
+        }
+        None => Err(Rejected::UnknownClusterVolume { volume: name.to_owned() }),
+    }
+}
+
+/// A named volume that has joined those of a move since it began, by a deploy or by the first write to a relative mount.
+pub(crate) fn left_behind(state: &State, name: &str, moving: &VolumeMove) -> Option<String> {
+    let is_named = |name: &str| state.volumes.get(name).is_none_or(|volume| volume.anonymous().is_none());
+    let is_left = |other: &String| {
+        let generation = state.volumes.get(other).and_then(super::Volume::moving).map(|other| other.generation);
+        is_named(other) && generation != Some(moving.generation) && !inventory::is_missing(state, other, moving.from)
+    };
+    let is_checked = is_named(name) && !moving.copied && state.controllers_support(RECORDS_COPIES);
+    is_checked.then(|| load(state, name, moving.from).volumes.into_iter().find(is_left))?
+}
+
+/// Chooses a node for all slots of a load. `only` restricts the choice.
+fn target(
+    state: &State,
+    scheduler: &mut Scheduler,
+    load: &Load<'_>,
+    from: NodeId,
+    only: Option<NodeId>,
+) -> Result<NodeId, String> {
+    let deployed = load.slots.iter().filter(|((_, service), _)| !service.removing);
+    let mut requests: Vec<TaskRequest<'_>> = deployed
+        .map(|((key, service), slot)| {
+            TaskRequest::new(key, service, state.tasks_in(key, *slot).find(|task| task.is_active()))
+        })
+        .collect();
+    requests.sort_by_key(|request| !request.service.placement.affinity.is_empty());
+    if let Some(to) = only {
+        requests.retain(|request| request.instead_of.is_some_and(|task| task.node != to));
+        let problem = scheduler.problem_of_all(state, &requests, to);
+        return problem.map_or(Ok(to), |problem| Err(format!("{} {problem}", node_name(state, to))));
+    }
+    let is_unfit = |node: &NodeId| {
+        let is_taken = |name: &String| {
+            let record = state.volumes.get(name);
+            let is_leftover = record.is_some_and(|volume| volume.outdated_on(*node).is_some());
+            let has_data = inventory::reported(state, name, *node)
+                .is_some_and(|copy| copy.identity.generation > 0 && !copy.outdated);
+            let is_anonymous = record.is_some_and(|volume| volume.anonymous().is_some());
+            (has_data && !is_leftover && !inventory::is_empty(state, name, *node))
+                || (is_anonymous && !state.supports(*node, RECORDS_COPIES))
+        };
+        *node == from
+            || load.volumes.iter().any(is_taken)
+            || scheduler.problem_of_all(state, &requests, *node).is_some()
+    };
+    let avoid: Vec<NodeId> = state.nodes.keys().copied().filter(is_unfit).collect();
+    let best = match requests.first() {
+        Some(first) => scheduler.choose(state, *first, Hints { avoid: &avoid, ..Hints::default() }).ok(),
+        // Unused volumes all go to the same node, which is likely to suit their former services.
+        None => {
+            let old = state.nodes.get(&from);
+            let is_usable = |node: &&stack_model::Node| {
+                state.is_up(node.id) && node.availability == Availability::Active && !avoid.contains(&node.id)
+            };
+            let differs = |node: &&stack_model::Node| old.map(|old| (old.role != node.role, old.labels != node.labels));
+            state.nodes.values().filter(is_usable).min_by_key(differs).map(|node| node.id)
+        }
+    };
+    best.ok_or_else(|| {
+        let problem = |node: &NodeId| {
+            let problem = scheduler.problem_of_all(state, &requests, *node);
+            format!(
+                "{} {}",
+                node_name(state, *node),
+                problem.as_deref().unwrap_or("is unavailable or has another copy")
+            )
+        };
+        let problems: Vec<String> = state.nodes.keys().filter(|node| **node != from).take(3).map(problem).collect();
+        if problems.is_empty() {
+            "there is no other host".to_owned()
+        } else {
+            format!("no other host fits: {}", problems.join(", "))
+        }
+    })
+}
+
+/// The move of a volume with all that belongs to it. Without `to`, it goes to the best node.
+///
+/// # Errors
+/// Fails if some data could not follow, or its tasks could not run there.
+pub fn plan_move(state: &State, name: &str, to: Option<NodeId>) -> Result<GroupMove, Rejected> {
+    if let Some(moving) = state.volumes.get(name).and_then(super::Volume::moving) {
+        return stays(name, format!("it is already moving to {}", node_name(state, moving.to)));
+    }
+    let from = only_node(state, name, &copies::current_nodes(state, name))?;
+    let load = load(state, name, from);
+    let mut scheduler = Scheduler::exhaustive(state);
+    let chosen =
+        to.map_or_else(|| target(state, &mut scheduler, &load, from, None).or_else(|reason| stays(name, reason)), Ok)?;
+    let planned = GroupMove { volumes: load.volumes.clone(), from, to: chosen };
+    moves::check(state, name, &planned)?;
+    for (member, slot) in &load.slots {
+        let (key, service) = *member;
+        if state.nodes.get(&chosen).is_some_and(|node| !schedule::matches_constraints(node, &service.spec)) {
+            return stays(name, format!("the placement constraints of `{key}` exclude {}", node_name(state, chosen)));
+        }
+        let mut own = location::anchors(state, *member, *slot, false).into_iter().filter(|anchor| anchor.node == from);
+        match own.find(|anchor| matches!(anchor.hold, Hold::HostPath | Hold::Unreported)) {
+            Some(Anchor { hold: Hold::HostPath, name: path, .. }) => {
+                let remedy =
+                    format!("copy the files to the other host, then release it with `stack volume forget {path}`");
+                return stays(
+                    name,
+                    format!("`{key}` also writes to the host path {path}, which no move carries: {remedy}"),
+                );
+            }
+            Some(Anchor { name: path, .. }) => {
+                return stays(
+                    name,
+                    format!(
+                        "`{key}` has an anonymous volume at {path}, which its host has not reported: upgrade `stackd` on all hosts"
+                    ),
+                );
+            }
+            None => {}
+        }
+    }
+    let has_anonymous =
+        load.volumes.iter().any(|name| state.volumes.get(name).is_some_and(|found| found.anonymous().is_some()));
+    if has_anonymous && !state.supports(chosen, RECORDS_COPIES) {
+        return stays(
+            name,
+            format!("{} runs an older release: upgrade `stackd` there first", node_name(state, chosen)),
+        );
+    }
+    match target(state, &mut scheduler, &load, from, Some(chosen)) {
+        Ok(_) => Ok(planned),
+        Err(reason) => stays(name, format!("its tasks could not start there: {reason}")),
+    }
+}
+
+/// What the leader does about the data of a slot that has to leave its node, and would have without that data.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Carriage {
+    Begin(GroupMove),
+    UnderWay,
+    /// The last attempt is repeated at this time. It has failed for this reason.
+    Failed(Timestamp, String),
+}
+
+/// Whether a drain has stopped the slot's task before the first write to a relative mount was known, as with a dump at shutdown.
+fn is_late(state: &State, (key, _): Member<'_>, slot: Slot, anchor: &Anchor<'_>) -> bool {
+    let is_first_write = |task: &Task| {
+        task.status.written_volumes.contains(anchor.name.as_ref())
+            && task.claim.as_ref().is_none_or(|claim| !claim.expected.contains_key(anchor.name.as_ref()))
+    };
+    let last =
+        state.tasks_in(key, slot).filter(|task| task.status.container.is_some()).max_by_key(|task| task.revision);
+    last.is_some_and(|task| {
+        !task.is_active()
+            && drain::is_on_drained_node(state, task)
+            && sidecars::with_sidecars(state, task).any(is_first_write)
+    })
+}
+
+/// `None` if the slot is held by other data, or no node can take it.
+pub(crate) fn carriage(
+    state: &State,
+    scheduler: &mut Scheduler,
+    member: Member<'_>,
+    slot: Slot,
+    now: Timestamp,
+) -> Option<Carriage> {
+    let anchor = location::bound(state, member.0, member.1, slot)?;
+    let own = location::anchors(state, member, slot, false);
+    // Anonymous volumes follow the other data of their group, or lead the way if it has none.
+    let (lead, only) = match own.iter().find(|own| own.hold == Hold::Anonymous && own.node != anchor.node) {
+        Some(left) => (left, Some(anchor.node)),
+        None => {
+            let leaving = state.tasks_in(member.0, slot).find(|task| task.is_active());
+            scheduler.problem(state, TaskRequest::new(member.0, member.1, leaving), anchor.node)?;
+            (
+                Some(&anchor)
+                    .filter(|anchor| anchor.hold == Hold::Anonymous || is_late(state, member, slot, anchor))?,
+                None,
+            )
+        }
+    };
+    let volume = state.volumes.get(lead.name.as_ref())?;
+    if volume.moving().is_some() {
+        return Some(Carriage::UnderWay);
+    }
+    if let Some(failed) = &volume.failed
+        && let Some(at) = failed.time.map(|time| time + RETRY).filter(|at| *at > now)
+    {
+        return Some(Carriage::Failed(at, failed.reason.clone()));
+    }
+    if reconciliation::awaited_hosts(state).is_some() || !state.supports(lead.node, RECORDS_COPIES) {
+        return None;
+    }
+    let mut load = load(state, &lead.name, lead.node);
+    if only.is_some() {
+        // Other slots may have their data on this node, and would bring theirs back.
+        let is_apart = own.iter().any(|own| own.hold == Hold::Volume && own.node != anchor.node);
+        let volumes = own.iter().filter(|own| own.hold == Hold::Anonymous).map(|own| own.name.to_string()).collect();
+        load = Some(Load { volumes, slots: vec![(member, slot)] }).filter(|_| !is_apart)?;
+    }
+    if lead.hold == Hold::Anonymous {
+        load.volumes.retain(|name| state.volumes.get(name).is_some_and(|volume| volume.anonymous().is_some()));
+    }
+    let to = target(state, scheduler, &load, lead.node, only).ok().filter(|to| state.supports(*to, RECORDS_COPIES))?;
+    let planned = GroupMove { volumes: load.volumes, from: lead.node, to };
+    moves::check(state, &lead.name, &planned).ok().map(|()| Carriage::Begin(planned))
+}

@@ -1,0 +1,254 @@
+//! Pure. All copies of a volume: the recorded ones, and those that hosts report. Listings, problems, prunes, drains and the removal of
+//! nodes read this, and no other source.
+
+use std::collections::BTreeSet;
+
+use stack_model::{NodeId, ServiceKey, Slot, StackName, Task};
+
+use super::mounts::{host_paths, is_host_path, is_shipped, services, spec};
+use super::record::{CopyState, KeptReason, Usage, Volume, VolumeCopy, VolumeKind};
+use super::{anonymous, is_alone};
+use crate::state::{Service, State};
+use crate::{inventory, standby};
+
+type User<'a> = (&'a ServiceKey, &'a Service, Slot);
+
+/// The deployed services that mount a volume, or write to a host path.
+#[must_use]
+pub fn deployed_users<'a>(state: &'a State, name: &'a str) -> Vec<User<'a>> {
+    let mut users: Vec<User<'a>> = if is_host_path(name) {
+        let writes = |(_, service): &(_, &Service)| host_paths(&service.task_spec).any(|path| path == name);
+        state.services.iter().filter(writes).map(|(key, service)| (key, service, Slot::Replica(1))).collect()
+    } else {
+        services(state, name).collect()
+    };
+    users.retain(|(_, service, _)| !service.removing);
+    users
+}
+
+/// The nodes with the newest data of a volume that has no record. Shipped files that no container has changed have generation 0.
+pub(super) fn holders(state: &State, name: &str, is_shipped: bool) -> BTreeSet<NodeId> {
+    let mut holders = inventory::holders(state, name);
+    holders.retain(|node| {
+        !is_shipped || inventory::reported(state, name, *node).is_some_and(|copy| copy.identity.generation > 0)
+    });
+    holders
+}
+
+/// The nodes whose copies the services use or return to.
+fn in_use(state: &State, volume: Option<&Volume>, users: &[User<'_>]) -> BTreeSet<NodeId> {
+    let mut nodes = BTreeSet::new();
+    for (key, service, slot) in users {
+        let is_shared = *slot == Slot::Replica(1) && volume.is_none_or(|volume| volume.anonymous().is_none());
+        let has_started = |task: &&Task| task.is_active() && task.status.container.is_some();
+        if is_shared {
+            nodes.extend(state.tasks_of(key).filter(has_started).map(|task| task.node));
+        }
+        let Some(volume) = volume else { continue };
+        let first = volume.node_of_service(key).filter(|_| is_shared);
+        nodes.insert(first.unwrap_or_else(|| if is_shared { volume.first_node() } else { volume.last() }));
+        let replicas = service.spec.mode.slots().filter(|_| is_shared).unwrap_or(0);
+        nodes.extend((2..=replicas).filter_map(|replica| volume.node_of_replica(replica)));
+    }
+    nodes
+}
+
+/// Whether the name is one that a host has given to replaced data.
+fn is_set_aside(name: &str) -> bool {
+    let suffix = name.rsplit_once('.').and_then(|(_, suffix)| suffix.split_once('-'));
+    suffix.is_some_and(|(reason, time)| {
+        ["replaced", "superseded", "standby"].contains(&reason) && time.parse::<u64>().is_ok()
+    })
+}
+
+/// The copies of a volume or a host path on the members of the cluster.
+#[must_use]
+pub fn of(state: &State, name: &str) -> Vec<VolumeCopy> {
+    let (volume, users) = (state.volumes.get(name), deployed_users(state, name));
+    let has_files =
+        users.iter().any(|(_, service, _)| service.task_spec.with_sidecars().any(|spec| is_shipped(spec, name)));
+    let mut authoritative = volume.map(Volume::nodes).unwrap_or_default();
+    authoritative.extend(holders(state, name, has_files));
+    let mut used = in_use(state, volume, &users);
+    if !users.is_empty()
+        && !inventory::has_record(state, name)
+        && used.iter().all(|node| !state.nodes.contains_key(node))
+    {
+        used.clone_from(&authoritative);
+    }
+    // Another volume has taken the place of an anonymous one.
+    let is_overtaken = volume.is_some_and(|volume| match &volume.kind {
+        VolumeKind::Anonymous { mount, revision: Some(_) } => {
+            state.services.get(&mount.service).is_some_and(|service| !service.removing)
+                && anonymous::attachment(state, name).is_none()
+        }
+        VolumeKind::Anonymous { .. } | VolumeKind::Named | VolumeKind::HostPath { .. } => false,
+    });
+    let unused = |node: NodeId| match users.is_empty() && !is_overtaken {
+        true if is_set_aside(name) => KeptReason::Replaced,
+        true if authoritative.contains(&node) => KeptReason::Unused,
+        true | false => KeptReason::Stranded,
+    };
+    let mut copies: Vec<VolumeCopy> = volume.into_iter().flat_map(Volume::copies).cloned().collect();
+    copies.retain(|copy| {
+        state.nodes.contains_key(&copy.node) && (is_host_path(name) || copy.is_current() || !copy.is_mountable())
+    });
+    for copy in copies.iter_mut().filter(|copy| copy.is_current() && !used.contains(&copy.node)) {
+        copy.state = CopyState::Kept(unused(copy.node));
+    }
+    for (node, reported) in inventory::copies(state, name) {
+        if copies.iter().any(|copy| copy.node == node)
+            || (has_files && reported.identity.generation == 0 && !reported.outdated)
+        {
+            continue;
+        }
+        let state = match (reported.outdated, used.contains(&node)) {
+            (true, _) => CopyState::Kept(KeptReason::Replaced),
+            (false, true) => CopyState::Current(Usage::default()),
+            (false, false) => CopyState::Kept(unused(node)),
+        };
+        copies.push(VolumeCopy { node, identity: reported.identity.clone(), state });
+    }
+    for found in standby::copies(state, name) {
+        let identity = found.copy.volumes.get(name).cloned().unwrap_or_default();
+        copies.push(VolumeCopy { node: found.node, identity, state: CopyState::Standby });
+    }
+    copies
+}
+
+/// The nodes whose data counts as that of the volume: its services use it, or the next deploy would.
+#[must_use]
+pub fn current_nodes(state: &State, name: &str) -> BTreeSet<NodeId> {
+    // Most volumes have one copy, and need no look at the services.
+    let recorded = state.volumes.get(name).map(Volume::nodes).unwrap_or_default();
+    if recorded.len() == 1 && inventory::has_record(state, name) {
+        return recorded;
+    }
+    let counts = |copy: &VolumeCopy| copy.is_current() || copy.state == CopyState::Kept(KeptReason::Unused);
+    of(state, name).into_iter().filter(counts).map(|copy| copy.node).collect()
+}
+
+/// The names of the cluster's volumes. A volume of a host belongs to the cluster once a replicated service mounts it, or has done so.
+#[must_use]
+pub fn names(state: &State) -> BTreeSet<&str> {
+    let mut names: BTreeSet<&str> = state.volumes.keys().map(String::as_str).collect();
+    let mut unclaimed = imbl::OrdMap::new();
+    for (name, copy) in state.inventories.values().flatten() {
+        if copy.identity.generation > 0 || is_set_aside(name) {
+            names.insert(name);
+        } else if !names.contains(name.as_str()) {
+            unclaimed.insert(name.clone(), name.as_str());
+        }
+    }
+    for service in state.services.values().filter(|service| service.spec.mode.slots().is_some()) {
+        let volumes = service.task_spec.volumes.values().filter(|volume| volume.is_local());
+        names.extend(volumes.flat_map(|volume| inventory::of_volume(&unclaimed, volume)).map(|(_, name)| *name));
+    }
+    names
+}
+
+/// Whether a user would miss the data of a copy.
+fn is_precious(state: &State, name: &str, copy: &VolumeCopy) -> bool {
+    let kind = state.volumes.get(name).map(|volume| &volume.kind);
+    let is_expendable = match kind {
+        // The data of a global service belongs to its host.
+        Some(VolumeKind::Anonymous { mount, .. }) => matches!(mount.slot, Slot::Node(_)),
+        _ if is_host_path(name) => {
+            kind != Some(&VolumeKind::HostPath { is_local: true })
+                || !deployed_users(state, name).iter().any(|(_, service, _)| is_alone(service))
+        }
+        _ => spec(state, name).is_some_and(|volume| volume.start_empty),
+    };
+    let is_empty = inventory::is_empty(state, name, copy.node);
+    !is_expendable
+        && match copy.state {
+            CopyState::Current(_) => {
+                let is_gone = inventory::is_missing(state, name, copy.node) && current_nodes(state, name).len() > 1;
+                !(is_gone || (is_empty && matches!(kind, Some(VolumeKind::Anonymous { .. }))))
+            }
+            CopyState::Kept(KeptReason::Unused | KeptReason::Stranded) => !is_empty,
+            CopyState::Kept(KeptReason::Replaced | KeptReason::Superseded)
+            | CopyState::Standby
+            | CopyState::Incoming(_)
+            | CopyState::Outdated => false,
+        }
+}
+
+/// The nodes whose removal would lose data of a volume. Copies on different nodes have different data.
+#[must_use]
+pub fn irreplaceable(state: &State, name: &str) -> BTreeSet<NodeId> {
+    of(state, name).iter().filter(|copy| is_precious(state, name, copy)).map(|copy| copy.node).collect()
+}
+
+/// The volumes that the removal of a node would lose data of.
+pub fn only_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
+    let is_there = move |name: &&str| {
+        inventory::reported(state, name, node).is_some()
+            || state.volumes.get(*name).is_some_and(|volume| volume.copies().any(|copy| copy.node == node))
+    };
+    names(state).into_iter().filter(is_there).filter(move |name| irreplaceable(state, name).contains(&node))
+}
+
+/// The named volumes that services of a stack have used, and that no service mounts now.
+pub fn left_by<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item = &'a str> {
+    let of_stack = state
+        .volumes
+        .iter()
+        .filter(|(name, volume)| !is_host_path(name) && volume.services().any(|key| key.stack == *stack));
+    of_stack.map(|(name, _)| name.as_str()).filter(|name| deployed_users(state, name).is_empty())
+}
+
+/// The volume that the service uses in the place of a stranded one.
+#[must_use]
+pub fn successor<'a>(state: &'a State, name: &'a str) -> Option<&'a str> {
+    let Some(mount) = state.volumes.get(name).and_then(Volume::anonymous) else { return Some(name) };
+    let mut others = state.anonymous_index.of_service(&mount.service);
+    others.find(|other| anonymous::attachment(state, other).is_some_and(|(own, _)| own == mount)).map(String::as_str)
+}
+
+/// The anonymous volumes with data that a service uses, each with its path.
+pub fn anonymous_of<'a>(state: &'a State, key: &ServiceKey) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
+    state.anonymous_index.of_service(key).filter_map(|name| {
+        let (mount, node) = anonymous::attachment(state, name)?;
+        let is_used = !deployed_users(state, name).is_empty() && !inventory::is_empty(state, name, node);
+        is_used.then_some((name.as_str(), mount.path.as_str()))
+    })
+}
+
+/// Data that a deployed service has continued without.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stranded<'a> {
+    pub name: &'a str,
+    pub nodes: BTreeSet<NodeId>,
+    pub service: &'a ServiceKey,
+}
+
+/// See [`Stranded`].
+pub fn stranded(state: &State) -> impl Iterator<Item = Stranded<'_>> {
+    let is_ordinary = |name: &str, node: NodeId| {
+        state.volumes.get(name).is_some_and(|volume| {
+            volume.copies().all(|copy| copy.node == node || !copy.is_mountable())
+                && (volume.anonymous().is_none() || anonymous::attachment(state, name).is_some())
+        })
+    };
+    let reported =
+        state.inventories.iter().flat_map(|(node, copies)| copies.iter().map(move |(name, copy)| (name, *node, copy)));
+    let reported = reported.filter(|(name, _, copy)| copy.identity.generation > 0 || state.volumes.contains_key(*name));
+    let recorded = state.volumes.iter().map(|(name, volume)| (name, volume.last()));
+    let all = reported.map(|(name, node, _)| (name, node)).chain(recorded);
+    let suspects: BTreeSet<&String> =
+        all.filter(|(name, node)| !is_ordinary(name, *node)).map(|(name, _)| name).collect();
+    suspects.into_iter().filter_map(move |name| {
+        let is_stranded =
+            |copy: &VolumeCopy| copy.state == CopyState::Kept(KeptReason::Stranded) && is_precious(state, name, copy);
+        let nodes: BTreeSet<NodeId> = of(state, name).into_iter().filter(is_stranded).map(|copy| copy.node).collect();
+        nodes.first()?;
+        let service = match state.volumes.get(name).and_then(Volume::anonymous) {
+            Some(mount) => state.services.get_key_value(&mount.service).filter(|(_, service)| !service.removing)?.0,
+            None => {
+                deployed_users(state, name).into_iter().find(|(_, service, _)| service.spec.mode.slots().is_some())?.0
+            }
+        };
+        Some(Stranded { name, nodes, service })
+    })
+}

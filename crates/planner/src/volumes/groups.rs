@@ -1,0 +1,139 @@
+//! Pure. Storage groups: services of a stack that writable storage connects, directly or in a chain. They run on one node, as they
+//! would with Compose.
+
+use std::collections::BTreeSet;
+
+use stack_model::{NodeId, ServiceKey, Slot, StackName, Task};
+
+use super::mounts::{Access, accesses, is_alone, is_unwritten};
+use super::record::VolumeKind;
+use crate::schedule::matches_constraints;
+use crate::state::{Service, State};
+
+/// A service of a group. Its sidecars are part of it.
+pub(crate) type Member<'a> = (&'a ServiceKey, &'a Service);
+
+const FIRST: Slot = Slot::Replica(1);
+
+/// The mounts of a service that others can share. Of a volume for each replica, that is only the one of a single replica.
+fn shared<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = Access<'a>> {
+    let is_single = service.spec.mode.slots().is_some_and(|slots| slots <= 1);
+    accesses(&service.task_spec, FIRST).filter(move |access| match access.volume {
+        Some(volume) => is_single || !volume.per_replica,
+        // Replicas with a host path rely on a network file system, or on separate files.
+        None => {
+            let kind = state.volumes.get(access.name.as_ref()).map(|volume| &volume.kind);
+            is_single && kind != Some(&VolumeKind::HostPath { is_local: false })
+        }
+    })
+}
+
+/// The storage that one of two services writes and the other mounts.
+fn links<'a>(state: &'a State, one: &'a Service, other: &'a Service) -> impl Iterator<Item = Access<'a>> {
+    shared(state, one).filter_map(move |own| {
+        let theirs = shared(state, other).find(|theirs| (own.writes || theirs.writes) && own.overlaps(theirs))?;
+        Some(if own.writes { own } else { theirs })
+    })
+}
+
+fn is_deployed(service: &Service) -> bool {
+    !service.removing && !service.is_sidecar() && service.spec.mode.slots().is_some()
+}
+
+/// Whether the stack file lets all tasks of two services run on one node.
+fn may_meet(state: &State, (key, one): Member<'_>, (other_key, other): Member<'_>) -> bool {
+    let avoids = |service: &Service, key: &ServiceKey| service.spec.placement.anti_affinity.contains(&key.service);
+    let suits_both = |node| matches_constraints(node, &one.spec) && matches_constraints(node, &other.spec);
+    !(one.spec.is_spread() || other.spec.is_spread() || avoids(one, other_key) || avoids(other, key))
+        && state.nodes.values().any(suits_both)
+}
+
+/// Whether a service with several replicas already has data on several nodes. It stays there.
+fn is_scattered(state: &State, service: &Service) -> bool {
+    let is_on_several = |access: Access<'_>| {
+        let nodes = state.volumes.get(access.name.as_ref()).map(super::Volume::nodes).unwrap_or_default();
+        access.volume.is_some_and(|volume| !volume.start_empty)
+            && nodes.iter().filter(|node| state.nodes.contains_key(*node)).count() > 1
+    };
+    !is_alone(service) && shared(state, service).any(is_on_several)
+}
+
+/// The other members of a service's group, the directly connected ones first. Empty if it is in none.
+pub(crate) fn peers<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Service) -> Vec<Member<'a>> {
+    let is_eligible = |service: &Service| {
+        is_deployed(service) && shared(state, service).next().is_some() && !is_scattered(state, service)
+    };
+    if !is_eligible(service) {
+        return Vec::new();
+    }
+    let mut rest: Vec<Member<'a>> =
+        state.services_of(&key.stack).filter(|(other, service)| *other != key && is_eligible(service)).collect();
+    let (mut members, mut visited) = (vec![(key, service)], 0);
+    while let Some(member) = members.get(visited).copied() {
+        let is_linked = |other: &mut Member<'a>| {
+            links(state, member.1, other.1).next().is_some() && may_meet(state, member, *other)
+        };
+        members.extend(rest.extract_if(.., is_linked).collect::<Vec<_>>());
+        visited += 1;
+    }
+    members.split_off(1)
+}
+
+/// Two services that mount the same storage on different nodes, so that one does not see what the other writes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Split {
+    /// The full name of the volume, or the host path.
+    pub storage: String,
+    pub sides: [(ServiceKey, NodeId); 2],
+}
+
+/// The pairs of services in a stack that share storage, each with one volume or path of it.
+fn sharing<'a>(state: &'a State, stack: &'a StackName) -> Vec<(Member<'a>, Member<'a>, Access<'a>)> {
+    let with_storage = |(_, service): &Member<'_>| is_deployed(service) && shared(state, service).next().is_some();
+    let members: Vec<Member<'a>> = state.services_of(stack).filter(with_storage).collect();
+    let pairs = members
+        .iter()
+        .enumerate()
+        .flat_map(|(index, one)| members.iter().skip(index + 1).map(move |other| (*one, *other)));
+    pairs.flat_map(|(one, other)| links(state, one.1, other.1).map(move |storage| (one, other, storage))).collect()
+}
+
+/// The services that share storage, although their placement rules let them, or some of their replicas, never meet.
+#[must_use]
+pub fn separated<'a>(state: &'a State, stack: &'a StackName) -> Vec<(&'a ServiceKey, &'a ServiceKey, String)> {
+    let can_run = |service: &Service| state.nodes.values().any(|node| matches_constraints(node, &service.spec));
+    let mut found = sharing(state, stack);
+    found.retain(|(one, other, _)| can_run(one.1) && can_run(other.1) && !may_meet(state, *one, *other));
+    found.dedup_by_key(|(one, other, _)| (one.0, other.0));
+    found.into_iter().map(|(one, other, storage)| (one.0, other.0, storage.name.into_owned())).collect()
+}
+
+/// The splits of a stack's groups, one for each volume or path.
+#[must_use]
+pub fn splits(state: &State, stack: &StackName) -> Vec<Split> {
+    let nodes = |key: &ServiceKey| -> BTreeSet<NodeId> {
+        let is_placed = |task: &&Task| task.is_active() && !task.held && state.is_up(task.node);
+        state.tasks_of(key).filter(is_placed).map(|task| task.node).collect()
+    };
+    let mut splits: Vec<Split> = Vec::new();
+    for (one, other, Access { name, .. }) in sharing(state, stack) {
+        let (here, there) = (nodes(one.0), nodes(other.0));
+        let mut pairs = here.iter().flat_map(|here| there.iter().map(move |there| (*here, *there)));
+        let Some((here, there)) = pairs.find(|(here, there)| here != there) else { continue };
+        let is_unwritten = one.1.task_spec.with_sidecars().any(|spec| is_unwritten(state, spec, &name));
+        if !is_unwritten && may_meet(state, one, other) && splits.iter().all(|split| split.storage != name) {
+            splits.push(Split { storage: name.into_owned(), sides: [(one.0.clone(), here), (other.0.clone(), there)] });
+        }
+    }
+    splits
+}
+
+impl Split {
+    #[must_use]
+    pub fn describe(&self, state: &State) -> String {
+        let [one, other] =
+            self.sides.each_ref().map(|(key, node)| format!("{key} on {}", crate::moves::node_name(state, *node)));
+        let kind = if super::is_host_path(&self.storage) { "" } else { "volume " };
+        format!("{one} and {other} have separate copies of {kind}{}", self.storage)
+    }
+}

@@ -1,0 +1,272 @@
+//! Pure. The node on which a slot must run, because its data or that of its storage group is there.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use stack_model::inventory::overlap;
+use stack_model::node::RECORDS_COPIES;
+use stack_model::{Availability, NodeId, Readiness, ServiceKey, Slot, Task};
+
+use super::groups::{self, Member};
+use super::mounts::{Access, accesses, has_anonymous, host_paths, is_alone, is_unwritten, may_become_bound};
+use super::record::{Volume, VolumeKind};
+use super::{anonymous, copies, tracking};
+use crate::moves::node_name;
+use crate::state::{Service, State};
+use crate::{inventory, schedule, sidecars, standby};
+
+/// How firmly data holds its tasks, the firmest first. Only a volume holds them while its node is down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Hold {
+    /// A named volume, or a relative mount with data. A user can move it.
+    Volume,
+    /// Files of the host, which only a user can copy.
+    HostPath,
+    /// An anonymous volume that its host has not reported, so that it cannot move.
+    Unreported,
+    /// An anonymous volume. The leader moves it when the task has to leave.
+    Anonymous,
+}
+
+/// Data that ties a slot to a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Anchor<'a> {
+    pub node: NodeId,
+    /// The full name of the volume, or a path.
+    pub name: Cow<'a, str>,
+    pub hold: Hold,
+    /// False if it belongs to another task of the slot's group.
+    pub is_own: bool,
+}
+
+const FIRST: Slot = Slot::Replica(1);
+
+/// The record of a volume or a host path. A path without one may lie within, or around, one that the stack has written to.
+fn record<'a>(state: &'a State, key: &ServiceKey, name: &str) -> Option<(&'a String, &'a Volume)> {
+    state.volumes.get_key_value(name).or_else(|| {
+        let top = name.strip_prefix('/')?.split('/').next().map(|first| format!("/{first}"))?;
+        let mut paths = state.volumes.range(top.clone()..).take_while(|(path, _)| path.starts_with(&top));
+        paths.find(|(path, volume)| overlap(path, name) && volume.services().any(|other| other.stack == key.stack))
+    })
+}
+
+/// The data of one slot.
+pub(super) fn anchors<'a>(
+    state: &'a State,
+    (key, service): Member<'a>,
+    slot: Slot,
+    is_grouped: bool,
+) -> Vec<Anchor<'a>> {
+    let own = |node, name, hold| Anchor { node, name, hold, is_own: true };
+    let needed = tracking::needed(state, key, service, slot);
+    let mut found: Vec<Anchor<'a>> = needed.map(|(node, name)| own(node, name, Hold::Volume)).collect();
+    for Access { name, volume: spec, writes } in accesses(&service.task_spec, slot) {
+        let Some((name, volume)) = record(state, key, &name) else { continue };
+        let name = Cow::from(name.as_str());
+        if let Some(spec) = spec {
+            let is_shared = is_grouped && !is_alone(service) && !spec.per_replica && !spec.start_empty;
+            let node = is_shared.then(|| volume.nodes().into_iter().find(|node| state.nodes.contains_key(node)));
+            found.extend(node.flatten().map(|node| own(node, name, Hold::Volume)));
+        } else if writes && is_alone(service) && volume.kind == (VolumeKind::HostPath { is_local: true }) {
+            let is_of_stack = volume.services().any(|other| other.stack == key.stack);
+            let node = volume.node_of_service(key).or_else(|| is_of_stack.then(|| volume.first_node()));
+            // A constraint that excludes the node says that the user has taken care of the files.
+            let may_stay = |node: &NodeId| {
+                state.is_up(*node)
+                    && state.nodes.get(node).is_some_and(|node| schedule::matches_constraints(node, &service.spec))
+            };
+            found.extend(node.filter(may_stay).map(|node| own(node, name, Hold::HostPath)));
+        }
+    }
+    if matches!(slot, Slot::Replica(_)) {
+        let attached = anonymous::of_slot(state, key, &service.task_spec, slot);
+        let with_data =
+            attached.iter().filter(|one| state.is_up(one.node) && !inventory::is_empty(state, one.name, one.node));
+        found.extend(with_data.map(|volume| own(volume.node, volume.name.into(), Hold::Anonymous)));
+        found.extend(
+            unreported(state, (key, service), slot, &attached)
+                .map(|(node, path)| own(node, path.into(), Hold::Unreported)),
+        );
+    }
+    found
+}
+
+/// The paths of anonymous volumes that the slot's last task has in its status, but that no record has yet.
+fn unreported<'a>(
+    state: &'a State,
+    (key, service): Member<'a>,
+    slot: Slot,
+    attached: &[anonymous::Attached<'a>],
+) -> impl Iterator<Item = (NodeId, &'a String)> {
+    let with_volumes = state.tasks_in(key, slot).filter(|task| !service.is_canary(task) && has_anonymous(state, task));
+    let last = with_volumes.max_by_key(|task| (task.is_active(), task.revision));
+    // A host of an earlier release never reports them. A volume that is not in an inventory since its task ended has been removed.
+    let will_report = |task: &Task| {
+        state.supports(task.node, RECORDS_COPIES) && state.inventory_times.get(&task.node).copied() < task.ended_at
+    };
+    let last = last.filter(|task| state.is_up(task.node) && (task.holds_its_node() || will_report(task)));
+    // The volumes of a sidecar that the service no longer has do not move.
+    let is_member = move |task: &&Task| sidecars::members(key, &service.task_spec).any(|(key, _)| *key == task.service);
+    let tasks = last.into_iter().flat_map(move |task| sidecars::with_sidecars(state, task)).filter(is_member);
+    let paths = tasks.flat_map(|task| task.status.anonymous_volumes.iter().map(move |path| (task, path)));
+    let is_reported = move |task: &Task, path: &String| {
+        let mut same = attached.iter().filter(|one| (&one.mount.service, &one.mount.path) == (&task.service, path));
+        let mut reported = state.inventories.get(&task.node).into_iter().flat_map(|copies| copies.values());
+        same.any(|one| one.node == task.node || one.revision >= task.revision)
+            || reported.any(|copy| copy.anonymous.as_ref().is_some_and(|found| found.task == Some(task.id)))
+    };
+    paths.filter(move |(task, path)| !is_reported(task, path)).map(|(task, path)| (task.node, path))
+}
+
+/// The data that decides the node of a slot.
+#[must_use]
+pub fn bound<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Service, slot: Slot) -> Option<Anchor<'a>> {
+    let (key, service) = sidecars::partner(state, key, &service.spec.container).unwrap_or((key, service));
+    let peers = groups::peers(state, key, service);
+    let own = anchors(state, (key, service), slot, !peers.is_empty());
+    let first = (slot != FIRST && !peers.is_empty()).then_some((key, service));
+    let theirs = first.into_iter().chain(peers).flat_map(|member| anchors(state, member, FIRST, true));
+    // A group that is split stays so, rather than leave data behind. Anonymous volumes can follow the group.
+    let rank = |anchor: &Anchor<'_>| {
+        let is_lost = state.nodes.get(&anchor.node).is_none_or(|node| node.readiness != Readiness::Ready);
+        (anchor.hold >= Hold::Unreported, !anchor.is_own, anchor.hold, !(anchor.is_own && is_lost))
+    };
+    own.into_iter().chain(theirs.map(|anchor| Anchor { is_own: false, ..anchor })).min_by_key(rank)
+}
+
+/// The named volumes that hold a slot.
+#[must_use]
+pub fn volumes_of<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Service, slot: Slot) -> Vec<Anchor<'a>> {
+    let is_grouped = !groups::peers(state, key, service).is_empty();
+    let mut found = anchors(state, (key, service), slot, is_grouped);
+    found.retain(|anchor| anchor.hold == Hold::Volume);
+    found
+}
+
+/// Whether a task should make way for one on the node of its data: it has not started yet, or its group is elsewhere.
+pub(crate) fn is_displaced(state: &State, service: &Service, task: &Task) -> bool {
+    if !task.held && accesses(&service.task_spec, task.slot).next().is_none() {
+        return false;
+    }
+    bound(state, &task.service, service, task.slot).is_some_and(|anchor| {
+        let is_usable = state.is_up(anchor.node)
+            && state.nodes.get(&anchor.node).is_some_and(|node| {
+                node.availability == Availability::Active && schedule::matches_constraints(node, &service.spec)
+            });
+        matches!(task.slot, Slot::Replica(_))
+            && anchor.node != task.node
+            && (task.held || (!anchor.is_own && is_usable))
+    })
+}
+
+/// Explains why no single node has all the data that a slot needs on the node of its anchor.
+pub(crate) fn apart(state: &State, member: Member<'_>, slot: Slot, anchor: &Anchor<'_>) -> Option<String> {
+    let own = anchors(state, member, slot, !groups::peers(state, member.0, member.1).is_empty());
+    let other = own.iter().find(|other| other.node != anchor.node && other.hold != Hold::HostPath)?;
+    if let Some(lost) = [anchor, other].into_iter().find(|one| !state.is_up(one.node)) {
+        return Some(lost.explain(state, "is down"));
+    }
+    // A node that has an old copy of a volume cannot receive it.
+    let is_taken = inventory::reported(state, &other.name, anchor.node).is_some() && other.hold == Hold::Volume;
+    let (anchor, other) = if is_taken { (other, anchor) } else { (anchor, other) };
+    let (first, second) = (node_name(state, anchor.node), node_name(state, other.node));
+    let remedy = format!(". To put them on one host: stack volume move {} --to {first}", other.name);
+    let remedy = if other.hold == Hold::Unreported { "" } else { &remedy };
+    Some(format!("{} is on {first}, but {} is on {second}{remedy}", anchor.subject(), other.subject()))
+}
+
+/// The volumes of a slot and its group that have no record, each with the nodes that have reported its data.
+pub(crate) fn unrecorded<'a>(
+    state: &State,
+    members: &[Member<'a>],
+    slot: Slot,
+) -> Vec<(Cow<'a, str>, BTreeSet<NodeId>)> {
+    let mut found = Vec::new();
+    for (index, (_, service)) in members.iter().enumerate() {
+        for Access { name, volume, .. } in accesses(&service.task_spec, if index == 0 { slot } else { FIRST }) {
+            let is_single = members.len() > 1 || is_alone(service);
+            if volume.is_some_and(|volume| !volume.start_empty && (is_single || volume.per_replica)) {
+                let is_shipped = service.task_spec.with_sidecars().any(|spec| is_unwritten(state, spec, &name));
+                let holders = copies::holders(state, &name, is_shipped);
+                if !holders.is_empty() && found.iter().all(|(other, _)| *other != name) {
+                    found.push((name, holders));
+                }
+            }
+        }
+    }
+    found
+}
+
+/// The node that a slot returns to if it is not [`bound`].
+pub(crate) fn preferred(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<NodeId> {
+    let Slot::Replica(replica) = slot else { return None };
+    let mut mounted: Vec<_> =
+        accesses(&service.task_spec, slot).filter(|one| one.volume.is_some() || one.writes).collect();
+    mounted.sort_by_key(|access| access.volume.is_none());
+    let recorded = mounted.iter().find_map(|access| {
+        let (_, volume) = record(state, key, &access.name)?;
+        let own = volume.node_of_service(key).filter(|_| slot == FIRST);
+        let node =
+            own.or_else(|| volume.node_of_replica(replica)).or_else(|| is_alone(service).then(|| volume.last()))?;
+        state.nodes.contains_key(&node).then_some(node)
+    });
+    recorded.or_else(|| {
+        // The last task may have written what the leader does not know yet.
+        let started = state.tasks_in(key, slot).filter(|task| task.status.container.is_some());
+        let last = started.max_by_key(|task| task.revision)?;
+        (has_anonymous(state, last) || may_become_bound(state, service, last)).then_some(last.node)
+    })
+}
+
+/// A directory on another host that the slot's last task wrote to, if the new task does not start there.
+#[must_use]
+pub fn left_path<'a>(state: &State, service: &'a Service, slot: Slot, node: NodeId) -> Option<(Cow<'a, str>, NodeId)> {
+    let Slot::Replica(replica) = slot else { return None };
+    host_paths(&service.task_spec).find_map(|path| {
+        let volume =
+            state.volumes.get(path.as_ref()).filter(|found| found.kind != VolumeKind::HostPath { is_local: false })?;
+        let previous = volume.node_of_replica(replica).filter(|previous| state.nodes.contains_key(previous))?;
+        (previous != node).then_some((path, previous))
+    })
+}
+
+impl Anchor<'_> {
+    #[must_use]
+    pub fn subject(&self) -> String {
+        match self.hold {
+            Hold::Volume => format!("volume `{}`", self.name),
+            Hold::HostPath => format!("the host path {}", self.name),
+            Hold::Unreported => format!("the anonymous volume at {}", self.name),
+            Hold::Anonymous => format!("the anonymous volume `{}`", self.name),
+        }
+    }
+
+    /// Explains why a task waits for this data, and how to resolve that. `problem` follows the name of the node.
+    pub(crate) fn explain(&self, state: &State, problem: &str) -> String {
+        let (subject, volume) = (self.subject(), &self.name);
+        let Some(node) = state.nodes.get(&self.node) else {
+            return format!("{subject} is on {}, which left the cluster", self.node);
+        };
+        let since = i64::try_from(node.readiness_since.0).ok();
+        let since = since.and_then(|since| jiff::Timestamp::from_millisecond(since).ok());
+        let mut problem = problem.to_owned();
+        let remedies = match (self.hold, node.readiness, since) {
+            (Hold::Volume, Readiness::Down, Some(since)) => {
+                problem = format!("has been down since {}", since.strftime("%Y-%m-%d %H:%M UTC"));
+                let promote = standby::newest(state, volume).filter(|found| state.is_up(found.node));
+                let promote = promote.map(|_| format!(" use its standby copy (stack volume promote {volume}),"));
+                format!(
+                    "Start the host,{} restore a backup on another one (stack volume restore {volume} FILE --node NODE), \
+                     or discard the data (stack volume forget {volume})",
+                    promote.unwrap_or_default()
+                )
+            }
+            (Hold::Volume | Hold::Anonymous, ..) => format!("To move it: stack volume move {volume} --to NODE"),
+            (Hold::HostPath, ..) => {
+                format!("Copy the files to another host, then release it: stack volume forget {volume}")
+            }
+            (Hold::Unreported, ..) => "It can move once all hosts run the current release".to_owned(),
+        };
+        format!("{subject} is on {}, which {problem}: on another host it would be empty. {remedies}", node.name)
+    }
+}

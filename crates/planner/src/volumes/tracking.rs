@@ -1,0 +1,198 @@
+//! Pure. How `apply` keeps the records in step with tasks.
+//!
+//! The logs of earlier releases are replayed with these rules, so they cannot change without a protocol gate. New rules belong in
+//! [`super::location`] and [`super::claims`], which only the leader runs.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use stack_model::node::{ABANDONS_MOVES, MOVES_VOLUMES, RECORDS_COPIES, REPORTS_VOLUMES};
+use stack_model::spec::{MountSource, VolumeSpec};
+use stack_model::{NodeId, Phase, Readiness, ServiceKey, Slot, Task, TaskId, TaskSpec, TaskStatus};
+
+use super::mounts::{has, is_alone, is_unwritten, local_volumes, tasks};
+use super::record::{Volume, VolumeKind};
+use crate::rejected::Rejected;
+use crate::state::{Service, State};
+use crate::{inventory, moves, schedule, sidecars};
+
+/// Records a newly running task's volumes on its node. `with_paths` is true if all controllers support host paths.
+pub(crate) fn note(state: &mut State, task: &Task, with_paths: bool) {
+    let written = task.spec.container.mounts.iter().filter(|mount| with_paths && !mount.read_only);
+    let paths = written.filter_map(|mount| match &mount.source {
+        MountSource::Bind { path, .. } if !stack_model::inventory::is_system_path(path) => Some(Cow::from(path)),
+        _ => None,
+    });
+    for name in local_volumes(&task.spec, task.slot).chain(paths) {
+        if !is_unwritten(state, &task.spec, &name) {
+            note_volume(state, task, &name);
+        }
+    }
+}
+
+/// Records what is new in a task's status: first writes to relative mounts, and the file systems of host paths.
+pub(crate) fn note_status(state: &mut State, id: TaskId, before: &TaskStatus) {
+    let is_changed = |task: &&Task| {
+        task.status.written_volumes != before.written_volumes || task.status.host_paths != before.host_paths
+    };
+    let Some(task) = state.tasks.get(&id).filter(is_changed).cloned() else { return };
+    for (path, is_local) in task.status.host_paths.iter().filter(|(path, _)| !before.host_paths.contains_key(*path)) {
+        let has_path = task.is_active() && super::mounts::host_paths(&task.spec).any(|own| own == *path);
+        if has_path && !state.volumes.contains_key(path) {
+            note_volume(state, &task, path);
+        }
+        if let Some(volume) = state.volumes.get_mut(path) {
+            volume.set_kind(VolumeKind::HostPath { is_local: *is_local });
+        }
+    }
+    let written = task.status.written_volumes.difference(&before.written_volumes);
+    for name in written.filter(|name| has(&task.spec, name, task.slot)) {
+        match state.volumes.get(name) {
+            // A partitioned host may report a write after another one took over. The running task's data wins.
+            Some(volume) if !volume.is_on(task.node) && !task.is_active() => continue,
+            Some(_) => {}
+            // The mount now becomes an ordinary volume, and each replica uses the copy on its own node.
+            None => {
+                abandon_moves_without(state, &task, name);
+                let runs = |other: &&Task| {
+                    other.slot != task.slot && other.is_active() && other.status.phase == Phase::Running
+                };
+                let replicas =
+                    state.tasks_of(&task.service).filter(runs).filter(|other| has(&other.spec, name, other.slot));
+                for replica in replicas.cloned().collect::<Vec<_>>() {
+                    note_volume(state, &replica, name);
+                }
+            }
+        }
+        note_volume(state, &task, name);
+    }
+}
+
+/// A move that began before the first write to a relative mount would leave that data behind, and the task with nowhere to run.
+fn abandon_moves_without(state: &mut State, task: &Task, written: &str) {
+    let group = &sidecars::partner_task(state, task).unwrap_or(task).spec;
+    let is_bound = state.services.get(&task.service).is_some_and(is_alone) && state.controllers_support(ABANDONS_MOVES);
+    let names = group.with_sidecars().flat_map(|spec| local_volumes(spec, task.slot)).filter(|_| is_bound);
+    let moving = names.filter_map(|name| {
+        let moving = state.volumes.get(name.as_ref())?.moving().filter(|moving| moving.from == task.node)?;
+        Some((name.into_owned(), moving.generation))
+    });
+    for (name, generation) in moving.collect::<Vec<_>>() {
+        let reason = format!("the task has begun to write to `{written}`, which must move as well: run the move again");
+        moves::abandon(state, &name, generation, &reason);
+    }
+}
+
+fn note_volume(state: &mut State, task: &Task, name: &str) {
+    let Slot::Replica(replica) = task.slot else { return };
+    let volume = state.volumes.entry(name.to_owned()).or_insert_with(|| Volume::new(task.node));
+    volume.mount(task.node, &task.service, replica);
+}
+
+/// The [`exclusive`] volumes of a slot and its sidecars that have data, each with its node.
+pub(crate) fn needed<'a>(
+    state: &'a State,
+    key: &'a ServiceKey,
+    service: &'a Service,
+    slot: Slot,
+) -> impl Iterator<Item = (NodeId, Cow<'a, str>)> {
+    sidecars::members(key, &service.task_spec).flat_map(move |(key, spec)| {
+        exclusive(service, spec, slot).filter_map(move |(volume, name)| {
+            let has_begun = !state.volumes.contains_key(name.as_ref()) && !is_unwritten(state, spec, &name);
+            let first = || begins(state, &key, slot, &name).filter(|node| state.nodes.contains_key(node));
+            let node = if has_begun { first() } else { recorded_node(state, &key, service, volume, &name) };
+            node.map(|node| (node, name))
+        })
+    })
+}
+
+/// The node-local volumes that a slot does not share with other replicas, with their full names.
+pub(crate) fn exclusive<'a>(
+    service: &'a Service,
+    spec: &'a TaskSpec,
+    slot: Slot,
+) -> impl Iterator<Item = (&'a VolumeSpec, Cow<'a, str>)> {
+    let must_stay = move |volume: &&VolumeSpec| {
+        matches!(slot, Slot::Replica(_))
+            && (volume.per_replica || is_alone(service))
+            && volume.is_local()
+            && !volume.start_empty
+    };
+    spec.volumes.values().filter(must_stay).filter_map(move |volume| Some((volume, volume.name_for(slot)?)))
+}
+
+/// The recorded node of an [`exclusive`] volume. The data on a removed node counts as discarded.
+pub(crate) fn recorded_node(
+    state: &State,
+    key: &ServiceKey,
+    service: &Service,
+    spec: &VolumeSpec,
+    name: &str,
+) -> Option<NodeId> {
+    let volume = state.volumes.get(name)?;
+    let shared = if state.controllers_support(RECORDS_COPIES) { volume.first_node() } else { volume.last() };
+    // Services that are pinned to different nodes each have their own volume, as in Swarm.
+    let is_pinned_apart = || {
+        let service = sidecars::partner(state, key, &service.spec.container).map_or(service, |(_, partner)| partner);
+        state.nodes.get(&shared).is_some_and(|node| !schedule::matches_constraints(node, &service.spec))
+            && volume.services().any(|other| state.services.get(other).is_some_and(|other| !other.removing))
+    };
+    let follows = || {
+        spec.per_replica
+            || volume.services().next().is_none()
+            || (state.controllers_support(REPORTS_VOLUMES) && !is_pinned_apart())
+    };
+    let own = volume.node_of_service(key).filter(|_| !spec.per_replica);
+    own.or_else(|| follows().then_some(shared)).filter(|node| state.nodes.contains_key(node))
+}
+
+/// The node of the first task that uses a volume, since that task may write before the leader learns that it started. A
+/// node that was lost while preparing the task is ignored.
+fn begins(state: &State, key: &ServiceKey, slot: Slot, name: &str) -> Option<NodeId> {
+    let is_up = |node: NodeId| state.nodes.get(&node).is_some_and(|node| node.readiness == Readiness::Ready);
+    let mut tasks = state.tasks_in(key, slot).filter(|task| !task.held && schedule::occupies_slot(state, task));
+    let first = tasks.find(|task| {
+        // Such a task does not start until its volumes are recorded.
+        if task.claim.as_ref().is_some_and(|claim| !claim.confirmed) {
+            return is_up(task.node) && has(&task.spec, name, slot);
+        }
+        let may_run = is_up(task.node) || task.status.phase >= Phase::Starting || task.status.container.is_some();
+        may_run && has(&task.spec, name, slot)
+    })?;
+    Some(first.node)
+}
+
+/// The volumes that [`moves::VolumeChange::Move`] moves: one, and the others that its tasks need on the same node.
+pub(crate) fn moved_together(state: &State, name: &str) -> BTreeSet<String> {
+    let mut together = BTreeSet::from([name.to_owned()]);
+    let mut new = vec![name.to_owned()];
+    let home = state.volumes.get(name).map(Volume::last);
+    while let Some(next) = new.pop() {
+        for (key, service, slot) in super::services(state, &next) {
+            for (node, volume) in needed(state, key, service, slot) {
+                if Some(node) == home && together.insert(volume.clone().into_owned()) {
+                    new.push(volume.into_owned());
+                }
+            }
+        }
+    }
+    together
+}
+
+/// Discards a volume's data, so that its tasks may start on other nodes with an empty one.
+pub(crate) fn forget(state: &mut State, name: &str) -> Result<(), Rejected> {
+    // The volume's first task may have started on a host that was lost immediately afterwards.
+    let may_exist = state.controllers_support(MOVES_VOLUMES) && tasks(state, name).next().is_some();
+    if !state.volumes.contains_key(name) && !may_exist && inventory::holders(state, name).is_empty() {
+        return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });
+    }
+    let is_anonymous = state.volumes.get(name).is_some_and(|volume| volume.anonymous().is_some());
+    let has_it = |task: &&Task| is_anonymous || local_volumes(&task.spec, task.slot).any(|volume| volume == name);
+    let is_up = |task: &&Task| state.nodes.get(&task.node).is_some_and(|node| node.readiness != Readiness::Down);
+    if let Some(task) = tasks(state, name).filter(has_it).find(|task| task.status.ready && is_up(task)) {
+        return Err(Rejected::VolumeInUse { volume: name.to_owned(), service: task.service.clone() });
+    }
+    inventory::give_up(state, name);
+    super::anonymous::drop_record(state, name);
+    Ok(())
+}

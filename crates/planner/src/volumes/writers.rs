@@ -1,0 +1,54 @@
+//! Pure. The handover of storage from one service to another, as in a rename. The new writer starts after the old one has ended.
+
+use stack_model::{DesiredState, NodeId, ServiceKey, Slot, Task, TaskSpec};
+
+use super::groups::Member;
+use super::mounts::{Access, accesses};
+use crate::affinity::sibling;
+use crate::state::State;
+use crate::verdict::located;
+use crate::{schedule, sidecars};
+
+fn writes(spec: &TaskSpec, slot: Slot, storage: &Access<'_>) -> bool {
+    accesses(spec, slot).any(|access| access.writes && access.overlaps(storage))
+}
+
+/// Whether the gate of one service waits for another, directly or through others.
+fn waits_for(state: &State, key: &ServiceKey, awaited: &ServiceKey) -> bool {
+    let (mut seen, mut next) = (Vec::new(), vec![key.clone()]);
+    while let Some(key) = next.pop() {
+        let gated = state.services.get(&key).filter(|service| service.waits && !seen.contains(&key));
+        next.extend(
+            gated.into_iter().flat_map(|service| service.spec.depends_on.keys()).map(|name| sibling(&key, name)),
+        );
+        seen.push(key);
+    }
+    seen.contains(awaited)
+}
+
+/// Why a slot's new task cannot start on a node yet.
+pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, node: NodeId) -> Option<String> {
+    let started = state.tasks_in(key, slot).filter(|task| task.status.container.is_some());
+    let previous = started.max_by_key(|task| task.revision);
+    accesses(&service.task_spec, slot).filter(|access| access.writes).find_map(|storage| {
+        let is_newcomer = previous.is_none_or(|task| !writes(&task.spec, task.slot, &storage));
+        let is_leaving = |task: &&Task| {
+            let Some(other) = state.services.get(&task.service).filter(|other| !other.removing) else { return true };
+            // After a restore, it may be this service under a name that the backup does not know.
+            if task.service.stack == key.stack && state.is_placeholder(&task.service) {
+                return true;
+            }
+            // As in Compose, a dependency starts while the old version of its dependent still runs.
+            let will_end = task.desired == DesiredState::Stopped || !waits_for(state, &task.service, key);
+            is_newcomer && !writes(&other.task_spec, task.slot, &storage) && will_end
+        };
+        // A sidecar ends with its partner, whose specification includes its mounts.
+        let is_other = |task: &&Task| {
+            task.spec.container.sidecar.is_none()
+                && sidecars::members(key, &service.task_spec).all(|(own, _)| *own != task.service)
+        };
+        let writers = state.tasks_on(node).filter(|task| !task.held && schedule::occupies_slot(state, task));
+        let old = writers.filter(is_other).filter(|task| writes(&task.spec, task.slot, &storage)).find(is_leaving)?;
+        Some(format!("waiting until {} no longer writes to `{}`", located(state, old), storage.name))
+    })
+}

@@ -1,0 +1,247 @@
+//! Every copy on a disk is known, and only a user gives one up.
+
+use std::collections::BTreeMap;
+
+use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeIdentity};
+use stack_model::{Availability, Readiness, Report, Slot};
+use stack_planner::moves::{Transfer, VolumeChange, VolumeStep, steps};
+use stack_planner::volumes::{CopyState, KeptReason, carrying, copies};
+use stack_planner::{Command, drain, removal};
+use stack_testkit::cluster::{Cluster, node};
+use stack_testkit::specs::{key, service, stack_name};
+
+use crate::groups::{deployed, finish_moves, mounting, number_of, shop};
+
+fn report(cluster: &mut Cluster, number: u64, inventory: Inventory) {
+    let generation = cluster.state.generations[&node(number)];
+    let report = Report { node: node(number), generation, tasks: BTreeMap::new(), inventory: Some(inventory) };
+    cluster.must(Command::Report { reports: vec![report] });
+}
+
+/// A host with one volume, whose id is the number of the host.
+fn holding(number: u64, name: &str, generation: u64) -> Inventory {
+    let identity = VolumeIdentity { id: Some(number.to_string()), generation };
+    Inventory { volumes: [(name.to_owned(), identity)].into(), ..Inventory::default() }
+}
+
+/// The task of `shop/db` reports an anonymous volume. Returns its node.
+fn use_anonymous(cluster: &mut Cluster, name: &str) -> u64 {
+    let (task, number) = (cluster.active("shop/db")[0].id, number_of(cluster, "shop/db"));
+    cluster.say(task, |status| status.anonymous_volumes = ["/data".to_owned()].into());
+    let mount = AnonymousMount { service: key("shop/db"), slot: Slot::Replica(1), path: "/data".to_owned() };
+    let anonymous = [(name.to_owned(), AnonymousVolume { mount, task: Some(task) })].into();
+    report(cluster, number, Inventory { anonymous, ..holding(number, name, 0) });
+    number
+}
+
+fn state_on(cluster: &Cluster, name: &str, number: u64) -> Option<CopyState> {
+    copies::of(&cluster.state, name).into_iter().find(|copy| copy.node == node(number)).map(|copy| copy.state)
+}
+
+fn stranded(cluster: &Cluster) -> Vec<&str> {
+    copies::stranded(&cluster.state).map(|found| found.name).collect()
+}
+
+#[test]
+fn a_copy_that_a_replica_has_left_is_kept_and_reported() {
+    let mut cluster = deployed(shop([("db", mounting("db", &["x"]))]));
+    let first = number_of(&cluster, "shop/db");
+    report(&mut cluster, first, holding(first, "shop_x", 5));
+    cluster.scale("shop/db", 2);
+    cluster.settle_over_time();
+    assert_eq!(stranded(&cluster), [""; 0]);
+    for readiness in [Readiness::Down, Readiness::Ready] {
+        cluster.set_readiness(first, readiness);
+        cluster.settle_over_time();
+    }
+    cluster.scale("shop/db", 1);
+    cluster.settle_over_time();
+    assert_eq!(
+        (state_on(&cluster, "shop_x", first), stranded(&cluster)),
+        (Some(CopyState::Kept(KeptReason::Stranded)), vec!["shop_x"])
+    );
+    assert_eq!(removal::loss(&cluster.state, node(first)).volumes, ["shop_x"]);
+    assert_eq!(stack_planner::assignment(&cluster.state, node(first)).kept_volumes, Some(["shop_x".to_owned()].into()));
+}
+
+#[test]
+fn a_renamed_service_continues_with_the_copy_of_its_first_replica() {
+    let mut cluster = deployed(shop([("db", mounting("db", &["x"]))]));
+    let first = number_of(&cluster, "shop/db");
+    cluster.scale("shop/db", 2);
+    cluster.settle_over_time();
+    cluster.deploy(shop([("postgres", mounting("db", &["x"]))]));
+    cluster.settle_over_time();
+    assert_eq!(number_of(&cluster, "shop/postgres"), first);
+}
+
+#[test]
+fn the_volume_of_a_removed_stack_guards_its_node_and_can_move() {
+    let mut cluster = deployed(shop([("db", mounting("db", &["x"]))]));
+    let home = number_of(&cluster, "shop/db");
+    cluster.must(Command::RemoveStack { stack: stack_name("shop") });
+    cluster.settle_over_time();
+    assert_eq!(state_on(&cluster, "shop_x", home), Some(CopyState::Kept(KeptReason::Unused)));
+    assert_eq!(
+        (removal::loss(&cluster.state, node(home)).volumes, stranded(&cluster)),
+        (vec!["shop_x".to_owned()], vec![])
+    );
+    assert_ne!(carrying::plan_move(&cluster.state, "shop_x", None).expect("a move").to, node(home));
+}
+
+#[test]
+fn a_replaced_copy_is_not_mounted_after_the_data_is_discarded() {
+    for discard in
+        [|_| Command::ForgetVolume { name: "shop_x".to_owned() }, |id| Command::RemoveNode { id, force: true }]
+    {
+        let mut cluster = Cluster::of_nodes(2);
+        cluster.deploy(shop([("db", mounting("db", &["x"]))]));
+        cluster.settle_over_time();
+        let first = number_of(&cluster, "shop/db");
+        let second = 3 - first;
+        report(&mut cluster, first, holding(first, "shop_x", 5));
+        cluster.scale("shop/db", 0);
+        cluster.settle_over_time();
+        cluster.must(Command::ChangeVolume {
+            name: "shop_x".to_owned(),
+            change: VolumeChange::Settle { node: node(second) },
+        });
+        assert_eq!(
+            (state_on(&cluster, "shop_x", first), stranded(&cluster)),
+            (Some(CopyState::Kept(KeptReason::Replaced)), vec![])
+        );
+        cluster.set_readiness(second, Readiness::Down);
+        cluster.must(discard(node(second)));
+        cluster.scale("shop/db", 1);
+        cluster.decide();
+        let claim = cluster.active("shop/db")[0].claim.clone().expect("a claim");
+        assert!(claim.rejects("shop_x", &holding(first, "shop_x", 5).volumes["shop_x"]));
+        assert!(!claim.rejects("shop_x", &holding(second, "shop_x", 0).volumes["shop_x"]), "the new volume is mounted");
+    }
+}
+
+#[test]
+fn a_drain_carries_anonymous_volumes() {
+    let mut cluster = deployed(shop([("db", service("db"))]));
+    let from = use_anonymous(&mut cluster, "own");
+    cluster.set_availability(from, Availability::Drain);
+    assert!(drain::unfinished(&cluster.state, node(from)).iter().all(|one| one.stage == drain::Stage::Leaving));
+    cluster.settle();
+    assert_eq!((number_of(&cluster, "shop/db"), cluster.ready("shop/db")), (from, 1), "it runs during the pre-copy");
+    finish_moves(&mut cluster);
+    let task = cluster.active("shop/db")[0].clone();
+    assert_eq!((task.node, task.node == node(from)), (cluster.state.volumes["own"].last(), false));
+    assert_eq!(task.claim.expect("a claim").anonymous["/data"], "own");
+}
+
+#[test]
+fn a_move_takes_anonymous_volumes_along_or_is_rejected() {
+    let mut cluster = deployed(shop([("db", mounting("db", &["x"]))]));
+    let task = cluster.active("shop/db")[0].id;
+    cluster.say(task, |status| status.anonymous_volumes = ["/data".to_owned()].into());
+    let rejected = carrying::plan_move(&cluster.state, "shop_x", None).expect_err("it is not reported");
+    assert!(rejected.to_string().contains("anonymous volume at /data"), "{rejected}");
+    let home = use_anonymous(&mut cluster, "own");
+    let mut both = holding(home, "shop_x", 0);
+    both.volumes.extend(holding(home, "own", 0).volumes);
+    report(&mut cluster, home, both);
+    assert!(carrying::plan_move(&cluster.state, "shop_x", None).expect("a move").volumes.iter().eq(["own", "shop_x"]));
+}
+
+#[test]
+fn the_anonymous_volume_of_a_lost_host_is_kept_and_never_mounted_again() {
+    let mut cluster = Cluster::of_nodes(2);
+    cluster.deploy(shop([("db", service("db"))]));
+    cluster.settle_over_time();
+    let first = use_anonymous(&mut cluster, "old");
+    cluster.set_readiness(first, Readiness::Down);
+    cluster.settle_over_time();
+    let second = use_anonymous(&mut cluster, "new");
+    cluster.set_readiness(first, Readiness::Ready);
+    assert_eq!((second, stranded(&cluster)), (3 - first, vec!["old"]));
+    cluster.set_readiness(second, Readiness::Down);
+    cluster.decide();
+    let claim = cluster.active("shop/db")[0].claim.clone().expect("a claim");
+    assert!(claim.anonymous.is_empty() && claim.stale.contains_key("old"), "{claim:?}");
+}
+
+#[test]
+fn a_new_stack_of_the_same_name_gets_new_anonymous_volumes() {
+    let mut cluster = deployed(shop([("db", service("db"))]));
+    let home = use_anonymous(&mut cluster, "own");
+    cluster.must(Command::RemoveStack { stack: stack_name("shop") });
+    cluster.settle_over_time();
+    cluster.deploy(shop([("db", service("db"))]));
+    cluster.settle_over_time();
+    assert!(cluster.active("shop/db")[0].claim.as_ref().is_none_or(|claim| claim.anonymous.is_empty()));
+    assert_eq!(
+        (state_on(&cluster, "own", home), stranded(&cluster)),
+        (Some(CopyState::Kept(KeptReason::Unused)), vec![])
+    );
+}
+
+#[test]
+fn a_host_path_holds_its_task_only_on_a_local_disk_of_a_host_that_is_up() {
+    for is_local in [true, false] {
+        let mut cluster = deployed(shop([("db", mounting("db", &["/srv/db"]))]));
+        let (task, home) = (cluster.active("shop/db")[0].id, number_of(&cluster, "shop/db"));
+        cluster.say(task, |status| status.host_paths = [("/srv/db".to_owned(), is_local)].into());
+        cluster.set_availability(home, Availability::Drain);
+        cluster.settle_over_time();
+        assert_eq!(number_of(&cluster, "shop/db") == home, is_local);
+        assert_eq!(cluster.unplaced("shop/db").contains("stack volume forget /srv/db"), is_local);
+        cluster.set_readiness(home, Readiness::Down);
+        cluster.settle_over_time();
+        assert_eq!((cluster.ready("shop/db"), stranded(&cluster) == ["/srv/db"]), (1, is_local));
+    }
+}
+
+#[test]
+fn a_drain_carries_a_relative_mount_that_is_first_written_at_shutdown() {
+    let mut spec = shop([("db", service("db"))]);
+    stack_testkit::specs::ship(&mut spec, "db", "dump", "files");
+    let mut cluster = deployed(spec);
+    let (task, from) = (cluster.active("shop/db")[0].id, number_of(&cluster, "shop/db"));
+    cluster.set_availability(from, Availability::Drain);
+    cluster.decide();
+    cluster.say(task, |status| status.written_volumes = ["shop_dump".to_owned()].into());
+    cluster.settle();
+    let stages: Vec<_> = drain::unfinished(&cluster.state, node(from)).iter().map(|one| one.stage).collect();
+    assert_eq!(stages, [drain::Stage::Leaving]);
+    finish_moves(&mut cluster);
+    let to = cluster.state.volumes["shop_dump"].last();
+    assert_eq!((cluster.active("shop/db")[0].node, to == node(from)), (to, false));
+}
+
+#[test]
+fn a_move_sets_a_replaced_copy_on_its_target_aside() {
+    let mut cluster = deployed(shop([("db", mounting("db", &["x"]))]));
+    let first = number_of(&cluster, "shop/db");
+    report(&mut cluster, first, holding(first, "shop_x", 5));
+    cluster.scale("shop/db", 0);
+    cluster.settle_over_time();
+    let change = |change| Command::ChangeVolume { name: "shop_x".to_owned(), change };
+    cluster.must(change(VolumeChange::Settle { node: node(first % 3 + 1) }));
+    let group = carrying::plan_move(&cluster.state, "shop_x", Some(node(first))).expect("a move");
+    cluster.must(change(VolumeChange::MoveGroup { group, transfer: Transfer::PreCopy }));
+    assert_eq!(
+        steps(&cluster.state),
+        [("shop_x".to_owned(), VolumeStep::SetAside { node: node(first), generation: 5 })]
+    );
+    report(&mut cluster, first, holding(first, "shop_x.superseded-1", 5));
+    assert!(matches!(steps(&cluster.state).as_slice(), [(_, VolumeStep::Copy(_))]));
+}
+
+#[test]
+fn anonymous_volumes_stay_while_the_named_ones_of_their_task_are_apart() {
+    let mut cluster = deployed(shop([("db", mounting("db", &["x", "y"]))]));
+    let home = use_anonymous(&mut cluster, "own");
+    cluster.scale("shop/db", 0);
+    cluster.settle_over_time();
+    let change = VolumeChange::Settle { node: node(home % 3 + 1) };
+    cluster.must(Command::ChangeVolume { name: "shop_x".to_owned(), change });
+    cluster.scale("shop/db", 1);
+    cluster.settle_over_time();
+    assert_eq!(steps(&cluster.state), []);
+    assert!(cluster.unplaced("shop/db").contains("To put them on one host"), "{}", cluster.unplaced("shop/db"));
+}

@@ -1,0 +1,228 @@
+//! Services that writable storage connects run on one node, and have one writer through a rename.
+
+use std::collections::BTreeSet;
+
+use stack_model::spec::{Mount, MountSource, VolumeSpec};
+use stack_model::{Availability, NodeId, Readiness, StackSpec};
+use stack_planner::Command;
+use stack_planner::moves::{Transfer, VolumeChange, VolumeStep, steps};
+use stack_planner::volumes::{carrying, groups};
+use stack_testkit::cluster::{Cluster, GIB, node};
+use stack_testkit::specs::{Service, service, stack, stack_name};
+
+/// Each mount is a key of a volume or a host path, with an optional `:ro`.
+pub fn mounting(image: &str, mounts: &[&str]) -> Service {
+    let mount = |text: &&str| {
+        let name = text.trim_end_matches(":ro").to_owned();
+        let source = if name.starts_with('/') {
+            let (propagation, relabel) = (None, None);
+            MountSource::Bind {
+                path: name.clone(),
+                create_host_path: true,
+                propagation,
+                non_recursive: false,
+                writable_below: false,
+                relabel,
+            }
+        } else {
+            MountSource::Volume { name: Some(name.clone()), no_copy: false, subpath: None, labels: Default::default() }
+        };
+        Mount { target: format!("/mnt/{name}"), read_only: text.ends_with(":ro"), source }
+    };
+    service(image).with(|spec| spec.container.mounts.extend(mounts.iter().map(mount)))
+}
+
+pub fn shop<const N: usize>(services: [(&str, Service); N]) -> StackSpec {
+    let mut spec = stack("shop", services);
+    spec.volumes.extend(["x", "y"].map(|key| (key.to_owned(), VolumeSpec::default())));
+    spec
+}
+
+pub fn deployed(spec: StackSpec) -> Cluster {
+    let mut cluster = Cluster::of_nodes(3);
+    cluster.deploy(spec);
+    cluster.settle_over_time();
+    cluster
+}
+
+pub fn nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
+    cluster.state.tasks.values().filter(|task| task.is_active()).map(|task| task.node).collect()
+}
+
+pub fn number_of(cluster: &Cluster, service: &str) -> u64 {
+    let id = cluster.active(service)[0].node;
+    (1..).find(|number| node(*number) == id).expect("a node")
+}
+
+/// The leader executes all steps of moves.
+pub fn finish_moves(cluster: &mut Cluster) {
+    cluster.settle();
+    while let Some((name, step)) = steps(&cluster.state).into_iter().next() {
+        let change = match step {
+            VolumeStep::Copy(moving) if moving.transfer == Transfer::PreCopy => {
+                VolumeChange::PreCopied { generation: moving.generation }
+            }
+            VolumeStep::Copy(moving) => VolumeChange::Arrive { generation: moving.generation },
+            VolumeStep::Clean { node, generation } => VolumeChange::Clean { node, generation },
+            other => panic!("{name}: {other:?}"),
+        };
+        cluster.must(Command::ChangeVolume { name, change });
+        cluster.settle();
+    }
+    cluster.settle_over_time();
+}
+
+fn chain(first: &str, second: &str) -> StackSpec {
+    let (backup, proxy) = (format!("{first}:ro"), format!("{second}:ro"));
+    shop([
+        ("backup", mounting("a", &[&backup])),
+        ("proxy", mounting("b", &[&proxy]).replicas(1)),
+        ("web", mounting("c", &[first, second])),
+    ])
+}
+
+#[test]
+fn a_chain_of_volumes_and_paths_starts_on_one_node() {
+    for (first, second) in [("x", "y"), ("/srv/a", "/srv/b"), ("x", "/srv/b")] {
+        let cluster = deployed(chain(first, second));
+        assert_eq!((nodes(&cluster).len(), cluster.ready("shop/web")), (1, 1), "{first} {second}");
+    }
+    let nested = shop([("app", mounting("a", &["/srv/data/up"])), ("backup", mounting("b", &["/srv/data:ro"]))]);
+    assert_eq!(nodes(&deployed(nested)).len(), 1);
+}
+
+#[test]
+fn sockets_system_paths_and_readers_connect_nothing() {
+    for path in ["/var/run/docker.sock", "/var/log/shop", "/srv/agent.sock", "/srv/files:ro"] {
+        assert_eq!(
+            nodes(&deployed(shop([("a", mounting("a", &[path])), ("b", mounting("b", &[path]))]))).len(),
+            2,
+            "{path}"
+        );
+    }
+    let monitored = shop([("db", mounting("db", &["/srv/db"])), ("monitor", mounting("monitor", &["/:ro"]))]);
+    assert_eq!(nodes(&deployed(monitored)).len(), 2);
+}
+
+#[test]
+fn the_first_task_goes_where_the_whole_group_fits() {
+    let mut cluster = Cluster::of_nodes(2);
+    cluster.join(3, 4_000, 16 * GIB);
+    cluster.label(2, "disk", "ssd");
+    cluster.deploy(shop([
+        ("a", mounting("a", &["x"]).reserve_memory(5 * GIB)),
+        ("b", mounting("b", &["x"]).reserve_memory(5 * GIB)),
+    ]));
+    cluster.settle_over_time();
+    assert_eq!(nodes(&cluster), [node(3)].into());
+    cluster.deploy(shop([
+        ("c", mounting("c", &["y"])),
+        ("d", mounting("d", &["y"]).only_where("node.labels.disk", "ssd")),
+    ]));
+    cluster.settle_over_time();
+    assert_eq!(nodes(&cluster), [node(2)].into());
+}
+
+#[test]
+fn replicas_join_the_group_unless_the_file_spreads_them() {
+    let with = |workers: Service| deployed(shop([("web", mounting("web", &["x"])), ("worker", workers)]));
+    let mut cluster = with(mounting("worker", &["x"]).replicas(3));
+    assert_eq!((nodes(&cluster).len(), cluster.ready("shop/worker")), (1, 3));
+    cluster.set_readiness(number_of(&cluster, "shop/web"), Readiness::Down);
+    cluster.settle_over_time();
+    assert!(cluster.unplaced("shop/worker").contains("volume `shop_x` is on"), "{}", cluster.unplaced("shop/worker"));
+    let spread = with(mounting("worker", &["x"]).replicas(3).at_most_per_node(1));
+    let name = stack_name("shop");
+    assert_eq!((nodes(&spread).len(), groups::separated(&spread.state, &name).len()), (3, 1));
+    assert_eq!(groups::splits(&spread.state, &name), []);
+}
+
+#[test]
+fn a_group_moves_and_is_drained_as_one() {
+    let mut cluster = deployed(chain("x", "y"));
+    let from = number_of(&cluster, "shop/web");
+    cluster.set_availability(from, Availability::Drain);
+    cluster.settle_over_time();
+    assert_eq!(nodes(&cluster), [node(from)].into());
+    let group = carrying::plan_move(&cluster.state, "shop_x", None).expect("a move");
+    assert!(group.volumes.iter().eq(["shop_x", "shop_y"]));
+    let (to, change) = (group.to, VolumeChange::MoveGroup { group, transfer: Transfer::PreCopy });
+    cluster.must(Command::ChangeVolume { name: "shop_x".to_owned(), change });
+    finish_moves(&mut cluster);
+    assert_eq!((nodes(&cluster), cluster.ready("shop/backup"), cluster.ready("shop/proxy")), ([to].into(), 1, 1));
+}
+
+#[test]
+fn a_group_that_is_split_keeps_its_data_and_is_reported() {
+    let pinned = |number: u64| mounting("db", &["x"]).only_where("node.hostname", &format!("node-{number}"));
+    let mut cluster = deployed(shop([("a", pinned(1))]));
+    for spec in [
+        shop([("a", pinned(1)), ("b", pinned(2))]),
+        shop([("a", mounting("db:2", &["x"])), ("b", mounting("db:2", &["x"]))]),
+    ] {
+        cluster.deploy(spec);
+        cluster.settle_over_time();
+    }
+    assert_eq!((number_of(&cluster, "shop/a"), number_of(&cluster, "shop/b")), (1, 2));
+    let splits = groups::splits(&cluster.state, &stack_name("shop"));
+    let texts: Vec<String> = splits.iter().map(|split| split.describe(&cluster.state)).collect();
+    assert_eq!(texts, ["shop/a on node-1 and shop/b on node-2 have separate copies of volume shop_x"]);
+}
+
+#[test]
+fn a_renamed_service_starts_after_the_old_writer_has_ended() {
+    for storage in ["x", "/srv/db"] {
+        let mut cluster = deployed(shop([("db", mounting("db", &[storage]))]));
+        let home = nodes(&cluster);
+        cluster.deploy(shop([("postgres", mounting("db", &[storage]))]));
+        cluster.decide();
+        assert_eq!(cluster.active("shop/postgres"), []);
+        assert!(cluster.unplaced("shop/postgres").starts_with("waiting until db.1 on node-"), "{storage}");
+        cluster.settle_over_time();
+        assert_eq!((nodes(&cluster), cluster.ready("shop/postgres")), (home, 1));
+    }
+}
+
+#[test]
+fn two_services_can_swap_their_volumes() {
+    let both = |a: &str, b: &str| {
+        let on_one = |image, volume| mounting(image, &[volume]).only_where("node.hostname", "node-1");
+        shop([("a", on_one("a", a)), ("b", on_one("b", b))])
+    };
+    let mut cluster = deployed(both("x", "y"));
+    cluster.deploy(both("y", "x"));
+    cluster.settle_over_time();
+    assert!(cluster.status("shop/a").converged && cluster.status("shop/b").converged);
+}
+
+#[test]
+fn a_task_that_its_data_keeps_on_an_excluded_node_has_not_converged() {
+    let on = |host: &str| shop([("db", mounting("db", &["x"]).only_where("node.hostname", host))]);
+    let mut cluster = deployed(on("node-1"));
+    cluster.deploy(on("node-2"));
+    cluster.settle_over_time();
+    assert_eq!((cluster.ready("shop/db"), cluster.status("shop/db").converged), (1, false));
+}
+
+#[test]
+fn a_move_waits_for_a_running_job_and_ends_when_its_target_is_drained() {
+    let mut cluster =
+        deployed(shop([("db", mounting("db", &["x"])), ("import", mounting("import", &["x"]).job(1, 1))]));
+    let group = carrying::plan_move(&cluster.state, "shop_x", None).expect("a move");
+    let (to, change) = (group.to, VolumeChange::MoveGroup { group, transfer: Transfer::PreCopy });
+    cluster.must(Command::ChangeVolume { name: "shop_x".to_owned(), change });
+    assert_eq!(steps(&cluster.state), []);
+    cluster.report_phase(cluster.active("shop/import")[0].id, stack_model::Phase::Complete, "");
+    assert!(matches!(steps(&cluster.state).as_slice(), [(_, VolumeStep::Copy(_))]));
+    cluster.set_availability((1..).find(|number| node(*number) == to).expect("a node"), Availability::Drain);
+    assert!(matches!(steps(&cluster.state).as_slice(), [(_, VolumeStep::Abandon { .. })]));
+}
+
+#[test]
+fn a_path_within_a_former_one_stays_on_its_node() {
+    let mut cluster = deployed(shop([("db", mounting("db", &["/srv/shop"]))]));
+    let home = number_of(&cluster, "shop/db");
+    cluster.deploy(shop([("postgres", mounting("postgres", &["/srv/shop/pg"]))]));
+    cluster.settle_over_time();
+    assert_eq!(number_of(&cluster, "shop/postgres"), home);
+}
