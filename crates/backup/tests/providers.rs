@@ -195,7 +195,7 @@ async fn responses_are_read_in_any_namespace() {
 async fn old_backups_free_their_space_in_a_bucket_with_versions() {
     for namespace in [AMAZON, GOOGLE] {
         let (place, mock) = Mock::start(namespace, Versions::Deletable, 5).await;
-        // An earlier release has only hidden the first one. Somebody else has deleted a recent one, and another file.
+        // An earlier release has only hidden the first one. Another client has deleted a recent one, and another file.
         for (key, is_marker) in
             [(name(1), true), (name(4), true), ("rows-notes".to_owned(), false), ("rows-notes".to_owned(), true)]
         {

@@ -50,7 +50,7 @@ struct Arguments {
     shrink: u64,
     /// How long the cluster may take to report or repair something.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
-    patience: u64,
+    timeout: u64,
     /// Prints each command and its output.
     #[arg(long)]
     verbose: bool,
@@ -90,7 +90,7 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
     existing(&arguments.programs.join("stack"))?;
     let programs = Programs { directory: existing(&arguments.programs)?, busybox: existing(&arguments.busybox)? };
     let runner = Runner {
-        options: Options { programs, patience: Duration::from_secs(arguments.patience), verbose: arguments.verbose },
+        options: Options { programs, timeout: Duration::from_secs(arguments.timeout), verbose: arguments.verbose },
         jobs: arguments.jobs,
         shrink_time: Duration::from_secs(arguments.shrink),
         output: arguments.output.clone(),

@@ -73,7 +73,7 @@ impl PauseDeadline {
     }
 }
 
-/// Extends the deadline until nobody needs it, or the shim does not confirm it.
+/// Extends the deadline until the pause ends, or the shim does not confirm it.
 async fn extend(shim: &mut Shim, deadline: &watch::Sender<Instant>, limit: Option<Instant>) {
     loop {
         tokio::select! {

@@ -21,14 +21,14 @@ const MAX_HINTS: usize = 4;
 const MIN_LOOKS: usize = 5;
 
 impl Operator<'_> {
-    /// Looks until `judge` finds nothing, or the patience ends. `None` if a fault keeps the cluster from answering.
+    /// Looks until `judge` finds nothing, or the timeout passes. `None` if a fault keeps the cluster from answering.
     fn insist(
         &mut self,
         scope: Scope,
         mut first: Option<Observation>,
         mut judge: impl FnMut(&Self, &Observation) -> Vec<Violation>,
     ) -> io::Result<Option<Observation>> {
-        let (deadline, mut looks) = (Instant::now() + self.options.patience, 0);
+        let (deadline, mut looks) = (Instant::now() + self.options.timeout, 0);
         loop {
             let seen = if first.is_some() { first.take() } else { self.observe(scope)? };
             looks += 1;

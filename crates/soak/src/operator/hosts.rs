@@ -34,7 +34,7 @@ impl Operator<'_> {
     }
 
     fn patiently(&self, line: &str) -> String {
-        format!("within {} {line}", self.options.patience.as_secs())
+        format!("within {} {line}", self.options.timeout.as_secs())
     }
 
     fn controllers(&self) -> Vec<String> {

@@ -24,7 +24,7 @@ use crate::transcript::Transcript;
 pub struct Options {
     pub programs: Programs,
     /// How long the cluster may take for something that it must do in the end.
-    pub patience: Duration,
+    pub timeout: Duration,
     pub verbose: bool,
 }
 
