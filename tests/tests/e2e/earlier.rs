@@ -70,14 +70,18 @@ fn a_cluster_of_859bf71_is_updated_host_by_host() {
     update_host_by_host("859bf71", 7);
 }
 
+fn released_client(cluster: &NamespacedCluster, earlier: &Path, arguments: &[&str]) {
+    let mut command = Command::new(earlier.join("stack"));
+    command.args(arguments).env("STACK_CONFIG_DIR", cluster.scratch().join("config"));
+    let output = command.current_dir(cluster.scratch()).output().expect("the released client runs");
+    assert!(output.status.success(), "stack {arguments:?}: {}", text(&output));
+}
+
 /// The client of a released commit works with this cluster.
 fn released_client_works(cluster: &NamespacedCluster, earlier: &Path) {
     let file = cluster.file("shop.yml", &web(2, "released client"));
     for arguments in [&["deploy", &file][..], &["ps"], &["services"], &["node", "ls"], &["logs", "shop/web"]] {
-        let mut command = Command::new(earlier.join("stack"));
-        command.args(arguments).env("STACK_CONFIG_DIR", cluster.scratch().join("config"));
-        let output = command.current_dir(cluster.scratch()).output().expect("the released client runs");
-        assert!(output.status.success(), "stack {arguments:?}: {}", text(&output));
+        released_client(cluster, earlier, arguments);
     }
     cluster.wait_ready("shop/web", 2);
 }
@@ -93,25 +97,35 @@ fn released_context_is_an_admin_until_revoked(cluster: &NamespacedCluster) {
     });
 }
 
+/// Three controllers of a release. `directory` has the marks of [`upgrade`].
+fn released_cluster(directory: &Path, earlier: &Path) -> NamespacedCluster {
+    let flags = vec!["--stackd".to_owned(), chooser(directory, earlier).display().to_string()];
+    let cluster = NamespacedCluster::up(&Shape { nodes: 3, controllers: 3, flags });
+    let tar = busybox_tar_file(cluster.scratch());
+    cluster.stack_ok(&["image", "import", tar.to_str().expect("UTF-8"), "busybox:test"]);
+    cluster
+}
+
+fn upgrade(cluster: &NamespacedCluster, directory: &Path, host: &str) {
+    std::fs::write(directory.join(host), "").expect("written");
+    cluster.dev(&["restart", host, "--daemon"]);
+}
+
+fn protocols(cluster: &NamespacedCluster) -> Vec<u64> {
+    let nodes = cluster.json(&["node", "ls"]);
+    let protocol = |one: &Value| one["description"]["protocol"].as_u64().unwrap_or(0);
+    nodes.as_array().into_iter().flatten().map(protocol).collect()
+}
+
 /// `protocol` is the version that hosts of the release report.
 fn update_host_by_host(release: &str, protocol: u64) {
     let earlier = stack_testenv::tool(&format!("releases/{release}"));
     let directory = tempfile::tempdir().expect("a directory");
-    let program = chooser(directory.path(), &earlier);
-    let flags = vec!["--stackd".to_owned(), program.display().to_string()];
-    let cluster = NamespacedCluster::up(&Shape { nodes: 3, controllers: 3, flags });
-    let tar = busybox_tar_file(cluster.scratch());
-    cluster.stack_ok(&["image", "import", tar.to_str().expect("UTF-8"), "busybox:test"]);
-    let protocols = |cluster: &NamespacedCluster| -> Vec<u64> {
-        let nodes = cluster.json(&["node", "ls"]);
-        let protocol = |one: &Value| one["description"]["protocol"].as_u64().unwrap_or(0);
-        nodes.as_array().expect("nodes").iter().map(protocol).collect()
-    };
+    let cluster = released_cluster(directory.path(), &earlier);
     assert_eq!(protocols(&cluster), [protocol; 3]);
     works(&cluster, "before");
     for host in ["node1", "node2", "node3"] {
-        std::fs::write(directory.path().join(host), "").expect("written");
-        cluster.dev(&["restart", host, "--daemon"]);
+        upgrade(&cluster, directory.path(), host);
         works(&cluster, host);
     }
     // A host that registered with an earlier leader reports its capabilities to the new one.
@@ -123,5 +137,80 @@ fn update_host_by_host(release: &str, protocol: u64) {
     cluster.stack_ok(&["cluster", "confirm-upgrade"]);
     released_client_works(&cluster, &earlier);
     released_context_is_an_admin_until_revoked(&cluster);
+    cluster.down();
+}
+
+/// Each service has one kind of storage at `/data`.
+const KINDS: [&str; 6] = ["anonymous", "named", "path", "relative", "replica", "standby"];
+
+/// Appends a row in each service, and expects all earlier ones.
+fn append_row(cluster: &NamespacedCluster, rows: &mut String, row: &str) {
+    rows.push_str(&format!("{row}\n"));
+    let script = format!("grep -qx {row} /data/rows || echo {row} >>/data/rows; cat /data/rows");
+    for kind in KINDS {
+        let found = cluster.wait("a task", || {
+            let output = cluster.stack(&["exec", &format!("shop/{kind}"), "--", "sh", "-c", &script]);
+            if output.status.success() { Ok(output.stdout) } else { Err(text(&output)) }
+        });
+        assert_eq!(String::from_utf8_lossy(&found), *rows, "{kind}");
+    }
+}
+
+#[test]
+fn a_cluster_of_03857fe8_keeps_its_rows_in_all_kinds_of_volumes() {
+    let earlier = stack_testenv::tool("releases/03857fe8");
+    let directory = tempfile::tempdir().expect("a directory");
+    let cluster = released_cluster(directory.path(), &earlier);
+    assert_eq!(protocols(&cluster), [14; 3]);
+    let path = cluster.scratch().join("path");
+    std::fs::create_dir(&path).expect("created");
+    std::fs::create_dir(cluster.scratch().join("site")).expect("created");
+    let _ = cluster.file("site/index.html", "shipped");
+    let project = format!(
+        "name: shop
+x-base: &base {{image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s}}
+services:
+  anonymous: {{<<: *base, volumes: [/data]}}
+  named: {{<<: *base, volumes: ['named:/data']}}
+  path: {{<<: *base, volumes: ['{}:/data']}}
+  relative: {{<<: *base, volumes: ['./site:/data']}}
+  replica: {{<<: *base, volumes: ['replica:/data']}}
+  standby: {{<<: *base, volumes: ['standby:/data']}}
+volumes: {{named: {{}}, replica: {{x-stack-per-replica: true}}, standby: {{x-stack-standby: {{every: 2s}}}}}}
+",
+        path.display()
+    );
+    let file = cluster.file("shop.yml", &project);
+    released_client(&cluster, &earlier, &["deploy", &file]);
+    let succeeds = |arguments: &[&str]| {
+        cluster.wait("a command", || {
+            let output = cluster.stack(arguments);
+            if output.status.success() { Ok(()) } else { Err(text(&output)) }
+        });
+    };
+    let mut rows = String::new();
+    append_row(&cluster, &mut rows, "released");
+    for host in ["node1", "node2", "node3"] {
+        upgrade(&cluster, directory.path(), host);
+        append_row(&cluster, &mut rows, host);
+        succeeds(&["restart", "shop"]);
+        append_row(&cluster, &mut rows, &format!("{host}-restarted"));
+    }
+    cluster.wait("the release of each host", || {
+        Some(protocols(&cluster)).filter(|all| all.len() == 3 && !all.contains(&14)).ok_or(())
+    });
+    cluster.stack_ok(&["cluster", "confirm-upgrade"]);
+    let output = cluster.stack(&["deploy", &file]);
+    assert!(output.status.success() && !text(&output).contains("DATA WARNING"), "{}", text(&output));
+    for host in ["node1", "node2", "node3"] {
+        cluster.stack_ok(&["node", "drain", host]);
+        if cluster.wait_ready("shop/path", 1)[0]["node"] == host {
+            // All hosts of a test see the same files there.
+            cluster.stack_ok(&["volume", "forget", path.to_str().expect("UTF-8")]);
+        }
+        cluster.stack_ok(&["node", "drain", host, "--move-volumes", "--wait"]);
+        cluster.stack_ok(&["node", "activate", host]);
+        append_row(&cluster, &mut rows, &format!("{host}-drained"));
+    }
     cluster.down();
 }
