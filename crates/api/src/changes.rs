@@ -70,6 +70,9 @@ pub struct RollbackResponse {
     pub changed: bool,
     /// The revision of the restored version.
     pub to: u64,
+    /// Warnings about data that services can no longer access.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data_warnings: Vec<String>,
 }
 
 /// One version of a stack.

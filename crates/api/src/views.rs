@@ -581,6 +581,9 @@ pub struct RemovedNodeView {
     /// The volumes of services whose only copy was on the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost_volumes: Vec<String>,
+    /// The writable relative mounts for which the node had reported no write. Any later write was only there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unverified_volumes: Vec<String>,
     /// The images whose only copy was on the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost_images: Vec<String>,

@@ -48,5 +48,6 @@ pub fn assignment(state: &State, node: NodeId) -> Assignment {
     }
     let generation = state.generations.get(&node).copied().unwrap_or(0);
     let (networks, kept_volumes) = (networks::assigned(state, node), inventory::kept(state, node));
-    Assignment { node, generation, tasks, registry_credentials, networks, contents, kept_volumes }
+    let unattached_volumes = crate::volumes::anonymous::unattached(state, node);
+    Assignment { node, generation, tasks, registry_credentials, networks, contents, kept_volumes, unattached_volumes }
 }

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use stack_model::schedule::Schedule;
 use stack_model::spec::{BackupSpec, MountSource, ServiceSpec, StackSpec};
-use stack_model::{Content, Contents, FileKind, Milliseconds, NodeId, Phase, TaskId, Timestamp};
+use stack_model::{Content, Contents, FileKind, Milliseconds, NodeId, Phase, Slot, TaskId, Timestamp};
 
 use crate::inventory;
 use crate::state::{Stack, State};
+use crate::volumes::protection::{Declared, declared};
 use crate::volumes::{self, Volume};
 
 /// A backup may take this long before it is overdue.
@@ -27,11 +28,11 @@ pub struct Scheduled<'a> {
 /// The stack that schedules a volume's backups, even if no task has created the volume yet.
 #[must_use]
 pub fn schedule_of<'a>(state: &'a State, name: &'a str) -> Option<(&'a Stack, &'a BackupSpec)> {
-    volumes::services(state, name).find_map(|(key, service, slot)| {
+    let replica = name.rsplit_once('.').and_then(|(_, number)| number.parse().ok()).unwrap_or(1);
+    state.services.iter().find_map(|(key, service)| {
         let stack = state.stacks.get(&key.stack).filter(|stack| !stack.removing)?;
-        let mut mounted = service.task_spec.volumes.iter();
-        let (volume, _) = mounted.find(|(_, spec)| spec.name_for(slot).as_deref() == Some(name))?;
-        Some((stack, stack.spec.volumes.get(volume)?.backup.as_ref()?))
+        let is_it = |volume: &Declared<'_>| volume.mounted.name_for(Slot::Replica(replica)).as_deref() == Some(name);
+        Some((stack, declared(stack, service).find(is_it)?.settings.backup.as_ref()?))
     })
 }
 
@@ -39,12 +40,10 @@ pub fn schedule_of<'a>(state: &'a State, name: &'a str) -> Option<(&'a Stack, &'
 pub fn scheduled(state: &State) -> impl Iterator<Item = Scheduled<'_>> {
     // `schedule_of` visits all services, so it is called only for volumes that can have a schedule.
     let mut names = BTreeSet::new();
-    for (key, service) in state.services.iter().filter(|(_, service)| !service.task_spec.volumes.is_empty()) {
+    for (key, service) in state.services.iter() {
         let Some(stack) = state.stacks.get(&key.stack) else { continue };
-        for (key, volume) in &service.task_spec.volumes {
-            if stack.spec.volumes.get(key).is_some_and(|volume| volume.backup.is_some()) {
-                names.extend(inventory::of_volume(&state.volumes, volume).map(|(name, _)| name));
-            }
+        for volume in declared(stack, service).filter(|volume| volume.settings.backup.is_some()) {
+            names.extend(inventory::of_volume(&state.volumes, volume.mounted).map(|(name, _)| name));
         }
     }
     names.into_iter().filter_map(|name| {

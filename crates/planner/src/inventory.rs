@@ -340,7 +340,9 @@ pub(crate) fn kept(state: &State, node: NodeId) -> Option<BTreeSet<String>> {
     is_reporting(state, node).then(|| {
         let (mut kept, keeps_stranded) = (BTreeSet::new(), state.controllers_support(RECORDS_COPIES));
         let reported = state.inventories.get(&node);
-        for (key, service) in state.services.iter() {
+        let stable = state.services.iter().filter(|(_, service)| keeps_stranded && !service.removing);
+        let stable: Vec<_> = stable.filter_map(|(key, service)| Some((key, service.as_stable()?))).collect();
+        for (key, service) in state.services.iter().chain(stable.iter().map(|(key, service)| (*key, service))) {
             let anonymous = state.anonymous_index.of_service(key).filter(|_| !service.removing);
             let anonymous = anonymous.filter_map(|name| state.volumes.get_key_value(name));
             let recorded =

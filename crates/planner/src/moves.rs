@@ -282,7 +282,7 @@ pub(crate) fn moving<'a>(
     service: &'a Service,
     slot: Slot,
 ) -> Option<(Cow<'a, str>, VolumeMove)> {
-    let volumes = service.task_spec.with_sidecars().flat_map(|spec| spec.volumes.values());
+    let volumes = volumes::versions(state, service).flat_map(|spec| spec.volumes.values());
     let anonymous =
         anonymous::of_slot(state, key, &service.task_spec, slot).into_iter().map(|volume| volume.name.into());
     volumes.filter_map(|volume| volume.name_for(slot)).chain(anonymous).find_map(|name| {

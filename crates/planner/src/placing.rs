@@ -111,19 +111,26 @@ impl<'a> Placing<'a, '_, '_> {
         choice
     }
 
-    /// The node of a group that has no data yet: that of another of its tasks.
+    /// For a slot that has no data yet: the node of another task of its group, or else of one that shares a volume of its replica.
     fn node_of_group(&self, group: &[Member<'a>], slot: Slot) -> Option<(&'a ServiceKey, NodeId)> {
         let is_usable = |node: &NodeId| {
             let suits =
                 |node: &Node| node.availability != Availability::Drain && matches_constraints(node, &self.service.spec);
             self.state.is_up(*node) && self.state.nodes.get(node).is_some_and(suits)
         };
-        group.iter().filter(|_| group.len() > 1).find_map(|(key, _)| {
+        let of_group = group.iter().filter(|_| group.len() > 1).find_map(|(key, _)| {
             let others =
                 self.state.tasks_of(key).filter(|task| task.is_active() && (*key != self.key || task.slot != slot));
-            let node =
-                self.scheduler.planned_node(key).into_iter().chain(others.map(|task| task.node)).find(is_usable)?;
-            Some((*key, node))
+            let planned = self.scheduler.planned_node(key, None);
+            Some((*key, planned.into_iter().chain(others.map(|task| task.node)).find(is_usable)?))
+        });
+        of_group.or_else(|| {
+            let companions = groups::companions(self.state, (self.key, self.service), slot);
+            companions.into_iter().find_map(|((key, service), slot)| {
+                let data = location::volumes_of(self.state, key, service, slot).into_iter().map(|anchor| anchor.node);
+                let tasks = self.state.tasks_in(key, slot).filter(|task| task.is_active()).map(|task| task.node);
+                Some((key, data.chain(self.scheduler.planned_node(key, Some(slot))).chain(tasks).find(is_usable)?))
+            })
         })
     }
 
@@ -158,6 +165,7 @@ impl<'a> Placing<'a, '_, '_> {
     /// With `instead_of`, the new task is held until that one has stopped.
     fn place(&mut self, slot: Slot, node: NodeId, instead_of: Option<&Task>) -> NewTask {
         let resources = self.scheduler.place(self.state, node, (self.key, self.service), instead_of);
+        self.scheduler.note_slot((self.key, self.service), slot, node);
         NewTask {
             id: self.ids.task(),
             service: self.key.clone(),

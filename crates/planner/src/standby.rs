@@ -14,6 +14,7 @@ use stack_model::{Availability, Digest, Milliseconds, Node, NodeId, Readiness, T
 use crate::moves::{self, node_name};
 use crate::rejected::Rejected;
 use crate::state::{RETURN, State};
+use crate::volumes::protection::{Declared, declared};
 use crate::volumes::{SUPERSEDED, Volume};
 use crate::{inventory, reconciliation, schedule, volumes};
 
@@ -81,9 +82,9 @@ fn wanted(state: &State) -> BTreeMap<&str, StandbySpec> {
     let mut desired = BTreeMap::new();
     for (key, service) in state.services.iter() {
         let Some(stack) = state.stacks.get(&key.stack) else { continue };
-        for (key, volume) in service.task_spec.volumes.iter().filter(|(_, volume)| is_copied(volume)) {
-            let Some(spec) = stack.spec.volumes.get(key).and_then(|volume| volume.standby) else { continue };
-            let recorded = inventory::of_volume(&state.volumes, volume).filter(|_| !service.removing);
+        for Declared { mounted, settings } in declared(stack, service).filter(|volume| is_copied(volume.mounted)) {
+            let Some(spec) = settings.standby else { continue };
+            let recorded = inventory::of_volume(&state.volumes, mounted).filter(|_| !service.removing);
             desired.extend(recorded.map(|(name, _)| (name.as_str(), spec)));
         }
     }
@@ -101,9 +102,7 @@ fn with_siblings(state: &State, name: &str, source: NodeId) -> BTreeSet<String> 
     let (mut all, mut new) = (BTreeSet::from([name.to_owned()]), vec![name.to_owned()]);
     while let Some(next) = new.pop() {
         for (_, service, slot) in volumes::services(state, &next) {
-            let copied = service
-                .task_spec
-                .with_sidecars()
+            let copied = volumes::versions(state, service)
                 .flat_map(|spec| spec.volumes.values())
                 .filter(|volume| is_copied(volume));
             for sibling in copied.filter_map(|volume| volume.name_for(slot)) {

@@ -9,6 +9,7 @@
 //! | [`location`] | on which node a slot must run |
 //! | [`claims`], `writers` | which copies a new task mounts, and when |
 //! | [`carrying`] | what moves together, and where |
+//! | `protection` | which volumes have standby copies and backups |
 
 pub(crate) mod anonymous;
 pub mod carrying;
@@ -17,6 +18,7 @@ pub mod copies;
 pub mod groups;
 pub mod location;
 mod mounts;
+pub(crate) mod protection;
 mod record;
 mod stored;
 pub(crate) mod tracking;
@@ -24,7 +26,7 @@ pub(crate) mod writers;
 
 pub(crate) use mounts::{
     accesses, has_anonymous, has_local_data, has_one_writer, is_alone, is_unwritten, is_waiting, local_volumes,
-    may_become_bound,
+    may_become_bound, versions,
 };
 pub use mounts::{is_host_path, services, spec, tasks, users};
 pub(crate) use record::SUPERSEDED;

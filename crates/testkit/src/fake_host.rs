@@ -457,7 +457,7 @@ impl Host for SharedFakeHost {
     }
 
     // The fake host never prunes volumes.
-    fn keep_volumes(&self, _names: &BTreeSet<String>) {}
+    fn keep_volumes(&self, _assignment: &stack_model::Assignment) {}
 
     async fn execute(&self, step: &Step) -> Result<(), StepFailure> {
         self.lock().perform(step, stack_agent::reconcile::now())

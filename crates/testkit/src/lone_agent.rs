@@ -44,6 +44,7 @@ impl Default for LoneAgent {
                 networks: BTreeMap::new(),
                 contents: Default::default(),
                 kept_volumes: None,
+                unattached_volumes: Default::default(),
             },
             memory: Memory::default(),
             now: Timestamp(1_000_000),

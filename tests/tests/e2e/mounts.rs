@@ -236,11 +236,23 @@ fn the_volume_of_an_image_survives_restarts_and_updates() {
     assert_eq!(project.0.stack(&["deploy"]).status.code(), Some(4));
     assert_eq!(deploy(2), 0);
     assert_eq!(project.sh("db", "cat /data/row /cache/row /app/modules/a; echo $V"), "xxm2");
+
+    project.write("db/Dockerfile", "FROM busybox:test\nCMD exec sleep 9999", 0o644);
+    let output = project.run("deploy");
+    assert!(output.contains("DATA WARNING: shop/db no longer mounts its anonymous volume at /data."), "{output}");
+    assert!(!project.run("deploy").contains("DATA WARNING"));
+    project.stack_file(
+        "services: {db: {stop_signal: SIGKILL, build: db, volumes: [/cache, './db:/app', /app/modules, /data]}}",
+    );
+    assert!(!project.run("deploy").contains("DATA WARNING"));
+    assert_eq!(project.sh("db", "cat /data/row"), "x");
+
     project.stack_file("services: {db: {build: db, volumes: ['rows:/data']}}\nvolumes: {rows: }");
     assert!(project.run("plan").contains("no longer mounts its anonymous volume at /data"));
     let volumes = project.0.host_directory(&project.node("db")).join("state/volumes");
     project.0.stack_ok(&["rm", "shop"]);
     assert_eq!(project.0.stack_ok(&["volume", "ls"]).matches(".own_").count(), 3, "they are kept");
+    assert!(project.run("plan").contains("`db` starts without the anonymous volume that it had at /data"));
     project.0.wait("their removal", || {
         let _ = project.0.stack(&["volume", "prune", "--yes"]);
         fs::read_dir(&volumes).unwrap().next().map_or(Ok(()), Err)

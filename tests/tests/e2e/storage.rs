@@ -260,3 +260,173 @@ fn a_first_task_waits_for_a_volume_that_has_vanished_during_a_reboot() {
     assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "saved");
     cluster.down();
 }
+
+#[test]
+fn a_volume_that_replaces_a_host_path_is_announced_and_takes_its_files() {
+    let cluster = cluster(2, 1, &[]);
+    let directory = cluster.scratch().join("files");
+    fs::create_dir(&directory).unwrap();
+    let path = directory.to_str().unwrap();
+    deploy(&cluster, &[("db", &format!("volumes: ['{path}:/data']"))]);
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    let output = deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    assert!(
+        output.contains(&format!("`db` gets the empty volume shop_rows at /data. Its files stay in {path} on node2")),
+        "{output}"
+    );
+
+    let archive = cluster.file("files.tar", "");
+    assert!(std::process::Command::new("tar").args(["-C", path, "-cf", &archive, "."]).status().unwrap().success());
+    must(&cluster, &["stop", "shop/db"]);
+    must(&cluster, &["volume", "restore", "shop_rows", &archive]);
+    must(&cluster, &["start", "shop/db"]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
+    cluster.down();
+}
+
+#[test]
+fn a_rollback_and_a_project_that_gets_its_old_name_back_say_where_the_newer_data_is() {
+    let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    shell(&cluster, "shop/db", "echo old >/data/rows");
+    deploy(&cluster, &[("db", "volumes: ['renamed:/data']")]);
+    shell(&cluster, "shop/db", "echo new >/data/rows");
+    let output = must(&cluster, &["rollback", "shop"]);
+    assert!(output.contains("DATA WARNING: `db` no longer mounts its data at /data"), "{output}");
+    assert!(output.contains("volume shop_renamed"), "{output}");
+
+    must(
+        &cluster,
+        &["deploy", &project(&cluster, &[("db", "volumes: ['renamed:/data']")]), "--stable", "1h", "--detach"],
+    );
+    let output = must(&cluster, &["rollout", "abort", "shop"]);
+    assert!(output.contains("DATA WARNING: shop no longer mounts volume shop_renamed"), "{output}");
+
+    must(&cluster, &["rm", "shop"]);
+    let deploy_as = |name: &str, service: &str| {
+        let file = project(&cluster, &[(service, "volumes: ['rows:/data']")]);
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace("name: shop", &format!("name: {name}"))).unwrap();
+        let output = must(&cluster, &["deploy", &file, "--stable", "0s"]);
+        shell(&cluster, &format!("{name}/{service}"), &format!("echo {name} >/data/rows"));
+        output
+    };
+    deploy_as("blog", "web");
+    must(&cluster, &["rm", "blog"]);
+    let output = deploy_as("store", "db");
+    assert!(output.contains("its data is in volume shop_rows"), "{output}");
+    let output = deploy_as("shop", "db");
+    assert!(output.contains("volume shop_rows has data of an earlier deploy. If the project was renamed"), "{output}");
+    follow(&cluster, &output, "its data is in volume store_rows");
+    cluster.down();
+}
+
+#[test]
+fn the_options_of_a_volume_change_only_after_its_removal() {
+    let cluster = cluster(2, 1, &[]);
+    let deploy_with = |options: &str| {
+        let file = project(&cluster, &[("db", "volumes: ['rows:/data']")]);
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", &format!("rows: {{{options}}}")))
+            .unwrap();
+        cluster.stack(&["deploy", &file, "--stable", "0s"])
+    };
+    let sized = |size: &str| format!("driver_opts: {{type: tmpfs, device: tmpfs, o: size={size}}}");
+    assert!(deploy_with(&sized("1m")).status.success());
+    for options in [sized("2m"), String::new()] {
+        let rejected = text(&deploy_with(&options));
+        assert!(rejected.contains("volume `shop_rows` exists with other `driver_opts`"), "{rejected}");
+    }
+    must(&cluster, &["stop", "shop"]);
+    must(&cluster, &["volume", "rm", "shop_rows"]);
+    cluster.wait("a deploy", || Some(deploy_with(&sized("2m"))).filter(|output| output.status.success()).ok_or(()));
+    must(&cluster, &["start", "shop"]);
+    assert!(shell(&cluster, "shop/db", "grep /data /proc/mounts").contains("size=2048k"));
+    cluster.down();
+}
+
+#[test]
+fn a_restored_cluster_finds_an_anonymous_volume_that_has_moved_while_its_service_was_stopped() {
+    let cluster = cluster(3, 1, &[]);
+    let services = [("db", "volumes: ['/data']")];
+    let (backup, passphrase) =
+        (cluster.scratch().join("cluster.age"), cluster.file("passphrase", "a passphrase for this test"));
+    let backup = backup.to_str().unwrap();
+    must(&cluster, &["cluster", "backup", backup, "--passphrase-file", &passphrase, "--images"]);
+    deploy(&cluster, &services);
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    let to = other_worker(&host_of(&cluster, "shop/db"));
+    let is_anonymous = |volume: &Value| volume["anonymous"]["path"] == "/data";
+    let name = wait_for_volume(&cluster, is_anonymous)["name"].as_str().unwrap().to_owned();
+    must(&cluster, &["stop", "shop"]);
+    must(&cluster, &["volume", "move", &name, "--to", to]);
+    let record = cluster.host_directory(to).join(format!("state/volumes/{name}/volume.json"));
+    cluster.wait("the mount in the record of the volume", || {
+        fs::read_to_string(&record).ok().filter(|record| record.contains("attachment")).ok_or(&record)
+    });
+
+    rebuild(&cluster, "node1");
+    crate::commands::on_ok(&cluster, "node1", &["cluster", "restore", backup, "--passphrase-file", &passphrase]);
+    wait_for_volume(&cluster, |volume| is_anonymous(volume) && volume["nodes"][0] == to);
+    let output = deploy(&cluster, &services);
+    assert!(!output.contains("DATA WARNING"), "{output}");
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
+    cluster.down();
+}
+
+#[test]
+fn a_volume_stays_in_use_and_protected_while_the_release_that_replaces_it_has_failed() {
+    let cluster = cluster(3, 1, &[]);
+    let deploy_with = |key: &str, step: &str| {
+        let keys = format!("volumes: ['{key}:/data'], pre_start: [{{command: ['{step}']}}]");
+        let (file, to) = (project(&cluster, &[("db", &keys)]), cluster.scratch().join("backups"));
+        let volumes = format!(
+            "{key}: {{x-stack-standby: {{every: 2s}}, x-stack-backup: {{schedule: '0 3 1 1 *', to: '{}'}}}}",
+            to.display()
+        );
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}, renamed: {}", &volumes)).unwrap();
+        cluster.stack(&["deploy", &file, "--stable", "0s"])
+    };
+    assert!(deploy_with("rows", "true").status.success());
+    assert!(!deploy_with("renamed", "false").status.success());
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    must(&cluster, &["volume", "move", "shop_rows", "--to", other_worker(&host_of(&cluster, "shop/db"))]);
+    must(&cluster, &["stop", "shop/db"]);
+    assert!(!must(&cluster, &["volume", "prune", "--yes"]).contains("shop_rows"));
+    must(&cluster, &["start", "shop/db", "--detach"]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
+    must(&cluster, &["backup", "run", "shop_rows"]);
+    let taken_at = |after: Option<u64>| {
+        let time = |volume: &Value| volume["standby"]["taken_at"].as_u64();
+        time(&wait_for_volume(&cluster, |volume| volume["name"] == "shop_rows" && time(volume) > after))
+    };
+    // The first two rounds may have begun before the write.
+    taken_at(taken_at(taken_at(None)));
+    let host = host_of(&cluster, "shop/db");
+    cluster.dev(&["kill", &host]);
+    wait_for_readiness(&cluster, &host, "down");
+    must(&cluster, &["volume", "promote", "shop_rows"]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
+
+    cluster.dev(&["restart", &host]);
+    wait_for_readiness(&cluster, &host, "ready");
+    follow(&cluster, &text(&deploy_with("renamed", "true")), "The data stays in volume shop_rows");
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
+    cluster.down();
+}
+
+#[test]
+fn a_deploy_that_hides_a_part_of_a_volume_says_so() {
+    let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data', '/cache']")]);
+    shell(&cluster, "shop/db", "mkdir /data/up && echo precious | tee /data/up/rows /cache/rows");
+    let output = deploy(&cluster, &[("db", "volumes: ['rows:/data', 'renamed:/data/up', '/cache']")]);
+    assert!(output.contains("the new volume shop_renamed hides whatever `db` has written to /data/up"), "{output}");
+    let services = [("db", "volumes: [{type: volume, source: rows, target: /data, volume: {subpath: up}}, '/cache']")];
+    let output = deploy(&cluster, &services);
+    assert!(output.contains("`db` mounts another directory at /data. What it wrote there stays in volume shop_rows"));
+
+    let file = project(&cluster, &services);
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("name: shop", "name: store")).unwrap();
+    let output = must(&cluster, &["plan", &file]);
+    assert!(output.contains("the anonymous volume that it had at /cache in another stack"), "{output}");
+    cluster.down();
+}

@@ -94,8 +94,8 @@ pub trait Host: Send + Sync + 'static {
     /// Everything on the host that belongs to a task, read from the host rather than a cache.
     fn observe(&self) -> impl Future<Output = Observed> + Send;
 
-    /// Protects the volumes of services from pruning.
-    fn keep_volumes(&self, names: &BTreeSet<String>);
+    /// Protects the volumes of services from pruning, and records the mounts of anonymous volumes that have arrived.
+    fn keep_volumes(&self, assignment: &stack_model::Assignment);
 
     /// Executes one step. Idempotent.
     fn execute(&self, step: &Step) -> impl Future<Output = Result<(), StepFailure>> + Send;

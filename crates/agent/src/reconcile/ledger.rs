@@ -88,6 +88,7 @@ impl Ledger {
             networks: Default::default(),
             contents: Default::default(),
             kept_volumes: None,
+            unattached_volumes: Default::default(),
         };
         let assignment: Assignment = read(&directory.join("assignment.json"))?.unwrap_or(empty);
         if assignment.node != node {
@@ -272,6 +273,7 @@ mod tests {
             networks: Default::default(),
             contents: Default::default(),
             kept_volumes: None,
+            unattached_volumes: Default::default(),
         }
     }
 

@@ -173,7 +173,7 @@ impl<H: Host> Reconciler<H> {
         let start_not_before = (is_awaited && !left.is_zero()).then(|| now + left.into());
         let ledger = self.ledger.lock().await;
         let want = ledger.assignment();
-        self.host.keep_volumes(want.kept_volumes.as_ref().unwrap_or(&BTreeSet::new()));
+        self.host.keep_volumes(want);
         if is_awaited && want.generation == 0 {
             // Without an assignment, do not stop anything.
             return Some(now + CONTACT_POLL_INTERVAL.into());

@@ -380,8 +380,13 @@ impl Host for EngineHost {
         Observed { containers, inventory: self.inventory.get(&self.engine, used).await }
     }
 
-    fn keep_volumes(&self, names: &BTreeSet<String>) {
-        self.engine.volumes().keep(names);
+    fn keep_volumes(&self, assignment: &stack_model::Assignment) {
+        self.engine.volumes().keep(assignment.kept_volumes.as_ref().unwrap_or(&BTreeSet::new()));
+        if !assignment.unattached_volumes.is_empty() {
+            let (volumes, mounts) = (self.engine.volumes().clone(), assignment.unattached_volumes.clone());
+            // They stay in the assignment until an inventory has them, so a later pass repeats a failed attempt.
+            drop(tokio::task::spawn_blocking(move || inventory::attach(&volumes, mounts)));
+        }
     }
 
     async fn apply_networks(&self, networks: &HostNetworks) -> Result<(), StepFailure> {

@@ -65,7 +65,11 @@ fn down(state: &State, node: &Node) -> Finding {
         count => Some(format!("{count} tasks were rescheduled")),
     };
     let silent = format!("the leader gets no heartbeats from {}", node.address.ip());
-    finding(format!("{name} is down")).since(Some(node.readiness_since)).details([silent]).details(replaced)
+    let unverified: Vec<&str> = stack_planner::volumes::copies::unverified_on(state, node.id).collect();
+    let unverified = (!unverified.is_empty())
+        .then(|| format!("it reported no write to {}; any later write is only there", unverified.join(", ")));
+    let down = finding(format!("{name} is down")).since(Some(node.readiness_since));
+    down.details([silent]).details(replaced).details(unverified)
 }
 
 fn missing_controller(state: &State, node: &Node, risk: &str) -> Finding {

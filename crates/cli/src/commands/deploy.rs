@@ -5,15 +5,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use stack_api::bodies::{DeployRequest, ScaleRequest, StatusQuery};
+use stack_api::bodies::{DeployRequest, ScaleRequest};
 use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::routes::{self, Route};
-use stack_api::views::{DeployResponse, ImageSource, NodeView, ResolvedImage, StackStatus, VolumeView, Written};
+use stack_api::views::{DeployResponse, ImageSource, NodeView, ResolvedImage, VolumeView, Written};
 use stack_api::{Client, ClientError, ErrorBody, ErrorCode};
 use stack_model::node::RELEASES;
 use stack_model::{Digest, Milliseconds, NodeRole, ServiceKey, ServiceName, StackSpec};
 
 use crate::arguments::DeployArguments;
+use crate::commands::anonymous_volumes::AnonymousVolumes;
 use crate::commands::build::{self, Choice};
 use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
 use crate::commands::nesting;
@@ -63,7 +64,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     let timeout = Timeouts::new(arguments.timeout);
     let is_followed = !arguments.detach && timeout.left() > 2 * SLOW_RESPONSE;
     let (known_volumes, routes) = if is_followed {
-        tokio::join!(anonymous_volumes(&client, name.as_str()), RouteReport::begin(&client, name.as_str()))
+        tokio::join!(AnonymousVolumes::of(&client, name.as_str()), RouteReport::begin(&client, name.as_str()))
     } else {
         Default::default()
     };
@@ -128,14 +129,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         if has_mounts {
             warn_about_data(&client, Some(name.as_str())).await;
         }
-        // An image's `VOLUME` declarations are known only to the hosts, not to the client.
-        for (service, path) in anonymous_volumes(&client, name.as_str()).await.difference(&known_volumes) {
-            output::note(&format!(
-                "{service} has an anonymous volume at {}, which is not backed up. It follows its task, unless the \
-                 host is lost; mount a named volume there for important data",
-                path.escape_debug()
-            ));
-        }
+        known_volumes.report_changes(&client, name.as_str()).await;
     }
     if arguments.format == Format::Json {
         output::json(&response)?;
@@ -193,17 +187,6 @@ pub(super) fn warn_about_images(images: &[ResolvedImage]) {
             output::warning(&format!("image {}: {warning}", image.reference));
         }
     }
-}
-
-/// The anonymous volumes of a stack's tasks. Only used for a note, so errors yield an empty set.
-async fn anonymous_volumes(client: &Client, stack: &str) -> BTreeSet<(ServiceKey, String)> {
-    let query = StatusQuery { after: 0, wait_milliseconds: 0 };
-    let status = client.call(routes::STACK_STATUS, &[stack], Some(&query), None::<&()>, SLOW_RESPONSE).await;
-    let tasks = status.map(|status: StackStatus| status.tasks).unwrap_or_default();
-    tasks
-        .iter()
-        .flat_map(|task| task.anonymous_volumes.iter().map(|path| (task.service.clone(), path.clone())))
-        .collect()
 }
 
 /// Sends a deploy or plan request. Older controllers do not support origins and reject unknown fields.

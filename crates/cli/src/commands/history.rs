@@ -127,6 +127,7 @@ pub async fn rollback(
         .call(routes::ROLLBACK, &[stack], Some(&RollbackQuery { run_jobs }), Some(&request), timeouts.quick())
         .await?;
     let what = service.as_ref().map_or_else(|| format!("stack {stack}"), |key| format!("service {key}"));
+    done.data_warnings.iter().for_each(|warning| output::data_warning(warning));
     output::progress(&format!("{what} is rolled back to revision {}", done.to));
     if !detach {
         let asked: Option<BTreeSet<_>> = service.map(|key| [key].into());

@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod alert;
+mod anonymous_volumes;
 pub mod backup;
 pub mod build;
 mod build_host;

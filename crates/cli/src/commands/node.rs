@@ -97,6 +97,11 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
                     "the only copy of volume {volume} was on that node: its tasks start with an empty volume"
                 ));
             }
+            for volume in removed.unverified_volumes {
+                output::data_warning(&format!(
+                    "that node reported no write to volume {volume}; any later write was only there"
+                ));
+            }
             for image in removed.lost_images {
                 output::data_warning(&format!("no other host has a copy of {image}"));
             }

@@ -143,7 +143,7 @@ fn stack(state: &State, spec: &StackSpec, contents: &Contents) -> Result<(), Fai
     shipping::check(state, spec)?;
     check_cluster_ports(state, spec)?;
     ingress_checks::check_stack(state, spec, contents)?;
-    volumes::keep_plain_volumes(state, spec)?;
+    volumes::keep_volume_options(state, spec)?;
     volumes::keep_per_replica_data(state, spec)
 }
 

@@ -1,6 +1,6 @@
 //! Pure. Warnings about data that a deploy leaves behind, or that its services will not share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::spec::{MountSource, ServiceSpec, VolumeSpec};
 use stack_model::{Contents, Digest, Origin, ServiceKey, ServiceName, StackSpec};
@@ -16,7 +16,9 @@ struct Mounted<'a> {
     /// Without the number of a replica.
     name: String,
     volume: &'a VolumeSpec,
-    is_relative: bool,
+    /// The path of a relative mount.
+    source: Option<&'a str>,
+    subpath: Option<&'a str>,
 }
 
 fn mounted(spec: &StackSpec) -> Vec<Mounted<'_>> {
@@ -25,13 +27,29 @@ fn mounted(spec: &StackSpec) -> Vec<Mounted<'_>> {
     let all =
         services.flat_map(|(name, service)| service.container.mounts.iter().map(move |mount| (name, service, mount)));
     let mounted = all.filter_map(|(name, service, mount)| {
-        let MountSource::Volume { name: Some(key), .. } = &mount.source else { return None };
+        let MountSource::Volume { name: Some(key), subpath, .. } = &mount.source else { return None };
         let volume = spec.volumes.get(key).filter(|volume| volume.is_local())?;
-        let (full, is_relative) =
-            (spec.name.full_name(volume.name.as_ref(), key), service.container.relative_mounts.contains_key(key));
-        Some(Mounted { service: name, target: &mount.target, key, name: full, volume, is_relative })
+        let (full, subpath) = (spec.name.full_name(volume.name.as_ref(), key), subpath.as_deref());
+        let source = service.container.relative_mounts.get(key).map(|mount| mount.source.as_str());
+        Some(Mounted { service: name, target: &mount.target, key, name: full, volume, source, subpath })
     });
     mounted.collect()
+}
+
+/// The mounts that only the stable versions of services have. After a failed release, those are the ones in use.
+fn mounted_by_stable<'a>(state: &State, stack: &'a Stack) -> Vec<Mounted<'a>> {
+    let current = mounted(&stack.spec);
+    let is_only_stable = |old: &Mounted<'_>| {
+        let key = ServiceKey { stack: stack.spec.name.clone(), service: old.service.clone() };
+        let stable = state.services.get(&key).and_then(|service| service.stable.as_ref());
+        stable.is_some_and(|stable| stable.task_spec.volumes.contains_key(old.key))
+            && current.iter().all(|new| new.name != old.name)
+            && [old.name.clone(), format!("{}.1", old.name)]
+                .iter()
+                .any(|name| !copies::deployed_users(state, name).is_empty())
+    };
+    let older = stack.versions.iter().rev().filter_map(|version| version.spec.as_deref());
+    older.flat_map(mounted).filter(is_only_stable).collect()
 }
 
 /// The names of the cluster's volumes that have data.
@@ -70,7 +88,7 @@ impl<'a> Data<'a> {
         // A relative mount has no host before its first write.
         let node = copies::current_nodes(self.state, old)
             .first()
-            .filter(|_| new.is_relative)
+            .filter(|_| new.source.is_some())
             .map(|node| node_name(self.state, *node));
         let node = node.map(|node| format!(" --node {node}")).unwrap_or_default();
         let (replica, others) =
@@ -92,25 +110,42 @@ pub(super) fn warnings(
 ) -> Vec<String> {
     let deployed = state.stacks.get(&spec.name).filter(|stack| !stack.removing);
     let (before, after) = (deployed.map(|stack| mounted(&stack.spec)).unwrap_or_default(), mounted(spec));
-    let mut warnings = deployed.map(|stack| anonymous(state, &stack.spec, spec)).unwrap_or_default();
+    let mut warnings = match deployed {
+        Some(stack) => [
+            anonymous(state, &stack.spec, spec),
+            host_paths(state, &stack.spec, &after),
+            hidden(state, &before, &after),
+        ]
+        .concat(),
+        None => anonymous_of_other_stacks(state, spec, origin, sees),
+    };
     let is_new = |one: &&Mounted<'_>| before.iter().all(|old| old.name != one.name);
     let is_dropped = |one: &&Mounted<'_>| after.iter().all(|new| new.name != one.name) && !one.volume.start_empty;
-    if !before.iter().any(|one| is_dropped(&one)) && (deployed.is_some() || after.is_empty()) {
+    let stable = deployed.map(|stack| mounted_by_stable(state, stack)).unwrap_or_default();
+    if !before.iter().chain(&stable).any(|one| is_dropped(&one)) && (deployed.is_some() || after.is_empty()) {
         return warnings;
     }
     let (data, mut seen) = (Data { state, names: copies::names(state) }, BTreeSet::new());
-    for old in before.iter().filter(is_dropped).filter(|old| seen.insert(&old.name)) {
+    for old in before.iter().chain(&stable).filter(is_dropped).filter(|old| seen.insert(&old.name)) {
         let Some(volume) = data.of(&old.name) else { continue };
-        let candidates =
-            after.iter().filter(is_new).filter(|new| new.target == old.target && data.of(&new.name).is_none());
+        // What a failed release has put into its volume is older than what the stable version has written since.
+        let is_stable = stable.iter().any(|one| one.name == old.name);
+        let is_free = |new: &&Mounted<'_>| {
+            (is_stable && new.service == old.service) || (is_new(new) && data.of(&new.name).is_none())
+        };
+        let candidates = after.iter().filter(|new| new.target == old.target).filter(is_free);
         let remedy = match candidates.min_by_key(|new| new.service != old.service) {
             Some(new) => data.carry_over(spec, volume, new),
             None => {
                 let mut inner = after.iter().filter(|new| new.service == old.service);
                 let subpath = inner.find_map(|new| new.target.strip_prefix(old.target)?.strip_prefix('/'));
-                let subpath =
-                    subpath.map(|subpath| format!(", and `subpath: {subpath}` for that directory")).unwrap_or_default();
-                format!("To use it again, mount a volume with `name: {volume}`{subpath}")
+                let reuse = format!("To use it again, mount a volume with `name: {volume}`");
+                match (subpath, old.source) {
+                    (Some(subpath), _) => format!("{reuse}, and `subpath: {subpath}` for that directory"),
+                    // A volume cannot take the place of a single file.
+                    (None, Some(source)) => format!("To use it again, mount `{source}` as before"),
+                    (None, None) => reuse,
+                }
             }
         };
         let volume = data.with_replicas(volume, old);
@@ -123,11 +158,12 @@ pub(super) fn warnings(
         warnings.extend(of_removed_stack(&data, spec, &after, sees));
     }
     let own = after.iter().filter(|new| deployed.is_none() && new.volume.name.is_none() && !new.volume.external);
-    for new in own.filter(|new| seen.insert(&new.name) && data.of(&new.name).is_none()) {
+    for new in own.filter(|new| seen.insert(&new.name)) {
         let Some(old) = of_former_name(&data, spec, origin, new).filter(|old| sees(old)) else { continue };
         let remedy = data.carry_over(spec, old, new);
+        let condition = if data.of(&new.name).is_some() { "has data of an earlier deploy" } else { "is new and empty" };
         warnings.push(format!(
-            "volume {} is new and empty. If the project was renamed, its data is in volume {old}. {remedy}",
+            "volume {} {condition}. If the project was renamed, its data is in volume {old}. {remedy}",
             new.name
         ));
     }
@@ -150,7 +186,7 @@ fn of_removed_stack(
         .filter(|name| !is_mounted(name) && sees(name) && data.of(name).is_some());
     let warning = |old: &str| {
         let reuse = format!("To use it again, mount a volume with `name: {old}`");
-        let remedy = match (first.is_relative, empty.iter().all(|other| other.name == first.name)) {
+        let remedy = match (first.source.is_some(), empty.iter().all(|other| other.name == first.name)) {
             (false, true) => data.carry_over(spec, old, first),
             (false, false) => reuse,
             (true, _) => format!("{reuse}, and a `subpath` for a relative mount that was within it"),
@@ -160,31 +196,127 @@ fn of_removed_stack(
     left.map(warning).collect()
 }
 
-/// The volume with the same key in a stack that may be this project under its former name.
+/// The deployed stacks that may be this project under its former name.
+fn former_stacks<'a>(state: &'a State, spec: &StackSpec, origin: Option<&Origin>) -> Vec<&'a Stack> {
+    let is_same = |stack: &&Stack| {
+        let (Some(ours), Some(theirs)) = (origin, &stack.origin) else { return false };
+        // A renamed directory changes the origin, too.
+        let is_renamed =
+            ours.names_stack && ours.host == theirs.host && stack.spec.services.keys().eq(spec.services.keys());
+        !stack.removing && (ours.is_same_project(theirs) || is_renamed)
+    };
+    state.stacks.values().filter(is_same).collect()
+}
+
+/// The counterpart of a volume in the stack that is most likely to be this project under its former name.
 fn of_former_name<'a>(
     data: &Data<'a>,
     spec: &StackSpec,
     origin: Option<&Origin>,
     new: &Mounted<'_>,
 ) -> Option<&'a str> {
-    let is_same = |stack: &Stack| {
-        let (Some(ours), Some(theirs)) = (origin, &stack.origin) else { return false };
-        // A renamed directory changes the origin, too.
-        let is_renamed =
-            ours.names_stack && ours.host == theirs.host && stack.spec.services.keys().eq(spec.services.keys());
-        ours.is_same_project(theirs) || is_renamed
-    };
+    let deployed = former_stacks(data.state, spec, origin);
+    let counterparts = deployed.into_iter().flat_map(|stack| mounted(&stack.spec)).filter(|old| {
+        old.name != new.name && (old.key == new.key || (old.service, old.target) == (new.service, new.target))
+    });
+    let affinity = |name: &str| copies::affinity(data.state, name, spec.services.keys());
+    let of_deployed = counterparts.filter_map(|old| Some((old.key == new.key, data.of(&old.name)?)));
+    if let Some((_, name)) = of_deployed.max_by_key(|(has_key, name)| (*has_key, affinity(name))) {
+        return Some(name);
+    }
     let suffix = format!("_{}", new.key);
     let similar = data.names.iter().filter_map(|name| {
         let name = name.strip_suffix(".1").filter(|_| new.volume.per_replica).unwrap_or(name);
-        Some((name, name.strip_suffix(&suffix)?.parse::<stack_model::StackName>().ok()?))
+        let stack = name.strip_suffix(&suffix)?.parse::<stack_model::StackName>().ok()?;
+        let is_removed = data.state.stacks.get(&stack).is_none_or(|stack| stack.removing);
+        (is_removed && name != new.name && copies::deployed_users(data.state, name).is_empty())
+            .then(|| data.of(name))?
     });
-    let mut former =
-        similar.filter(|(name, stack)| match data.state.stacks.get(stack).filter(|stack| !stack.removing) {
-            Some(stack) => is_same(stack),
-            None => copies::deployed_users(data.state, name).is_empty(),
-        });
-    former.find_map(|(name, _)| data.of(name))
+    // A volume with data gives way only to one that the same services have used later.
+    let own = data.of(&new.name).map(|own| (true, affinity(own).1));
+    similar.max_by_key(|name| affinity(name)).filter(|name| Some(affinity(name)) > own)
+}
+
+fn carry_over_anonymous(volume: &str) -> String {
+    format!(
+        "To carry it over to a stopped service: `stack volume backup {volume} - | stack volume restore NEW -`; `stack volume \
+         ls` shows NEW"
+    )
+}
+
+/// A stack that is deployed again gets new anonymous volumes, as after `docker compose down`. So does a renamed project.
+fn anonymous_of_other_stacks(
+    state: &State,
+    spec: &StackSpec,
+    origin: Option<&Origin>,
+    sees: &dyn Fn(&str) -> bool,
+) -> Vec<String> {
+    let (mut left, former) = (BTreeMap::<_, Vec<&str>>::new(), former_stacks(state, spec, origin));
+    for service in spec.services.keys() {
+        let key = |stack: &StackSpec| ServiceKey { stack: stack.name.clone(), service: service.clone() };
+        let removed = copies::anonymous_left_by(state, &key(spec)).map(|found| (found, "before the stack was removed"));
+        let renamed = former.iter().flat_map(|stack| copies::anonymous_of(state, &key(&stack.spec)));
+        let all = removed.chain(renamed.map(|found| (found, "in another stack, if the project was renamed")));
+        for ((volume, path), occasion) in all.filter(|((volume, _), _)| sees(volume)) {
+            left.entry((service, path, occasion)).or_default().push(volume);
+        }
+    }
+    let warning = |((service, path, occasion), volumes): (_, Vec<&str>)| {
+        let remedy = carry_over_anonymous(if let [only] = volumes[..] { only } else { "OLD" });
+        format!(
+            "`{service}` starts without the anonymous volume that it had at {path} {occasion}. The data stays in volume {}. {remedy}",
+            volumes.join(", ")
+        )
+    };
+    left.into_iter().map(warning).collect()
+}
+
+/// Volumes that stay mounted, of which a service no longer sees a part.
+fn hidden(state: &State, before: &[Mounted<'_>], after: &[Mounted<'_>]) -> Vec<String> {
+    let has_data = |one: &Mounted<'_>| {
+        [one.name.clone(), format!("{}.1", one.name)].iter().any(|name| !copies::irreplaceable(state, name).is_empty())
+    };
+    let warning = |old: &Mounted<'_>| {
+        let (service, name, own) = (old.service, &old.name, || after.iter().filter(|new| new.service == old.service));
+        let kept = own().find(|new| new.target == old.target && new.name == old.name)?;
+        let is_inner = |new: &&Mounted<'_>| {
+            new.name != old.name
+                && new.target.strip_prefix(old.target).is_some_and(|rest| rest.starts_with('/'))
+                && before.iter().all(|one| (one.service, one.target) != (new.service, new.target))
+        };
+        let text = if kept.subpath == old.subpath {
+            let Mounted { name: inner, target, .. } = own().filter(is_inner).find(|new| !has_data(new))?;
+            format!(
+                "the new volume {inner} hides whatever `{service}` has written to {target}. That stays in volume {name}"
+            )
+        } else {
+            let place = old.subpath.map(|subpath| format!("{subpath} of ")).unwrap_or_default();
+            format!(
+                "`{service}` mounts another directory at {}. What it wrote there stays in {place}volume {name}",
+                old.target
+            )
+        };
+        has_data(old).then_some(text)
+    };
+    before.iter().filter_map(warning).collect()
+}
+
+/// Writable host paths whose place an empty volume takes.
+fn host_paths(state: &State, old: &StackSpec, after: &[Mounted<'_>]) -> Vec<String> {
+    let warning = |new: &Mounted<'_>| {
+        let mount = old.services.get(new.service)?.container.mounts.iter().find(|mount| mount.target == new.target)?;
+        let MountSource::Bind { path, .. } = &mount.source else { return None };
+        let node = node_name(state, *copies::irreplaceable(state, path).first()?);
+        let first = if new.volume.per_replica { format!("{}.1", new.name) } else { new.name.clone() };
+        (!new.volume.start_empty && copies::irreplaceable(state, &first).is_empty()).then(|| {
+            format!(
+                "`{}` gets the empty volume {first} at {}. Its files stay in {path} on {node}. To carry them over, pack that \
+                 directory with tar, stop the service, and run `stack volume restore {first} FILE`",
+                new.service, new.target
+            )
+        })
+    };
+    after.iter().filter_map(warning).collect()
 }
 
 /// Anonymous volumes whose service is removed, or gets another mount at their path.
@@ -204,10 +336,7 @@ fn anonymous(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<String> {
             let remedy = match after.iter().find(|new| new.target == path.trim_end_matches('/') && new.service == name)
             {
                 Some(new) => Data { state, names: BTreeSet::new() }.carry_over(spec, volume, new),
-                None => format!(
-                    "To carry it over to a stopped service: `stack volume backup {volume} - | stack volume restore NEW -`; `stack volume \
-                     ls` shows NEW"
-                ),
+                None => carry_over_anonymous(volume),
             };
             warnings.push(format!(
                 "`{name}` no longer mounts its anonymous volume at {path}. The data stays in volume {volume}. {remedy}"

@@ -132,8 +132,9 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
     if !force {
         keep_data(node, &lost_volumes, &lost_images)?;
     }
+    let unverified_volumes = stack_planner::volumes::copies::unverified_on(&state, id).map(str::to_owned).collect();
     let Applied { revision, changed, .. } = context.propose(Command::RemoveNode { id, force }).await?;
-    Ok(RemovedNodeView { revision, changed, lost_volumes, lost_images })
+    Ok(RemovedNodeView { revision, changed, lost_volumes, unverified_volumes, lost_images })
 }
 
 /// Rejects a removal that would lose the only copy of a volume or an image.

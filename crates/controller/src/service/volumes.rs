@@ -66,22 +66,23 @@ pub(super) fn keep_per_replica_data(state: &stack_planner::State, stack: &StackS
     Ok(())
 }
 
-/// Rejects a deploy that gives `driver_opts` to a volume on the hosts' disks. The old task would stop, and the new one could not start.
-pub(super) fn keep_plain_volumes(state: &stack_planner::State, stack: &StackSpec) -> Result<(), Failure> {
+/// Rejects a deploy that changes the `driver_opts` of a volume that a host has. The old task would stop, and the new one could not
+/// start, or would get the old mount.
+pub(super) fn keep_volume_options(state: &stack_planner::State, stack: &StackSpec) -> Result<(), Failure> {
     let Some(deployed) = state.stacks.get(&stack.name).map(|deployed| &deployed.spec) else { return Ok(()) };
-    for (key, volume) in
-        stack.volumes.iter().filter(|(_, volume)| !volume.driver_options.is_empty() && !volume.external)
-    {
+    for (key, volume) in stack.volumes.iter().filter(|(_, volume)| !volume.external) {
         let name = stack.name.full_name(volume.name.as_ref(), key);
-        let was_plain = deployed
-            .volumes
-            .get(key)
-            .is_some_and(|old| old.name == volume.name && old.driver_options.is_empty() && !old.external);
-        if was_plain && state.volumes.contains_key(&name) {
-            let message = format!("volume `{name}` exists without `driver_opts`, which cannot be added to it");
-            let hint = format!(
-                "give the volume with options another name, or stop its services and run `stack volume rm {name}`"
-            );
+        let mut before = deployed.volumes.iter().filter(|(_, old)| !old.external);
+        let old = before.find(|(key, old)| stack.name.full_name(old.name.as_ref(), key) == name);
+        let Some((_, old)) = old.filter(|(_, old)| old.driver_options != volume.driver_options) else { continue };
+        let name = if volume.per_replica { format!("{name}.1") } else { name };
+        if !copies::of(state, &name).is_empty() {
+            let message = if old.driver_options.is_empty() {
+                format!("volume `{name}` exists without `driver_opts`, which cannot be added to it")
+            } else {
+                format!("volume `{name}` exists with other `driver_opts`, which cannot be changed")
+            };
+            let hint = format!("give the volume another name, or stop its services and run `stack volume rm {name}`");
             return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
         }
     }

@@ -155,7 +155,7 @@ impl Changed {
         }
     }
 
-    /// Marks the nodes whose [`stack_model::Assignment::kept_volumes`] changed.
+    /// Marks the nodes whose assignments list other volumes.
     fn by_volumes(&mut self, before: &State, state: &State) {
         let differs = |protocol: u32| before.controllers_support(protocol) != state.controllers_support(protocol);
         if differs(REPORTS_VOLUMES) || differs(RECORDS_COPIES) {
@@ -187,7 +187,8 @@ impl Changed {
             let (key, services) = match difference {
                 DiffItem::Add(key, service) | DiffItem::Remove(key, service) => (key, [service, service]),
                 DiffItem::Update { old: (_, old), new: (key, new) }
-                    if (old.removing, &old.task_spec.volumes) != (new.removing, &new.task_spec.volumes) =>
+                    if (old.removing, &old.task_spec.volumes, old.stable.is_some())
+                        != (new.removing, &new.task_spec.volumes, new.stable.is_some()) =>
                 {
                     (key, [old, new])
                 }
@@ -195,7 +196,8 @@ impl Changed {
             };
             let anonymous = state.anonymous_index.of_service(key);
             concerned.extend(anonymous.filter_map(|name| state.volumes.get(name)).flat_map(|volume| volume.keepers()));
-            for service in services {
+            let stable = services.map(crate::state::Service::as_stable);
+            for service in services.into_iter().chain(stable.iter().flatten()) {
                 concerned.extend(inventory::of_service(&state.volumes, service).flat_map(|(_, home)| home.keepers()));
                 let reporting = state
                     .inventories
@@ -208,9 +210,10 @@ impl Changed {
         if before.nodes.diff(&state.nodes).any(|item| !matches!(item, DiffItem::Update { .. })) {
             concerned.extend(state.inventories.keys());
         }
-        concerned.retain(|node| {
-            !self.nodes.contains(node) && inventory::kept(before, *node) != inventory::kept(state, *node)
-        });
+        let of = |state: &State, node: NodeId| {
+            (inventory::kept(state, node), crate::volumes::anonymous::unattached(state, node))
+        };
+        concerned.retain(|node| !self.nodes.contains(node) && of(before, *node) != of(state, *node));
         self.nodes.extend(concerned);
     }
 

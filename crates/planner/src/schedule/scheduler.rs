@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use stack_model::capacity::{GenericResource, NamedResources};
-use stack_model::{Node, NodeId, ServiceKey, Task, TaskSpec};
+use stack_model::{Node, NodeId, ServiceKey, Slot, Task, TaskSpec};
 
 use super::load::{ClusterLoad, Load, Usage, shareable};
 use super::ranking::{Inputs, Rank, Ranking};
@@ -25,8 +25,8 @@ pub(crate) struct Scheduler {
     taken_addresses: BTreeMap<String, u32>,
     /// By full volume name, the node of the last task of this plan that uses the volume.
     shared_volumes: BTreeMap<String, NodeId>,
-    /// The node of each service's last task in this plan.
-    planned: BTreeMap<ServiceKey, NodeId>,
+    /// The nodes of this plan's tasks that have mounts.
+    planned: BTreeMap<ServiceKey, BTreeMap<Slot, NodeId>>,
     /// This plan begins a move of volumes. Its revision identifies that move, so it cannot begin another.
     pub(crate) has_move: bool,
     /// The ranking for the service and version that was placed last.
@@ -83,9 +83,17 @@ impl Scheduler {
             .find_map(|name| self.shared_volumes.get(name).or_else(|| existing(name)).copied())
     }
 
-    /// The node of a service's last task in this plan.
-    pub(crate) fn planned_node(&self, key: &ServiceKey) -> Option<NodeId> {
-        self.planned.get(key).copied()
+    /// The node of a slot's task in this plan. Without a slot, that of any task of the service.
+    pub(crate) fn planned_node(&self, key: &ServiceKey, slot: Option<Slot>) -> Option<NodeId> {
+        let nodes = self.planned.get(key)?;
+        slot.map_or_else(|| nodes.values().next_back(), |slot| nodes.get(&slot)).copied()
+    }
+
+    /// Records the node of a task for those that share its storage.
+    pub(crate) fn note_slot(&mut self, (key, service): (&ServiceKey, &Service), slot: Slot, node: NodeId) {
+        if !service.task_spec.with_sidecars().all(|spec| spec.container.mounts.is_empty()) {
+            self.planned.entry(key.clone()).or_default().insert(slot, node);
+        }
     }
 
     /// Adds a task to a node that was chosen for it, and returns its named resources.
@@ -105,9 +113,6 @@ impl Scheduler {
             );
         }
         self.add(state, Placed { node, service: key.clone(), spec, named: named.clone() });
-        if !service.task_spec.with_sidecars().all(|spec| spec.container.mounts.is_empty()) {
-            self.planned.insert(key.clone(), node);
-        }
         let request = TaskRequest::new(key, service, None);
         self.ranking.take_if(|(ranked, version, _)| (&*ranked, *version) != (key, service.version));
         if let Some((.., ranking)) = &mut self.ranking {

@@ -141,7 +141,10 @@ pub(crate) fn record(state: &mut State, node: NodeId) {
                 let restored = state.reconciliation.as_ref().map(|found| found.backup + 1);
                 let unknown = restored.or_else(|| state.stacks.get(&reported.mount.service.stack).map(|_| 0));
                 let revision = if task.is_some() { mounted_at } else { unknown };
-                inventory::settle(state, name, node);
+                // This may be the source of a move, whose target does not know the mount yet.
+                let holders = inventory::holders(state, name);
+                let newer = holders.first().filter(|_| task.is_none() && !holders.contains(&node));
+                inventory::settle(state, name, newer.copied().unwrap_or(node));
                 revision
             }
         };
@@ -149,6 +152,14 @@ pub(crate) fn record(state: &mut State, node: NodeId) {
             volume.set_kind(VolumeKind::Anonymous { mount: reported.mount.clone(), revision });
         }
     }
+}
+
+/// See [`stack_model::Assignment::unattached_volumes`].
+pub(crate) fn unattached(state: &State, node: NodeId) -> BTreeMap<String, AnonymousMount> {
+    let reported = state.inventories.get(&node).into_iter().flatten().filter(|(_, copy)| copy.anonymous.is_none());
+    let mount = |name: &String| state.volumes.get(name).filter(|volume| volume.is_on(node))?.anonymous().cloned();
+    let found = reported.filter_map(|(name, _)| Some((name.clone(), mount(name)?)));
+    found.filter(|_| state.supports(node, stack_model::node::RECORDS_COPIES)).collect()
 }
 
 /// Keeps the anonymous volumes of a removed stack from a later one with its name, as `docker compose down` does.

@@ -7,7 +7,7 @@ use stack_model::{Availability, Milliseconds, NodeId, Slot, Task, Timestamp};
 
 use super::groups::{self, Member};
 use super::location::{self, Anchor, Hold};
-use super::mounts::{accesses, services};
+use super::mounts::{accesses, services, versions};
 use super::{anonymous, copies};
 use crate::moves::{self, GroupMove, VolumeMove, node_name, stays};
 use crate::rejected::Rejected;
@@ -40,7 +40,7 @@ fn load<'a>(state: &'a State, name: &str, from: NodeId) -> Load<'a> {
                 let slots = if is_whole { (1..=count).map(Slot::Replica).collect() } else { vec![slot] };
                 for slot in slots.into_iter().filter(|slot| seen.insert((key, *slot))) {
                     load.slots.push(((key, service), slot));
-                    let named = accesses(&service.task_spec, slot).filter(|access| {
+                    let named = versions(state, service).flat_map(|spec| accesses(spec, slot)).filter(|access| {
                         access
                             .volume
                             .is_some_and(|volume| !volume.start_empty && (is_whole || count == 1 || volume.per_replica))

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::{NodeId, ServiceKey, Slot, StackName, Task};
+use stack_model::{NodeId, ServiceKey, ServiceName, Slot, StackName, Task};
 
-use super::mounts::{host_paths, is_host_path, is_shipped, services, spec};
+use super::mounts::{accesses, host_paths, is_host_path, is_shipped, services, spec, versions};
 use super::record::{CopyState, KeptReason, Usage, Volume, VolumeCopy, VolumeKind};
 use super::{anonymous, is_alone};
 use crate::state::{Service, State};
@@ -61,12 +61,30 @@ fn is_set_aside(name: &str) -> bool {
     })
 }
 
+/// Whether a node's copy of shipped files had no write at its last scan, but a container may have written to it since.
+fn is_unverified(state: &State, name: &str, node: NodeId) -> bool {
+    let may_write = |(key, service, slot): User<'_>| {
+        let writes = accesses(&service.task_spec, slot).any(|access| access.writes && access.name == name);
+        let runs = || state.tasks_of(key).any(|task| task.node == node && task.holds_its_node());
+        writes && service.task_spec.with_sidecars().any(|spec| is_shipped(spec, name)) && (!state.is_up(node) || runs())
+    };
+    inventory::reported(state, name, node).is_some_and(|copy| copy.identity.generation == 0 && !copy.outdated)
+        && state.volumes.get(name).is_none_or(|volume| volume.copies().all(|copy| copy.node != node))
+        && deployed_users(state, name).into_iter().any(may_write)
+}
+
+/// The relative mounts on a node whose first write may be unreported. Most are configuration that no program writes to, so they
+/// are listed and named, and neither hold a task nor guard their node.
+pub fn unverified_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
+    let reported = state.inventories.get(&node).into_iter().flat_map(|copies| copies.keys());
+    reported.map(String::as_str).filter(move |name| is_unverified(state, name, node))
+}
+
 /// The copies of a volume or a host path on the members of the cluster.
 #[must_use]
 pub fn of(state: &State, name: &str) -> Vec<VolumeCopy> {
     let (volume, users) = (state.volumes.get(name), deployed_users(state, name));
-    let has_files =
-        users.iter().any(|(_, service, _)| service.task_spec.with_sidecars().any(|spec| is_shipped(spec, name)));
+    let has_files = users.iter().any(|(_, service, _)| versions(state, service).any(|spec| is_shipped(spec, name)));
     let mut authoritative = volume.map(Volume::nodes).unwrap_or_default();
     authoritative.extend(holders(state, name, has_files));
     let mut used = in_use(state, volume, &users);
@@ -97,12 +115,14 @@ pub fn of(state: &State, name: &str) -> Vec<VolumeCopy> {
         copy.state = CopyState::Kept(unused(copy.node));
     }
     for (node, reported) in inventory::copies(state, name) {
+        let is_unwritten = has_files && reported.identity.generation == 0 && !reported.outdated;
         if copies.iter().any(|copy| copy.node == node)
-            || (has_files && reported.identity.generation == 0 && !reported.outdated)
+            || (is_unwritten && (state.is_up(node) || !is_unverified(state, name, node)))
         {
             continue;
         }
         let state = match (reported.outdated, used.contains(&node)) {
+            _ if is_unwritten => CopyState::Kept(KeptReason::Stranded),
             (true, _) => CopyState::Kept(KeptReason::Replaced),
             (false, true) => CopyState::Current(Usage::default()),
             (false, false) => CopyState::Kept(unused(node)),
@@ -134,7 +154,7 @@ pub fn names(state: &State) -> BTreeSet<&str> {
     let mut names: BTreeSet<&str> = state.volumes.keys().map(String::as_str).collect();
     let mut unclaimed = imbl::OrdMap::new();
     for (name, copy) in state.inventories.values().flatten() {
-        if copy.identity.generation > 0 || is_set_aside(name) {
+        if copy.identity.generation > 0 || is_set_aside(name) || (copy.anonymous.is_some() && !copy.empty) {
             names.insert(name);
         } else if !names.contains(name.as_str()) {
             unclaimed.insert(name.clone(), name.as_str());
@@ -166,7 +186,9 @@ fn is_precious(state: &State, name: &str, copy: &VolumeCopy) -> bool {
                 let is_gone = inventory::is_missing(state, name, copy.node) && current_nodes(state, name).len() > 1;
                 !(is_gone || (is_empty && matches!(kind, Some(VolumeKind::Anonymous { .. }))))
             }
-            CopyState::Kept(KeptReason::Unused | KeptReason::Stranded) => !is_empty,
+            CopyState::Kept(KeptReason::Unused | KeptReason::Stranded) => {
+                !is_empty && !is_unverified(state, name, copy.node)
+            }
             CopyState::Kept(KeptReason::Replaced | KeptReason::Superseded)
             | CopyState::Standby
             | CopyState::Incoming(_)
@@ -198,6 +220,12 @@ pub fn left_by<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item
     of_stack.map(|(name, _)| name.as_str()).filter(|name| deployed_users(state, name).is_empty())
 }
 
+/// How well a volume suits services with these names: whether one of that name has used it, and how recently any has.
+pub fn affinity<'a>(state: &State, name: &str, mut names: impl Iterator<Item = &'a ServiceName>) -> (bool, u64) {
+    let Some(volume) = state.volumes.get(name) else { return (false, 0) };
+    (names.any(|name| volume.services().any(|key| key.service == *name)), volume.generation())
+}
+
 /// The volume that the service uses in the place of a stranded one.
 #[must_use]
 pub fn successor<'a>(state: &'a State, name: &'a str) -> Option<&'a str> {
@@ -212,6 +240,15 @@ pub fn anonymous_of<'a>(state: &'a State, key: &ServiceKey) -> impl Iterator<Ite
         let (mount, node) = anonymous::attachment(state, name)?;
         let is_used = !deployed_users(state, name).is_empty() && !inventory::is_empty(state, name, node);
         is_used.then_some((name.as_str(), mount.path.as_str()))
+    })
+}
+
+/// The anonymous volumes with data that a service has left when its stack was removed, each with its path.
+pub fn anonymous_left_by<'a>(state: &'a State, key: &ServiceKey) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
+    state.anonymous_index.of_service(key).filter_map(|name| {
+        let path = &state.volumes.get(name)?.anonymous()?.path;
+        let is_left = anonymous::attachment(state, name).is_none() && !irreplaceable(state, name).is_empty();
+        is_left.then_some((name.as_str(), path.as_str()))
     })
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use stack_model::{NodeId, ServiceKey, Slot, StackName, Task};
 
-use super::mounts::{Access, accesses, is_alone, is_unwritten};
+use super::mounts::{Access, accesses, is_alone, is_shipped, is_unwritten};
 use super::record::VolumeKind;
 use crate::schedule::matches_constraints;
 use crate::state::{Service, State};
@@ -79,7 +79,39 @@ pub(crate) fn peers<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Serv
     members.split_off(1)
 }
 
-/// Two services that mount the same storage on different nodes, so that one does not see what the other writes.
+/// The other slots that a slot must share its node with because of volumes for each replica: those that mount the same ones, with
+/// their groups, and so on. The other replicas of such a service remain free.
+pub(crate) fn companions<'a>(state: &'a State, member: Member<'a>, slot: Slot) -> Vec<(Member<'a>, Slot)> {
+    let own = |service: &'a Service, slot: Slot| {
+        let is_own = |access: &Access<'_>| access.volume.is_some_and(|one| one.per_replica && !one.start_empty);
+        accesses(&service.task_spec, slot).filter(is_own).map(|access| access.name)
+    };
+    if shared(state, member.1).next().is_none() && own(member.1, slot).next().is_none() {
+        return Vec::new();
+    }
+    let is_candidate = |(_, service): &Member<'a>| is_deployed(service) && own(service, FIRST).next().is_some();
+    let candidates: Vec<Member<'a>> = state.services_of(&member.0.stack).filter(is_candidate).collect();
+    let slots = |(_, service): Member<'a>| (1..=service.spec.mode.slots().unwrap_or(0)).map(Slot::Replica);
+    let (mut found, mut visited) = (vec![(member, slot)], 0);
+    let (mut seen, mut expanded) = (BTreeSet::from([(member.0, slot)]), BTreeSet::new());
+    while let Some((member, slot)) = found.get(visited).copied().filter(|_| !candidates.is_empty()) {
+        let mut group = if expanded.contains(member.0) { Vec::new() } else { peers(state, member.0, member.1) };
+        group.extend(group.first().map(|_| member));
+        expanded.extend(group.iter().map(|(key, _)| *key));
+        let grouped = group.into_iter().flat_map(|peer| slots(peer).map(move |slot| (peer, slot)));
+        let shares = |other: &&Member<'a>| {
+            matches!(slot, Slot::Replica(number) if Some(number) <= other.1.spec.mode.slots())
+                && own(other.1, slot).any(|name| own(member.1, slot).any(|same| same == name))
+                && may_meet(state, member, **other)
+        };
+        let linked = candidates.iter().filter(shares).map(|other| (*other, slot));
+        found.extend(grouped.chain(linked).filter(|((key, _), slot)| seen.insert((*key, *slot))));
+        visited += 1;
+    }
+    found.split_off(1)
+}
+
+/// Two services, or two replicas of one, that mount the same storage on different nodes, so that one does not see what the other writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Split {
     /// The full name of the volume, or the host path.
@@ -98,6 +130,16 @@ fn sharing<'a>(state: &'a State, stack: &'a StackName) -> Vec<(Member<'a>, Membe
     pairs.flat_map(|(one, other)| links(state, one.1, other.1).map(move |storage| (one, other, storage))).collect()
 }
 
+/// Shipped files that replicas of a service write to. No deploy could warn of that, because most such mounts are only read.
+fn written_by_replicas<'a>(state: &'a State, stack: &'a StackName) -> Vec<(Member<'a>, Member<'a>, Access<'a>)> {
+    let replicated = state.services_of(stack).filter(|(_, service)| is_deployed(service) && !is_alone(service));
+    let written = |member: Member<'a>| {
+        let is_written = move |access: &Access<'_>| access.writes && is_shipped(&member.1.task_spec, &access.name);
+        shared(state, member.1).filter(is_written).map(move |access| (member, member, access))
+    };
+    replicated.flat_map(written).collect()
+}
+
 /// The services that share storage, although their placement rules let them, or some of their replicas, never meet.
 #[must_use]
 pub fn separated<'a>(state: &'a State, stack: &'a StackName) -> Vec<(&'a ServiceKey, &'a ServiceKey, String)> {
@@ -111,13 +153,15 @@ pub fn separated<'a>(state: &'a State, stack: &'a StackName) -> Vec<(&'a Service
 /// The splits of a stack's groups, one for each volume or path.
 #[must_use]
 pub fn splits(state: &State, stack: &StackName) -> Vec<Split> {
-    let nodes = |key: &ServiceKey| -> BTreeSet<NodeId> {
+    // A task of an older version may not mount it.
+    let nodes = |key: &ServiceKey, storage: &Access<'_>| -> BTreeSet<NodeId> {
         let is_placed = |task: &&Task| task.is_active() && !task.held && state.is_up(task.node);
-        state.tasks_of(key).filter(is_placed).map(|task| task.node).collect()
+        let mounts = |task: &&Task| accesses(&task.spec, task.slot).any(|own| own.overlaps(storage));
+        state.tasks_of(key).filter(is_placed).filter(mounts).map(|task| task.node).collect()
     };
     let mut splits: Vec<Split> = Vec::new();
-    for (one, other, Access { name, .. }) in sharing(state, stack) {
-        let (here, there) = (nodes(one.0), nodes(other.0));
+    for (one, other, storage) in sharing(state, stack).into_iter().chain(written_by_replicas(state, stack)) {
+        let (here, there, name) = (nodes(one.0, &storage), nodes(other.0, &storage), storage.name);
         let mut pairs = here.iter().flat_map(|here| there.iter().map(move |there| (*here, *there)));
         let Some((here, there)) = pairs.find(|(here, there)| here != there) else { continue };
         let is_unwritten = one.1.task_spec.with_sidecars().any(|spec| is_unwritten(state, spec, &name));

@@ -123,6 +123,14 @@ pub(crate) fn host_paths(spec: &TaskSpec) -> impl Iterator<Item = Cow<'_, str>> 
     all.filter(|access| access.writes && access.volume.is_none()).map(|access| access.name)
 }
 
+/// The task specs that a service may run, with those of its sidecars. After a failed release, the stable version keeps running.
+pub(crate) fn versions<'a>(state: &State, service: &'a Service) -> impl Iterator<Item = &'a TaskSpec> + use<'a> {
+    let stable = service.stable.as_ref().filter(|_| state.controllers_support(RECORDS_COPIES));
+    std::iter::once(&*service.task_spec)
+        .chain(stable.map(|stable| &*stable.task_spec))
+        .flat_map(TaskSpec::with_sidecars)
+}
+
 /// The services that use a volume and the partners of those, each with the slot that has it. For a volume shared by all slots, the
 /// first slot.
 pub fn services<'a, 'n>(
@@ -134,11 +142,7 @@ pub fn services<'a, 'n>(
     let named =
         (!is_anonymous).then(|| state.services.iter()).into_iter().flatten().filter_map(move |(key, service)| {
             let mut slots = [Some(Slot::Replica(1)), replica].into_iter().flatten();
-            Some((
-                key,
-                service,
-                slots.find(|slot| service.task_spec.with_sidecars().any(|spec| has(spec, name, *slot)))?,
-            ))
+            Some((key, service, slots.find(|slot| versions(state, service).any(|spec| has(spec, name, *slot)))?))
         });
     named.chain(anonymous::services(state, name))
 }
@@ -147,7 +151,7 @@ pub fn services<'a, 'n>(
 #[must_use]
 pub fn spec<'a>(state: &'a State, name: &'a str) -> Option<&'a VolumeSpec> {
     let (_, service, slot) = services(state, name).next()?;
-    let mut volumes = service.task_spec.with_sidecars().flat_map(|spec| spec.volumes.values());
+    let mut volumes = versions(state, service).flat_map(|spec| spec.volumes.values());
     volumes.find(|volume| volume.name_for(slot).as_deref() == Some(name))
 }
 
@@ -158,7 +162,10 @@ pub fn tasks<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = &'a Ta
         let is_heir = attached
             .is_some_and(|(mount, node)| (&mount.service, mount.slot, node) == (&task.service, task.slot, task.node));
         let is_claimed = task.claim.as_ref().is_some_and(|claim| claim.anonymous.values().any(|other| other == name));
-        (is_heir || is_claimed || has(&task.spec, name, task.slot)) && schedule::occupies_slot(state, task)
+        // The record may have been discarded, or point to a restored copy on another node.
+        let reported = || inventory::reported(state, name, task.node)?.anonymous.as_ref()?.task;
+        (is_heir || is_claimed || reported() == Some(task.id) || has(&task.spec, name, task.slot))
+            && schedule::occupies_slot(state, task)
     })
 }
 

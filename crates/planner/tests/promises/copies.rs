@@ -245,3 +245,51 @@ fn anonymous_volumes_stay_while_the_named_ones_of_their_task_are_apart() {
     assert_eq!(steps(&cluster.state), []);
     assert!(cluster.unplaced("shop/db").contains("To put them on one host"), "{}", cluster.unplaced("shop/db"));
 }
+
+#[test]
+fn a_task_does_not_resume_with_an_anonymous_volume_that_was_discarded_or_replaced() {
+    for is_restored in [false, true] {
+        let mut cluster = deployed(shop([("db", mounting("db", &["x"]))]));
+        let (home, task) = (use_anonymous(&mut cluster, "own"), cluster.active("shop/db")[0].id);
+        cluster.set_readiness(home, Readiness::Down);
+        cluster.settle_over_time();
+        let (name, change) = ("own".to_owned(), VolumeChange::Settle { node: node(home % 3 + 1) });
+        cluster.must(if is_restored { Command::ChangeVolume { name, change } } else { Command::ForgetVolume { name } });
+        assert!(!cluster.state.tasks[&task].is_active());
+        assert!(copies::names(&cluster.state).contains("own"));
+        assert_eq!(state_on(&cluster, "own", home), Some(CopyState::Kept(KeptReason::Replaced)));
+    }
+}
+
+#[test]
+fn a_host_learns_the_mount_of_an_anonymous_volume_that_has_moved_there() {
+    let mut cluster = deployed(shop([("db", service("db"))]));
+    let from = use_anonymous(&mut cluster, "own");
+    cluster.set_availability(from, Availability::Drain);
+    finish_moves(&mut cluster);
+    let to = number_of(&cluster, "shop/db");
+    let (before, generation) = (cluster.state.generations[&node(to)], cluster.state.revision);
+    report(&mut cluster, to, holding(to, "own", generation));
+    let assignment = stack_planner::assignment(&cluster.state, node(to));
+    assert_eq!((assignment.unattached_volumes["own"].path.as_str(), assignment.generation > before), ("/data", true));
+    use_anonymous(&mut cluster, "own");
+    assert!(stack_planner::assignment(&cluster.state, node(to)).unattached_volumes.is_empty());
+}
+
+#[test]
+fn a_relative_mount_without_a_reported_write_is_listed_while_its_host_is_down() {
+    let mut spec = shop([("db", service("db"))]);
+    stack_testkit::specs::ship(&mut spec, "db", "site", "files");
+    let mut cluster = deployed(spec);
+    let home = number_of(&cluster, "shop/db");
+    report(&mut cluster, home, holding(home, "shop_site", 0));
+    let unverified = |cluster: &Cluster| copies::unverified_on(&cluster.state, node(home)).eq(["shop_site"]);
+    assert_eq!((state_on(&cluster, "shop_site", home), unverified(&cluster)), (None, true));
+    cluster.set_readiness(home, Readiness::Down);
+    cluster.settle_over_time();
+    assert_ne!(number_of(&cluster, "shop/db"), home);
+    assert!(unverified(&cluster) && state_on(&cluster, "shop_site", home).is_some());
+    assert!(removal::loss(&cluster.state, node(home)).volumes.is_empty() && stranded(&cluster).is_empty());
+    cluster.set_readiness(home, Readiness::Ready);
+    assert_eq!((state_on(&cluster, "shop_site", home), unverified(&cluster)), (None, false));
+}

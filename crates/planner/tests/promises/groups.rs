@@ -226,3 +226,41 @@ fn a_path_within_a_former_one_stays_on_its_node() {
     cluster.settle_over_time();
     assert_eq!(number_of(&cluster, "shop/postgres"), home);
 }
+
+#[test]
+fn a_replica_starts_with_the_group_that_mounts_its_volume_and_the_others_spread() {
+    for name in ["archive", "worker"] {
+        let mut spec = shop([
+            (name, mounting("a", &["y"]).replicas(2)),
+            ("db", mounting("b", &["x"])),
+            ("mailer", mounting("c", &["x", "y:ro"])),
+        ]);
+        spec.volumes.get_mut("y").expect("a volume").per_replica = true;
+        let cluster = deployed(spec);
+        let tasks = cluster.active(&format!("shop/{name}"));
+        let first = tasks.iter().find(|task| task.slot == stack_model::Slot::Replica(1)).expect("a task");
+        assert_eq!(cluster.ready("shop/mailer"), 1, "{}", cluster.unplaced("shop/mailer"));
+        assert_eq!((first.node, nodes(&cluster).len()), (cluster.active("shop/db")[0].node, 2));
+    }
+}
+
+#[test]
+fn a_task_that_does_not_mount_a_volume_yet_has_no_copy_of_it() {
+    let pinned = |key: &str, node: &str| mounting("db", &[key]).only_where("node.hostname", node);
+    let mut cluster = deployed(shop([("a", pinned("x", "node-1")), ("b", pinned("y", "node-2"))]));
+    cluster.deploy(shop([("a", mounting("db", &["x"])), ("b", mounting("db", &["x", "y"]))]));
+    cluster.settle_over_time();
+    assert_eq!((number_of(&cluster, "shop/b"), groups::splits(&cluster.state, &stack_name("shop"))), (2, vec![]));
+}
+
+#[test]
+fn replicas_that_write_to_shipped_files_are_reported() {
+    let mut spec = shop([("web", service("web").replicas(2))]);
+    stack_testkit::specs::ship(&mut spec, "web", "site", "files");
+    let mut cluster = deployed(spec);
+    let count = |cluster: &Cluster| groups::splits(&cluster.state, &stack_name("shop")).len();
+    assert_eq!((nodes(&cluster).len(), count(&cluster)), (2, 0));
+    let task = cluster.active("shop/web")[0].id;
+    cluster.say(task, |status| status.written_volumes = ["shop_site".to_owned()].into());
+    assert_eq!(count(&cluster), 1);
+}

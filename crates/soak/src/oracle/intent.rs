@@ -211,6 +211,9 @@ impl Ledger {
         let (mounted, mut violations) = (all_stores(project), Vec::new());
         let previous =
             self.versions.iter().rev().nth(1).map(|version| format!("{}/", version.name)).unwrap_or_default();
+        // If the project also runs under its new name, the deploy updates that stack and leaves the other one alone.
+        let own = format!("{}/", project.name);
+        let previous = if attached.iter().any(|probe| probe.service.starts_with(&own)) { own } else { previous };
         for probe in attached.iter().filter(|probe| probe.service.starts_with(&previous)) {
             let Some((Ok(role), Ok(slot))) =
                 probe.seat.split_once('.').map(|(role, slot)| (role.parse(), slot.parse()))

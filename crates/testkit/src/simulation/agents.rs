@@ -330,6 +330,7 @@ impl World {
                     networks: BTreeMap::new(),
                     contents: Default::default(),
                     kept_volumes: None,
+                    unattached_volumes: Default::default(),
                 },
                 Memory::default(),
             ),

@@ -1,0 +1,65 @@
+//! The anonymous volumes that a deploy has added or dropped. An image's `VOLUME` is known only to the hosts, so the client compares the
+//! tasks before and after.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use stack_api::Client;
+use stack_api::bodies::StatusQuery;
+use stack_api::routes;
+use stack_api::views::{StackStatus, TaskView, VolumeView};
+use stack_model::ServiceKey;
+use stack_model::inventory::AnonymousMount;
+
+use crate::output;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The tasks of a stack at one moment. They only serve for notes, so an error leaves none.
+#[derive(Default)]
+pub(super) struct AnonymousVolumes(Vec<TaskView>);
+
+impl AnonymousVolumes {
+    pub(super) async fn of(client: &Client, stack: &str) -> Self {
+        let query = StatusQuery { after: 0, wait_milliseconds: 0 };
+        let status = client.call(routes::STACK_STATUS, &[stack], Some(&query), None::<&()>, TIMEOUT).await;
+        Self(status.map(|status: StackStatus| status.tasks).unwrap_or_default())
+    }
+
+    fn paths(&self) -> BTreeSet<(&ServiceKey, &String)> {
+        self.0.iter().flat_map(|task| task.anonymous_volumes.iter().map(|path| (&task.service, path))).collect()
+    }
+
+    /// Whether a task that `before` did not have runs without the mount.
+    fn has_dropped(&self, before: &Self, mount: &AnonymousMount) -> bool {
+        let is_new = |task: &&TaskView| task.current && task.ready && before.0.iter().all(|old| old.id != task.id);
+        let mut tasks = self.0.iter().filter(|task| task.service == mount.service && task.slot == mount.slot);
+        tasks.find(is_new).is_some_and(|task| !task.anonymous_volumes.contains(&mount.path))
+    }
+
+    pub(super) async fn report_changes(self, client: &Client, stack: &str) {
+        let after = Self::of(client, stack).await;
+        let known = self.paths();
+        for (service, path) in after.paths().difference(&known) {
+            output::note(&format!(
+                "{service} has an anonymous volume at {}, which is not backed up. It follows its task, unless the \
+                 host is lost; mount a named volume there for important data",
+                path.escape_debug()
+            ));
+        }
+        if known.is_empty() {
+            return;
+        }
+        let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], TIMEOUT).await.unwrap_or_default();
+        // The controller has warned about those that another mount covers, and lists no service for them.
+        for volume in volumes.iter().filter(|volume| !volume.services.is_empty() && !volume.only_on.is_empty()) {
+            if let Some(mount) = volume.anonymous.as_ref().filter(|mount| after.has_dropped(&self, mount)) {
+                let (service, name, path) = (&mount.service, &volume.name, mount.path.escape_debug());
+                output::data_warning(&format!(
+                    "{service} no longer mounts its anonymous volume at {path}. The data stays in volume {name}. To use it \
+                     again, add `{path}` to the `volumes` of the service"
+                ));
+            }
+        }
+    }
+}
