@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use stack_model::{NodeId, Task, TaskId, Timestamp};
-use stack_planner::volumes::{CopyState, KeptReason, copies};
+use stack_planner::State;
+use stack_planner::volumes::{CopyState, KeptReason, VolumeCopy, copies};
 
 use super::world::World;
 
@@ -26,7 +27,7 @@ pub(super) struct Unbound {
 }
 
 impl Unbound {
-    /// After the removal of a stack or a service, or a restore, a new task may begin with new data.
+    /// After the removal of a stack, a new task begins with new data.
     pub(super) fn detach(&mut self, is_meant: impl Fn(&str) -> bool) {
         self.last.retain(|place, _| !is_meant(place));
     }
@@ -37,13 +38,14 @@ impl World {
         self.state.tasks.get(&task).is_some_and(Task::is_active)
     }
 
-    /// The node that has all rows of a write now.
+    /// The node that has all rows of a write now: that of the current copy, if several have them.
     fn holder(&self, write: &Write) -> Option<NodeId> {
+        let current = copies::current_nodes(&self.state, &write.volume);
         let has_it = |node: &&NodeId| {
             let mut volumes = self.hosts.get(node).into_iter().flat_map(|host| host.host.volumes.values());
             volumes.any(|volume| volume.identity.id == write.id && volume.rows >= write.rows)
         };
-        self.hosts.keys().find(has_it).copied()
+        self.hosts.keys().filter(has_it).min_by_key(|node| !current.contains(node)).copied()
     }
 
     /// Writes a row at the start of a container, which must find the rows of `place` unless their host was lost.
@@ -81,6 +83,29 @@ impl World {
         Ok(())
     }
 
+    /// A restored state cannot wait for a host that joined after the backup, so such a host counts as lost: services may continue
+    /// without its rows, which must be reported once it has joined again.
+    pub(super) fn leave_unknown_hosts(&mut self, restored: &State) {
+        let is_unknown = |node: &NodeId| !restored.nodes.contains_key(node);
+        let mut left = Vec::new();
+        for (node, host) in self.hosts.iter().filter(|(node, _)| is_unknown(node)) {
+            for (name, volume) in &host.host.volumes {
+                let is_last_copy = |rows: &u64| *rows == volume.rows;
+                if self.disks.rows.get(name).is_some_and(is_last_copy) {
+                    self.disks.rows.remove(name);
+                    let (id, rows) = (volume.identity.id.clone(), volume.rows);
+                    left.push(Write { node: *node, volume: name.clone(), id, rows, time: self.state.time });
+                }
+            }
+        }
+        for (place, write) in self.disks.unbound.last.clone() {
+            if self.holder(&write).is_some_and(|node| is_unknown(&node)) {
+                left.extend(self.disks.unbound.last.remove(&place));
+            }
+        }
+        self.disks.unbound.left.extend(left);
+    }
+
     /// A user has removed a copy, or its host.
     pub(super) fn discard_unbound(&mut self, node: NodeId, name: &str) {
         let Some(id) = self.volume(node, name).map(|volume| volume.identity.id.clone()) else { return };
@@ -109,15 +134,18 @@ impl World {
         }
         for write in self.disks.unbound.left.iter().chain(self.disks.unbound.last.values()) {
             let node = self.holder(write).ok_or_else(|| format!("the rows of {} are gone", write.volume))?;
-            let is_stranded = |copy: &stack_planner::volumes::VolumeCopy| {
-                copy.node == node && copy.state == CopyState::Kept(KeptReason::Stranded)
+            // A user has asked for the loss of a replaced copy.
+            let is_explained = |copy: &VolumeCopy| {
+                let is_left = matches!(copy.state, CopyState::Kept(KeptReason::Stranded) | CopyState::Outdated);
+                copy.node == node && !is_left
             };
             let is_reported =
                 copies::stranded(&self.state).any(|found| found.name == write.volume && found.nodes.contains(&node));
             let has_service =
                 !copies::deployed_users(&self.state, &write.volume).is_empty() || write.volume.contains(".own");
-            if has_service && !is_reported && copies::of(&self.state, &write.volume).iter().any(is_stranded) {
-                return Err(format!("the rows of {} on {} are no problem", write.volume, self.name(node)));
+            if has_service && !is_reported && !copies::of(&self.state, &write.volume).iter().any(is_explained) {
+                let known = (copies::of(&self.state, &write.volume), self.state.volumes.get(&write.volume));
+                return Err(format!("the rows of {} on {} are no problem: {known:?}", write.volume, self.name(node)));
             }
         }
         Ok(())

@@ -145,11 +145,7 @@ impl World {
         let Some(mut state) = self.dice.pick(&self.operator.backups).cloned() else { return Ok(()) };
         self.tell(|_| format!("operator: restores the backup of revision {}", state.revision));
         self.summary.restores += 1;
-        // A restored state cannot wait for a host that joined after the backup. Its copies are listed once it has joined again.
-        self.disks.unbound.detach(|_| true);
-        for (_, host) in self.hosts.iter().filter(|(node, _)| !state.nodes.contains_key(*node)) {
-            self.disks.rows.retain(|name, _| !host.host.volumes.contains_key(name));
-        }
+        self.leave_unknown_hosts(&state);
         // Assume that two restores never happen within one millisecond, and that clock skew is smaller than the time
         // between them.
         let now = self.leader_clock().max(self.state.time) + Milliseconds::from_seconds(1);
