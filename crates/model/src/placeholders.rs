@@ -31,6 +31,25 @@ impl Placeholders<'_> {
         Self::replace(text, |inside| Self::variable_name(inside).map(variable).or_else(|| self.value(inside)))
     }
 
+    /// Fills in what is the same for all tasks of a service, and gives the slot its usual spelling.
+    #[must_use]
+    pub fn fill_service(text: &str, service: &ServiceKey, labels: &BTreeMap<String, String>) -> String {
+        Self::replace(text, |name| match name {
+            ".Task.Slot" => Some(crate::spec::SLOT.to_owned()),
+            _ => Self::of_service(name, service, labels),
+        })
+    }
+
+    /// Whether a text with placeholders could expand to this one.
+    #[must_use]
+    pub fn matches(template: &str, text: &str) -> bool {
+        let pattern = Self::replace(template, |_| Some("\0".to_owned()));
+        let Some((first, others)) = pattern.split_once('\0') else { return false };
+        let (middle, last) = others.rsplit_once('\0').unwrap_or(("", others));
+        let rest = text.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
+        rest.and_then(|rest| middle.split('\0').try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))).is_some()
+    }
+
     /// The name in `env "NAME"`.
     #[must_use]
     pub fn variable_name(inside: &str) -> Option<&str> {
@@ -68,19 +87,24 @@ impl Placeholders<'_> {
         }
     }
 
-    fn value(&self, name: &str) -> Option<String> {
-        let key = self.service;
-        Some(match name {
-            ".Service.Name" => service_name(key, self.labels),
-            ".Service.ID" => key.to_string(),
+    fn of_service(name: &str, key: &ServiceKey, labels: &BTreeMap<String, String>) -> Option<String> {
+        match name {
+            ".Service.Name" => Some(service_name(key, labels)),
+            ".Service.ID" => Some(key.to_string()),
             // The label in which `docker stack deploy` stores the stack name.
-            r#"index .Service.Labels "com.docker.stack.namespace""# => key.stack.to_string(),
+            r#"index .Service.Labels "com.docker.stack.namespace""# => Some(key.stack.to_string()),
+            _ => None,
+        }
+    }
+
+    fn value(&self, name: &str) -> Option<String> {
+        Some(match name {
             ".Node.ID" => self.node.to_string(),
             ".Node.Hostname" => self.node_name.to_owned(),
             ".Task.ID" => self.task.to_string(),
             ".Task.Name" => self.task_name(),
             ".Task.Slot" => self.slot.to_string(),
-            _ => return None,
+            _ => return Self::of_service(name, self.service, self.labels),
         })
     }
 }
@@ -88,6 +112,16 @@ impl Placeholders<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_template_matches_what_it_can_expand_to() {
+        let template = "v-{{.Node.Hostname}}-x-{{ .Task.ID }}.db";
+        assert!(Placeholders::matches(template, "v-alpha-x-1.db"));
+        assert!(
+            ["v-alpha-1.db", "w-alpha-x-1.db", "v-alpha-x-1"].iter().all(|text| !Placeholders::matches(template, text))
+        );
+        assert!(!Placeholders::matches("plain", "plain"));
+    }
 
     #[test]
     fn known_placeholders_are_filled_and_others_stay() {

@@ -491,7 +491,7 @@ impl BackupSpec {
 }
 
 /// The placeholder for the slot of a task.
-const SLOT: &str = "{{.Task.Slot}}";
+pub const SLOT: &str = "{{.Task.Slot}}";
 
 impl VolumeSpec {
     /// The name that task specs use for the volume with this full name.
@@ -514,11 +514,20 @@ impl VolumeSpec {
             && self.driver_options.get("type").is_none_or(|kind| crate::inventory::is_local_file_system(kind))
     }
 
-    /// The full name without the replica number. `self` must come from a task spec.
+    /// The replica whose volume has this full name: the first one, if all share it. `self` must come from a task spec.
+    #[must_use]
+    pub fn slot_of(&self, name: &str) -> Option<Slot> {
+        let rest = name.strip_prefix(self.name_prefix()?)?;
+        let digits = rest.split(|character: char| !character.is_ascii_digit()).next();
+        let slot = Slot::Replica(if self.per_replica { digits?.parse().ok()? } else { 1 });
+        (self.name_for(slot)? == name).then_some(slot)
+    }
+
+    /// The full name up to the replica number. `self` must come from a task spec.
     #[must_use]
     pub fn name_prefix(&self) -> Option<&str> {
         let name = self.name.as_deref()?;
-        if self.per_replica { name.strip_suffix(SLOT) } else { Some(name) }
+        if self.per_replica { name.split(SLOT).next() } else { Some(name) }
     }
 
     /// The earliest [`crate::NodeDescription::protocol`] that supports the fields set on this volume.

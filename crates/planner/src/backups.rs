@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use stack_model::schedule::Schedule;
 use stack_model::spec::{BackupSpec, MountSource, ServiceSpec, StackSpec};
-use stack_model::{Content, Contents, FileKind, Milliseconds, NodeId, Phase, Slot, TaskId, Timestamp};
+use stack_model::{Content, Contents, FileKind, Milliseconds, NodeId, Phase, TaskId, Timestamp};
 
 use crate::inventory;
 use crate::state::{Stack, State};
@@ -28,10 +28,9 @@ pub struct Scheduled<'a> {
 /// The stack that schedules a volume's backups, even if no task has created the volume yet.
 #[must_use]
 pub fn schedule_of<'a>(state: &'a State, name: &'a str) -> Option<(&'a Stack, &'a BackupSpec)> {
-    let replica = name.rsplit_once('.').and_then(|(_, number)| number.parse().ok()).unwrap_or(1);
     state.services.iter().find_map(|(key, service)| {
         let stack = state.stacks.get(&key.stack).filter(|stack| !stack.removing)?;
-        let is_it = |volume: &Declared<'_>| volume.mounted.name_for(Slot::Replica(replica)).as_deref() == Some(name);
+        let is_it = |volume: &Declared<'_>| volume.mounted.slot_of(name).is_some();
         Some((stack, declared(stack, service).find(is_it)?.settings.backup.as_ref()?))
     })
 }

@@ -74,7 +74,9 @@ pub fn expected(state: &State, name: &str, node: NodeId) -> VolumeIdentity {
 /// Whether a node should have a volume but reported none, or a different one.
 #[must_use]
 pub fn is_missing(state: &State, name: &str, node: NodeId) -> bool {
-    let Some(copies) = state.inventories.get(&node).filter(|_| !volumes::is_host_path(name)) else { return false };
+    let is_unlisted = volumes::is_host_path(name)
+        || (volumes::templates::is_unresolved(name) && state.controllers_support(RECORDS_COPIES));
+    let Some(copies) = state.inventories.get(&node).filter(|_| !is_unlisted) else { return false };
     state.volumes.get(name).is_some_and(|home| home.is_on(node))
         && copies.get(name).is_none_or(|copy| !copy.identity.satisfies(&expected(state, name, node)))
 }
@@ -260,7 +262,9 @@ fn exclusive_claim(
     let mut claim = VolumeClaim { generation: state.revision, confirmed: true, ..VolumeClaim::default() };
     for (volume, name) in exclusive {
         if tracking::recorded_node(state, key, service, volume, &name) == Some(node) {
-            claim.expected.insert(name.to_string(), expected(state, &name, node));
+            if !(volumes::templates::is_unresolved(&name) && state.controllers_support(RECORDS_COPIES)) {
+                claim.expected.insert(name.to_string(), expected(state, &name, node));
+            }
         } else {
             claim.confirmed = false;
         }
@@ -326,11 +330,8 @@ pub(crate) fn of_volume<'a, T>(
     volume: &'a VolumeSpec,
 ) -> impl Iterator<Item = (&'a String, &'a T)> {
     volume.name_prefix().into_iter().flat_map(move |prefix| {
-        let candidates = by_name.range(prefix.to_owned()..).map_while(move |(name, entry)| {
-            let rest = name.strip_prefix(prefix)?;
-            Some((name, entry, if volume.per_replica { rest.parse::<u32>().is_ok() } else { rest.is_empty() }))
-        });
-        candidates.filter(|(_, _, is_it)| *is_it).map(|(name, entry, _)| (name, entry))
+        let candidates = by_name.range(prefix.to_owned()..).take_while(move |(name, _)| name.starts_with(prefix));
+        candidates.filter(|(name, _)| volume.slot_of(name).is_some())
     })
 }
 

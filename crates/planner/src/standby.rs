@@ -266,7 +266,10 @@ pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
             let complete = copy.volumes.iter().filter(|_| copy.taken_at.is_some());
             let (recorded, orphans): (Vec<_>, Vec<_>) = complete.partition(|(name, id)| is_of_record(state, name, id));
             if recorded.iter().all(|(name, _)| is_available(state, name) && is_replaced(name)) {
-                let keep_data = !orphans.is_empty();
+                // After a scale-up, the volume should have a copy but cannot.
+                let is_left = |name: &str| groups.iter().all(|(group, _)| !group.volumes.contains(name));
+                let keep_data = !orphans.is_empty()
+                    || recorded.iter().any(|(name, _)| is_left(name) && wanted(state).contains_key(name.as_str()));
                 steps.push(StandbyStep::Release { node: *node, name: name.clone(), copy: copy.clone(), keep_data });
             }
         }

@@ -9,6 +9,7 @@
 //! | [`location`] | on which node a slot must run |
 //! | [`claims`], `writers` | which copies a new task mounts, and when |
 //! | [`carrying`] | what moves together, and where |
+//! | [`templates`] | which names hosts give to volumes with placeholders |
 //! | `protection` | which volumes have standby copies and backups |
 
 pub(crate) mod anonymous;
@@ -21,6 +22,7 @@ mod mounts;
 pub(crate) mod protection;
 mod record;
 mod stored;
+pub mod templates;
 pub(crate) mod tracking;
 pub(crate) mod writers;
 

@@ -316,7 +316,10 @@ fn a_rollback_and_a_project_that_gets_its_old_name_back_say_where_the_newer_data
     assert!(output.contains("its data is in volume shop_rows"), "{output}");
     let output = deploy_as("shop", "db");
     assert!(output.contains("volume shop_rows has data of an earlier deploy. If the project was renamed"), "{output}");
+    assert!(output.contains("run `stack rm store` first"), "{output}");
+    must(&cluster, &["rm", "store"]);
     follow(&cluster, &output, "its data is in volume store_rows");
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "store");
     cluster.down();
 }
 
@@ -419,7 +422,7 @@ fn a_deploy_that_hides_a_part_of_a_volume_says_so() {
     deploy(&cluster, &[("db", "volumes: ['rows:/data', '/cache']")]);
     shell(&cluster, "shop/db", "mkdir /data/up && echo precious | tee /data/up/rows /cache/rows");
     let output = deploy(&cluster, &[("db", "volumes: ['rows:/data', 'renamed:/data/up', '/cache']")]);
-    assert!(output.contains("the new volume shop_renamed hides whatever `db` has written to /data/up"), "{output}");
+    assert!(output.contains("the new mount at /data/up hides whatever `db` has written there"), "{output}");
     let services = [("db", "volumes: [{type: volume, source: rows, target: /data, volume: {subpath: up}}, '/cache']")];
     let output = deploy(&cluster, &services);
     assert!(output.contains("`db` mounts another directory at /data. What it wrote there stays in volume shop_rows"));
@@ -428,5 +431,87 @@ fn a_deploy_that_hides_a_part_of_a_volume_says_so() {
     fs::write(&file, fs::read_to_string(&file).unwrap().replace("name: shop", "name: store")).unwrap();
     let output = must(&cluster, &["plan", &file]);
     assert!(output.contains("the anonymous volume that it had at /cache in another stack"), "{output}");
+    cluster.down();
+}
+
+#[test]
+fn volumes_with_placeholders_in_their_names_are_kept_and_found_again() {
+    let cluster = cluster(3, 1, &[]);
+    let file = project(&cluster, &[("db", "volumes: ['rows:/data']"), ("cache", "volumes: ['renamed:/data']")]);
+    let volumes = "rows: {name: '{{.Service.Name}}-{{ .Task.Slot }}-rows'}, renamed: {name: 'on-{{.Node.Hostname}}'}";
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}, renamed: {}", volumes)).unwrap();
+    must(&cluster, &["deploy", &file, "--stable", "0s"]);
+    let services = ["shop/db", "shop/cache"];
+    for service in services {
+        shell(&cluster, service, "echo precious >/data/rows");
+    }
+    must(&cluster, &["volume", "move", "shop_db-1-rows", "--to", other_worker(&host_of(&cluster, "shop/db"))]);
+    must(&cluster, &["stop", "shop"]);
+    must(&cluster, &["volume", "prune", "--yes"]);
+    must(&cluster, &["start", "shop"]);
+    assert_eq!(services.map(|service| shell(&cluster, service, "cat /data/rows")), ["precious"; 2]);
+    cluster.down();
+}
+
+#[test]
+fn a_global_service_that_leaves_its_host_or_its_volume_says_so() {
+    let cluster = cluster(2, 1, &[]);
+    let deploy_on = |host: &str, key: &str| {
+        let keys = format!(
+            "volumes: ['{key}:/data'], deploy: {{mode: global, placement: {{constraints: [node.hostname == {host}]}}}}"
+        );
+        deploy(&cluster, &[("db", &keys)])
+    };
+    deploy_on("node1", "rows");
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    let output = deploy_on("node2", "rows");
+    assert!(output.contains("`db` leaves node1, and its data there stays in volume shop_rows"), "{output}");
+    assert!(must(&cluster, &["volume", "backup", "shop_rows", "-", "--node", "node1"]).contains("precious"));
+    let output = deploy_on("node2", "renamed");
+    assert!(output.contains("The data stays in volume shop_rows. To use it again"), "{output}");
+    cluster.down();
+}
+
+#[test]
+fn a_task_whose_volume_is_missing_is_a_problem() {
+    let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    must(&cluster, &["stop", "shop"]);
+    fs::remove_dir_all(cluster.host_directory("node2").join("state/volumes/shop_rows")).unwrap();
+    must(&cluster, &["start", "shop", "--detach"]);
+    cluster.wait("a problem", || {
+        let output = cluster.stack(&["status", "--exit-code"]);
+        let is_reported = !output.status.success() && text(&output).contains("volume `shop_rows` is missing");
+        is_reported.then_some(()).ok_or(text(&output))
+    });
+    cluster.down();
+}
+
+#[test]
+fn a_restore_waits_for_a_reader_of_its_volume() {
+    use std::io::Read;
+    use std::process::Stdio;
+
+    let cluster = cluster(1, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data'], deploy: {}")]);
+    shell(&cluster, "shop/db", "echo saved >/data/rows");
+    let archive = cluster.scratch().join("rows.tar");
+    must(&cluster, &["volume", "backup", "shop_rows", archive.to_str().unwrap()]);
+    // More than all buffers hold, so that the backup lasts until its output is read.
+    shell(&cluster, "shop/db", "echo later >/data/rows && head -c 64000000 /dev/urandom >/data/large");
+    must(&cluster, &["stop", "shop"]);
+    let mut backup = cluster.command(&["volume", "backup", "shop_rows", "-"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut output = backup.stdout.take().unwrap();
+    output.read_exact(&mut [0]).unwrap();
+    let mut restore = cluster.command(&["volume", "restore", "shop_rows", archive.to_str().unwrap()]).spawn().unwrap();
+    cluster.wait("the unpacked archive", || {
+        let directories = fs::read_dir(cluster.host_directory("node1").join("state/volumes")).unwrap().flatten();
+        let mut files = directories.filter_map(|found| fs::read_to_string(found.path().join("_data/rows")).ok());
+        files.any(|rows| rows == "saved\n").then_some(()).ok_or(())
+    });
+    std::io::copy(&mut output, &mut std::io::sink()).unwrap();
+    assert!(backup.wait().unwrap().success() && restore.wait().unwrap().success());
+    must(&cluster, &["start", "shop"]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "saved");
     cluster.down();
 }

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stack_model::spec::{MountSource, ServiceSpec, VolumeSpec};
-use stack_model::{Contents, Digest, Origin, ServiceKey, ServiceName, StackSpec};
+use stack_model::placeholders::Placeholders;
+use stack_model::spec::{Mount, MountSource, SLOT, ServiceSpec, VolumeSpec};
+use stack_model::{Contents, Digest, Origin, ServiceKey, ServiceName, StackSpec, Task};
+use stack_planner::matches_constraints;
 use stack_planner::moves::node_name;
 use stack_planner::volumes::{copies, groups};
 use stack_planner::{Command, Entry, Stack, State};
@@ -30,6 +32,8 @@ fn mounted(spec: &StackSpec) -> Vec<Mounted<'_>> {
         let MountSource::Volume { name: Some(key), subpath, .. } = &mount.source else { return None };
         let volume = spec.volumes.get(key).filter(|volume| volume.is_local())?;
         let (full, subpath) = (spec.name.full_name(volume.name.as_ref(), key), subpath.as_deref());
+        let owner = ServiceKey { stack: spec.name.clone(), service: name.clone() };
+        let full = Placeholders::fill_service(&full, &owner, &service.container.labels).replace(SLOT, "1");
         let source = service.container.relative_mounts.get(key).map(|mount| mount.source.as_str());
         Some(Mounted { service: name, target: &mount.target, key, name: full, volume, source, subpath })
     });
@@ -114,7 +118,8 @@ pub(super) fn warnings(
         Some(stack) => [
             anonymous(state, &stack.spec, spec),
             host_paths(state, &stack.spec, &after),
-            hidden(state, &before, &after),
+            hidden(state, (&stack.spec, &before), (spec, &after)),
+            left_by_global(state, &stack.spec, spec, &after),
         ]
         .concat(),
         None => anonymous_of_other_stacks(state, spec, origin, sees),
@@ -125,15 +130,23 @@ pub(super) fn warnings(
     if !before.iter().chain(&stable).any(|one| is_dropped(&one)) && (deployed.is_some() || after.is_empty()) {
         return warnings;
     }
-    let (data, mut seen) = (Data { state, names: copies::names(state) }, BTreeSet::new());
+    // The volumes of global services belong to their hosts, and are not among those of the cluster.
+    let (cluster, mut seen) = (copies::names(state), BTreeSet::new());
+    let data = Data { state, names: before.iter().map(|old| old.name.as_str()).chain(cluster.clone()).collect() };
     for old in before.iter().chain(&stable).filter(is_dropped).filter(|old| seen.insert(&old.name)) {
-        let Some(volume) = data.of(&old.name) else { continue };
+        // A task that is newer than a restored state has already made the change.
+        let has_left = |task: &Task| {
+            (&task.service.stack, &task.service.service) == (&spec.name, old.service)
+                && !task.spec.volumes.contains_key(old.key)
+        };
+        let Some(volume) = data.of(&old.name).filter(|_| !state.newer_tasks().any(has_left)) else { continue };
         // What a failed release has put into its volume is older than what the stable version has written since.
         let is_stable = stable.iter().any(|one| one.name == old.name);
         let is_free = |new: &&Mounted<'_>| {
             (is_stable && new.service == old.service) || (is_new(new) && data.of(&new.name).is_none())
         };
-        let candidates = after.iter().filter(|new| new.target == old.target).filter(is_free);
+        let candidates =
+            after.iter().filter(|new| new.target == old.target && cluster.contains(volume)).filter(is_free);
         let remedy = match candidates.min_by_key(|new| new.service != old.service) {
             Some(new) => data.carry_over(spec, volume, new),
             None => {
@@ -162,9 +175,14 @@ pub(super) fn warnings(
         let Some(old) = of_former_name(&data, spec, origin, new).filter(|old| sees(old)) else { continue };
         let remedy = data.carry_over(spec, old, new);
         let condition = if data.of(&new.name).is_some() { "has data of an earlier deploy" } else { "is new and empty" };
+        let user = copies::deployed_users(state, old).first().map(|(key, ..)| key.stack.clone());
+        let user = user.map(|stack| {
+            format!(". Stack {stack} still uses it, so run `stack rm {stack}` first, which keeps volumes")
+        });
         warnings.push(format!(
-            "volume {} {condition}. If the project was renamed, its data is in volume {old}. {remedy}",
-            new.name
+            "volume {} {condition}. If the project was renamed, its data is in volume {old}. {remedy}{}",
+            new.name,
+            user.unwrap_or_default()
         ));
     }
     warnings
@@ -232,9 +250,7 @@ fn of_former_name<'a>(
         (is_removed && name != new.name && copies::deployed_users(data.state, name).is_empty())
             .then(|| data.of(name))?
     });
-    // A volume with data gives way only to one that the same services have used later.
-    let own = data.of(&new.name).map(|own| (true, affinity(own).1));
-    similar.max_by_key(|name| affinity(name)).filter(|name| Some(affinity(name)) > own)
+    similar.max_by_key(|name| affinity(name)).filter(|_| data.of(&new.name).is_none())
 }
 
 fn carry_over_anonymous(volume: &str) -> String {
@@ -272,22 +288,29 @@ fn anonymous_of_other_stacks(
 }
 
 /// Volumes that stay mounted, of which a service no longer sees a part.
-fn hidden(state: &State, before: &[Mounted<'_>], after: &[Mounted<'_>]) -> Vec<String> {
+fn hidden(
+    state: &State,
+    (old_spec, before): (&StackSpec, &[Mounted<'_>]),
+    (spec, after): (&StackSpec, &[Mounted<'_>]),
+) -> Vec<String> {
     let has_data = |one: &Mounted<'_>| {
         [one.name.clone(), format!("{}.1", one.name)].iter().any(|name| !copies::irreplaceable(state, name).is_empty())
     };
     let warning = |old: &Mounted<'_>| {
         let (service, name, own) = (old.service, &old.name, || after.iter().filter(|new| new.service == old.service));
-        let kept = own().find(|new| new.target == old.target && new.name == old.name)?;
-        let is_inner = |new: &&Mounted<'_>| {
-            new.name != old.name
-                && new.target.strip_prefix(old.target).is_some_and(|rest| rest.starts_with('/'))
-                && before.iter().all(|one| (one.service, one.target) != (new.service, new.target))
+        let (former, mounts) =
+            (&old_spec.services.get(service)?.container.mounts, &spec.services.get(service)?.container.mounts);
+        let kept = own().filter(|new| new.name == old.name).min_by_key(|new| new.target != old.target)?;
+        let covers = |new: &&Mount| {
+            let is_inner = new.target.strip_prefix(old.target).is_some_and(|rest| rest.starts_with('/'));
+            let is_new = former.iter().all(|one| one.target != new.target);
+            (if kept.target == old.target { is_inner && is_new } else { new.target == old.target })
+                && !own().any(|one| one.target == new.target && has_data(one))
         };
-        let text = if kept.subpath == old.subpath {
-            let Mounted { name: inner, target, .. } = own().filter(is_inner).find(|new| !has_data(new))?;
+        let text = if kept.subpath == old.subpath || kept.target != old.target {
+            let target = &mounts.iter().find(covers)?.target;
             format!(
-                "the new volume {inner} hides whatever `{service}` has written to {target}. That stays in volume {name}"
+                "the new mount at {target} hides whatever `{service}` has written there. That stays in volume {name}"
             )
         } else {
             let place = old.subpath.map(|subpath| format!("{subpath} of ")).unwrap_or_default();
@@ -299,6 +322,23 @@ fn hidden(state: &State, before: &[Mounted<'_>], after: &[Mounted<'_>]) -> Vec<S
         has_data(old).then_some(text)
     };
     before.iter().filter_map(warning).collect()
+}
+
+/// Volumes on hosts that the constraints of a global service no longer allow. No data holds or follows such a service.
+fn left_by_global(state: &State, old: &StackSpec, spec: &StackSpec, after: &[Mounted<'_>]) -> Vec<String> {
+    let warning = |new: &Mounted<'_>| {
+        let service = spec.services.get(new.service).filter(|service| service.mode.slots().is_none())?;
+        let former = old.services.get(new.service).filter(|former| former.placement != service.placement)?;
+        let nodes = copies::irreplaceable(state, &new.name).into_iter().filter_map(|node| state.nodes.get(&node));
+        let left = nodes.filter(|node| matches_constraints(node, former) && !matches_constraints(node, service));
+        let left: Vec<&str> = left.map(|node| node.name.as_str()).collect();
+        let (service, name, first) = (new.service, &new.name, left.first()?);
+        Some(format!(
+            "`{service}` leaves {}, and its data there stays in volume {name}. `stack volume backup {name} FILE --node {first}` saves it",
+            left.join(" and ")
+        ))
+    };
+    after.iter().filter_map(warning).collect()
 }
 
 /// Writable host paths whose place an empty volume takes.

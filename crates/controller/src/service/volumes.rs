@@ -322,8 +322,9 @@ pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure>
     for (node, response) in ask_all(context, &state, None).await {
         for volume in response? {
             let is_needed = volume.containers.iter().any(VolumeUserView::needs_volume);
-            let is_of_stack =
-                services(&state, &volume.name).next().is_some() || tasks(&state, &volume.name).next().is_some();
+            let is_of_stack = services(&state, &volume.name).next().is_some()
+                || tasks(&state, &volume.name).next().is_some()
+                || stack_planner::volumes::templates::may_be_mounted(&state, &volume.name);
             let is_moving = state.volumes.get(&volume.name).is_some_and(|found| found.moving().is_some());
             if !is_needed && !is_of_stack && !is_moving && !stranded.contains(volume.name.as_str()) {
                 unused.push(UnusedVolumeView {

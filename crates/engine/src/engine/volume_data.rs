@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::io::AsyncRead;
 use tokio_util::sync::CancellationToken;
@@ -18,6 +18,10 @@ use crate::volume::{ExclusiveClaim, Origin, ReadClaim, VolumeDataError, VolumeEr
 use stack_images::compression::compressor;
 use stack_images::pack::{PackError, Reading};
 use stack_images::stream::{channel, pump};
+
+/// How long a restore waits for those who read its volume.
+const READERS_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const READERS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a stalled client may keep containers paused.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -285,9 +289,21 @@ impl VolumeData<'_> {
         }
         let (writer, reader) = channel();
         let (engine, volume) = (self.engine.clone(), name.to_owned());
+        let abandoned = CancellationToken::new();
+        let _caller = abandoned.clone().drop_guard();
         let work = move || {
             let arrival = engine.volumes().receive(&volume, reader)?;
-            let _alone = engine.volumes().claim_alone(&volume).ok_or_else(|| busy(&volume))?;
+            // A standby round or a backup may be reading it. The leader repeats a move by itself.
+            let deadline = Instant::now() + READERS_TIMEOUT;
+            let _alone = loop {
+                if let Some(claim) = engine.volumes().claim_alone(&volume) {
+                    break claim;
+                }
+                std::thread::sleep(READERS_POLL_INTERVAL);
+                if only_own || abandoned.is_cancelled() || Instant::now() > deadline {
+                    return Err(busy(&volume));
+                }
+            };
             // A container may have started in the meantime.
             if check()? {
                 return Ok(None);

@@ -82,7 +82,8 @@ pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Res
     ports::fill(state, &spec.name, &mut services)?;
     crate::ingress::check(state, &spec.name, &services)?;
     for (key, service) in services.into_iter().filter(|(key, _)| in_scope(key)) {
-        let task_spec = task_spec(&spec, &key, &service)?;
+        let mut task_spec = task_spec(&spec, &key, &service)?;
+        crate::volumes::templates::resolve(state, &key, &mut task_spec);
         if is_edit {
             reconciliation::check_edit(state, &key, &task_spec)?;
         }

@@ -165,6 +165,12 @@ pub fn plan_move(state: &State, name: &str, to: Option<NodeId>) -> Result<GroupM
     }
     let from = only_node(state, name, &copies::current_nodes(state, name))?;
     let load = load(state, name, from);
+    if let Some(other) = load.volumes.iter().find(|name| super::templates::is_unresolved(name)) {
+        return stays(
+            name,
+            format!("`{other}` has another name on each host: use a name without placeholders of the node or the task"),
+        );
+    }
     let mut scheduler = Scheduler::exhaustive(state);
     let chosen =
         to.map_or_else(|| target(state, &mut scheduler, &load, from, None).or_else(|reason| stays(name, reason)), Ok)?;

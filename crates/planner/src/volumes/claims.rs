@@ -42,7 +42,7 @@ pub(crate) fn choose(state: &State, (key, service): Member<'_>, slot: Slot, node
         let mut chosen = ChosenCopies::default();
         for volume in spec.volumes.values().filter(|volume| volume.is_local() && !volume.external) {
             let Some(name) = &volume.name_for(slot).map(String::from) else { continue };
-            let record = state.volumes.get(name);
+            let record = state.volumes.get(name).filter(|_| !super::templates::is_unresolved(name));
             if let Some(record) = record.filter(|record| record.is_on(node)) {
                 // `apply` adds the volumes that the task has to itself.
                 if is_grouped && !is_alone(service) && !volume.per_replica && !volume.start_empty {

@@ -152,6 +152,7 @@ pub fn current_nodes(state: &State, name: &str) -> BTreeSet<NodeId> {
 #[must_use]
 pub fn names(state: &State) -> BTreeSet<&str> {
     let mut names: BTreeSet<&str> = state.volumes.keys().map(String::as_str).collect();
+    names.retain(|name| !super::templates::is_unresolved(name) || !deployed_users(state, name).is_empty());
     let mut unclaimed = imbl::OrdMap::new();
     for (name, copy) in state.inventories.values().flatten() {
         if copy.identity.generation > 0 || is_set_aside(name) || (copy.anonymous.is_some() && !copy.empty) {

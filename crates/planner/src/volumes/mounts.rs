@@ -137,12 +137,11 @@ pub fn services<'a, 'n>(
     state: &'a State,
     name: &'n str,
 ) -> impl Iterator<Item = (&'a ServiceKey, &'a Service, Slot)> + use<'a, 'n> {
-    let replica = name.rsplit_once('.').and_then(|(_, number)| number.parse().ok()).map(Slot::Replica);
     let is_anonymous = state.volumes.get(name).is_some_and(|volume| volume.anonymous().is_some());
     let named =
         (!is_anonymous).then(|| state.services.iter()).into_iter().flatten().filter_map(move |(key, service)| {
-            let mut slots = [Some(Slot::Replica(1)), replica].into_iter().flatten();
-            Some((key, service, slots.find(|slot| versions(state, service).any(|spec| has(spec, name, *slot)))?))
+            let mut volumes = versions(state, service).flat_map(|spec| spec.volumes.values());
+            Some((key, service, volumes.find_map(|volume| volume.slot_of(name))?))
         });
     named.chain(anonymous::services(state, name))
 }

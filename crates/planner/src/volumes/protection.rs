@@ -22,7 +22,8 @@ pub(crate) fn declared<'a>(stack: &'a Stack, service: &'a Service) -> impl Itera
         let mut settings = std::iter::once(&stack.spec).chain(older).filter_map(|spec| spec.volumes.get(key));
         let is_same = |settings: &&VolumeSpec| {
             let name = stack.spec.name.full_name(settings.name.as_ref(), key);
-            mounted.name_prefix().is_some_and(|prefix| prefix == name || prefix.strip_suffix('.') == Some(&name))
+            super::templates::is_unresolved(&name)
+                || mounted.name_prefix().is_some_and(|prefix| prefix == name || prefix.strip_suffix('.') == Some(&name))
         };
         Some(Declared { mounted, settings: settings.find(is_same)? })
     })

@@ -148,3 +148,11 @@ fn node_removal_accounts_for_unrecorded_volumes() {
     stack_planner::recovery::recover_without_controllers(&mut cluster.state, cluster.now, None);
     assert!(loss(&cluster.state, node(home)).is_unknown);
 }
+
+#[test]
+fn a_scale_up_that_ends_the_rounds_keeps_the_data_of_the_copy() {
+    let (mut cluster, _, standby) = protected();
+    cluster.scale("shop/db", 2);
+    cluster.settle_over_time();
+    assert_eq!(released(&cluster), [(node(standby), true)]);
+}

@@ -1,0 +1,48 @@
+//! Pure. Volume names with Docker's service templates, such as `data-{{.Task.Slot}}`.
+
+use std::sync::Arc;
+
+use stack_model::node::{MOVES_VOLUMES, RECORDS_COPIES};
+use stack_model::placeholders::Placeholders;
+use stack_model::spec::SLOT;
+use stack_model::{ServiceKey, TaskSpec};
+
+use super::mounts::versions;
+use crate::state::State;
+
+/// Whether only a host can tell the name of the volume. The record of such a name holds a task, but matches no inventory.
+pub(crate) fn is_unresolved(name: &str) -> bool {
+    name.contains("{{")
+}
+
+/// Gives a new task spec the names that hosts will use, so that a volume for each slot is one for each replica.
+pub(crate) fn resolve(state: &State, key: &ServiceKey, spec: &mut TaskSpec) {
+    let has_any = spec
+        .with_sidecars()
+        .flat_map(|spec| spec.volumes.values())
+        .any(|volume| volume.name.as_deref().is_some_and(is_unresolved));
+    if !has_any
+        || !state.controllers_support(RECORDS_COPIES)
+        || !state.nodes.keys().all(|node| state.supports(*node, MOVES_VOLUMES))
+    {
+        return;
+    }
+    for volume in spec.volumes.values_mut() {
+        let Some(name) = &mut volume.name else { continue };
+        *name = Placeholders::fill_service(name, key, &spec.container.labels);
+        volume.per_replica |= name.contains(SLOT);
+    }
+    for (name, sidecar) in &mut spec.sidecars {
+        resolve(state, &crate::affinity::sibling(key, name), Arc::make_mut(sidecar));
+    }
+}
+
+/// Whether a host may have given this name to the volume of a deployed service.
+#[must_use]
+pub fn may_be_mounted(state: &State, name: &str) -> bool {
+    let specs = state.services.values().flat_map(|service| versions(state, service));
+    let mut names = specs.flat_map(|spec| spec.volumes.values()).filter_map(|volume| {
+        volume.name.as_deref().filter(|name| !volume.per_replica || is_unresolved(&name.replace(SLOT, "")))
+    });
+    names.any(|template| Placeholders::matches(template, name))
+}
