@@ -1,5 +1,7 @@
 //! Pure. Services that run apart from their data, or from each other's.
 
+use std::collections::BTreeSet;
+
 use stack_model::alert::{AlertKind, DATA_KEY};
 use stack_planner::State;
 use stack_planner::moves::node_name;
@@ -47,11 +49,12 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
         let mount = state.volumes.get(*name).and_then(Volume::anonymous);
         let place = mount.map(|mount| format!(" (anonymous, at {})", mount.path)).unwrap_or_default();
         let back = copies::successor(state, name).map(|present| {
-            let stack = &service.stack;
-            format!(
-                "; `stack stop {stack} && stack volume restore {present} FILE && stack start {stack}` then puts it in the place of the \
-                 present data"
-            )
+            let users = copies::deployed_users(state, present).into_iter().map(|(key, ..)| key.stack.as_str());
+            let stacks: BTreeSet<&str> = users.chain([service.stack.as_str()]).collect();
+            let [stop, start] = ["stop", "start"].map(|verb| {
+                stacks.iter().map(|stack| format!("stack {verb} {stack}")).collect::<Vec<_>>().join(" && ")
+            });
+            format!("; `{stop} && stack volume restore {present} FILE && {start}` then puts it in the place of the present data")
         });
         let hint = format!(
             "`stack volume backup {name} FILE --node {first}` saves that data{}; `stack volume rm {name} --node {first}` discards it",

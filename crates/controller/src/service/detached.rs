@@ -214,16 +214,17 @@ fn of_removed_stack(
     left.map(warning).collect()
 }
 
-/// The deployed stacks that may be this project under its former name.
-fn former_stacks<'a>(state: &'a State, spec: &StackSpec, origin: Option<&Origin>) -> Vec<&'a Stack> {
-    let is_same = |stack: &&Stack| {
-        let (Some(ours), Some(theirs)) = (origin, &stack.origin) else { return false };
+/// The deployed stacks that may be this project under its former name, each with whether it came from the same directory.
+fn former_stacks<'a>(state: &'a State, spec: &StackSpec, origin: Option<&Origin>) -> Vec<(&'a Stack, bool)> {
+    let candidate = |stack: &'a Stack| {
+        let (ours, theirs) = (origin?, stack.origin.as_ref()?);
         // A renamed directory changes the origin, too.
         let is_renamed =
             ours.names_stack && ours.host == theirs.host && stack.spec.services.keys().eq(spec.services.keys());
-        !stack.removing && (ours.is_same_project(theirs) || is_renamed)
+        let has_origin = ours.is_same_project(theirs);
+        (!stack.removing && (has_origin || is_renamed)).then_some((stack, has_origin))
     };
-    state.stacks.values().filter(is_same).collect()
+    state.stacks.values().filter_map(candidate).collect()
 }
 
 /// The counterpart of a volume in the stack that is most likely to be this project under its former name.
@@ -233,9 +234,14 @@ fn of_former_name<'a>(
     origin: Option<&Origin>,
     new: &Mounted<'_>,
 ) -> Option<&'a str> {
-    let deployed = former_stacks(data.state, spec, origin);
-    let counterparts = deployed.into_iter().flat_map(|stack| mounted(&stack.spec)).filter(|old| {
-        old.name != new.name && (old.key == new.key || (old.service, old.target) == (new.service, new.target))
+    let deployed = former_stacks(data.state, spec, origin).into_iter();
+    let counterparts = deployed.flat_map(|(stack, has_origin)| {
+        // The names of the services alone are weak evidence.
+        let is_counterpart = move |old: &Mounted<'_>| match has_origin {
+            true => old.key == new.key || (old.service, old.target) == (new.service, new.target),
+            false => old.key == new.key && data.of(&new.name).is_none(),
+        };
+        mounted(&stack.spec).into_iter().filter(is_counterpart).filter(|old| old.name != new.name)
     });
     let affinity = |name: &str| copies::affinity(data.state, name, spec.services.keys());
     let of_deployed = counterparts.filter_map(|old| Some((old.key == new.key, data.of(&old.name)?)));
@@ -271,7 +277,10 @@ fn anonymous_of_other_stacks(
     for service in spec.services.keys() {
         let key = |stack: &StackSpec| ServiceKey { stack: stack.name.clone(), service: service.clone() };
         let removed = copies::anonymous_left_by(state, &key(spec)).map(|found| (found, "before the stack was removed"));
-        let renamed = former.iter().flat_map(|stack| copies::anonymous_of(state, &key(&stack.spec)));
+        let renamed = former
+            .iter()
+            .filter(|(_, has_origin)| *has_origin)
+            .flat_map(|(stack, _)| copies::anonymous_of(state, &key(&stack.spec)));
         let all = removed.chain(renamed.map(|found| (found, "in another stack, if the project was renamed")));
         for ((volume, path), occasion) in all.filter(|((volume, _), _)| sees(volume)) {
             left.entry((service, path, occasion)).or_default().push(volume);
