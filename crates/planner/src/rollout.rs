@@ -154,14 +154,14 @@ fn policy(service: &Service) -> &UpdatePolicy {
 /// Whether a new task starts before the slot's old task stops.
 pub(crate) fn starts_first(state: &State, service: &Service, old: &Task) -> bool {
     // The new container takes over the anonymous volumes of the old one.
-    allows_two(service) && !volumes::has_one_writer(state, service) && !volumes::has_anonymous(state, old)
+    allows_two(service) && !volumes::excludes_overlap(state, service) && !volumes::has_anonymous(state, old)
 }
 
 /// Whether a second task can run beside the slot's old task, whatever the update order.
 pub(crate) fn can_overlap(state: &State, key: &ServiceKey, service: &Service, old: &Task) -> bool {
     let mut networks = service.task_spec.networks.keys().filter_map(|name| state.networks.get(name));
     schedule::may_start_first(&service.spec)
-        && !volumes::has_one_writer(state, service)
+        && !volumes::excludes_overlap(state, service)
         && !volumes::has_anonymous(state, old)
         && !networks.any(|network| network.fixed.contains_key(key))
 }

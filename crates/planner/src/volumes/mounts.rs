@@ -8,6 +8,7 @@ use stack_model::spec::{MountSource, VolumeSpec};
 use stack_model::{ServiceKey, Slot, Task, TaskSpec};
 
 use super::anonymous;
+use super::record::VolumeKind;
 use crate::state::{Service, State};
 use crate::{inventory, schedule, sidecars};
 
@@ -78,6 +79,25 @@ pub(crate) fn has_one_writer(state: &State, service: &Service) -> bool {
             _ => false,
         })
     })
+}
+
+/// Whether a second task in a slot would write to the files that only the first one should: see [`has_one_writer`], and also the host
+/// paths of a single replica and all storage of a global service.
+pub(crate) fn excludes_overlap(state: &State, service: &Service) -> bool {
+    let is_global = service.spec.mode.slots().is_none();
+    let is_own = |access: Access<'_>| match access.volume {
+        Some(volume) => {
+            is_global
+                && !volume.start_empty
+                && !service.task_spec.with_sidecars().any(|spec| is_shipped(spec, &access.name))
+        }
+        None => {
+            let kind = state.volumes.get(access.name.as_ref()).map(|volume| &volume.kind);
+            (is_global || is_alone(service)) && kind != Some(&VolumeKind::HostPath { is_local: false })
+        }
+    };
+    has_one_writer(state, service)
+        || accesses(&service.task_spec, Slot::Replica(1)).filter(|access| access.writes).any(is_own)
 }
 
 /// One mount of a named volume on the node's disk, or of a host path that is not a system path.

@@ -264,3 +264,23 @@ fn replicas_that_write_to_shipped_files_are_reported() {
     cluster.say(task, |status| status.written_volumes = ["shop_site".to_owned()].into());
     assert_eq!(count(&cluster), 1);
 }
+
+#[test]
+fn an_update_never_runs_two_tasks_on_a_host_path_or_on_the_volume_of_a_global_service() {
+    for (mount, is_global, is_canary) in
+        [("/srv/db", false, false), ("/srv/db", false, true), ("x", true, false), ("x", true, true)]
+    {
+        let version = |image: &str| {
+            let db = mounting(image, &[mount]).with(|spec| {
+                spec.update.order = stack_model::spec::UpdateOrder::StartFirst;
+                spec.canary = is_canary.then_some(1);
+            });
+            shop([("db", if is_global { db.global() } else { db })])
+        };
+        let mut cluster = deployed(version("db:1"));
+        let slots = cluster.active("shop/db").len();
+        cluster.deploy(version("db:2"));
+        cluster.decide();
+        assert!(cluster.active("shop/db").iter().filter(|task| !task.held).count() <= slots, "{mount} {is_canary}");
+    }
+}
