@@ -241,10 +241,11 @@ pub struct VolumeUserView {
 }
 
 impl VolumeUserView {
-    /// Whether the container still needs the volume. A task's exited container is kept only for its log.
+    /// Whether the container still needs the volume. That of a task stays after the task has ended, also if it
+    /// never started, and no user can remove it.
     #[must_use]
     pub const fn needs_volume(&self) -> bool {
-        self.task.is_none() || !matches!(self.state, VolumeUserState::Exited)
+        self.task.is_none() || matches!(self.state, VolumeUserState::Running)
     }
 }
 
@@ -377,4 +378,19 @@ pub enum CopyStateView {
     Outdated,
     /// No task mounts it, and only a user removes it.
     Kept,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_container_of_a_task_needs_a_volume_only_while_it_runs() {
+        let needs = |task: Option<TaskId>| {
+            [VolumeUserState::Created, VolumeUserState::Running, VolumeUserState::Exited]
+                .map(|state| VolumeUserView { container: "db".to_owned(), task, state }.needs_volume())
+        };
+        assert_eq!(needs(Some("1896sn8wyqlbjlaldtlcsigfr".parse().unwrap())), [false, true, false]);
+        assert_eq!(needs(None), [true; 3]);
+    }
 }

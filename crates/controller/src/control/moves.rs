@@ -13,6 +13,7 @@ use stack_model::node::MOVES_VOLUMES;
 use stack_model::{Milliseconds, Node, NodeId};
 use stack_planner::moves::{Transfer, VolumeChange, VolumeMove, VolumeStep, of_generation, steps};
 use stack_planner::standby::{self, Group, Promotion};
+use stack_planner::volumes::Volume;
 use stack_planner::{Command, State};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -110,6 +111,14 @@ impl Control {
                                 self.note_standby_problem(&name, Some(error.message.clone())).await;
                             }
                             None
+                        }
+                        // The move would wait for its place for ever, perhaps with its tasks stopped.
+                        VolumeStep::Clean { node, .. } | VolumeStep::SetAside { node, .. } if failures >= ATTEMPTS => {
+                            let moving = state.volumes.get(&name).and_then(Volume::moving);
+                            moving.filter(|moving| moving.to == *node).map(|moving| VolumeChange::Abandon {
+                                generation: moving.generation,
+                                reason: format!("an old copy is in the way: {}", error.message),
+                            })
                         }
                         VolumeStep::Copy(_)
                         | VolumeStep::Abandon { .. }
