@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::ledger::{Account, Consent, Ledger, Sighting};
 use super::{Breach, Violation};
 use crate::case::{Kind, Project};
+use crate::listing::mentions;
 use crate::rows::{Probe, Row, Store};
 
 #[derive(Debug, Clone, Default)]
@@ -105,6 +106,10 @@ impl Ledger {
             Intent::Deploy(project) => {
                 if self.versions.last().is_some_and(|previous| all_stores(previous) != all_stores(project)) {
                     self.named_in(outcome.data_warnings()).for_each(|(_, account)| account.warned = true);
+                }
+                for line in outcome.data_warnings().lines().filter(|line| line.contains("keeps its own volume")) {
+                    let is_meant = |store: &Store| matches!(store, Store::Volume(name) if mentions(line, name));
+                    self.accounts.iter_mut().for_each(|(store, account)| account.is_separate |= is_meant(store));
                 }
                 if !outcome.was_rejected() {
                     self.add_version(project, outcome);

@@ -35,6 +35,8 @@ pub(super) struct Account {
     pub forked: bool,
     /// A deploy has warned that it detaches the data.
     pub warned: bool,
+    /// A deploy has warned that this nested relative mount is not part of the outer one.
+    pub is_separate: bool,
     /// The volumes in which its rows were found, or that are listed as its own.
     pub aliases: BTreeSet<String>,
     /// What it certainly contained from each time on.

@@ -46,8 +46,10 @@ fn split(seen: &Observation, store: &Store, account: &Account, readers: &[(&Prob
     let has_replicas = seen.services.iter().any(|service| service.desired > 1) && account.per_host;
     let stack = |probe: &Probe| probe.service.split('/').next().map(str::to_owned);
     let (writer, _) = readers.iter().find(|(probe, content)| content.writes && is_single(probe) && !has_replicas)?;
-    let (other, _) = readers.iter().find(|(probe, _)| {
+    let (other, _) = readers.iter().find(|(probe, content)| {
+        // A mount of the outer directory does not reach a separate store, on any host.
         is_single(probe)
+            && (content.writes || !account.is_separate)
             && probe.service != writer.service
             && probe.host != writer.host
             && stack(probe) == stack(writer)

@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::case::Project;
 use crate::listing::{self, ListedCopy};
 use crate::rows::{Content, Probe, Row};
 
@@ -117,6 +118,27 @@ fn services_that_share_a_store_share_a_host_and_its_rows() {
     assert_eq!(breaches(&ledger(), &pair("node1", rows("a", 0..10))), []);
     assert_eq!(breaches(&ledger(), &pair("node1", Vec::new())), [Breach::Split]);
     assert_eq!(breaches(&ledger(), &pair("node2", Vec::new())), [Breach::Split]);
+}
+
+#[test]
+fn a_nested_mount_is_apart_from_the_outer_one_only_after_a_warning() {
+    let project = Project {
+        name: "shop".to_owned(),
+        services: Vec::new(),
+        volumes: Vec::new(),
+        spares_first_host: false,
+        shipped: 0,
+    };
+    let mut outer = probe("shop/web", "node2", Vec::new());
+    outer.contents[0].writes = false;
+    let apart = seen(30, vec![probe("shop/db", "node1", rows("a", 0..10)), outer]);
+    for (warning, expected) in
+        [("", vec![Breach::Split]), ("DATA WARNING: `./data/up` keeps its own volume shop_rows, so", vec![])]
+    {
+        let mut ledger = ledger();
+        ledger.apply(&Intent::Deploy(project.clone()), &outcome(0, warning));
+        assert_eq!(breaches(&ledger, &apart), expected);
+    }
 }
 
 #[test]
