@@ -9,6 +9,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::{AnonymousVolume, Inventory, VolumeClaim, VolumeIdentity};
 use stack_model::node::{COMPARES_COPIES, RECORDS_COPIES, REPORTS_VOLUMES};
+use stack_model::placeholders::Placeholders;
 use stack_model::spec::VolumeSpec;
 use stack_model::{NodeId, Report, ServiceKey, Slot, Task, TaskId};
 
@@ -96,8 +97,11 @@ pub fn holders(state: &State, name: &str) -> BTreeSet<NodeId> {
     // A host that left and rejoined is a new node with the same disk.
     let min = home.map(|home| home.expected(home.last())).unwrap_or_default();
     let usable = || copies(state, name).filter(|(_, copy)| !copy.outdated && copy.identity.satisfies(&min));
-    let newest = usable().map(|(_, copy)| copy.identity.generation).max();
-    usable().filter(|(_, copy)| Some(copy.identity.generation) == newest).map(|(node, _)| node).collect()
+    // Copies that no task has claimed all have generation 0, also the empty one that a `docker run` leaves.
+    let compares_content = state.controllers_support(RECORDS_COPIES);
+    let rank = |copy: &ReportedCopy| (copy.identity.generation, compares_content && !copy.empty);
+    let best = usable().map(|(_, copy)| rank(copy)).max();
+    usable().filter(|(_, copy)| Some(rank(copy)) == best).map(|(node, _)| node).collect()
 }
 
 /// Creates a record for a volume without one, if exactly one node has it.
@@ -353,6 +357,11 @@ pub(crate) fn kept(state: &State, node: NodeId) -> Option<BTreeSet<String>> {
             let unrecorded =
                 copies.filter(|(name, copy)| !copy.outdated && (keeps_stranded || !has_record(state, name)));
             kept.extend(unrecorded.map(|(name, _)| name.clone()));
+            let templates = volumes::templates::unresolved(&service.task_spec).filter(|_| !service.removing);
+            for template in templates.filter(|_| keeps_stranded) {
+                let names = reported.into_iter().flat_map(OrdMap::keys);
+                kept.extend(names.filter(|name| Placeholders::matches(template, name)).cloned());
+            }
         }
         kept
     })

@@ -7,10 +7,11 @@ use serde_json::Value;
 use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
+use crate::guests::docker;
 use crate::inventory::rebuild;
 
 /// Each service is a name and its further keys. They run on workers.
-fn project(cluster: &NamespacedCluster, services: &[(&str, &str)]) -> String {
+pub fn project(cluster: &NamespacedCluster, services: &[(&str, &str)]) -> String {
     let service = |(name, keys): &(&str, &str)| format!("  {name}: {{<<: *base, {keys}}}\n");
     let base = r#"{image: "busybox:test", command: [sleep, "9999"], stop_grace_period: 0s, deploy: {placement: {constraints: [node.role == worker]}}}"#;
     let services: String = services.iter().map(service).collect();
@@ -20,30 +21,30 @@ fn project(cluster: &NamespacedCluster, services: &[(&str, &str)]) -> String {
     )
 }
 
-fn must(cluster: &NamespacedCluster, arguments: &[&str]) -> String {
+pub fn must(cluster: &NamespacedCluster, arguments: &[&str]) -> String {
     let output = cluster.stack(arguments);
     assert!(output.status.success(), "{arguments:?}: {}", text(&output));
     text(&output)
 }
 
-fn deploy(cluster: &NamespacedCluster, services: &[(&str, &str)]) -> String {
+pub fn deploy(cluster: &NamespacedCluster, services: &[(&str, &str)]) -> String {
     must(cluster, &["deploy", &project(cluster, services), "--stable", "0s"])
 }
 
-fn shell(cluster: &NamespacedCluster, service: &str, script: &str) -> String {
+pub fn shell(cluster: &NamespacedCluster, service: &str, script: &str) -> String {
     cluster.wait_ready(service, 1);
     cluster.stack_ok(&["exec", service, "--", "sh", "-c", script]).split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn host_of(cluster: &NamespacedCluster, service: &str) -> String {
+pub fn host_of(cluster: &NamespacedCluster, service: &str) -> String {
     cluster.wait_ready(service, 1)[0]["node"].as_str().expect("a name").to_owned()
 }
 
-fn other_worker(host: &str) -> &'static str {
+pub fn other_worker(host: &str) -> &'static str {
     if host == "node2" { "node3" } else { "node2" }
 }
 
-fn wait_for_readiness(cluster: &NamespacedCluster, host: &str, readiness: &str) {
+pub fn wait_for_readiness(cluster: &NamespacedCluster, host: &str, readiness: &str) {
     cluster.wait("the readiness of a host", || {
         let node =
             cluster.json(&["node", "ls"]).as_array().into_iter().flatten().find(|node| node["name"] == host).cloned();
@@ -51,7 +52,7 @@ fn wait_for_readiness(cluster: &NamespacedCluster, host: &str, readiness: &str) 
     });
 }
 
-fn wait_for_volume(cluster: &NamespacedCluster, is_it: impl Fn(&Value) -> bool) -> Value {
+pub fn wait_for_volume(cluster: &NamespacedCluster, is_it: impl Fn(&Value) -> bool) -> Value {
     cluster.wait("a volume", || {
         let volumes = cluster.json(&["volume", "ls"]);
         volumes.as_array().into_iter().flatten().find(|volume| is_it(volume)).cloned().ok_or(volumes.clone())
@@ -448,6 +449,9 @@ fn volumes_with_placeholders_in_their_names_are_kept_and_found_again() {
     must(&cluster, &["volume", "move", "shop_db-1-rows", "--to", other_worker(&host_of(&cluster, "shop/db"))]);
     must(&cluster, &["stop", "shop"]);
     must(&cluster, &["volume", "prune", "--yes"]);
+    for host in ["node2", "node3"] {
+        assert!(docker(&cluster, host, &["volume", "prune", "--all", "--force"]).status.success());
+    }
     must(&cluster, &["start", "shop"]);
     assert_eq!(services.map(|service| shell(&cluster, service, "cat /data/rows")), ["precious"; 2]);
     cluster.down();

@@ -87,9 +87,11 @@ pub(crate) fn excludes_overlap(state: &State, service: &Service) -> bool {
     let is_global = service.spec.mode.slots().is_none();
     let is_own = |access: Access<'_>| match access.volume {
         Some(volume) => {
-            is_global
-                && !volume.start_empty
-                && !service.task_spec.with_sidecars().any(|spec| is_shipped(spec, &access.name))
+            let has_data = || {
+                !service.task_spec.with_sidecars().any(|spec| is_shipped(spec, &access.name))
+                    || inventory::copies(state, &access.name).any(|(_, copy)| copy.identity.generation > 0)
+            };
+            is_global && !volume.start_empty && has_data()
         }
         None => {
             let kind = state.volumes.get(access.name.as_ref()).map(|volume| &volume.kind);

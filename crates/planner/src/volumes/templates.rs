@@ -37,12 +37,17 @@ pub(crate) fn resolve(state: &State, key: &ServiceKey, spec: &mut TaskSpec) {
     }
 }
 
+/// The names of a task's volumes that only its host can fill in.
+pub(crate) fn unresolved(spec: &TaskSpec) -> impl Iterator<Item = &str> {
+    spec.volumes.values().filter_map(|volume| {
+        let name = volume.name.as_deref().filter(|name| is_unresolved(name))?;
+        (!volume.per_replica || is_unresolved(&name.replace(SLOT, ""))).then_some(name)
+    })
+}
+
 /// Whether a host may have given this name to the volume of a deployed service.
 #[must_use]
 pub fn may_be_mounted(state: &State, name: &str) -> bool {
-    let specs = state.services.values().flat_map(|service| versions(state, service));
-    let mut names = specs.flat_map(|spec| spec.volumes.values()).filter_map(|volume| {
-        volume.name.as_deref().filter(|name| !volume.per_replica || is_unresolved(&name.replace(SLOT, "")))
-    });
+    let mut names = state.services.values().flat_map(|service| versions(state, service)).flat_map(unresolved);
     names.any(|template| Placeholders::matches(template, name))
 }

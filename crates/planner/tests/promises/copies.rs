@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeIdentity};
+use stack_model::spec::UpdateOrder;
 use stack_model::{Availability, Readiness, Report, Slot};
 use stack_planner::moves::{Transfer, VolumeChange, VolumeStep, steps};
 use stack_planner::volumes::{CopyState, KeptReason, carrying, copies};
@@ -292,4 +293,33 @@ fn a_relative_mount_without_a_reported_write_is_listed_while_its_host_is_down() 
     assert!(removal::loss(&cluster.state, node(home)).volumes.is_empty() && stranded(&cluster).is_empty());
     cluster.set_readiness(home, Readiness::Ready);
     assert_eq!((state_on(&cluster, "shop_site", home), unverified(&cluster)), (None, false));
+}
+
+#[test]
+fn an_empty_copy_without_a_record_attracts_no_task() {
+    for (with_data, empty) in [(2, 3), (3, 2)] {
+        let mut cluster = Cluster::of_nodes(3);
+        report(&mut cluster, with_data, holding(with_data, "shop_x", 0));
+        report(&mut cluster, empty, Inventory { empty: ["shop_x".to_owned()].into(), ..holding(empty, "shop_x", 0) });
+        cluster.deploy(shop([("db", mounting("db", &["x"]))]));
+        cluster.settle();
+        assert_eq!(number_of(&cluster, "shop/db"), with_data);
+    }
+}
+
+#[test]
+fn tasks_of_a_global_service_overlap_on_shipped_files_until_one_writes_to_them() {
+    for (generation, most) in [(0, 4), (1, 3)] {
+        let version = |image: &str| {
+            let web = service(image).global().with(|spec| spec.update.order = UpdateOrder::StartFirst);
+            let mut spec = shop([("web", web)]);
+            stack_testkit::specs::ship(&mut spec, "web", "site", "files");
+            spec
+        };
+        let mut cluster = deployed(version("web:1"));
+        report(&mut cluster, 1, holding(1, "shop_site", generation));
+        cluster.deploy(version("web:2"));
+        cluster.decide();
+        assert_eq!(cluster.active("shop/web").iter().filter(|task| !task.held).count(), most);
+    }
 }
