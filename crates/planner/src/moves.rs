@@ -499,7 +499,7 @@ fn check_settled(state: &State, name: &str, node: NodeId) -> Result<(), Rejected
         return Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
     }
     match volumes::users(state, name).find(|task| is_up(task.node)) {
-        Some(task) => Err(Rejected::VolumeInUse { volume: name.to_owned(), service: task.service.clone() }),
+        Some(task) => Err(Rejected::volume_in_use(name, task)),
         None => Ok(()),
     }
 }

@@ -98,7 +98,7 @@ pub enum Rejected {
     #[error("there is no volume `{volume}`")]
     UnknownClusterVolume { volume: String },
     /// A task still uses the volume.
-    #[error("volume `{volume}` is in use by `{service}`: stop it first (stack scale {service}=0)")]
+    #[error("volume `{volume}` is in use by `{service}`: stop it first (stack stop {service})")]
     VolumeInUse { volume: String, service: ServiceKey },
     #[error("volume `{volume}` cannot be moved: {reason}")]
     VolumeStays { volume: String, reason: String },
@@ -233,5 +233,15 @@ impl Rejected {
             Self::Locked { .. } => Some("`stack unlock STACK` removes the lock"),
             _ => None,
         }
+    }
+}
+
+impl Rejected {
+    /// A sidecar stops only with its partner, so the error names that.
+    #[must_use]
+    pub fn volume_in_use(volume: &str, task: &stack_model::Task) -> Self {
+        let partner = task.spec.container.sidecar.as_ref().map(|sidecar| &sidecar.partner);
+        let service = crate::affinity::sibling(&task.service, partner.unwrap_or(&task.service.service));
+        Self::VolumeInUse { volume: volume.to_owned(), service }
     }
 }

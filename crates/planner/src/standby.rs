@@ -313,7 +313,7 @@ pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> 
     let mut users = promoted(state, name, &found).into_iter().filter_map(|volume| {
         let user =
             volumes::tasks(state, volume).find(|task| state.is_up(task.node) && !volumes::is_waiting(state, task))?;
-        Some(Rejected::VolumeInUse { volume: volume.to_owned(), service: user.service.clone() })
+        Some(Rejected::volume_in_use(volume, user))
     });
     users.next().map_or(Ok(found), Err)
 }

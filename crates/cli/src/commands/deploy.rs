@@ -16,12 +16,14 @@ use stack_model::{Digest, Milliseconds, NodeRole, ServiceKey, ServiceName, Stack
 use crate::arguments::DeployArguments;
 use crate::commands::anonymous_volumes::AnonymousVolumes;
 use crate::commands::build::{self, Choice};
+use crate::commands::detached::ReleaseVolumes;
 use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
 use crate::commands::nesting;
 use crate::commands::restart::restart_rest;
 use crate::commands::route_report::RouteReport;
 use crate::commands::shipping::Mounts;
 use crate::commands::status::warn_about_data;
+use crate::commands::unconfirmed::Unconfirmed;
 use crate::commands::wait::{Follower, Goal, wait_for};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
@@ -68,6 +70,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     } else {
         Default::default()
     };
+    let declared = ReleaseVolumes::declared(&request.spec);
     let has_releases = supports_releases(&client, timeout).await?;
     let response = if has_releases {
         let commit = arguments.commit.or_else(|| origin::commit(Path::new(&request.origin.as_ref()?.directory)));
@@ -122,7 +125,11 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
             stable,
             ignores_updates: false,
         };
-        wait_for(&client, name.as_str(), goal, timeout).await?;
+        if let Err(failure) = wait_for(&client, name.as_str(), goal, timeout).await {
+            // The leader may have rolled the release back.
+            declared.warn_if_detached(&client, name.as_str()).await;
+            return Err(failure);
+        }
         if has_routes || routes.had_routes() {
             routes.finish(&client, name.as_str(), timeout.left()).await?;
         }
@@ -299,6 +306,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     let client = session.client()?;
     // Older controllers cannot list volumes.
     let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], timeouts.quick()).await.unwrap_or_default();
+    let mut unconfirmed = Unconfirmed::of(&client, stack).await;
     if let Err(error) = client.invoke::<Written>(routes::REMOVE_STACK, &[stack], timeouts.quick()).await {
         return Err(suggest_stack(&client, error.into(), stack).await);
     }
@@ -316,7 +324,9 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     let mut follower = Follower::new(&client, stack, timeouts);
     let mut progress = Progress::default();
     while let Some(status) = follower.next(None).await? {
+        unconfirmed.add(&status);
         let Some(view) = &status.stack else {
+            unconfirmed.warn(|_| true);
             output::progress(&format!("stack {stack} is gone"));
             return Ok(ExitCode::Done);
         };

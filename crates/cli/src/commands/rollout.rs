@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use stack_api::bodies::StatusQuery;
 use stack_api::releases::{LockRequest, ReleaseView, RolloutRequest};
-use stack_api::views::{StackStatus, VolumeView, Written};
+use stack_api::views::{StackStatus, Written};
 use stack_api::{Client, routes};
 use stack_model::release::{ReleaseOutcome, RolloutAction};
 
 use crate::arguments::{RolloutCommand, WaitArguments};
+use crate::commands::detached::ReleaseVolumes;
 use crate::commands::names::suggest_stack;
 use crate::commands::wait::{Follower, Goal, next_steps, title, wait_for};
 use crate::failure::{ExitCode, Failure};
@@ -29,13 +30,16 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
     };
     let (client, stack, timeouts) = (session.client()?, target.stack.as_str(), Timeouts::new(timeout));
     let request = RolloutRequest { action, release: target.release };
-    let before = if action == RolloutAction::Abort { volumes(&client).await } else { Vec::new() };
+    let before = match action {
+        RolloutAction::Abort => ReleaseVolumes::mounted(&client, stack).await,
+        RolloutAction::Pause | RolloutAction::Resume | RolloutAction::Promote => ReleaseVolumes::default(),
+    };
     let written: Written =
         match client.call(routes::ROLLOUT, &[stack], None::<&()>, Some(&request), timeouts.quick()).await {
             Ok(written) => written,
             Err(error) => return Err(suggest_stack(&client, error.into(), stack).await),
         };
-    warn_about_detached(&client, stack, &before).await;
+    before.warn_if_detached(&client, stack).await;
     output::progress(&match action {
         RolloutAction::Pause => {
             format!("the rollout of {stack} is paused; `stack rollout resume {stack}` continues it")
@@ -54,22 +58,6 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
         |release: &&ReleaseView| release.revision == written.revision || release.outcome != ReleaseOutcome::Succeeded;
     let goal = release.filter(is_affected).map_or_else(Goal::default, |release| Goal::release(release.revision));
     wait_for(&client, stack, goal, timeouts).await.map(|()| ExitCode::Done)
-}
-
-/// They only serve for warnings, so an error leaves none.
-async fn volumes(client: &Client) -> Vec<VolumeView> {
-    client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default()
-}
-
-/// Names the volumes with data that only an aborted release has mounted.
-async fn warn_about_detached(client: &Client, stack: &str, before: &[VolumeView]) {
-    let is_mounted = |volume: &&VolumeView| volume.services.iter().any(|key| key.stack.as_str() == stack);
-    let mounted: Vec<&str> = before.iter().filter(is_mounted).map(|volume| volume.name.as_str()).collect();
-    let after = if mounted.is_empty() { Vec::new() } else { volumes(client).await };
-    let detached = after.iter().filter(|volume| !is_mounted(volume) && !volume.only_on.is_empty());
-    for name in detached.map(|volume| volume.name.as_str()).filter(|name| mounted.contains(name)) {
-        output::data_warning(&format!("{stack} no longer mounts volume {name}. What the release wrote stays there"));
-    }
 }
 
 async fn fetch(client: &Client, stack: &str) -> Result<StackStatus, Failure> {

@@ -9,6 +9,7 @@ use stack_api::{Client, routes};
 use stack_model::{ServiceKey, StackName};
 
 use crate::commands::names::{NameResolver, NameTarget};
+use crate::commands::unconfirmed::Unconfirmed;
 use crate::commands::wait::{Goal, wait_for, wait_until_stopped};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
@@ -46,6 +47,7 @@ pub async fn stop(session: &Session, names: &[String], detach: bool, timeout: Du
     if !detach {
         for stack in stacks(&request.services) {
             wait_until_stopped(&client, stack.as_str(), &request.services, timeouts).await?;
+            Unconfirmed::of(&client, stack.as_str()).await.warn(|task| request.services.contains(&task.service));
         }
     }
     Ok(ExitCode::Done)

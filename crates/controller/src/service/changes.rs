@@ -13,7 +13,7 @@ use stack_planner::release::ReleaseOptions;
 use stack_planner::{Applied, Change, Command, Plan, Rejected, State};
 
 use super::stacks::{harden, same_name};
-use super::{Context, Deadline, Failure, cluster, images, preview, releases, written};
+use super::{Context, Deadline, Failure, cluster, data_warnings, images, preview, releases, written};
 
 /// Creates, changes or removes one service. The other services in `spec` must match their stored versions.
 pub async fn edit(
@@ -105,12 +105,12 @@ impl ServiceUpdate<'_> {
 
 /// Read-modify-write of one service. `change` edits the stack and returns whether to replace the tasks even if they are
 /// unchanged. It is called again if a concurrent request changed the stack. An error from `change` is returned in the
-/// inner `Result`.
+/// inner `Result`. Returns warnings about data.
 pub async fn update_service<E>(
     context: &Context,
     mut update: ServiceUpdate<'_>,
     change: impl Fn(&State, &mut StackSpec) -> Result<bool, E>,
-) -> Result<Result<Written, E>, Failure> {
+) -> Result<Result<Vec<String>, E>, Failure> {
     loop {
         let state = context.read().await?;
         let stored = state.stacks.get(update.stack).filter(|stack| !stack.removing);
@@ -130,11 +130,12 @@ pub async fn update_service<E>(
             cluster::set_registry(context, registry.to_owned(), SetRegistryRequest { credential }).await?;
             continue;
         }
+        let warnings = update.service.map(|name| data_warnings::of_service(context, &state, &edit.spec, name));
         let outcome = commit(context, &state, edit, update.deadline).await;
         let is_conflict = outcome.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Conflict);
         let revision = |state: &State| preview::revision(state, update.stack);
         if !is_conflict || update.deadline.has_passed() || revision(&*context.read().await?) == revision(&state) {
-            return outcome.map(Ok);
+            return outcome.map(|_| Ok(warnings.unwrap_or_default()));
         }
     }
 }

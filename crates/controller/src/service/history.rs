@@ -133,8 +133,8 @@ pub async fn rollback(
     let services = asked.service.map(|service| partial_deploy::with_steps(&[service].into(), [&spec, &*stack.spec]));
     super::stacks::harden(context, &state, &mut spec, services.as_ref());
     let merged = services.as_ref().map(|scope| partial_deploy::merge(&stack.spec, &spec, scope)).transpose()?;
-    let sees = |volume: &str| context.sees_object(&state, stack_model::access::ObjectKind::Volume, volume);
-    let data_warnings = super::detached::warnings(&state, merged.as_ref().unwrap_or(&spec), None, &sees);
+    let after = (merged.as_ref().unwrap_or(&spec), &Contents::new());
+    let data_warnings = super::data_warnings::of_stack(context, &state, after, None);
     let revision = stack.revision;
     let command = releases::command(&state, (spec, Contents::new()), Some(revision), services, options);
     let applied = context.propose(command).await?;

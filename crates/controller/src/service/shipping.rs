@@ -92,15 +92,14 @@ fn volume_at<'a>(container: &'a ContainerSpec, target: &str) -> Option<&'a Strin
     }
 }
 
-/// Pure. Rejects a deploy that would detach the data of an unchanged relative mount. Returns warnings for replicas that do not share
-/// one.
-pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String>, Failure> {
+/// Pure. Rejects a deploy that would detach the data of an unchanged relative mount.
+pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<(), Failure> {
     let reject = |message: String, hint: &str| Err(Failure::new(ErrorCode::Unprocessable, message).with_hint(hint));
     if let Some((_, mount)) = spec.relative_mounts().find(|(_, mount)| mount.files == Shipment::Pending) {
         return reject(format!("the files of `{}` were not uploaded", mount.source), "deploy with `stack deploy`");
     }
     let Some(old) = state.stacks.get(&spec.name).map(|stack| &stack.spec) else {
-        return Ok(unshared(state, None, spec));
+        return Ok(());
     };
     let full_name = |spec: &StackSpec, key: &String| {
         spec.name.full_name(spec.volumes.get(key).and_then(|volume| volume.name.as_ref()), key)
@@ -161,7 +160,7 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
             }
         }
     }
-    Ok(unshared(state, Some(old), spec))
+    Ok(())
 }
 
 /// Pure. The key of the volume of each relative path, and the directory in it if the path lies within another.
@@ -177,31 +176,4 @@ fn sources(spec: &StackSpec) -> BTreeMap<String, (&String, Option<&String>)> {
         Some((source, (key, subpath.as_ref())))
     });
     sources.collect()
-}
-
-/// Pure. Warnings about relative mounts with data whose services have, or had until now, several replicas.
-fn unshared(state: &ClusterState, old: Option<&StackSpec>, spec: &StackSpec) -> Vec<String> {
-    let is_spread = |service: &stack_model::ServiceSpec| {
-        service.mode.slots().is_some_and(|slots| slots > 1) && service.placement.constraints.is_empty()
-    };
-    let mut warnings = Vec::new();
-    for (name, service) in spec.services.iter().filter(|_| state.nodes.len() > 1) {
-        let was_spread = old.and_then(|old| old.services.get(name)).is_some_and(is_spread);
-        // A storage group keeps all replicas on one host.
-        let is_shared = |key: &String| {
-            spec.services
-                .iter()
-                .any(|(other, found)| other != name && found.container.relative_mounts.contains_key(key))
-        };
-        let own = service.container.relative_mounts.iter().filter(|(key, _)| !is_shared(key));
-        for (key, mount) in own.filter(|_| was_spread || is_spread(service)) {
-            if mount.is_for_data() || mount.writable && state.volumes.contains_key(&spec.name.full_name(None, key)) {
-                let source = &mount.source;
-                warnings.push(format!(
-                    "each host with a replica of `{name}` has its own data in {source} (`stack explain E0909`)"
-                ));
-            }
-        }
-    }
-    warnings
 }

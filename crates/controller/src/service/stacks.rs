@@ -7,7 +7,6 @@ use stack_api::ErrorCode;
 use stack_api::bodies::{DeployRequest, StackQuery, StatusQuery};
 use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::views::{DeployResponse, PlanView, ServiceView, StackDetail, StackStatus, StackView, Written};
-use stack_model::access::ObjectKind;
 use stack_model::node::RELEASES;
 use stack_model::spec::{MountSource, ServiceSpec, StackSpec};
 use stack_model::{Contents, ServiceName, StackName};
@@ -17,7 +16,7 @@ use stack_planner::{Command, State};
 
 use super::confinement::drops_net_raw;
 use super::{
-    Context, Deadline, Failure, admission, detached, images, partial_deploy, preview, releases, secrets, shipping,
+    Context, Deadline, Failure, admission, data_warnings, images, partial_deploy, preview, releases, secrets, shipping,
     views, volume_backups,
 };
 
@@ -129,10 +128,8 @@ async fn prepare(
     let command =
         Command::PutStack { spec: Box::new(spec.clone()), expected_revision: None, contents: contents.clone() };
     context.check(state, &command)?;
-    let mut data_warnings = shipping::check(state, &spec)?;
-    let sees = |volume: &str| context.sees_object(state, ObjectKind::Volume, volume);
-    data_warnings.extend(detached::warnings(state, &spec, body.origin.as_ref(), &sees));
-    data_warnings.extend(detached::separated(state, &spec, &contents));
+    shipping::check(state, &spec)?;
+    let data_warnings = data_warnings::of_stack(context, state, (&spec, &contents), body.origin.as_ref());
     volume_backups::check_targets(context, state, &spec, &contents).await?;
     Ok((contents, data_warnings))
 }

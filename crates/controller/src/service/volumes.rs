@@ -198,7 +198,7 @@ pub(super) async fn wait_for_ends(
     // A task that takes longer to stop is reported below.
     let _ = tokio::time::timeout(STOP_TIMEOUT, states.wait_for(is_settled)).await;
     match using(&context.store.state()) {
-        Some(task) => Err(Rejected::VolumeInUse { volume: name.to_owned(), service: task.service }.into()),
+        Some(task) => Err(Rejected::volume_in_use(name, &task).into()),
         None => Ok(()),
     }
 }

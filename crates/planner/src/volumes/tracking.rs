@@ -190,7 +190,7 @@ pub(crate) fn forget(state: &mut State, name: &str) -> Result<(), Rejected> {
     let has_it = |task: &&Task| is_anonymous || local_volumes(&task.spec, task.slot).any(|volume| volume == name);
     let is_up = |task: &&Task| state.nodes.get(&task.node).is_some_and(|node| node.readiness != Readiness::Down);
     if let Some(task) = tasks(state, name).filter(has_it).find(|task| task.status.ready && is_up(task)) {
-        return Err(Rejected::VolumeInUse { volume: name.to_owned(), service: task.service.clone() });
+        return Err(Rejected::volume_in_use(name, task));
     }
     inventory::give_up(state, name);
     super::anonymous::drop_record(state, name);

@@ -468,11 +468,16 @@ impl ServiceUpdate<'_> {
 
     /// The key of a volume in the stack.
     fn volume(&mut self, name: &str, options: &docker::VolumeOptions) -> String {
-        let full = |key: &str, given: &Option<String>| self.stack.name.full_name(given.as_ref(), key);
-        if let Some((key, _)) = self.stack.volumes.iter().find(|(key, volume)| full(key, &volume.name) == name) {
+        let StackSpec { name: stack, volumes, .. } = &mut *self.stack;
+        let driver = options.driver_config.clone().unwrap_or_default();
+        let is_meant = |(key, volume): &(&String, &mut VolumeSpec)| stack.full_name(volume.name.as_ref(), key) == name;
+        if let Some((key, volume)) = volumes.iter_mut().find(is_meant) {
+            // Validation rejects the change if a host has the volume. A mount without options only refers to it.
+            if !driver.options.is_empty() && !volume.external {
+                volume.driver_options = driver.options;
+            }
             return key.clone();
         }
-        let driver = options.driver_config.clone().unwrap_or_default();
         let mut labels = options.labels.clone();
         labels.remove(NAMESPACE);
         let volume = VolumeSpec {

@@ -22,7 +22,7 @@ pub async fn edit(
     (stack, service): (&StackName, Option<&ServiceName>),
     login: Option<(&str, RegistryCredential)>,
     change: impl Fn(&State, &mut StackSpec) -> Result<bool, SwarmError>,
-) -> Result<(), ApiError> {
+) -> Result<Vec<String>, ApiError> {
     let update = ServiceUpdate { stack, service, login, is_rollback: false, deadline: Deadline::after(TIMEOUT) };
     commit(swarm, actor, update, change).await
 }
@@ -33,7 +33,7 @@ pub async fn roll_back(
     actor: &Actor,
     key: &ServiceKey,
     change: impl Fn(&State, &mut StackSpec) -> Result<bool, SwarmError>,
-) -> Result<(), ApiError> {
+) -> Result<Vec<String>, ApiError> {
     let (stack, service) = (&key.stack, Some(&key.service));
     let update = ServiceUpdate { stack, service, login: None, is_rollback: true, deadline: Deadline::after(TIMEOUT) };
     commit(swarm, actor, update, change).await
@@ -44,11 +44,11 @@ async fn commit(
     actor: &Actor,
     update: ServiceUpdate<'_>,
     change: impl Fn(&State, &mut StackSpec) -> Result<bool, SwarmError>,
-) -> Result<(), ApiError> {
+) -> Result<Vec<String>, ApiError> {
     let request = swarm.begin(actor, routes::EDIT_STACK).await?;
     let change = |state: &State, spec: &mut StackSpec| change(state, spec).inspect(|_| accept::forget_unused(spec));
     match update_service(&request, update, change).await.map_err(cluster_error) {
-        Ok(changed) => Ok(changed.map(drop)?),
+        Ok(warnings) => Ok(warnings?),
         // Docker's status for a conflict is 409 for services, and 403 for other objects.
         Err(ClusterError::Conflict(text)) => Err(SwarmError::Conflict(text).into()),
         Err(error) => Err(error.into()),

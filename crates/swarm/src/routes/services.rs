@@ -105,16 +105,24 @@ pub async fn create(
         Ok(false)
     };
     let login = registry_login(&headers, &requested);
-    edit(&swarm, &actor, (&place.key.stack, Some(&place.key.service)), login, change).await?;
+    let about_data = edit(&swarm, &actor, (&place.key.stack, Some(&place.key.service)), login, change).await?;
+    let warnings = all_warnings(warnings, &about_data);
     Ok((StatusCode::CREATED, Json(json!({"ID": place.key.docker_id(), "Warnings": warnings}))))
 }
 
 /// Drops the platforms if the cluster does not support them yet. Docker's CLI sends platforms with every registry
 /// image, so rejecting them would block all deploys during an upgrade.
-fn drop_unknown_platforms(state: &ClusterState, spec: &mut ServiceSpec) -> Option<[&'static str; 1]> {
+fn drop_unknown_platforms(state: &ClusterState, spec: &mut ServiceSpec) -> Option<&'static str> {
     let placement = spec.task_template.placement.as_mut().filter(|_| !state.controllers_support(SWARM_OPTIONS))?;
     let warning = "Placement.Platforms is ignored: upgrade `stackd` on all controllers first";
-    (!std::mem::take(&mut placement.platforms).is_empty()).then_some([warning])
+    (!std::mem::take(&mut placement.platforms).is_empty()).then_some(warning)
+}
+
+/// Docker sends `null` if there are none.
+fn all_warnings(about_platforms: Option<&str>, about_data: &[String]) -> Option<Vec<String>> {
+    let about_data = about_data.iter().map(|warning| format!("DATA WARNING: {warning}"));
+    Some(about_platforms.map(str::to_owned).into_iter().chain(about_data).collect::<Vec<_>>())
+        .filter(|all| !all.is_empty())
 }
 
 /// Moves networks into the task template. Old clients specify them next to it instead.
@@ -156,12 +164,12 @@ pub async fn update(
             accept::put(state, spec, &key.service, &requested)
         }
     };
-    if rolls_back {
-        roll_back(&swarm, &actor, key, change).await?;
+    let about_data = if rolls_back {
+        roll_back(&swarm, &actor, key, change).await?
     } else {
-        edit(&swarm, &actor, (&key.stack, Some(&key.service)), registry_login(&headers, &requested), change).await?;
-    }
-    Ok(Json(json!({"Warnings": warnings})))
+        edit(&swarm, &actor, (&key.stack, Some(&key.service)), registry_login(&headers, &requested), change).await?
+    };
+    Ok(Json(json!({"Warnings": all_warnings(warnings, &about_data)})))
 }
 
 /// Rejects a change if a concurrent change to the same service came first.

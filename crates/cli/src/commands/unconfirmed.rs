@@ -1,0 +1,42 @@
+//! Tasks that a command has ended in the state alone. A host that is only partitioned keeps running them.
+
+use std::collections::BTreeSet;
+
+use stack_api::bodies::StatusQuery;
+use stack_api::views::{StackStatus, TaskView};
+use stack_api::{Client, routes};
+use stack_model::Phase;
+
+use crate::output;
+use crate::request::QUICK;
+
+/// The tasks of a stack whose host went down before it reported their end.
+#[derive(Default)]
+pub(super) struct Unconfirmed(Vec<TaskView>);
+
+impl Unconfirmed {
+    /// They only serve for a warning, so an error leaves none.
+    pub(super) async fn of(client: &Client, stack: &str) -> Self {
+        let status =
+            client.call(routes::STACK_STATUS, &[stack], Some(&StatusQuery::default()), None::<&()>, QUICK).await;
+        let mut found = Self::default();
+        status.iter().for_each(|status| found.add(status));
+        found
+    }
+
+    pub(super) fn add(&mut self, status: &StackStatus) {
+        // A node that has left the cluster has no name.
+        let is_down = |task: &&TaskView| !task.node_ready && task.node_name != task.node.to_string();
+        let may_run = |task: &&TaskView| task.phase == Phase::Lost || !task.phase.is_terminal();
+        self.0.extend(status.tasks.iter().filter(is_down).filter(may_run).cloned());
+    }
+
+    pub(super) fn warn(&self, is_meant: impl Fn(&TaskView) -> bool) {
+        let tasks = self.0.iter().filter(|task| is_meant(task));
+        for (node, service) in tasks.map(|task| (&task.node_name, &task.service)).collect::<BTreeSet<_>>() {
+            output::warning(&format!(
+                "{node} is down and has not confirmed the end of {service}. If it is only cut off, the task runs until it returns"
+            ));
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Pure. The volumes that a stack mounts, and the commands that copy one into another.
+
+use std::collections::BTreeSet;
+
+use stack_model::placeholders::Placeholders;
+use stack_model::spec::{MountSource, SLOT, VolumeSpec};
+use stack_model::{ServiceKey, ServiceName, StackSpec};
+use stack_planner::State;
+use stack_planner::moves::node_name;
+use stack_planner::volumes::copies;
+
+/// A named volume at a path of a service.
+pub(super) struct Mounted<'a> {
+    pub(super) service: &'a ServiceName,
+    pub(super) target: &'a str,
+    pub(super) key: &'a String,
+    /// Without the number of a replica.
+    pub(super) name: String,
+    pub(super) volume: &'a VolumeSpec,
+    /// The path of a relative mount.
+    pub(super) source: Option<&'a str>,
+    pub(super) subpath: Option<&'a str>,
+}
+
+pub(super) fn mounted(spec: &StackSpec) -> Vec<Mounted<'_>> {
+    // A step has the mounts of its service.
+    let services = spec.services.iter().filter(|(_, service)| service.pre_start_of().is_none());
+    let all =
+        services.flat_map(|(name, service)| service.container.mounts.iter().map(move |mount| (name, service, mount)));
+    let mounted = all.filter_map(|(name, service, mount)| {
+        let MountSource::Volume { name: Some(key), subpath, .. } = &mount.source else { return None };
+        let volume = spec.volumes.get(key).filter(|volume| volume.is_local())?;
+        let (full, subpath) = (spec.name.full_name(volume.name.as_ref(), key), subpath.as_deref());
+        let owner = ServiceKey { stack: spec.name.clone(), service: name.clone() };
+        let full = Placeholders::fill_service(&full, &owner, &service.container.labels).replace(SLOT, "1");
+        let source = service.container.relative_mounts.get(key).map(|mount| mount.source.as_str());
+        Some(Mounted { service: name, target: &mount.target, key, name: full, volume, source, subpath })
+    });
+    mounted.collect()
+}
+
+/// The names of the cluster's volumes that have data.
+pub(super) struct Data<'a> {
+    pub(super) state: &'a State,
+    pub(super) names: BTreeSet<&'a str>,
+}
+
+impl<'a> Data<'a> {
+    /// The volume, or its first one for a replica, if that has data.
+    pub(super) fn of(&self, name: &str) -> Option<&'a str> {
+        let names = [name, &format!("{name}.1")].map(|name| self.names.get(name).copied());
+        names.into_iter().flatten().find(|name| !copies::irreplaceable(self.state, name).is_empty())
+    }
+
+    /// `first`, or the volumes of all replicas.
+    pub(super) fn with_replicas(&self, first: &str, mounted: &Mounted<'_>) -> String {
+        let is_replica = |name: &&&str| {
+            let number = name.strip_prefix(&mounted.name).and_then(|rest| rest.strip_prefix('.'));
+            mounted.volume.per_replica
+                && number.is_some_and(|number| number.parse::<u32>().is_ok_and(|number| number > 1))
+        };
+        std::iter::once(first).chain(self.names.iter().filter(is_replica).copied()).collect::<Vec<_>>().join(", ")
+    }
+
+    /// The commands that give a new volume the data of an old one.
+    pub(super) fn carry_over(&self, spec: &StackSpec, old: &str, new: &Mounted<'_>) -> String {
+        let users: BTreeSet<_> =
+            mounted(spec).iter().filter(|one| one.name == new.name).map(|one| one.service).collect();
+        let is_partner =
+            |name: &&ServiceName| spec.services.get(*name).is_some_and(|found| found.container.sidecar.is_none());
+        let services = match users.iter().all(is_partner) {
+            true => users.iter().map(|service| format!("{}/{service}", spec.name)).collect::<Vec<_>>().join(" "),
+            false => spec.name.to_string(),
+        };
+        // A relative mount has no host before its first write.
+        let node = copies::current_nodes(self.state, old)
+            .first()
+            .filter(|_| new.source.is_some())
+            .map(|node| node_name(self.state, *node));
+        let node = node.map(|node| format!(" --node {node}")).unwrap_or_default();
+        let (replica, others) =
+            if new.volume.per_replica { (".1", ", and likewise for the other replicas") } else { ("", "") };
+        format!(
+            "To carry the data over after the deploy: `stack stop {services} && stack volume backup {old} - | stack volume restore \
+             {}{replica} -{node} && stack start {services}`{others}",
+            new.name
+        )
+    }
+}
+
+pub(super) fn carry_over_anonymous(volume: &str) -> String {
+    format!(
+        "To carry it over to a stopped service: `stack volume backup {volume} - | stack volume restore NEW -`; `stack volume \
+         ls` shows NEW"
+    )
+}

@@ -1,0 +1,110 @@
+//! Pure. Data that a new stack may be meant to have: its own from before a removal, or that of the project's former name.
+
+use std::collections::BTreeMap;
+
+use stack_model::{Origin, ServiceKey, StackSpec};
+use stack_planner::volumes::copies;
+use stack_planner::{Stack, State};
+
+use super::mounted::{Data, Mounted, carry_over_anonymous, mounted};
+
+/// Volumes that the stack had before its removal, if it now begins with empty ones instead.
+pub(super) fn of_removed_stack(
+    data: &Data<'_>,
+    spec: &StackSpec,
+    after: &[Mounted<'_>],
+    sees: &dyn Fn(&str) -> bool,
+) -> Vec<String> {
+    let empty: Vec<&Mounted<'_>> =
+        after.iter().filter(|new| !new.volume.start_empty && data.of(&new.name).is_none()).collect();
+    let Some(first) = empty.first() else { return Vec::new() };
+    let is_mounted =
+        |name: &str| after.iter().any(|new| name == new.name || name.strip_suffix(".1") == Some(&new.name));
+    let left = copies::left_by(data.state, &spec.name)
+        .filter(|name| !is_mounted(name) && sees(name) && data.of(name).is_some());
+    let warning = |old: &str| {
+        let reuse = format!("To use it again, mount a volume with `name: {old}`");
+        let remedy = match (first.source.is_some(), empty.iter().all(|other| other.name == first.name)) {
+            (false, true) => data.carry_over(spec, old, first),
+            (false, false) => reuse,
+            (true, _) => format!("{reuse}, and a `subpath` for a relative mount that was within it"),
+        };
+        format!("volume {old} has data of an earlier deploy of this stack, and is no longer mounted. {remedy}")
+    };
+    left.map(warning).collect()
+}
+
+/// The deployed stacks that may be this project under its former name, each with whether it came from the same directory.
+fn former_stacks<'a>(state: &'a State, spec: &StackSpec, origin: Option<&Origin>) -> Vec<(&'a Stack, bool)> {
+    let candidate = |stack: &'a Stack| {
+        let (ours, theirs) = (origin?, stack.origin.as_ref()?);
+        // A renamed directory changes the origin, too.
+        let is_renamed =
+            ours.names_stack && ours.host == theirs.host && stack.spec.services.keys().eq(spec.services.keys());
+        let has_origin = ours.is_same_project(theirs);
+        (!stack.removing && (has_origin || is_renamed)).then_some((stack, has_origin))
+    };
+    state.stacks.values().filter_map(candidate).collect()
+}
+
+/// The counterpart of a volume in the stack that is most likely to be this project under its former name.
+pub(super) fn of_former_name<'a>(
+    data: &Data<'a>,
+    spec: &StackSpec,
+    origin: Option<&Origin>,
+    new: &Mounted<'_>,
+) -> Option<&'a str> {
+    let deployed = former_stacks(data.state, spec, origin).into_iter();
+    let counterparts = deployed.flat_map(|(stack, has_origin)| {
+        // The names of the services alone are weak evidence.
+        let is_counterpart = move |old: &Mounted<'_>| match has_origin {
+            true => old.key == new.key || (old.service, old.target) == (new.service, new.target),
+            false => old.key == new.key && data.of(&new.name).is_none(),
+        };
+        mounted(&stack.spec).into_iter().filter(is_counterpart).filter(|old| old.name != new.name)
+    });
+    let affinity = |name: &str| copies::affinity(data.state, name, spec.services.keys());
+    let of_deployed = counterparts.filter_map(|old| Some((old.key == new.key, data.of(&old.name)?)));
+    if let Some((_, name)) = of_deployed.max_by_key(|(has_key, name)| (*has_key, affinity(name))) {
+        return Some(name);
+    }
+    let suffix = format!("_{}", new.key);
+    let similar = data.names.iter().filter_map(|name| {
+        let name = name.strip_suffix(".1").filter(|_| new.volume.per_replica).unwrap_or(name);
+        let stack = name.strip_suffix(&suffix)?.parse::<stack_model::StackName>().ok()?;
+        let is_removed = data.state.stacks.get(&stack).is_none_or(|stack| stack.removing);
+        (is_removed && name != new.name && copies::deployed_users(data.state, name).is_empty())
+            .then(|| data.of(name))?
+    });
+    similar.max_by_key(|name| affinity(name)).filter(|_| data.of(&new.name).is_none())
+}
+
+/// A stack that is deployed again gets new anonymous volumes, as after `docker compose down`. So does a renamed project.
+pub(super) fn anonymous_of_other_stacks(
+    state: &State,
+    spec: &StackSpec,
+    origin: Option<&Origin>,
+    sees: &dyn Fn(&str) -> bool,
+) -> Vec<String> {
+    let (mut left, former) = (BTreeMap::<_, Vec<&str>>::new(), former_stacks(state, spec, origin));
+    for service in spec.services.keys() {
+        let key = |stack: &StackSpec| ServiceKey { stack: stack.name.clone(), service: service.clone() };
+        let removed = copies::anonymous_left_by(state, &key(spec)).map(|found| (found, "before the stack was removed"));
+        let renamed = former
+            .iter()
+            .filter(|(_, has_origin)| *has_origin)
+            .flat_map(|(stack, _)| copies::anonymous_of(state, &key(&stack.spec)));
+        let all = removed.chain(renamed.map(|found| (found, "in another stack, if the project was renamed")));
+        for ((volume, path), occasion) in all.filter(|((volume, _), _)| sees(volume)) {
+            left.entry((service, path, occasion)).or_default().push(volume);
+        }
+    }
+    let warning = |((service, path, occasion), volumes): (_, Vec<&str>)| {
+        let remedy = carry_over_anonymous(if let [only] = volumes[..] { only } else { "OLD" });
+        format!(
+            "`{service}` starts without the anonymous volume that it had at {path} {occasion}. The data stays in volume {}. {remedy}",
+            volumes.join(", ")
+        )
+    };
+    left.into_iter().map(warning).collect()
+}
