@@ -115,6 +115,9 @@ pub struct RestoredVolumeView {
     /// The services that were stopped for the restore and are restarting.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restarted: Vec<ServiceKey>,
+    /// The other volumes of its services that are on other hosts. The services start once those have followed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub apart: Vec<String>,
 }
 
 /// `POST /v1/volumes/{volume}/move`.

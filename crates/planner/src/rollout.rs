@@ -153,8 +153,12 @@ fn policy(service: &Service) -> &UpdatePolicy {
 
 /// Whether a new task starts before the slot's old task stops.
 pub(crate) fn starts_first(state: &State, service: &Service, old: &Task) -> bool {
+    let leaves_node = || !state.is_up(old.node) || is_on_drained_node(state, old);
     // The new container takes over the anonymous volumes of the old one.
-    allows_two(service) && !volumes::excludes_overlap(state, service) && !volumes::has_anonymous(state, old)
+    allows_two(service)
+        && !volumes::excludes_overlap(state, service)
+        && (leaves_node() || !volumes::is_sole_writer(state, service, old))
+        && !volumes::has_anonymous(state, old)
 }
 
 /// Whether a second task can run beside the slot's old task, whatever the update order.
@@ -626,7 +630,15 @@ fn take_turns<'a>(
     }
     // Replace tasks that are not ready first, since that costs no availability, and then those that a drain waits for.
     candidates.sort_by_key(|Candidate { task, .. }| (task.status.ready, !is_on_drained_node(state, task), task.slot));
-    let parallelism = usize::try_from(policy.parallelism).unwrap_or(usize::MAX);
+    // `start-first` asks for no downtime, also where the storage makes the old task stop first.
+    let stops_first = |Candidate { task, .. }: &Candidate<'_>| task.status.ready && !starts_first(state, service, task);
+    let parallelism = match service.spec.mode.slots() {
+        Some(slots @ 2..) if allows_two(service) && candidates.iter().any(stops_first) => {
+            Some(policy.parallelism).filter(|count| (1..slots).contains(count)).unwrap_or(slots - 1)
+        }
+        _ => policy.parallelism,
+    };
+    let parallelism = usize::try_from(parallelism).unwrap_or(usize::MAX);
     needs.turn = Turn { candidates, in_flux, parallelism };
 }
 

@@ -27,8 +27,8 @@ pub(crate) mod tracking;
 pub(crate) mod writers;
 
 pub(crate) use mounts::{
-    accesses, excludes_overlap, has_anonymous, has_local_data, has_one_writer, is_alone, is_unwritten, is_waiting,
-    local_volumes, may_become_bound, versions,
+    accesses, excludes_overlap, has_anonymous, has_local_data, has_one_writer, is_alone, is_sole_writer, is_unwritten,
+    is_waiting, local_volumes, may_become_bound, versions,
 };
 pub use mounts::{is_host_path, services, spec, tasks, users};
 pub(crate) use record::SUPERSEDED;

@@ -37,6 +37,8 @@ pub struct MountedPath {
 struct Usage {
     mounted: MountedPath,
     found: Found,
+    /// It lies within a path that a service may write to.
+    is_within_writable: bool,
     /// The span of the first mount.
     place: Position,
 }
@@ -45,7 +47,7 @@ impl Usage {
     fn as_config(&self) -> Option<&FoundFile> {
         let Found::File(file) = &self.found else { return None };
         let is_small = usize::try_from(file.bytes).is_ok_and(|bytes| bytes <= Content::MAX_BYTES);
-        (is_small && !self.mounted.writable).then_some(file)
+        (is_small && !self.mounted.writable && !self.is_within_writable).then_some(file)
     }
 
     const fn is_supported(&self) -> bool {
@@ -96,7 +98,7 @@ pub(crate) fn mark(spec: &mut StackSpec, paths: &[MountedPath]) {
 fn usages(root: &Node, directory: &str, reader: &dyn Files) -> IndexMap<String, Usage> {
     let section = |name: &str| root.get(name).and_then(Node::as_mapping).into_iter().flatten();
     let mut keys: BTreeSet<String> = section("configs").chain(section("volumes")).map(|(key, _)| key.clone()).collect();
-    let mut usages = IndexMap::new();
+    let mut usages: IndexMap<String, Usage> = IndexMap::new();
     for item in section("services").filter_map(|(_, entry)| entry.node.get("volumes")?.as_sequence()).flatten() {
         let Some((written, _target)) = relative_bind(item) else { continue };
         let path = client_path(directory, written);
@@ -104,9 +106,14 @@ fn usages(root: &Node, directory: &str, reader: &dyn Files) -> IndexMap<String, 
             let (found, volume) = (reader.look(&path), new_key(written, &mut keys));
             let exists = found != Found::Nothing;
             let mounted = MountedPath { volume, source: normalised(written), path, exists, writable: false };
-            Usage { mounted, found, place: item.place }
+            Usage { mounted, found, is_within_writable: false, place: item.place }
         });
         usage.mounted.writable |= item.get("read_only").and_then(as_boolean) != Some(true);
+    }
+    let writable: Vec<String> =
+        usages.iter().filter(|(_, usage)| usage.mounted.writable).map(|(path, _)| path.clone()).collect();
+    for (path, usage) in &mut usages {
+        usage.is_within_writable = writable.iter().any(|outer| std::path::Path::new(path).starts_with(outer));
     }
     usages
 }

@@ -60,7 +60,7 @@ pub fn wait_for_volume(cluster: &NamespacedCluster, is_it: impl Fn(&Value) -> bo
 }
 
 /// Runs the commands between the backticks after `start`.
-fn follow(cluster: &NamespacedCluster, output: &str, start: &str) {
+pub fn follow(cluster: &NamespacedCluster, output: &str, start: &str) {
     let script =
         output.split_once(start).and_then(|(_, rest)| rest.split('`').nth(1)).unwrap_or_else(|| panic!("{output}"));
     let stack = cluster.command(&[]);

@@ -1,10 +1,14 @@
 //! A change that succeeds only in part, or that leaves data behind, says so to whichever client has made it.
 
+use std::fs;
+
 use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 use crate::guests::docker;
-use crate::storage::{deploy, host_of, must, other_worker, project, shell, wait_for_readiness, wait_for_volume};
+use crate::storage::{
+    deploy, follow, host_of, must, other_worker, project, shell, wait_for_readiness, wait_for_volume,
+};
 
 fn with_docker(cluster: &NamespacedCluster, host: &str, line: &str) -> String {
     let output = docker(cluster, host, &line.split(' ').collect::<Vec<_>>());
@@ -55,9 +59,13 @@ fn stop_and_rm_name_the_host_that_may_still_run_a_task() {
     let host = host_of(&cluster, "shop/db");
     cluster.dev(&["partition", &host]);
     wait_for_readiness(&cluster, &host, "down");
-    for command in ["stop", "rm"] {
-        let output = must(&cluster, &[command, "shop"]);
-        assert!(output.contains(&format!("{host} is down and has not confirmed the end of shop/db")), "{output}");
+    let unconfirmed = format!("{host} is down and has not confirmed the end of shop/db");
+    let stopped = "shop/db is stopped, so its replicas run only after `stack start shop/db`";
+    for (command, warning) in
+        [(["stop", "shop"], &*unconfirmed), (["scale", "shop/db=2"], stopped), (["rm", "shop"], &unconfirmed)]
+    {
+        let output = must(&cluster, &command);
+        assert!(output.contains(warning), "{output}");
     }
     cluster.down();
 }
@@ -77,5 +85,75 @@ fn a_move_fails_if_an_old_copy_on_its_target_cannot_be_removed() {
     let output = text(&cluster.stack(&["volume", "move", "shop_rows", "--to", &first]));
     assert!(output.contains("an old copy is in the way") && output.contains("holder"), "{output}");
     assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
+    cluster.down();
+}
+
+#[test]
+fn a_deploy_says_that_readers_or_another_mode_lack_the_data() {
+    let cluster = cluster(3, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data', '/cache']")]);
+    shell(&cluster, "shop/db", "echo precious | tee /data/rows /cache/rows");
+    let plan = |keys: &str| must(&cluster, &["plan", &project(&cluster, &[("db", keys)])]);
+    let output = plan("volumes: ['rows:/data:ro', '/cache'], deploy: {replicas: 3}");
+    assert!(output.contains("the replicas of `db` do not share volume shop_rows"), "{output}");
+    wait_for_volume(&cluster, |volume| volume["anonymous"].is_object() && volume["only_on"][0].is_string());
+    let output = plan("volumes: ['rows:/data', '/cache'], deploy: {mode: global}");
+    assert!(output.contains("`db` no longer mounts its anonymous volume at /cache"), "{output}");
+
+    let file = project(&cluster, &[("db", "volumes: ['renamed:/data', '/cache']")]);
+    let bound = "renamed: {driver_opts: {type: none, o: bind, device: /srv/db}}";
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("renamed: {}", bound)).unwrap();
+    let output = must(&cluster, &["plan", &file]);
+    assert!(output.contains("`stack volume backup shop_rows FILE`, and unpack that with tar in /srv/db"), "{output}");
+    cluster.down();
+}
+
+#[test]
+fn a_file_in_a_written_directory_is_shared_and_another_project_is_told_that_it_is_not() {
+    let cluster = cluster(3, 1, &[]);
+    for directory in ["data", "other"] {
+        fs::create_dir(cluster.scratch().join(directory)).unwrap();
+    }
+    let _ = cluster.file("data/rows", "shipped\n");
+    deploy(&cluster, &[("db", "volumes: ['./data:/data']"), ("web", "volumes: ['./data/rows:/rows:ro']")]);
+    shell(&cluster, "shop/db", "echo written >>/data/rows");
+    assert_eq!(shell(&cluster, "shop/web", "cat /rows"), "shipped written");
+
+    wait_for_volume(&cluster, |volume| volume["only_on"][0].is_string());
+    let other = cluster.file("other/app.yml", "services: {app: {image: 'busybox:test', volumes: ['../data:/data']}}");
+    let output = must(&cluster, &["plan", &other]);
+    assert!(output.contains("`../data` is not shared with stack shop, whose data is in volume shop_data"), "{output}");
+    cluster.down();
+}
+
+#[test]
+fn data_is_carried_over_to_the_host_of_the_new_stack() {
+    let cluster = cluster(3, 1, &[]);
+    fs::create_dir(cluster.scratch().join("data")).unwrap();
+    let _ = cluster.file("data/shipped", "");
+    deploy(&cluster, &[("db", "volumes: ['./data:/data']")]);
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    wait_for_volume(&cluster, |volume| volume["only_on"][0].is_string());
+    let host = other_worker(&host_of(&cluster, "shop/db"));
+    let keys = format!("volumes: ['./data:/data'], deploy: {{placement: {{constraints: [node.hostname == {host}]}}}}");
+    let output = must(&cluster, &["deploy", &project(&cluster, &[("db", &keys)]), "--name", "store", "--stable", "0s"]);
+    follow(&cluster, &output, "To carry the data over");
+    assert_eq!(shell(&cluster, "store/db", "cat /data/rows"), "precious");
+    cluster.down();
+}
+
+#[test]
+fn a_restore_on_another_host_names_the_volumes_that_must_follow() {
+    let cluster = cluster(3, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data', 'renamed:/files']")]);
+    shell(&cluster, "shop/db", "echo precious | tee /data/rows /files/rows");
+    let (host, archive) =
+        (other_worker(&host_of(&cluster, "shop/db")), cluster.scratch().join("rows.tar").display().to_string());
+    must(&cluster, &["stop", "shop"]);
+    must(&cluster, &["volume", "backup", "shop_rows", &archive]);
+    let output = must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", host]);
+    follow(&cluster, &output, "its services also need volume shop_renamed");
+    must(&cluster, &["start", "shop"]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows /files/rows"), "precious precious");
     cluster.down();
 }

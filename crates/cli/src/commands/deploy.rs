@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use stack_api::bodies::{DeployRequest, ScaleRequest};
 use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::routes::{self, Route};
-use stack_api::views::{DeployResponse, ImageSource, NodeView, ResolvedImage, VolumeView, Written};
+use stack_api::views::{DeployResponse, ImageSource, NodeView, ResolvedImage, ServiceView, VolumeView, Written};
 use stack_api::{Client, ClientError, ErrorBody, ErrorCode};
 use stack_model::node::RELEASES;
 use stack_model::{Digest, Milliseconds, NodeRole, ServiceKey, ServiceName, StackSpec};
@@ -280,6 +280,10 @@ pub async fn scale(
         client.call(routes::SCALE, &[], None::<&()>, Some(&ScaleRequest { replicas }), timeouts.quick()).await?;
     if !written.changed {
         output::progress("nothing to change");
+    }
+    let services: Vec<ServiceView> = client.invoke(routes::SERVICES, &[], timeouts.quick()).await.unwrap_or_default();
+    for ServiceView { key, .. } in services.iter().filter(|service| service.stopped && asked.contains(&service.key)) {
+        output::warning(&format!("{key} is stopped, so its replicas run only after `stack start {key}`"));
     }
     if !detach {
         for stack in stacks {

@@ -66,9 +66,32 @@ async fn can_nest(client: &Client, spec: &StackSpec, inner: &MountedPath) -> Res
     }
 }
 
+/// Warnings about paths that only symbolic links connect.
+fn linked(paths: &[MountedPath]) -> Vec<String> {
+    let resolved: Vec<_> =
+        paths.iter().filter_map(|one| Some((one, with_home(&one.path).canonicalize().ok()?))).collect();
+    let mut warnings = Vec::new();
+    for (index, (one, place)) in resolved.iter().enumerate() {
+        for (other, other_place) in resolved.iter().skip(index + 1) {
+            if (one.writable || other.writable) && (place.starts_with(other_place) || other_place.starts_with(place)) {
+                let is_nested =
+                    Path::new(&one.path).starts_with(&other.path) || Path::new(&other.path).starts_with(&one.path);
+                warnings.extend((!is_nested).then(|| {
+                    format!(
+                        "`{}` and `{}` have separate volumes, although a symbolic link connects them. To share their files, mount \
+                         the target of the link",
+                        one.source, other.source
+                    )
+                }));
+            }
+        }
+    }
+    warnings
+}
+
 /// Joins nested paths, and drops the inner ones from `paths`. Returns warnings about those that keep a volume of their own.
 pub async fn join(client: &Client, spec: &mut StackSpec, paths: &mut Vec<MountedPath>) -> Result<Vec<String>, Failure> {
-    let (mut all, mut warnings) = (paths.clone(), Vec::new());
+    let (mut all, mut warnings) = (paths.clone(), linked(paths));
     all.sort_by_key(|path| path.path.len());
     for inner in all.iter().filter(|inner| enclosing(&all, inner).is_some()) {
         let is_around =
@@ -93,6 +116,22 @@ pub async fn join(client: &Client, spec: &mut StackSpec, paths: &mut Vec<Mounted
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn paths_that_a_link_connects_get_a_warning() {
+        let root = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(root.path().join("data/up")).unwrap();
+        std::os::unix::fs::symlink("data", root.path().join("link")).unwrap();
+        let count = |sources: [&str; 2], writable: bool| {
+            let path = |source: &str| {
+                let path = root.path().join(source).display().to_string();
+                MountedPath { volume: source.to_owned(), source: source.to_owned(), path, exists: true, writable }
+            };
+            linked(&sources.map(path)).len()
+        };
+        assert_eq!([count(["data", "link"], true), count(["link/up", "data"], true)], [1, 1]);
+        assert_eq!([count(["data", "link"], false), count(["data", "data/up"], true)], [0, 0]);
+    }
 
     #[test]
     fn only_paths_that_are_written_join_the_innermost_one_around_them() {

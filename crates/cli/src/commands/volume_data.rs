@@ -167,6 +167,13 @@ fn print_restored(name: &str, restored: &RestoredVolumeView) {
             "{node} still has the previous data; to remove it: stack volume rm {name} --node {node}"
         ));
     }
+    for other in &restored.apart {
+        let node = &restored.node;
+        output::warning(&format!(
+            "its services also need volume {other}, and start only when that is on {node}: restore it there too, or run \
+             `stack volume move {other} --to {node}`"
+        ));
+    }
     for service in &restored.restarted {
         output::progress(&format!("{service} is restarting; `stack ps {service}` shows its state"));
     }

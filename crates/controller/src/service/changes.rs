@@ -130,12 +130,12 @@ pub async fn update_service<E>(
             cluster::set_registry(context, registry.to_owned(), SetRegistryRequest { credential }).await?;
             continue;
         }
-        let warnings = update.service.map(|name| data_warnings::of_service(context, &state, &edit.spec, name));
+        let warnings = data_warnings::of_stack(context, &state, (&edit.spec, &Contents::new()), None);
         let outcome = commit(context, &state, edit, update.deadline).await;
         let is_conflict = outcome.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Conflict);
         let revision = |state: &State| preview::revision(state, update.stack);
         if !is_conflict || update.deadline.has_passed() || revision(&*context.read().await?) == revision(&state) {
-            return outcome.map(|_| Ok(warnings.unwrap_or_default()));
+            return outcome.map(|_| Ok(warnings));
         }
     }
 }

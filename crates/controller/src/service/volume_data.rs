@@ -15,7 +15,7 @@ use stack_model::node::{COPIES_BLOCKS, MOVES_VOLUMES, READS_BACKUPS, RECORDS_COP
 use stack_model::{Node, NodeId, Readiness, ServiceKey};
 use stack_planner::moves::{Transfer, VolumeChange};
 use stack_planner::protocol::MinProtocol;
-use stack_planner::volumes::{self, Volume, carrying, copies};
+use stack_planner::volumes::{self, Volume, carrying, copies, location};
 use stack_planner::{Command, Rejected};
 
 use super::nodes::find_node;
@@ -111,10 +111,11 @@ fn restore_target<'a>(state: &'a stack_planner::State, name: &str, node: Option<
         }
         (None, [node]) => *node,
         (None, []) if state.nodes.len() == 1 => state.nodes.values().next().ok_or_else(|| unknown(name))?,
-        (None, []) => {
-            let message = format!("no host has volume `{name}`");
-            return Err(Failure::new(ErrorCode::Conflict, message).with_hint("specify a host with `--node`"));
-        }
+        // A relative mount has no copy before its first write.
+        (None, []) => location::of_users(state, name).and_then(|node| state.nodes.get(&node)).ok_or_else(|| {
+            Failure::new(ErrorCode::Conflict, format!("no host has volume `{name}`"))
+                .with_hint("specify a host with `--node`")
+        })?,
         (None, nodes) => return Err(several(name, nodes)),
     };
     if !state.is_up(node.id) {
@@ -164,7 +165,8 @@ async fn replace_data(
         context.propose(settle).await?;
     }
     let others = homes.iter().filter(|other| other.id != node.id).map(|other| other.name.clone());
-    Ok(RestoredVolumeView { node: node.name.clone(), outdated: others.collect(), replaced, restarted: Vec::new() })
+    let (outdated, apart) = (others.collect(), location::elsewhere(&after, name, node.id).into_iter().collect());
+    Ok(RestoredVolumeView { node: node.name.clone(), outdated, replaced, restarted: Vec::new(), apart })
 }
 
 /// Starts a move. Everything that can fail is checked before tasks are stopped.

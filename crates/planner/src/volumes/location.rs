@@ -10,7 +10,7 @@ use stack_model::{Availability, NodeId, Readiness, ServiceKey, Slot, Task};
 use super::groups::{self, Member};
 use super::mounts::{Access, accesses, has_anonymous, host_paths, is_alone, is_unwritten, may_become_bound};
 use super::record::{Volume, VolumeKind};
-use super::{anonymous, copies, tracking};
+use super::{anonymous, carrying, copies, tracking};
 use crate::moves::node_name;
 use crate::state::{Service, State};
 use crate::{inventory, schedule, sidecars, standby};
@@ -166,9 +166,11 @@ pub(crate) fn apart(state: &State, member: Member<'_>, slot: Slot, anchor: &Anch
     if let Some(lost) = [anchor, other].into_iter().find(|one| !state.is_up(one.node)) {
         return Some(lost.explain(state, "is down"));
     }
-    // A node that has an old copy of a volume cannot receive it.
-    let is_taken = inventory::reported(state, &other.name, anchor.node).is_some() && other.hold == Hold::Volume;
-    let (anchor, other) = if is_taken { (other, anchor) } else { (anchor, other) };
+    // A node that has a copy of its own cannot receive a volume, and a host path keeps the others of its group.
+    let is_taken = inventory::reported(state, &other.name, anchor.node).is_some_and(|copy| !copy.outdated);
+    let can_join = |one: &Anchor<'_>, to: &Anchor<'_>| carrying::plan_move(state, &one.name, Some(to.node)).is_ok();
+    let is_reversed = other.hold == Hold::Volume && (is_taken || (!can_join(other, anchor) && can_join(anchor, other)));
+    let (anchor, other) = if is_reversed { (other, anchor) } else { (anchor, other) };
     let (first, second) = (node_name(state, anchor.node), node_name(state, other.node));
     let remedy = format!(". To put them on one host: stack volume move {} --to {first}", other.name);
     let remedy = if other.hold == Hold::Unreported { "" } else { &remedy };
@@ -210,12 +212,36 @@ pub(crate) fn preferred(state: &State, key: &ServiceKey, service: &Service, slot
             own.or_else(|| volume.node_of_replica(replica)).or_else(|| is_alone(service).then(|| volume.last()))?;
         state.nodes.contains_key(&node).then_some(node)
     });
-    recorded.or_else(|| {
+    let of_global = || {
+        // Nothing records what the service wrote while it was global.
+        let mut tasks = state.tasks_of(key).filter(|task| matches!(task.slot, Slot::Node(_)));
+        tasks.find(|task| task.status.container.is_some()).map(|task| task.node)
+    };
+    recorded.or_else(|| (is_alone(service) && !mounted.is_empty()).then(of_global)?).or_else(|| {
         // The last task may have written what the leader does not know yet.
         let started = state.tasks_in(key, slot).filter(|task| task.status.container.is_some());
         let last = started.max_by_key(|task| task.revision)?;
         (has_anonymous(state, last) || may_become_bound(state, service, last)).then_some(last.node)
     })
+}
+
+/// The node on which the services of a volume run, or last ran.
+#[must_use]
+pub fn of_users(state: &State, name: &str) -> Option<NodeId> {
+    copies::deployed_users(state, name).into_iter().filter(|(_, service, _)| is_alone(service)).find_map(
+        |(key, service, slot)| {
+            let last = || state.tasks_in(key, slot).max_by_key(|task| task.revision).map(|task| task.node);
+            bound(state, key, service, slot).map(|anchor| anchor.node).or_else(last).filter(|node| state.is_up(*node))
+        },
+    )
+}
+
+/// The other named volumes that the users of a volume need, and that are not on this node.
+#[must_use]
+pub fn elsewhere(state: &State, name: &str, node: NodeId) -> BTreeSet<String> {
+    let users = copies::deployed_users(state, name).into_iter();
+    let needed = users.flat_map(|(key, service, slot)| volumes_of(state, key, service, slot));
+    needed.filter(|anchor| anchor.node != node && anchor.name != name).map(|anchor| anchor.name.into_owned()).collect()
 }
 
 /// A directory on another host that the slot's last task wrote to, if the new task does not start there.

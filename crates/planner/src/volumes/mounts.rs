@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use stack_model::inventory::{VolumeClaim, is_data_path, is_system_path};
+use stack_model::inventory::{VolumeClaim, is_data_path, is_system_path, overlap};
 use stack_model::node::RECORDS_COPIES;
 use stack_model::spec::{MountSource, VolumeSpec};
 use stack_model::{ServiceKey, Slot, Task, TaskSpec};
@@ -81,25 +81,35 @@ pub(crate) fn has_one_writer(state: &State, service: &Service) -> bool {
     })
 }
 
-/// Whether a second task in a slot would write to the files that only the first one should: see [`has_one_writer`], and also the host
-/// paths of a single replica and all storage of a global service.
-pub(crate) fn excludes_overlap(state: &State, service: &Service) -> bool {
-    let is_global = service.spec.mode.slots().is_none();
-    let is_own = |access: Access<'_>| match access.volume {
+/// Whether a service writes to files that only one host has, and that it would miss.
+fn writes_local_data(state: &State, service: &Service) -> bool {
+    let has_data = |access: Access<'_>| match access.volume {
         Some(volume) => {
-            let has_data = || {
-                !service.task_spec.with_sidecars().any(|spec| is_shipped(spec, &access.name))
+            let is_written = || {
+                !service.task_spec.with_sidecars().any(|spec| is_unwritten(state, spec, &access.name))
                     || inventory::copies(state, &access.name).any(|(_, copy)| copy.identity.generation > 0)
             };
-            is_global && !volume.start_empty && has_data()
+            !volume.start_empty && is_written()
         }
         None => {
             let kind = state.volumes.get(access.name.as_ref()).map(|volume| &volume.kind);
-            (is_global || is_alone(service)) && kind != Some(&VolumeKind::HostPath { is_local: false })
+            kind != Some(&VolumeKind::HostPath { is_local: false })
         }
     };
-    has_one_writer(state, service)
-        || accesses(&service.task_spec, Slot::Replica(1)).filter(|access| access.writes).any(is_own)
+    accesses(&service.task_spec, Slot::Replica(1)).filter(|access| access.writes).any(has_data)
+}
+
+/// Whether a second task in a slot would write to the files that only the first one should: see [`has_one_writer`], and also the host
+/// paths of a single replica and all storage of a global service.
+pub(crate) fn excludes_overlap(state: &State, service: &Service) -> bool {
+    let is_one_per_node = service.spec.mode.slots().is_none() || is_alone(service);
+    has_one_writer(state, service) || (is_one_per_node && writes_local_data(state, service))
+}
+
+/// Whether a task is the only replica that writes to the copies on its node. Nothing then shows that its program can share them.
+pub(crate) fn is_sole_writer(state: &State, service: &Service, task: &Task) -> bool {
+    let is_sibling = |other: &Task| other.service == task.service && other.slot != task.slot && other.is_active();
+    writes_local_data(state, service) && !state.tasks_on(task.node).any(is_sibling)
 }
 
 /// One mount of a named volume on the node's disk, or of a host path that is not a system path.
@@ -115,7 +125,16 @@ pub(crate) struct Access<'a> {
 impl Access<'_> {
     /// Whether both mount some of the same files.
     pub(crate) fn overlaps(&self, other: &Access<'_>) -> bool {
-        stack_model::inventory::overlap(&self.name, &other.name)
+        overlap(&self.name, &other.name) || overlap(self.directory(), other.directory())
+    }
+
+    /// The host path behind a volume that binds one, or else the name.
+    fn directory(&self) -> &str {
+        let options = self.volume.map(|volume| &volume.driver_options);
+        let is_bind = |flags: &String| flags.split(',').any(|flag| matches!(flag, "bind" | "rbind"));
+        let device =
+            options.filter(|options| options.get("o").is_some_and(is_bind)).and_then(|options| options.get("device"));
+        device.filter(|device| is_data_path(device)).map_or(&self.name, String::as_str)
     }
 }
 

@@ -1,4 +1,6 @@
-//! Pure. The handover of storage from one service to another, as in a rename. The new writer starts after the old one has ended.
+//! Pure. The handover of storage from one service to another, as in a rename, or between the modes of one. The new writer starts after the old one has ended.
+
+use std::mem::discriminant;
 
 use stack_model::{DesiredState, NodeId, ServiceKey, Slot, Task, TaskSpec};
 
@@ -48,7 +50,9 @@ pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, no
                 && sidecars::members(key, &service.task_spec).all(|(own, _)| *own != task.service)
         };
         let writers = state.tasks_on(node).filter(|task| !task.held && schedule::occupies_slot(state, task));
-        let old = writers.filter(is_other).filter(|task| writes(&task.spec, task.slot, &storage)).find(is_leaving)?;
+        let has_former_mode = |task: &&Task| task.service == *key && discriminant(&task.slot) != discriminant(&slot);
+        let mut rivals = writers.filter(|task| writes(&task.spec, task.slot, &storage));
+        let old = rivals.find(|task| has_former_mode(task) || (is_other(task) && is_leaving(task)))?;
         Some(format!("waiting until {} no longer writes to `{}`", located(state, old), storage.name))
     })
 }

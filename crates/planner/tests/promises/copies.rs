@@ -323,3 +323,21 @@ fn tasks_of_a_global_service_overlap_on_shipped_files_until_one_writes_to_them()
         assert_eq!(cluster.active("shop/web").iter().filter(|task| !task.held).count(), most);
     }
 }
+
+#[test]
+fn volumes_that_are_apart_are_to_meet_on_the_node_of_a_host_path() {
+    for restored in ["shop_x", "shop_y"] {
+        let mut cluster = deployed(shop([("db", mounting("db", &["x", "y", "/srv/db"]))]));
+        let (task, home) = (cluster.active("shop/db")[0].id, number_of(&cluster, "shop/db"));
+        cluster.say(task, |status| status.host_paths = [("/srv/db".to_owned(), true)].into());
+        let set_stopped = |stopped| Command::SetStopped { services: [key("shop/db")].into(), stopped };
+        cluster.must(set_stopped(true));
+        cluster.settle();
+        let change = VolumeChange::Settle { node: node(home % 3 + 1) };
+        cluster.must(Command::ChangeVolume { name: restored.to_owned(), change });
+        cluster.must(set_stopped(false));
+        cluster.settle();
+        let reason = cluster.unplaced("shop/db");
+        assert!(reason.ends_with(&format!("stack volume move {restored} --to node-{home}")), "{reason}");
+    }
+}

@@ -284,3 +284,56 @@ fn an_update_never_runs_two_tasks_on_a_host_path_or_on_the_volume_of_a_global_se
         assert!(cluster.active("shop/db").iter().filter(|task| !task.held).count() <= slots, "{mount} {is_canary}");
     }
 }
+
+fn start_first(image: &str, replicas: u32, parallelism: u32) -> StackSpec {
+    shop([("db", mounting(image, &["x"]).replicas(replicas).start_first().parallelism(parallelism))])
+}
+
+#[test]
+fn start_first_overlaps_only_on_a_copy_that_replicas_share_already() {
+    for (replicas, launched) in [(2, 2), (6, 7)] {
+        let mut cluster = deployed(start_first("db:1", replicas, 1));
+        cluster.deploy(start_first("db:2", replicas, 1));
+        cluster.decide();
+        assert_eq!(cluster.active("shop/db").iter().filter(|task| !task.held).count(), launched);
+    }
+}
+
+#[test]
+fn start_first_keeps_a_replica_if_storage_makes_the_others_stop_first() {
+    for parallelism in [0, 2, 3] {
+        let mut cluster = deployed(start_first("db:1", 3, parallelism));
+        cluster.deploy(start_first("db:2", 3, parallelism));
+        cluster.decide();
+        assert_eq!(cluster.active("shop/db").iter().filter(|task| task.held).count(), 2);
+    }
+}
+
+#[test]
+fn a_change_of_the_mode_waits_for_the_old_writer_and_stays_with_its_files() {
+    for number in 1..=3 {
+        let global = || {
+            shop([("db", mounting("db", &["/srv/db"]).global().only_where("node.hostname", &format!("node-{number}")))])
+        };
+        let mut cluster = deployed(global());
+        for next in [shop([("db", mounting("db", &["/srv/db"]))]), global()] {
+            cluster.deploy(next);
+            cluster.decide();
+            assert!(cluster.active("shop/db").is_empty());
+            cluster.settle();
+            assert_eq!(number_of(&cluster, "shop/db"), number);
+        }
+    }
+}
+
+#[test]
+fn a_volume_that_binds_a_host_path_is_shared_with_the_mounts_of_that_path() {
+    let mut spec =
+        shop([("a", mounting("a", &["x"])), ("b", mounting("b", &["y:ro"])), ("c", mounting("c", &["/srv/db/up"]))]);
+    let options = [("type", "none"), ("o", "rw,bind"), ("device", "/srv/db")];
+    for volume in spec.volumes.values_mut() {
+        volume.driver_options = options.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+    }
+    let cluster = deployed(spec);
+    assert_eq!(["shop/b", "shop/c"].map(|name| number_of(&cluster, name)), [number_of(&cluster, "shop/a"); 2]);
+}

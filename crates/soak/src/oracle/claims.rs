@@ -73,6 +73,10 @@ impl Claim {
         };
         match self {
             Self::Deployed(project) => not_deployed(project, seen),
+            // `stack start` has the claim that they run.
+            Self::Replicas { service, .. } if seen.service(service).is_some_and(|service| service.stopped) => {
+                unfinished(&|task| task.service == *service)
+            }
             Self::Replicas { service, count } => wrong_count(seen, service, *count),
             Self::Running { scope } => {
                 let mut services = seen.services.iter().filter(|service| is_within(&service.key, scope));

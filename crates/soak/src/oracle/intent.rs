@@ -105,7 +105,9 @@ impl Ledger {
             Intent::Keep => {}
             Intent::Deploy(project) => {
                 if self.versions.last().is_some_and(|previous| all_stores(previous) != all_stores(project)) {
-                    self.named_in(outcome.data_warnings()).for_each(|(_, account)| account.warned = true);
+                    let lines = outcome.data_warnings().lines().filter(|line| !line.contains("do not share volume"));
+                    let about_detached = lines.collect::<Vec<_>>().join("\n");
+                    self.named_in(&about_detached).for_each(|(_, account)| account.warned = true);
                 }
                 for line in outcome.data_warnings().lines().filter(|line| line.contains("keeps its own volume")) {
                     let is_meant = |store: &Store| matches!(store, Store::Volume(name) if mentions(line, name));

@@ -171,10 +171,16 @@ fn host_paths(state: &State, old: &StackSpec, after: &[Mounted<'_>]) -> Vec<Stri
         let MountSource::Bind { path, .. } = &mount.source else { return None };
         let node = node_name(state, *copies::irreplaceable(state, path).first()?);
         let first = if new.volume.per_replica { format!("{}.1", new.name) } else { new.name.clone() };
+        let remedy = match new.volume.driver_options.get("device") {
+            Some(device) if device == path => return None,
+            Some(device) => format!("stop the service and copy them to {device}"),
+            None => {
+                format!("pack that directory with tar, stop the service, and run `stack volume restore {first} FILE`")
+            }
+        };
         (!new.volume.start_empty && copies::irreplaceable(state, &first).is_empty()).then(|| {
             format!(
-                "`{}` gets the empty volume {first} at {}. Its files stay in {path} on {node}. To carry them over, pack that \
-                 directory with tar, stop the service, and run `stack volume restore {first} FILE`",
+                "`{}` gets the empty volume {first} at {}. Its files stay in {path} on {node}. To carry them over, {remedy}",
                 new.service, new.target
             )
         })
@@ -182,12 +188,16 @@ fn host_paths(state: &State, old: &StackSpec, after: &[Mounted<'_>]) -> Vec<Stri
     after.iter().filter_map(warning).collect()
 }
 
-/// Anonymous volumes whose service is removed, or gets another mount at their path.
+/// Anonymous volumes whose service is removed, changes its mode, or gets another mount at their path.
 fn anonymous(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<String> {
     let (mut warnings, after) = (Vec::new(), mounted(spec));
-    for name in old.services.keys() {
+    for (name, former) in &old.services {
         let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
         let covers = |service: &ServiceSpec, path: &str| {
+            // The volume belongs to a replica or to a node.
+            if service.mode.slots().is_some() != former.mode.slots().is_some() {
+                return true;
+            }
             let mut others = service.container.mounts.iter().filter(|mount| mount.target == path.trim_end_matches('/'));
             others.any(|mount| !matches!(mount.source, MountSource::Volume { name: None, .. }))
         };

@@ -6,16 +6,12 @@ mod predecessors;
 mod unshared;
 
 use stack_model::access::ObjectKind;
-use stack_model::{Contents, Origin, ServiceName, StackSpec};
+use stack_model::{Contents, Origin, StackSpec};
 use stack_planner::State;
 
 use super::Context;
 
-fn deployed<'a>(state: &'a State, spec: &StackSpec) -> Option<&'a StackSpec> {
-    state.stacks.get(&spec.name).map(|stack| &*stack.spec)
-}
-
-/// For a deploy, its plan or a rollback.
+/// For a deploy, its plan, a rollback or the update of a Docker client.
 pub(super) fn of_stack(
     context: &Context,
     state: &State,
@@ -23,17 +19,13 @@ pub(super) fn of_stack(
     origin: Option<&Origin>,
 ) -> Vec<String> {
     let sees = |volume: &str| context.sees_object(state, ObjectKind::Volume, volume);
+    let deployed = state.stacks.get(&spec.name).filter(|stack| !stack.removing).map(|stack| &*stack.spec);
     [
-        unshared::relative_mounts(state, deployed(state, spec), spec),
+        unshared::relative_mounts(state, deployed, spec),
+        unshared::volumes(state, deployed, spec),
+        origin.map(|origin| unshared::of_other_projects(state, spec, origin, &sees)).unwrap_or_default(),
         detached::warnings(state, spec, origin, &sees),
         unshared::separated(state, spec, contents),
     ]
     .concat()
-}
-
-/// For an update by a Docker client, which has no stack file whose diagnostics would name the volumes of replicas.
-pub(super) fn of_service(context: &Context, state: &State, spec: &StackSpec, service: &ServiceName) -> Vec<String> {
-    let mut warnings = of_stack(context, state, (spec, &Contents::new()), None);
-    warnings.extend(unshared::volumes(state, deployed(state, spec), spec, service));
-    warnings
 }

@@ -7,7 +7,7 @@ use stack_model::spec::{MountSource, SLOT, VolumeSpec};
 use stack_model::{ServiceKey, ServiceName, StackSpec};
 use stack_planner::State;
 use stack_planner::moves::node_name;
-use stack_planner::volumes::copies;
+use stack_planner::volumes::{self, copies};
 
 /// A named volume at a path of a service.
 pub(super) struct Mounted<'a> {
@@ -20,6 +20,7 @@ pub(super) struct Mounted<'a> {
     /// The path of a relative mount.
     pub(super) source: Option<&'a str>,
     pub(super) subpath: Option<&'a str>,
+    pub(super) writes: bool,
 }
 
 pub(super) fn mounted(spec: &StackSpec) -> Vec<Mounted<'_>> {
@@ -34,7 +35,16 @@ pub(super) fn mounted(spec: &StackSpec) -> Vec<Mounted<'_>> {
         let owner = ServiceKey { stack: spec.name.clone(), service: name.clone() };
         let full = Placeholders::fill_service(&full, &owner, &service.container.labels).replace(SLOT, "1");
         let source = service.container.relative_mounts.get(key).map(|mount| mount.source.as_str());
-        Some(Mounted { service: name, target: &mount.target, key, name: full, volume, source, subpath })
+        Some(Mounted {
+            service: name,
+            target: &mount.target,
+            key,
+            name: full,
+            volume,
+            source,
+            subpath,
+            writes: !mount.read_only,
+        })
     });
     mounted.collect()
 }
@@ -64,6 +74,26 @@ impl<'a> Data<'a> {
 
     /// The commands that give a new volume the data of an old one.
     pub(super) fn carry_over(&self, spec: &StackSpec, old: &str, new: &Mounted<'_>) -> String {
+        // No archive is read from such storage, or restored to it.
+        let device = |volume: &VolumeSpec| volume.driver_options.get("device").cloned();
+        match (volumes::spec(self.state, old).and_then(device), device(new.volume)) {
+            (Some(from), Some(to)) if from == to => return format!("Volume {} mounts the same {to}", new.name),
+            (Some(from), Some(to)) => {
+                return format!("To carry the data over, stop the service and copy it from {from} to {to}");
+            }
+            (Some(from), None) => {
+                return format!(
+                    "To carry the data over, stop the service, pack {from} with tar, and run `stack volume restore {} FILE`",
+                    new.name
+                );
+            }
+            (None, Some(to)) => {
+                return format!(
+                    "To carry the data over, stop the service, run `stack volume backup {old} FILE`, and unpack that with tar in {to}"
+                );
+            }
+            (None, None) => {}
+        }
         let users: BTreeSet<_> =
             mounted(spec).iter().filter(|one| one.name == new.name).map(|one| one.service).collect();
         let is_partner =
@@ -72,12 +102,12 @@ impl<'a> Data<'a> {
             true => users.iter().map(|service| format!("{}/{service}", spec.name)).collect::<Vec<_>>().join(" "),
             false => spec.name.to_string(),
         };
-        // A relative mount has no host before its first write.
-        let node = copies::current_nodes(self.state, old)
-            .first()
-            .filter(|_| new.source.is_some())
-            .map(|node| node_name(self.state, *node));
-        let node = node.map(|node| format!(" --node {node}")).unwrap_or_default();
+        // Replicas have no common host, and a relative mount has none before its first write.
+        let has_replicas =
+            users.iter().any(|name| spec.services.get(*name).is_some_and(|one| one.mode.slots() != Some(1)));
+        let node =
+            copies::current_nodes(self.state, old).first().copied().filter(|_| new.source.is_some() && has_replicas);
+        let node = node.map(|node| format!(" --node {}", node_name(self.state, node))).unwrap_or_default();
         let (replica, others) =
             if new.volume.per_replica { (".1", ", and likewise for the other replicas") } else { ("", "") };
         format!(

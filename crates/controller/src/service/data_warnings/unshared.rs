@@ -1,7 +1,10 @@
 //! Pure. Storage that tasks mount by one name, but on different hosts.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path, PathBuf};
+
 use stack_model::spec::ServiceSpec;
-use stack_model::{Contents, Digest, ServiceKey, ServiceName, StackSpec};
+use stack_model::{Contents, Digest, Origin, ServiceKey, StackSpec};
 use stack_planner::volumes::{copies, groups};
 use stack_planner::{Command, Entry, State, matches_constraints};
 
@@ -61,28 +64,66 @@ pub(super) fn relative_mounts(state: &State, old: Option<&StackSpec>, spec: &Sta
     warnings
 }
 
-/// Named volumes with data that a service writes to, when it gets replicas that other hosts may run.
-pub(super) fn volumes(state: &State, old: Option<&StackSpec>, spec: &StackSpec, name: &ServiceName) -> Vec<String> {
-    let slots = |spec: &StackSpec| spec.services.get(name)?.mode.slots();
-    let Some(service) = spec.services.get(name) else { return Vec::new() };
-    let hosts = state.nodes.values().filter(|node| matches_constraints(node, service)).count();
-    if hosts < 2 || slots(spec) <= old.and_then(slots).max(Some(1)) {
-        return Vec::new();
-    }
-    let all = mounted(spec);
-    let is_written =
-        |one: &Mounted<'_>| service.container.mounts.iter().any(|mount| mount.target == one.target && !mount.read_only);
-    let own = all.iter().filter(|one| one.service == name && one.source.is_none() && is_written(one));
-    let common = own.filter(|one| !one.volume.per_replica && !one.volume.start_empty);
-    // A storage group keeps all replicas on one host.
-    let is_grouped = |one: &Mounted<'_>| {
-        !service.is_spread() && all.iter().any(|other| other.service != name && other.name == one.name)
-    };
+/// Named volumes with data, if a service gets further replicas that other hosts may run, or mounts them anew with several.
+pub(super) fn volumes(state: &State, old: Option<&StackSpec>, spec: &StackSpec) -> Vec<String> {
+    let (before, all) = (old.map(mounted).unwrap_or_default(), mounted(spec));
     let warning = |one: &Mounted<'_>| {
-        format!(
+        let (name, service) = (one.service, spec.services.get(one.service)?);
+        let former = old.and_then(|old| old.services.get(name)?.mode.slots());
+        let was_mounted = before.iter().any(|old| old.service == name && old.name == one.name);
+        if service.mode.slots() <= former.filter(|_| was_mounted).max(Some(1)) {
+            return None;
+        }
+        // A storage group keeps all replicas on one host.
+        let is_peer =
+            |other: &Mounted<'_>| other.service != name && other.name == one.name && (other.writes || one.writes);
+        let is_grouped = !service.is_spread() && all.iter().any(is_peer);
+        let holders = Some(copies::irreplaceable(state, &one.name)).filter(|nodes| !nodes.is_empty() && !is_grouped)?;
+        state.nodes.values().find(|node| !holders.contains(&node.id) && matches_constraints(node, service))?;
+        Some(format!(
             "the replicas of `{name}` do not share volume {}: one on another host starts with an empty copy (`stack explain E0909`)",
             one.name
-        )
+        ))
     };
-    common.filter(|one| !is_grouped(one) && !copies::irreplaceable(state, &one.name).is_empty()).map(warning).collect()
+    let common = all.iter().filter(|one| one.source.is_none() && !one.volume.per_replica && !one.volume.start_empty);
+    common.filter_map(warning).collect()
+}
+
+/// The path of a relative mount on the client.
+fn client_path(origin: &Origin, source: &str) -> PathBuf {
+    let mut path = if source.starts_with('~') { PathBuf::new() } else { PathBuf::from(&origin.directory) };
+    for part in Path::new(source).components() {
+        match part {
+            Component::ParentDir => drop(path.pop()),
+            Component::CurDir => {}
+            other => path.push(other),
+        }
+    }
+    path
+}
+
+/// Relative mounts of a directory that another project has data in. With Compose both would have the same files.
+pub(super) fn of_other_projects(
+    state: &State,
+    spec: &StackSpec,
+    origin: &Origin,
+    sees: &dyn Fn(&str) -> bool,
+) -> Vec<String> {
+    let own: BTreeMap<_, _> =
+        mounted(spec).iter().filter_map(|one| Some((client_path(origin, one.source?), one.source?))).collect();
+    let mut warnings = BTreeSet::new();
+    for stack in state.stacks.values().filter(|stack| !own.is_empty() && stack.spec.name != spec.name) {
+        let is_neighbour = |theirs: &&Origin| theirs.host == origin.host && theirs.directory != origin.directory;
+        let Some(theirs) = stack.origin.as_ref().filter(is_neighbour) else { continue };
+        for other in mounted(&stack.spec) {
+            let Some(source) = other.source.and_then(|source| own.get(&client_path(theirs, source))) else { continue };
+            if sees(&other.name) && !copies::irreplaceable(state, &other.name).is_empty() {
+                warnings.insert(format!(
+                    "`{source}` is not shared with stack {}, whose data is in volume {1}. To share it, mount a volume with `name: {1}`",
+                    stack.spec.name, other.name
+                ));
+            }
+        }
+    }
+    warnings.into_iter().collect()
 }
