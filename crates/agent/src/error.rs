@@ -43,6 +43,7 @@ pub(crate) fn volume_rejection(error: &VolumeDataError) -> Rejection {
         | VolumeDataError::CutOff
         | VolumeDataError::TrailingData
         | VolumeDataError::Empty
+        | VolumeDataError::NoSingleFile { .. }
         | VolumeDataError::Damaged
         | VolumeDataError::Unpack(_) => ErrorCode::Unprocessable,
         VolumeDataError::Pause(_)

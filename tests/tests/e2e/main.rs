@@ -47,6 +47,7 @@ mod sidecars;
 mod stack_files;
 mod standby;
 mod storage;
+mod storage_offline;
 mod storage_warnings;
 mod subnets;
 mod swarm;

@@ -110,7 +110,7 @@ pub fn host_routes(
         handle(api::HOST_TASK_FORWARD, tasks::forward).with_state(engine.clone()),
         handle(api::HOST_TASK_PATH, task_files::path).with_state(engine.clone()),
         handle(api::HOST_TASK_FILES, task_files::files).with_state(engine.clone()),
-        handle(api::HOST_TASK_PUT_FILES, task_files::put).with_state(engine.clone()),
+        handle(api::HOST_TASK_PUT_FILES, task_files::put).with_state(relative.clone()),
         handle(api::HOST_TASK_ATTACH, tasks::attach).with_state(engine.clone()),
         handle(api::HOST_USAGE, consumed).with_state(usage.clone()),
         handle(api::HOST_USAGE_HISTORY, usage_history).with_state(usage.clone()),

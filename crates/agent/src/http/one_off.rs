@@ -48,8 +48,8 @@ impl OneOff {
     pub(crate) fn new(engine: Engine, relative: RelativeVolumes, networks: Networks, node: NodeId) -> Self {
         for container in engine.list() {
             if container.labels.get(LABEL).is_some_and(|daemon| *daemon != *DAEMON) {
-                let engine = engine.clone();
-                tokio::spawn(async move { remove(&engine, &container.id).await });
+                let relative = relative.clone();
+                tokio::spawn(async move { remove(&relative, &container.id).await });
             }
         }
         Self { engine, relative, networks, node }
@@ -126,7 +126,7 @@ pub(crate) async fn run(State(host): State<OneOff>, body: Body) -> Result<Respon
         config.networks = assigned.spec.networks.keys().map(endpoint).collect();
     }
     let id: ContainerId = task.to_string().parse().map_err(|error| internal(&error))?;
-    let cleaning = CleanupGuard { engine: engine.clone(), id: id.clone(), files: files.clone(), task };
+    let cleaning = CleanupGuard { relative: relative.clone(), id: id.clone(), files: files.clone(), task };
     files.prepare(task, &assigned.spec.files, &|text| filled(text, task, &assigned, place)).map_err(rejection)?;
     relative.configure(&assigned, &mut config).await.map_err(rejection)?;
     let config = adapted(config, run, task, joins);
@@ -157,7 +157,7 @@ pub(crate) async fn run(State(host): State<OneOff>, body: Body) -> Result<Respon
 
 /// A guard that removes a container and its files, whatever the outcome.
 struct CleanupGuard {
-    engine: Engine,
+    relative: RelativeVolumes,
     id: ContainerId,
     files: Files,
     task: TaskId,
@@ -165,21 +165,23 @@ struct CleanupGuard {
 
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
-        let (engine, id, files, task) = (self.engine.clone(), self.id.clone(), self.files.clone(), self.task);
+        let (relative, id, files, task) = (self.relative.clone(), self.id.clone(), self.files.clone(), self.task);
         tokio::spawn(async move {
-            remove(&engine, &id).await;
+            remove(&relative, &id).await;
             files.remove(task);
         });
     }
 }
 
-async fn remove(engine: &Engine, id: &ContainerId) {
-    if engine.inspect(id).is_none() {
-        return;
-    }
+async fn remove(relative: &RelativeVolumes, id: &ContainerId) {
+    let engine = relative.engine();
+    let Some(container) = engine.inspect(id) else { return };
+    // The service may be started as soon as the command has ended.
+    relative.scan_all(&container).await;
     if let Err(error) = engine.remove(id, RemoveOptions { force: true, volumes: true }).await {
         tracing::warn!(container = %id, error = %full_text(&error), "could not remove a one-off container");
     }
+    relative.release(&container).await;
 }
 
 #[cfg(test)]

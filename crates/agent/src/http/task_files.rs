@@ -16,6 +16,7 @@ use crate::body::reader;
 use crate::error::Rejection;
 use crate::http::tasks::container_of;
 use crate::http::volume_data::tar;
+use crate::runtime::mounts::RelativeVolumes;
 
 /// Maximum bytes after an archive's end to read and discard.
 const REST: u64 = 1024 * 1024;
@@ -72,15 +73,18 @@ pub(crate) async fn files(
 
 /// Extracts an archive into a task's directory.
 pub(crate) async fn put(
-    State(engine): State<Engine>,
+    State(relative): State<RelativeVolumes>,
     Path(task): Path<String>,
     Query(query): Query<PutFilesQuery>,
     body: Body,
 ) -> Result<Json<()>, Rejection> {
-    let container = container_of(&engine, &task)?;
+    let engine = relative.engine();
+    let container = container_of(engine, &task)?;
     let options = ExtractOptions { as_container_user: query.as_container_user, keeps_kinds: query.keeps_kinds };
     let mut body = reader(body);
-    engine.files().extract(&container.id, &query.path, options, &mut body).await.map_err(|error| rejection(&error))?;
+    let extracted = engine.files().extract(&container.id, &query.path, options, &mut body).await;
+    relative.scan_all(&container).await;
+    extracted.map_err(|error| rejection(&error))?;
     // Drain the body, or the client would see a broken connection.
     let _ = tokio::time::timeout(REST_TIME, tokio::io::copy(&mut body.take(REST), &mut tokio::io::sink())).await;
     Ok(Json(()))

@@ -39,6 +39,12 @@ fn place<'state>(
     desired: Option<&'state Node>,
 ) -> Result<Placement<'state>, Failure> {
     let reject = |message: String| Failure::new(ErrorCode::Conflict, message);
+    // Without replicas no volume holds a slot, so the container goes where the first one would.
+    let mut service = service.clone();
+    if let Some(mode) = service.spec.mode.with_slots(1).filter(|_| service.spec.mode.slots() == Some(0)) {
+        Arc::make_mut(&mut service.spec).mode = mode;
+    }
+    let service = &service;
     let is_up = |node: NodeId| state.nodes.get(&node).is_some_and(|node| node.readiness == Readiness::Ready);
     let mut tasks: Vec<_> = state
         .tasks_of(key)
@@ -70,6 +76,7 @@ fn place<'state>(
         node = Some(found);
     }
     let node = node.or_else(|| tasks.first().and_then(|task| state.nodes.get(&task.node)));
+    let node = node.or_else(|| state.nodes.get(&location::attracting(state, key, service)?));
     let any = || {
         let fits = |node: &&Node| is_up(node.id) && node.availability == Availability::Active;
         let nodes = state.nodes.values().filter(|node| matches_constraints(node, &service.spec));

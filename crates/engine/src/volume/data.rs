@@ -12,7 +12,7 @@ use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use stack_faults::crash_point;
 
 use super::seal::{self, Seal, Sealing, Unsealing};
-use super::{NEW, RECORD, SHIPPED, Volume, VolumeError, Volumes};
+use super::{NEW, RECORD, SHIPPED, SINGLE_FILE, Volume, VolumeError, Volumes};
 use crate::events::VolumeEvent;
 use stack_images::compression::decoder;
 use stack_images::pack::{PackError, Packer, Reading};
@@ -65,6 +65,11 @@ pub enum VolumeDataError {
     /// The archive is empty, so a restore would only wipe the volume.
     #[error("the archive has no entries; the volume is unchanged")]
     Empty,
+    /// Containers would get a directory in the place of their file.
+    #[error(
+        "volume `{name}` is a single mounted file, which the archive must have as `{SINGLE_FILE}`; the volume is unchanged"
+    )]
+    NoSingleFile { name: String },
     #[error("the archive is corrupt: its content does not match its digest; the volume is unchanged")]
     Damaged,
     #[error("cannot unpack the archive; the volume is unchanged")]
@@ -292,6 +297,10 @@ impl Volumes {
             return Ok(None);
         }
         let old = self.make(name, labels, &BTreeMap::new(), None)?;
+        let is_single_file = |data: &Path| data.join(SINGLE_FILE).symlink_metadata().is_ok_and(|found| found.is_file());
+        if is_single_file(&old) && !is_single_file(&new.join("_data")) {
+            return Err(VolumeDataError::NoSingleFile { name: name.to_owned() });
+        }
         let present = self.inspect(name)?;
         let is_kept = origin == Origin::Backup { keep: true } && fs::read_dir(&old).map_err(failed)?.next().is_some();
         let kept = is_kept.then(|| format!("{name:.170}.replaced-{}", Volume::new(name, labels).created_at));

@@ -39,6 +39,8 @@ const RECORD: &str = "volume.json";
 /// The agent's record of the files that it shipped into a volume. It is stored next to the data, and included in
 /// archives.
 const SHIPPED: &str = ".stack-shipped.json";
+/// The name that the agent gives to the data of a relative mount that is a single file.
+const SINGLE_FILE: &str = ".stack-file";
 /// Prefixes of directories for volumes that are being created or removed. No volume name can start with them.
 const NEW: &str = ".new-";
 const GONE: &str = ".gone-";

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use stack_model::inventory::overlap;
 use stack_model::node::RECORDS_COPIES;
-use stack_model::{Availability, NodeId, Readiness, ServiceKey, Slot, Task};
+use stack_model::{Availability, Node, NodeId, Readiness, ServiceKey, Slot, Task};
 
 use super::groups::{self, Member};
 use super::mounts::{Access, accesses, has_anonymous, host_paths, is_alone, is_unwritten, may_become_bound};
@@ -222,6 +222,25 @@ pub(crate) fn preferred(state: &State, key: &ServiceKey, service: &Service, slot
         let started = state.tasks_in(key, slot).filter(|task| task.status.container.is_some());
         let last = started.max_by_key(|task| task.revision)?;
         (has_anonymous(state, last) || may_become_bound(state, service, last)).then_some(last.node)
+    })
+}
+
+/// For a service that has no task and is not [`bound`]: the node that its storage would lead its first task to.
+#[must_use]
+pub fn attracting(state: &State, key: &ServiceKey, service: &Service) -> Option<NodeId> {
+    let group: Vec<Member<'_>> = [(key, service)].into_iter().chain(groups::peers(state, key, service)).collect();
+    let holders = unrecorded(state, &group, FIRST).into_iter().flat_map(|(_, holders)| holders);
+    let is_usable = |node: &NodeId| {
+        let suits = |node: &Node| {
+            node.availability == Availability::Active && schedule::matches_constraints(node, &service.spec)
+        };
+        state.is_up(*node) && state.nodes.get(node).is_some_and(suits)
+    };
+    holders.min_by_key(|node| !is_usable(node)).or_else(|| {
+        let tasks = group.iter().flat_map(|(key, _)| state.tasks_of(key)).filter(|task| task.is_active());
+        let mut running = tasks.map(|task| task.node).filter(|node| state.is_up(*node));
+        let mut previous = group.iter().filter_map(|(key, service)| preferred(state, key, service, FIRST));
+        running.next().or_else(|| previous.find(is_usable))
     })
 }
 

@@ -37,6 +37,8 @@ struct VolumesState {
     written: HashSet<String>,
     /// For each container, the start count of the run after whose exit its volumes were last scanned.
     scanned_exits: HashMap<ContainerId, u64>,
+    /// Of the reconcile loop, which reports first writes.
+    wake: Option<Arc<Notify>>,
 }
 
 /// The volumes of relative mounts on this host. Cheap to clone.
@@ -250,10 +252,10 @@ impl RelativeVolumes {
         Ok(locks)
     }
 
-    /// Scans a volume for writes. Returns whether it found the first one.
-    async fn scan(&self, Backing { volume, generation, .. }: &Backing) -> io::Result<bool> {
+    /// Scans a volume for writes. Wakes the reconcile loop at the first one.
+    async fn scan(&self, Backing { volume, generation, .. }: &Backing) -> io::Result<()> {
         if self.known().written.contains(volume) || self.engine.volumes().inspect(volume).is_err() {
-            return Ok(false);
+            return Ok(());
         }
         let (mut files, volumes) = (self.lock(volume).await?, self.engine.volumes().clone());
         let (name, generation) = (volume.clone(), (*generation).max(1));
@@ -265,7 +267,19 @@ impl RelativeVolumes {
             }
             Ok(is_written)
         });
-        Ok(is_written.await? && self.known().written.insert(volume.clone()))
+        if is_written.await? && self.known().written.insert(volume.clone()) {
+            self.known().wake.iter().for_each(|wake| wake.notify_one());
+        }
+        Ok(())
+    }
+
+    /// Finds the writes that no running container shows: those of a one-off container, and files copied into an ended task.
+    pub(crate) async fn scan_all(&self, container: &Container) {
+        for backing in layout::read(&container.config) {
+            if let Err(error) = self.scan(&backing).await {
+                tracing::warn!(volume = backing.volume, %error, "cannot scan a volume");
+            }
+        }
     }
 
     /// A container's volumes that hold data. For an exited container the result is exact, because the leader uses it to
@@ -287,6 +301,7 @@ impl RelativeVolumes {
 
     /// Tracks the running containers until `stop`. Wakes the reconcile loop after a first write.
     pub async fn run(self, wake: Arc<Notify>, stop: CancellationToken) {
+        self.known().wake = Some(wake);
         let mut is_first = true;
         loop {
             let mut scanning = Duration::ZERO;
@@ -298,13 +313,10 @@ impl RelativeVolumes {
                     tracing::warn!(volume, %error, "cannot update the files of a relative mount");
                 }
                 let begun = Instant::now();
-                let scanned = self.scan(&backing).await;
-                scanning += begun.elapsed();
-                match scanned {
-                    Ok(true) => wake.notify_one(),
-                    Ok(false) => {}
-                    Err(error) => tracing::warn!(volume, %error, "cannot scan a volume"),
+                if let Err(error) = self.scan(&backing).await {
+                    tracing::warn!(volume, %error, "cannot scan a volume");
                 }
+                scanning += begun.elapsed();
             }
             let pause = (scanning * SCAN_PAUSE_FACTOR).clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL);
             if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
@@ -372,6 +384,7 @@ impl RelativeVolumes {
     /// Cleans up after a removed container.
     pub(crate) async fn release(&self, container: &Container) {
         self.known().scanned_exits.remove(&container.id);
+        self.scan_all(container).await;
         for Backing { volume, .. } in layout::read(&container.config) {
             if let Err(error) = self.discard_unwritten(&volume, false).await {
                 tracing::warn!(volume, %error, "cannot remove the unused files of a relative mount");

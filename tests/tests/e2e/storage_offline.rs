@@ -1,0 +1,90 @@
+//! What an operator writes while a service has no task is there when it starts.
+
+use std::fs;
+
+use stack_testkit::namespaced::{NamespacedCluster, text};
+
+use crate::cluster;
+use crate::storage::{deploy, host_of, must, other_worker, shell, wait_for_volume};
+
+const APPEND: &str = "echo imported >>/data/rows";
+
+fn with_shipped_rows() -> NamespacedCluster {
+    let cluster = cluster(3, 1, &[]);
+    fs::create_dir(cluster.scratch().join("data")).unwrap();
+    let _ = cluster.file("data/rows", "shipped\n");
+    cluster
+}
+
+#[test]
+fn a_one_off_write_to_shipped_files_takes_the_service_to_its_host() {
+    let cluster = with_shipped_rows();
+    deploy(&cluster, &[("db", "volumes: ['./data:/data']")]);
+    let other = other_worker(&host_of(&cluster, "shop/db"));
+    must(&cluster, &["stop", "shop"]);
+    must(&cluster, &["run", "--node", other, "shop/db", "sh", "-c", APPEND]);
+    wait_for_volume(&cluster, |volume| volume["only_on"][0] == other);
+    must(&cluster, &["start", "shop"]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "shipped imported");
+    cluster.down();
+}
+
+#[test]
+fn a_one_off_container_goes_where_a_task_would() {
+    let cluster = with_shipped_rows();
+    // Without storage it would go to node1.
+    let on_node3 =
+        |mount: &str| format!("volumes: [{mount}], deploy: {{placement: {{constraints: [node.hostname == node3]}}}}");
+    let idle = |mounts: &str| format!("volumes: [{mounts}], deploy: {{replicas: 0}}");
+    let (web, helper) = (on_node3("'./data:/data'"), idle("'./data:/data'"));
+    deploy(&cluster, &[("db", &on_node3("'rows:/data'")), ("web", &web), ("helper", &helper)]);
+    must(&cluster, &["run", "shop/helper", "sh", "-c", APPEND]);
+    assert_eq!(shell(&cluster, "shop/web", "cat /data/rows"), "shipped imported");
+
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    must(&cluster, &["rm", "shop"]);
+    deploy(&cluster, &[("db", &idle("'renamed:/new', 'rows:/data'"))]);
+    must(&cluster, &["run", "shop/db", "sh", "-c", &format!("{APPEND}; echo new >/new/rows")]);
+    must(&cluster, &["scale", "shop/db=1"]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows /new/rows"), "precious imported new");
+    cluster.down();
+}
+
+#[test]
+fn a_file_that_was_copied_into_an_ended_task_moves_with_a_drain() {
+    let cluster = with_shipped_rows();
+    deploy(&cluster, &[("db", "volumes: ['./data:/data']")]);
+    let (host, task) = (host_of(&cluster, "shop/db"), cluster.wait_ready("shop/db", 1).remove(0));
+    must(&cluster, &["stop", "shop"]);
+    must(&cluster, &["cp", &cluster.file("rows", "imported"), &format!("{}:/data/rows", task["id"].as_str().unwrap())]);
+    wait_for_volume(&cluster, |volume| volume["only_on"][0] == *host);
+    must(&cluster, &["node", "drain", &host, "--move-volumes", "--wait"]);
+    must(&cluster, &["start", "shop"]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "imported");
+    cluster.down();
+}
+
+#[test]
+fn a_restore_does_not_turn_a_mounted_file_into_a_directory() {
+    let cluster = with_shipped_rows();
+    deploy(&cluster, &[("db", "volumes: ['./data/rows:/rows']")]);
+    shell(&cluster, "shop/db", "echo written >>/rows");
+    must(&cluster, &["stop", "shop"]);
+    let restore = |name: &str| {
+        let mut tar = std::process::Command::new("tar");
+        let _ = cluster.file(name, "restored");
+        assert!(tar.current_dir(cluster.scratch()).args(["-cf", "own.tar", name]).status().unwrap().success());
+        cluster.stack(&[
+            "volume",
+            "restore",
+            "shop_data-rows",
+            &cluster.scratch().join("own.tar").display().to_string(),
+        ])
+    };
+    let rejected = text(&restore("rows"));
+    assert!(rejected.contains("is a single mounted file, which the archive must have as `.stack-file`"), "{rejected}");
+    assert!(restore(".stack-file").status.success());
+    must(&cluster, &["start", "shop"]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /rows"), "restored");
+    cluster.down();
+}
