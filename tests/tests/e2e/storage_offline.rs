@@ -1,7 +1,8 @@
-//! What an operator writes while a service has no task is there when it starts.
+//! What happens to data while its service has no task is known when it starts.
 
 use std::fs;
 
+use serde_json::Value;
 use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
@@ -86,5 +87,25 @@ fn a_restore_does_not_turn_a_mounted_file_into_a_directory() {
     assert!(restore(".stack-file").status.success());
     must(&cluster, &["start", "shop"]);
     assert_eq!(shell(&cluster, "shop/db", "cat /rows"), "restored");
+    cluster.down();
+}
+
+#[test]
+fn a_task_waits_if_its_host_returns_with_a_disk_from_before_its_start() {
+    let cluster = cluster(3, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    let host = host_of(&cluster, "shop/db");
+    let record = cluster.host_directory(&host).join("state/volumes/shop_rows/volume.json");
+    let snapshot = fs::read(&record).unwrap();
+    must(&cluster, &["restart", "shop"]);
+    shell(&cluster, "shop/db", APPEND);
+    cluster.dev(&["kill", &host]);
+    fs::write(&record, snapshot).unwrap();
+    cluster.dev(&["restart", &host]);
+    cluster.wait("a task that waits", || {
+        let tasks = cluster.tasks("shop/db");
+        let waits = |task: &&Value| task["message"].as_str().is_some_and(|message| message.contains("shop_rows"));
+        tasks.iter().find(waits).filter(|task| task["ready"] != true).map(drop).ok_or(tasks.clone())
+    });
     cluster.down();
 }

@@ -157,3 +157,15 @@ fn a_restore_on_another_host_names_the_volumes_that_must_follow() {
     assert_eq!(shell(&cluster, "shop/db", "cat /data/rows /files/rows"), "precious precious");
     cluster.down();
 }
+
+#[test]
+fn a_rollback_names_the_anonymous_volume_that_it_drops() {
+    let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: []")]);
+    deploy(&cluster, &[("db", "volumes: ['/cache']")]);
+    shell(&cluster, "shop/db", "echo precious >/cache/rows");
+    wait_for_volume(&cluster, |volume| volume["only_on"][0].is_string());
+    let output = must(&cluster, &["rollback", "shop"]);
+    assert!(output.contains("DATA WARNING: shop/db no longer mounts its anonymous volume at /cache"), "{output}");
+    cluster.down();
+}

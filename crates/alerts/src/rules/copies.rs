@@ -48,7 +48,9 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
     } else {
         let mount = state.volumes.get(*name).and_then(Volume::anonymous);
         let place = mount.map(|mount| format!(" (anonymous, at {})", mount.path)).unwrap_or_default();
-        let back = copies::successor(state, name).map(|present| {
+        // A restore would replace the copies of all replicas.
+        let has_one_copy = |present: &&str| copies::current_nodes(state, present).len() <= 1;
+        let back = copies::successor(state, name).filter(has_one_copy).map(|present| {
             let users = copies::deployed_users(state, present).into_iter().map(|(key, ..)| key.stack.as_str());
             let stacks: BTreeSet<&str> = users.chain([service.stack.as_str()]).collect();
             let [stop, start] = ["stop", "start"].map(|verb| {

@@ -9,6 +9,7 @@ use stack_api::views::PlanAction;
 use stack_model::release::ReleaseKind;
 
 use crate::arguments::WaitArguments;
+use crate::commands::anonymous_volumes::AnonymousVolumes;
 use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
 use crate::commands::plan::difference_line;
 use crate::commands::route_report::RouteReport;
@@ -122,6 +123,7 @@ pub async fn rollback(
     };
     let stack = meant.stack().as_str();
     let report = RouteReport::begin(&client, stack).await;
+    let known_volumes = AnonymousVolumes::of(&client, stack).await;
     let request = RollbackRequest { to, service: service.as_ref().map(|key| key.service.clone()) };
     let done: RollbackResponse = client
         .call(routes::ROLLBACK, &[stack], Some(&RollbackQuery { run_jobs }), Some(&request), timeouts.quick())
@@ -136,6 +138,7 @@ pub async fn rollback(
         if report.had_routes() {
             report.finish(&client, stack, timeouts.left()).await?;
         }
+        known_volumes.report_changes(&client, stack).await;
     }
     Ok(ExitCode::Done)
 }

@@ -9,6 +9,7 @@ use stack_api::{Client, routes};
 use stack_model::release::{ReleaseOutcome, RolloutAction};
 
 use crate::arguments::{RolloutCommand, WaitArguments};
+use crate::commands::anonymous_volumes::AnonymousVolumes;
 use crate::commands::detached::ReleaseVolumes;
 use crate::commands::names::suggest_stack;
 use crate::commands::wait::{Follower, Goal, next_steps, title, wait_for};
@@ -34,6 +35,7 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
         RolloutAction::Abort => ReleaseVolumes::mounted(&client, stack).await,
         RolloutAction::Pause | RolloutAction::Resume | RolloutAction::Promote => ReleaseVolumes::default(),
     };
+    let known_volumes = AnonymousVolumes::of(&client, stack).await;
     let written: Written =
         match client.call(routes::ROLLOUT, &[stack], None::<&()>, Some(&request), timeouts.quick()).await {
             Ok(written) => written,
@@ -57,7 +59,9 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
     let is_affected =
         |release: &&ReleaseView| release.revision == written.revision || release.outcome != ReleaseOutcome::Succeeded;
     let goal = release.filter(is_affected).map_or_else(Goal::default, |release| Goal::release(release.revision));
-    wait_for(&client, stack, goal, timeouts).await.map(|()| ExitCode::Done)
+    wait_for(&client, stack, goal, timeouts).await?;
+    known_volumes.report_changes(&client, stack).await;
+    Ok(ExitCode::Done)
 }
 
 async fn fetch(client: &Client, stack: &str) -> Result<StackStatus, Failure> {

@@ -65,10 +65,13 @@ pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Resul
     for volume in &promoted.volumes {
         output::progress(&format!("{volume} is on {}; {tasks}", promoted.node));
     }
-    if let Some(previous) = promoted.former_node.filter(|_| promoted.down_since.is_some()) {
-        output::progress(&format!(
-            "if {previous} returns, it keeps its data as {name}.superseded-TIME until `stack volume prune`"
-        ));
+    if let Some(previous) = promoted.former_node {
+        let aside: Vec<String> = promoted.volumes.iter().map(|volume| format!("{volume}.superseded-TIME")).collect();
+        let keeps = match promoted.down_since {
+            Some(_) => format!("if {previous} returns, it keeps its data"),
+            None => format!("{previous} keeps the data that it still has"),
+        };
+        output::progress(&format!("{keeps} as {} until `stack volume prune`", aside.join(" and ")));
     }
     Ok(ExitCode::Done)
 }
