@@ -6,7 +6,8 @@ use serde_json::Value;
 use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
-use crate::storage::{deploy, host_of, must, other_worker, shell, wait_for_volume};
+use crate::standby::{now, wait_for_standby};
+use crate::storage::{deploy, host_of, must, other_worker, project, shell, wait_for_readiness, wait_for_volume};
 
 const APPEND: &str = "echo imported >>/data/rows";
 
@@ -107,5 +108,42 @@ fn a_task_waits_if_its_host_returns_with_a_disk_from_before_its_start() {
         let waits = |task: &&Value| task["message"].as_str().is_some_and(|message| message.contains("shop_rows"));
         tasks.iter().find(waits).filter(|task| task["ready"] != true).map(drop).ok_or(tasks.clone())
     });
+    cluster.down();
+}
+
+#[test]
+fn a_path_does_not_get_the_data_of_another_with_the_same_volume_name() {
+    let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['./db/data:/data']")]);
+    let rejected = text(&cluster.stack(&["deploy", &project(&cluster, &[("cache", "volumes: ['./db-data:/data']")])]));
+    assert!(rejected.contains("would get volume shop_db-data, which has the data of `./db/data`"), "{rejected}");
+    must(&cluster, &["plan", &project(&cluster, &[("db", "volumes: ['../db/data:/data']")])]);
+    cluster.down();
+}
+
+#[test]
+fn a_restore_stops_no_service_for_nothing_and_keeps_the_standby_copy_of_its_volume() {
+    let cluster = cluster(3, 1, &[]);
+    let file = project(&cluster, &[("db", "volumes: ['rows:/data', 'renamed:/files']")]);
+    let to = cluster.scratch().join("backups");
+    let keys =
+        format!("x-stack-standby: {{every: 2s}}, x-stack-backup: {{schedule: '0 3 1 1 *', to: '{}'}}", to.display());
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", &format!("rows: {{{keys}}}"))).unwrap();
+    must(&cluster, &["deploy", &file, "--stable", "0s"]);
+    shell(&cluster, "shop/db", "echo precious | tee /data/rows /files/rows");
+    must(&cluster, &["backup", "run", "shop_rows"]);
+    let rejected = text(&cluster.stack(&["backup", "restore", "shop_rows", "--node", "node1"]));
+    assert!(rejected.contains("the placement constraints of `shop/db` exclude node1"), "{rejected}");
+
+    let (host, standby) = (host_of(&cluster, "shop/db"), wait_for_standby(&cluster, "shop_rows", now()));
+    cluster.dev(&["kill", &host]);
+    wait_for_readiness(&cluster, &host, "down");
+    must(&cluster, &["volume", "forget", "shop_renamed"]);
+    must(&cluster, &["volume", "promote", "shop_rows"]);
+    let is_aside =
+        |volume: &Value| volume["name"].as_str().is_some_and(|name| name.starts_with("shop_renamed.standby-"));
+    let aside = wait_for_volume(&cluster, is_aside);
+    let data = cluster.host_directory(&standby).join("state/volumes").join(aside["name"].as_str().unwrap());
+    assert_eq!(fs::read_to_string(data.join("_data/rows")).unwrap(), "precious\n");
     cluster.down();
 }

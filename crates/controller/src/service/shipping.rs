@@ -124,6 +124,24 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<(), Failur
             );
         }
     }
+    for (key, mount) in spec.relative_mounts().filter(|(key, _)| state.volumes.contains_key(&full_name(spec, key))) {
+        let Some((_, former)) =
+            old.relative_mounts().find(|(other, former)| *other == key && former.source != mount.source)
+        else {
+            continue;
+        };
+        // If a service keeps the volume, its directory has moved, as from `./data` to `../data`.
+        let has_it = |spec: &StackSpec, name| {
+            spec.services.get(name).is_some_and(|one| one.container.relative_mounts.contains_key(key))
+        };
+        if !spec.services.keys().any(|name| has_it(old, name) && has_it(spec, name)) {
+            let volume = full_name(spec, key);
+            return reject(
+                format!("`{}` would get volume {volume}, which has the data of `{}`", mount.source, former.source),
+                &format!("use another path, or mount a volume with `name: {volume}` to take that data over"),
+            );
+        }
+    }
     for (name, service) in &spec.services {
         let Some(before) = old.services.get(name).map(|service| &service.container) else { continue };
         let after = &service.container;

@@ -16,7 +16,7 @@ use stack_model::{Node, NodeId, Readiness, ServiceKey};
 use stack_planner::moves::{Transfer, VolumeChange};
 use stack_planner::protocol::MinProtocol;
 use stack_planner::volumes::{self, Volume, carrying, copies, location};
-use stack_planner::{Command, Rejected};
+use stack_planner::{Command, Rejected, matches_constraints};
 
 use super::nodes::find_node;
 use super::proxy::{self, Forwarded, Proxied};
@@ -78,6 +78,7 @@ pub async fn restore(
     if services.is_empty() {
         return replace_data(context, &name, node, upload).await;
     }
+    check_restart(&state, &name, &services, node)?;
     let required = MinProtocol { version: READS_BACKUPS, feature: "stopping services for a restore" };
     admission::require_on_controllers(&state, required)?;
     let context = context.clone();
@@ -99,6 +100,28 @@ pub async fn restore(
         Ok(RestoredVolumeView { restarted: services.into_iter().collect(), ..restored? })
     });
     restored.await.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?
+}
+
+/// Pure. Rejects a restore that would stop working services, and leave their data where none of them may start.
+fn check_restart(
+    state: &stack_planner::State,
+    name: &str,
+    services: &BTreeSet<ServiceKey>,
+    node: NodeId,
+) -> Result<(), Failure> {
+    let Some(node) = state.nodes.get(&node) else { return Ok(()) };
+    let mut own = services.iter().filter_map(|key| state.services.get(key)).filter(|service| !service.is_sidecar());
+    let working = volumes::users(state, name).find(|task| task.status.ready && state.is_up(task.node));
+    match working.filter(|_| !own.any(|service| matches_constraints(node, &service.spec))) {
+        Some(task) => {
+            let message = format!(
+                "the placement constraints of `{}` exclude {}, so it would not start again",
+                task.service, node.name
+            );
+            Err(Failure::new(ErrorCode::Conflict, message).with_hint("omit `--node`, or choose a host that they allow"))
+        }
+        None => Ok(()),
+    }
 }
 
 fn restore_target<'a>(state: &'a stack_planner::State, name: &str, node: Option<&str>) -> Result<&'a Node, Failure> {

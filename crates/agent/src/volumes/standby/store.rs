@@ -119,7 +119,8 @@ impl<'a> Stored<'a> {
             self.volumes.adopt(name, &directory, &volume.labels, volume.identity.id, generation)?;
             has_promoted = true;
         }
-        // On a late retry, the copy may already be a new one, which must be kept.
-        if has_promoted { self.remove() } else { Ok(()) }
+        // On a late retry, the copy may already be a new one, which must be kept. Otherwise it may still have the newest data of a
+        // volume that a user has restored or discarded.
+        if has_promoted { self.set_aside() } else { Ok(()) }
     }
 }
