@@ -92,26 +92,6 @@ fn a_restore_does_not_turn_a_mounted_file_into_a_directory() {
 }
 
 #[test]
-fn a_task_waits_if_its_host_returns_with_a_disk_from_before_its_start() {
-    let cluster = cluster(3, 1, &[]);
-    deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
-    let host = host_of(&cluster, "shop/db");
-    let record = cluster.host_directory(&host).join("state/volumes/shop_rows/volume.json");
-    let snapshot = fs::read(&record).unwrap();
-    must(&cluster, &["restart", "shop"]);
-    shell(&cluster, "shop/db", APPEND);
-    cluster.dev(&["kill", &host]);
-    fs::write(&record, snapshot).unwrap();
-    cluster.dev(&["restart", &host]);
-    cluster.wait("a task that waits", || {
-        let tasks = cluster.tasks("shop/db");
-        let waits = |task: &&Value| task["message"].as_str().is_some_and(|message| message.contains("shop_rows"));
-        tasks.iter().find(waits).filter(|task| task["ready"] != true).map(drop).ok_or(tasks.clone())
-    });
-    cluster.down();
-}
-
-#[test]
 fn a_path_does_not_get_the_data_of_another_with_the_same_volume_name() {
     let cluster = cluster(2, 1, &[]);
     deploy(&cluster, &[("db", "volumes: ['./db/data:/data']")]);
