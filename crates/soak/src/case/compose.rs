@@ -31,6 +31,7 @@ impl Project {
             .map(|access| format!("{},{},{}", if access.writes { "rw" } else { "ro" }, access.directory, access.store));
         let mode = match service.kind {
             Kind::Job => "once",
+            Kind::Server | Kind::Sidecar { .. } if service.crashes => "crash",
             Kind::Server | Kind::Sidecar { .. } if service.stops_slowly => "slow",
             Kind::Server | Kind::Sidecar { .. } => "serve",
         };

@@ -7,7 +7,7 @@ use super::Case;
 use super::edit::Edit;
 use super::project::{Kind, Mount, NESTED, OUTER, Project, Service, Source, Volume};
 use super::random::Random;
-use super::step::{Action, Chore, DeployFlag, Fault, Host, Pace, RolloutVerb, Step};
+use super::step::{Action, Chore, DeployFlag, Fault, Host, Pace, Recovery, RolloutVerb, Step};
 
 const SERVICE_NAMES: [&str; 4] = ["ledger", "web", "mailer", "indexer"];
 const VOLUME_KEYS: [&str; 3] = ["rows", "files", "queue"];
@@ -152,7 +152,11 @@ impl Case {
             Generator { random, sources, features, themes, faults, remedies, next_role: 0, controllers };
         let project = generator.project(volumes);
         let hosts = if project.spares_first_host { 4 } else { 3 + generator.random.below(2) };
-        Self { hosts, controllers, project, steps: generator.steps() }
+        let mut steps = generator.steps();
+        if generator.random.percent(25) {
+            steps.insert(generator.random.below(steps.len()), generator.failed_release());
+        }
+        Self { hosts, controllers, project, steps }
     }
 }
 
@@ -215,6 +219,7 @@ impl Generator {
             starts_first: self.uses(Feature::StartFirst, 70),
             pre_start: self.uses(Feature::PreStart, 60),
             canary: self.uses(Feature::Canary, 60),
+            crashes: false,
         }
     }
 
@@ -235,6 +240,20 @@ impl Generator {
             }
         }
         steps
+    }
+
+    fn failed_release(&mut self) -> Step {
+        let (service, other) = (self.random.index(), self.random.index());
+        let edits = [
+            Edit::Revise { service },
+            Edit::ReviseAll,
+            Edit::RenameService { service },
+            Edit::RenameVolume { volume: other },
+            Edit::AddMount { service, mount: self.mount(false) },
+            Edit::RemoveMount { service, mount: other },
+        ];
+        let recovery = self.random.pick(&[Recovery::Atomic, Recovery::Abort, Recovery::Rollback, Recovery::Redeploy]);
+        Step { action: Action::FailRelease { edit: self.random.pick(&edits), service, recovery }, pace: self.pace() }
     }
 
     /// A fault, what the operator does meanwhile, and its end.

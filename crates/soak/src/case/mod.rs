@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::edit::Edit;
 pub use self::project::{Kind, Project, Service};
-pub use self::step::{Action, Chore, DeployFlag, Fault, Host, Pace, RolloutVerb, Step};
+pub use self::step::{Action, Chore, DeployFlag, Fault, Host, Pace, Recovery, RolloutVerb, Step};
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Case {

@@ -34,6 +34,9 @@ pub struct Service {
     pub starts_first: bool,
     pub pre_start: bool,
     pub canary: bool,
+    /// It exits with an error after its first row.
+    #[serde(default)]
+    pub crashes: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

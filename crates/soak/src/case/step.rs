@@ -35,6 +35,12 @@ pub enum Action {
         edit: Option<Edit>,
         flag: Option<DeployFlag>,
     },
+    /// Deploys the edit with a service that crashes, and returns to the previous file.
+    FailRelease {
+        edit: Edit,
+        service: usize,
+        recovery: Recovery,
+    },
     Scale {
         service: usize,
         replicas: u32,
@@ -125,6 +131,15 @@ pub enum DeployFlag {
     Atomic,
 }
 
+/// How a failed release is undone.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub enum Recovery {
+    Atomic,
+    Abort,
+    Rollback,
+    Redeploy,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub enum RolloutVerb {
     Pause,
@@ -193,7 +208,7 @@ impl Action {
     /// The commands of `stack` that the action exists for.
     pub fn commands(&self) -> Vec<&'static str> {
         match self {
-            Self::Deploy { .. } => vec!["deploy"],
+            Self::Deploy { .. } | Self::FailRelease { .. } => vec!["deploy"],
             Self::Scale { .. } => vec!["scale"],
             Self::Stop { .. } => vec!["stop"],
             Self::Start => vec!["start"],

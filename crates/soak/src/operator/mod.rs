@@ -105,6 +105,7 @@ impl Operator<'_> {
         let pace = *pace;
         match action {
             Action::Deploy { edit, flag } => self.edit_and_deploy(edit.as_ref(), *flag, pace),
+            Action::FailRelease { edit, service, recovery } => self.fail_release(edit, *service, *recovery, pace),
             Action::Scale { service, replicas } => self.scale(*service, *replicas, pace),
             Action::Stop { service } => self.stop(*service, pace),
             Action::Start => self.start(pace),

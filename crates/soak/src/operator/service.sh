@@ -1,5 +1,5 @@
 #!/bin/sh
-# service serve|slow|once|probe: the program of every generated service. rows.rs parses its output.
+# service serve|slow|crash|once|probe: the program of every generated service. rows.rs parses its output.
 # TASK is `STACK/SERVICE SEAT HOST REVISION`, and STORES has a `MODE,DIRECTORY,STORE` for each mount.
 mode=$1
 # shellcheck disable=SC2086
@@ -26,6 +26,10 @@ probe)
         echo
     done
     echo end
+    ;;
+crash)
+    append
+    exit 1
     ;;
 once)
     seat=job

@@ -4,7 +4,7 @@ use std::io;
 
 use super::Operator;
 use super::request::Request;
-use crate::case::{Chore, DeployFlag, Edit, Kind, Pace, RolloutVerb, Service, choose};
+use crate::case::{Chore, DeployFlag, Edit, Kind, Pace, Recovery, RolloutVerb, Service, choose};
 use crate::listing::Task;
 use crate::oracle::{Claim, Intent};
 
@@ -36,6 +36,21 @@ impl Operator<'_> {
             self.remove_stack(&previous, pace)?;
         }
         Ok(())
+    }
+
+    pub(super) fn fail_release(&mut self, edit: &Edit, index: usize, recovery: Recovery, pace: Pace) -> io::Result<()> {
+        let role = self.service(Kind::Server, index).map(|service| service.role);
+        let mut broken = edit.applied_to(&self.project);
+        broken.services.iter_mut().for_each(|service| service.crashes = Some(service.role) == role);
+        let good = std::mem::replace(&mut self.project, broken);
+        self.deploy((recovery == Recovery::Atomic).then_some(DeployFlag::Atomic), Pace::Wait)?;
+        (self.project, self.is_calm) = (good, false);
+        match recovery {
+            Recovery::Atomic => Ok(()),
+            Recovery::Abort => self.control_rollout(RolloutVerb::Abort, pace),
+            Recovery::Rollback => self.roll_back(None, pace),
+            Recovery::Redeploy => self.deploy(None, pace).map(drop),
+        }
     }
 
     pub(super) fn deploy(&mut self, flag: Option<DeployFlag>, pace: Pace) -> io::Result<bool> {
