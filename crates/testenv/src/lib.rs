@@ -22,6 +22,18 @@ pub fn repository() -> &'static Path {
     manifest.ancestors().nth(2).unwrap_or(manifest)
 }
 
+/// libfaketime, for `LD_PRELOAD`. The `faketime` program would remain the parent and receive the signals. It also fails if a killed
+/// process with the same pid has left its semaphore.
+#[must_use]
+#[track_caller]
+pub fn libfaketime() -> PathBuf {
+    let path = PathBuf::from(format!("/usr/lib/{}-linux-gnu/faketime/libfaketime.so.1", std::env::consts::ARCH));
+    if !path.exists() {
+        skip("libfaketime is not installed: run `make test-packages`");
+    }
+    path
+}
+
 /// The directory that the test setup scripts populate.
 #[must_use]
 pub fn tools() -> PathBuf {

@@ -89,10 +89,8 @@ impl World {
         let program = programs().join("stackd");
         let mut command = Command::new(program);
         if let Some(clock) = self.clock {
-            // Use only the library, because the `faketime` program would remain the parent and a kill would miss the
-            // daemon.
-            let library = run(Command::new("faketime").args(["-f", "+0", "printenv", "LD_PRELOAD"]));
-            command.env("LD_PRELOAD", library.trim()).env("FAKETIME", clock).env("DONT_FAKE_MONOTONIC", "1");
+            let library = stack_testenv::libfaketime();
+            command.env("LD_PRELOAD", library).env("FAKETIME", clock).env("DONT_FAKE_MONOTONIC", "1");
         }
         let child = command
             .arg("--config")

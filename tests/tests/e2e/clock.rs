@@ -15,10 +15,10 @@ impl Clock {
     pub fn new() -> Self {
         let clock = Self(tempfile::tempdir().unwrap());
         clock.set_offset(0);
-        // The `faketime` program would remain the daemon's parent and receive its signals.
         let script = format!(
-            "#!/bin/sh\nLD_PRELOAD=$(faketime -f +0 printenv LD_PRELOAD) FAKETIME=$(cat \"${{0%/*}}/offset\") \\\n\
+            "#!/bin/sh\nLD_PRELOAD='{}' FAKETIME=$(cat \"${{0%/*}}/offset\") \\\n\
              DONT_FAKE_MONOTONIC=1 exec '{}' \"$@\"\n",
+            stack_testenv::libfaketime().display(),
             programs().join("stackd").display()
         );
         std::os::unix::fs::symlink(programs().join("stack-shim"), clock.0.path().join("stack-shim")).unwrap();

@@ -154,8 +154,9 @@ fn registry_tags(world: &World, clock: Option<&str>) -> Value {
     fs::write(&authority, stack(world, &["image", "token", "certificate"])).unwrap();
     let token = fs::read_to_string(fixture("format-2/registry-token")).unwrap();
     // A renewed certificate is valid only by the daemon's clock.
-    let mut curl = Command::new("faketime");
-    curl.args(["--exclude-monotonic", "-f", clock.unwrap_or("+0"), "curl", "-sS", "--max-time", "5", "--noproxy", "*"]);
+    let mut curl = Command::new("curl");
+    curl.env("LD_PRELOAD", stack_testenv::libfaketime()).env("FAKETIME", clock.unwrap_or("+0"));
+    curl.env("DONT_FAKE_MONOTONIC", "1").args(["-sS", "--max-time", "5", "--noproxy", "*"]);
     curl.arg("--cacert").arg(authority).args(["--user", &format!("ci:{}", token.trim())]);
     let output = curl.arg("https://localhost:5000/v2/team/app/tags/list").output().unwrap();
     let tags = serde_json::from_slice::<Value>(&output.stdout).ok().and_then(|list| list.get("tags").cloned());
