@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use stack_api::ClientError;
 use stack_api::error::full_text;
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion};
 use stack_engine::Engine;
@@ -17,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::images::copies::{content, pin_name};
 use crate::images::sharing::Sharing;
+use crate::session::Session;
 
 /// Maximum manifest size.
 const MANIFEST_LIMIT: u64 = 4 << 20;
@@ -24,6 +26,7 @@ const MANIFEST_LIMIT: u64 = 4 << 20;
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry delay after a failure.
 const RETRY: Duration = Duration::from_secs(5);
+const ELECTION_RETRY: Duration = Duration::from_millis(250);
 
 /// Registers local-only images with the cluster. Cheap to clone.
 #[derive(Clone)]
@@ -80,6 +83,16 @@ fn named(images: &ImageStore, reported: &BTreeMap<String, Reported>, fresh: &Fre
     Ok(found)
 }
 
+/// Repeats the request while there is no leader. The caller sets a timeout.
+async fn ask_patiently(session: &Session, question: RegistryQuestion) -> Result<RegistryAnswer, ClientError> {
+    loop {
+        match session.ask_registry(question.clone()).await {
+            Err(error) if error.is_transient() => tokio::time::sleep(ELECTION_RETRY).await,
+            answer => return answer,
+        }
+    }
+}
+
 impl Loaded {
     #[must_use]
     pub fn new(engine: &Engine, sharing: Sharing) -> Self {
@@ -112,7 +125,13 @@ impl Loaded {
             let build = built.filter(|(image, _)| **image == digest).map(|(_, build)| build.clone());
             let question =
                 RegistryQuestion::Put { repository, tag: Some(tag), manifest, only_new: !is_fresh, wait: false, build };
-            match session.ask_registry(question).await {
+            // `run` repeats a failed registration, but knows nothing of a build.
+            let answer = if built.is_some() {
+                ask_patiently(&session, question).await
+            } else {
+                session.ask_registry(question).await
+            };
+            match answer {
                 Ok(RegistryAnswer::Done) => {
                     let reported = Reported { manifest: digest, at };
                     self.told.lock().unwrap_or_else(PoisonError::into_inner).insert(name, reported);
@@ -183,7 +202,7 @@ impl Loaded {
                     wait: false,
                     build: is_index.then(|| build.clone()),
                 };
-                match session.ask_registry(question).await {
+                match ask_patiently(&session, question).await {
                     Ok(RegistryAnswer::Done) => {}
                     Ok(other) => return Err(format!("unexpected response from the leader: {other:?}")),
                     Err(error) => return Err(full_text(&error)),
