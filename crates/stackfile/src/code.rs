@@ -226,7 +226,8 @@ codes! {
          a replica that starts on another host finds an empty volume.\n\n`x-stack-per-replica: true` gives each \
          replica its own volume, which it always returns to. A volume's `driver_opts` can mount shared storage. \
          `deploy.placement.constraints` can keep all replicas on one host. For a cache, use `x-stack-when-lost: \
-         start-empty`.";
+         start-empty`.\n\nA canary shares the copy on its host with an old task. A `pre_start` step shares only named volumes \
+         with its service.";
     /// `start-first` where the old and new task can never run together.
     NeverStartsFirst = "E0910", Warning, "With `start-first`, the new task of an update should start before the old one stops, but no host can run \
          both: they would share a host port or a single-writer volume, or exceed `max_replicas_per_node`.\n\nThe \

@@ -229,6 +229,11 @@ const CASES: &[(&str, &str)] = &[
          - {host: c.test, redirect: 'https://c.test/app'}\n      - {host: e.test, path: '/u/:id', port: 80}\n      - {host: d.test, port: 80, basic_auth: staff}\n      \
          - {host: d.test, port: 81}\n      - {host: d.test, path: /x, port: 81, tls: none}\n",
     ),
+    ("pre_start_with_anonymous_volume", "services:\n  a: {image: 'a:1', volumes: [/data], pre_start: [{command: x}]}\n"),
+    (
+        "canary_on_shared_volume",
+        "services:\n  a: {image: 'a:1', volumes: ['v:/data'], scale: 2, x-stack-canary: 1}\nvolumes: {v: }\n",
+    ),
     (
         "bad_pre_start",
         "services:\n  a: {image: 'a:1', pre_start: [{command: x, per_replica: true}]}\n  a-pre-start-1: {image: 'a:1'}\n",

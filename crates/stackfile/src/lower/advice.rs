@@ -4,7 +4,9 @@ use stack_model::StackSpec;
 use stack_model::shipping::Shipment;
 use stack_model::spec::{MountSource, PublishMode, ServiceSpec, UpdateOrder};
 
+use super::pre_start::KEY as PRE_START;
 use super::read::Fields;
+use super::releases::CANARY;
 use crate::code::Code;
 use crate::diagnostic::{Journal, Problem};
 
@@ -13,6 +15,8 @@ pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) 
     data_on_one_host(spec, top, journal);
     let services = top.fields("services");
     for (name, service) in &spec.services {
+        canary_shares_volume(spec, service, &services.fields(name.as_str()), journal);
+        steps_miss_anonymous_volume(service, &services.fields(name.as_str()), journal);
         if service.update.order != UpdateOrder::StartFirst {
             continue;
         }
@@ -30,6 +34,36 @@ pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) 
             .hint(
                 "the old task is stopped once the new one is prepared; use `order: stop-first` to make that explicit",
             ),
+        );
+    }
+}
+
+/// Replicas that each had their host's copy to themselves have not shown that their program can share it.
+fn canary_shares_volume(spec: &StackSpec, service: &ServiceSpec, fields: &Fields<'_>, journal: &mut Journal) {
+    if service.canary.is_none() || stack_model::validation::canary(spec, service).is_err() {
+        return;
+    }
+    for mount in service.container.mounts.iter().filter(|mount| !mount.read_only) {
+        let MountSource::Volume { name: Some(key), .. } = &mount.source else { continue };
+        let is_local = spec.volumes.get(key).is_some_and(|one| one.driver_options.is_empty() && !one.start_empty);
+        if is_local && !has_shipped_files(service, key) && service.mode.slots().is_some() {
+            let message = format!("a canary and an old task both write to the files in {} on their host", mount.target);
+            journal.push(
+                Problem::new(Code::DataOnOneHost, fields.key_place(CANARY), &fields.path.key(CANARY), message)
+                    .hint("remove the key if the program must have its files to itself, as a database must"),
+            );
+        }
+    }
+}
+
+fn steps_miss_anonymous_volume(service: &ServiceSpec, fields: &Fields<'_>, journal: &mut Journal) {
+    let mut mounts = service.container.mounts.iter().filter(|_| !fields.items(PRE_START).is_empty());
+    if let Some(mount) = mounts.find(|mount| matches!(mount.source, MountSource::Volume { name: None, .. })) {
+        let message =
+            format!("the service will not see what a step writes to the anonymous volume at {}", mount.target);
+        journal.push(
+            Problem::new(Code::DataOnOneHost, fields.key_place(PRE_START), &fields.path.key(PRE_START), message)
+                .hint("mount a named volume there if they have to share it"),
         );
     }
 }

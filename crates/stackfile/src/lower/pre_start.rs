@@ -14,7 +14,7 @@ use super::read::Fields;
 use crate::code::Code;
 use crate::diagnostic::{Journal, Problem};
 
-const KEY: &str = "pre_start";
+pub(super) const KEY: &str = "pre_start";
 
 /// What one step changes in the container of its service.
 pub(super) struct Step {
