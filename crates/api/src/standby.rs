@@ -88,6 +88,19 @@ pub struct OfferedVolume {
     /// Its id and generation.
     pub identity: VolumeIdentity,
     pub labels: BTreeMap<String, String>,
+    /// The generation at which the volume sent its first standby round, and the number of rounds since. A copy that has received more
+    /// is newer than its source, whose disk was rolled back. Earlier releases do not count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<u64>>)]
+    pub sent_rounds: Option<(u64, u64)>,
+}
+
+impl OfferedVolume {
+    /// The value of `sent_rounds` after the offered round, if that is a standby round.
+    #[must_use]
+    pub fn next_round(&self) -> Option<(u64, u64)> {
+        self.sent_rounds.map(|(generation, rounds)| (generation, rounds.saturating_add(1)))
+    }
 }
 
 /// The response to an [`OfferRoundRequest`].

@@ -103,6 +103,9 @@ pub struct ContainerConfig {
     pub mounts: Vec<ContainerMount>,
     /// Settings of the container's anonymous volumes, by mount target.
     pub own_volumes: BTreeMap<String, VolumeDescription>,
+    /// The targets of the anonymous volumes that are named after a hash of their target. The engine sets this at the creation.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hashed_volumes: Vec<String>,
     /// The root file system is read-only.
     pub read_only: bool,
     /// Size limit of the writable layer in bytes, if the host's file system supports it.

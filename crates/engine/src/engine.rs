@@ -378,6 +378,7 @@ impl Engine {
         apparmor.check(&config).map_err(|source| CreateError::AppArmor { id: id.clone(), source })?;
         self.isolation().selinux().check(&config).map_err(|source| CreateError::Selinux { id: id.clone(), source })?;
         let mounted_images = self.image_mounts().find_mounted(&config).await.map_err(root)?;
+        crate::container::disambiguate_volumes(&id, &mut config, &image.defaults);
         let mut record = Record {
             id: id.clone(),
             config,

@@ -154,6 +154,27 @@ fn an_empty_volume_does_not_overwrite_the_standby_copy_of_a_lost_one() {
 }
 
 #[test]
+fn a_disk_snapshot_does_not_overwrite_a_newer_standby_copy() {
+    let cluster = cluster(3, 1, &[]);
+    cluster.stack_ok(&["deploy", &cluster.file("shop.yml", FILE)]);
+    let first = home(&cluster);
+    wait_for_standby(&cluster, "shop_rows", now());
+    let files = ["volume.json", "_data/all"].map(|file| volumes(&cluster, &first).join("shop_rows").join(file));
+    let snapshot = files.map(|path| (std::fs::read(&path).unwrap(), path));
+    let written = wait_for_rows(&cluster, &first, rows(&cluster, &first, "shop_rows") + 100);
+    let standby = wait_for_standby(&cluster, "shop_rows", now());
+    cluster.dev(&["kill", &first]);
+    snapshot.iter().for_each(|(content, path)| std::fs::write(path, content).unwrap());
+    cluster.dev(&["restart", &first]);
+    assert!(rows(&cluster, &standby, &wait_for_volume(&cluster, &standby, "shop_rows.standby-")) >= written);
+    assert_eq!(wait_for_standby(&cluster, "shop_rows", now()), standby);
+    crate::storage::wait_for_volume(&cluster, |one| {
+        one["name"].as_str().is_some_and(|name| name.contains(".standby-"))
+    });
+    cluster.down();
+}
+
+#[test]
 fn a_copy_follows_a_linked_directory_is_rebuilt_and_outlives_its_data() {
     let cluster = cluster(3, 1, &[]);
     cluster.stack_ok(&["deploy", &cluster.file("shop.yml", &FILE.replace("every: 1s", "every: 1h"))]);

@@ -53,7 +53,7 @@ pub(crate) use shim::{Shim, ShimProgram, is_absent, kill_shims_of, spawn as spaw
 pub use spec::{
     ContainerVolume, DEFAULT_MASKED_PATHS, DEFAULT_READ_ONLY_PATHS, SpecError, check, stop_signal, volumes,
 };
-pub(crate) use spec::{arguments, environment, hostname};
+pub(crate) use spec::{arguments, disambiguate_volumes, environment, hostname};
 pub use stack_oci::{DeviceMapping, Health, Healthcheck, ImageDefaults, Ulimit, image_defaults};
 pub use stack_shim::launch::IdRange;
 pub use stack_shim::protocol::Attach;

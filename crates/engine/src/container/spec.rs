@@ -18,6 +18,7 @@ use crate::config::{
 use crate::confinement::ResolvedDevice;
 use crate::confinement::capability;
 use crate::selinux::SelinuxLabels;
+pub(crate) use mounts::disambiguate_volumes;
 pub use mounts::{ContainerVolume, volumes};
 use mounts::{bind, chosen_mounts, label_files, mapped, outside_proc, propagation, system_mounts, tmpfs_options};
 use stack_oci::ImageDefaults;

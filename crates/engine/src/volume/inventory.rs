@@ -82,6 +82,14 @@ impl Volumes {
         self.update(name, |volume| volume.generation = volume.generation.max(generation))
     }
 
+    /// Durably raises [`Volume::sent_rounds`].
+    ///
+    /// # Errors
+    /// Fails if the volume is missing or being replaced, or on an I/O error.
+    pub fn raise_sent_rounds(&self, name: &str, rounds: (u64, u64)) -> Result<(), VolumeError> {
+        self.update(name, |volume| volume.sent_rounds = volume.sent_rounds.max(Some(rounds)))
+    }
+
     /// Durably sets [`Volume::attachment`], and takes the volume from the container that owns it.
     ///
     /// # Errors
@@ -127,6 +135,22 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+
+    #[test]
+    fn concurrent_creations_agree_on_the_id() {
+        let directory = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(directory.path()).unwrap();
+        for name in (0..20).map(|number| format!("rows{number}")) {
+            let start = std::sync::Barrier::new(4);
+            let create = || {
+                start.wait();
+                volumes.ensure(&name, &BTreeMap::new(), None).unwrap();
+                volumes.inspect(&name).unwrap().id()
+            };
+            let ids = std::thread::scope(|scope| [(); 4].map(|()| scope.spawn(create)).map(|one| one.join().unwrap()));
+            assert_eq!(BTreeSet::from(ids), [volumes.inspect(&name).unwrap().id()].into());
+        }
+    }
 
     #[test]
     fn a_generation_only_grows_and_keeps_the_id() {

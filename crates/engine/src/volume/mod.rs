@@ -6,7 +6,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
@@ -67,6 +67,9 @@ pub struct Volume {
     /// For an anonymous volume that outlives its container, the agent's note of what it belongs to. Unlike a label, no client sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attachment: Option<String>,
+    /// See [`Volume::sent_rounds`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    sent_rounds: Option<(u64, u64)>,
     /// See [`Volume::id`]. Earlier releases stored none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     id: Option<String>,
@@ -83,6 +86,7 @@ impl Volume {
             options: BTreeMap::new(),
             generation: 0,
             attachment: None,
+            sent_rounds: None,
             id: Some(hex::encode(rand::random::<[u8; ID_BYTES]>())),
         }
     }
@@ -93,6 +97,13 @@ impl Volume {
     pub fn id(&self) -> String {
         let derived = || Digest::of(format!("{} {}", self.name, self.created_at).as_bytes());
         self.id.clone().unwrap_or_else(|| derived().hex().chars().take(2 * ID_BYTES).collect())
+    }
+
+    /// The generation at which this copy sent its first standby round, and the number of rounds since. The pair only grows,
+    /// also across moves, unless the disk is rolled back to a snapshot.
+    #[must_use]
+    pub fn sent_rounds(&self) -> (u64, u64) {
+        self.sent_rounds.unwrap_or((self.generation, 0))
     }
 
     /// Writes the record into a new directory, with the last-use time.
@@ -278,8 +289,15 @@ impl Volumes {
                 Ok(()) => drop(aside.keep()),
                 // An older engine created volumes in place and could leave data without a record. Add the record.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::ENOTEMPTY)) => {
-                    fs::create_dir_all(&data)?;
+                    // Or a concurrent call has won, and the cluster may already know the id of its volume.
+                    static REPAIRING: Mutex<()> = Mutex::new(());
+                    let _repairing = REPAIRING.lock().unwrap_or_else(PoisonError::into_inner);
+                    if record.exists() && data.is_dir() {
+                        return Ok(false);
+                    }
+                    // The record comes first, so that an empty directory never has the id of deleted data.
                     fs::rename(aside.path().join(RECORD), &record)?;
+                    fs::create_dir_all(&data)?;
                 }
                 Err(error) => return Err(error),
             }

@@ -105,7 +105,7 @@ impl Receiver {
 
     async fn update(&self, copy: &Locked, request: &ReceiveRoundRequest) -> Result<(), CopyError> {
         let ReceiveRoundRequest { from, address, round, offer, taken_at, .. } = request.clone();
-        let record = StandbyRecord { round, volumes: offer.volumes, taken_at };
+        let mut record = StandbyRecord { round, volumes: offer.volumes, taken_at };
         let next = record.clone();
         let previous = copy.with(move |stored, _, _| prepare(stored, &next)).await?;
         let base = offer.base.filter(|base| previous.as_ref().is_some_and(|previous| previous.round == *base));
@@ -133,6 +133,9 @@ impl Receiver {
         let is_journaled = taken_at.is_some() && previous.is_some_and(|previous| previous.taken_at.is_some());
         let (writer, reader) = channel();
         let is_standby = taken_at.is_some() && request.generation.is_none();
+        for volume in record.volumes.values_mut().filter(|_| is_standby) {
+            volume.sent_rounds = volume.next_round();
+        }
         let apply = copy.with(move |stored, engine, _| {
             let directory = is_standby.then(|| engine.volumes().root());
             let mut reader = BufReader::with_capacity(READ_BYTES, Guarded { reader, directory });
@@ -155,12 +158,14 @@ impl Receiver {
     }
 }
 
-/// Returns the record of the copy that the round updates. Never overwrites data of volumes other than the round's.
+/// Returns the record of the copy that the round updates. Never overwrites data of other volumes, or data that is newer than its source.
 fn prepare(stored: &Stored<'_>, next: &StandbyRecord) -> Result<Option<StandbyRecord>, CopyError> {
     let is_other = |previous: &StandbyRecord| {
         previous.volumes.iter().any(|(name, copied)| {
             next.volumes.get(name).is_some_and(|offered| {
-                offered.identity.id != copied.identity.id || offered.identity.generation < copied.identity.generation
+                offered.identity.id != copied.identity.id
+                    || offered.identity.generation < copied.identity.generation
+                    || (offered.sent_rounds.is_some() && offered.sent_rounds < copied.sent_rounds)
             })
         })
     };

@@ -15,6 +15,7 @@ use stack_api::standby::{ChangesQuery, OfferRoundRequest, OfferedVolume, RoundMo
 use stack_blocksync::{Encoder, Index, Spool, SyncError, Writers};
 use stack_engine::Engine;
 use stack_engine::copying::outgoing;
+use stack_engine::volume::VolumeDataError;
 use stack_images::stream::{channel, pump};
 use stack_model::NodeId;
 use stack_model::inventory::VolumeIdentity;
@@ -40,6 +41,7 @@ struct Offer {
     copy: String,
     /// The request, including the offered volume identities.
     request: OfferRoundRequest,
+    volumes: BTreeMap<String, OfferedVolume>,
     until: Instant,
 }
 
@@ -76,7 +78,7 @@ pub(crate) async fn offer(
     let base = rounds.indexes.get(&(copy.clone(), request.to));
     let base = base.filter(|cached| cached.verified_at.elapsed() < MAX_INDEX_AGE).map(|cached| cached.round);
     rounds.offers.retain(|_, offer| offer.until > now);
-    rounds.offers.insert(request.round, Offer { copy, request, until: now + OFFER_TIMEOUT });
+    rounds.offers.insert(request.round, Offer { copy, request, volumes: volumes.clone(), until: now + OFFER_TIMEOUT });
     Ok(Json(RoundOffer { volumes, base }))
 }
 
@@ -110,7 +112,7 @@ pub(crate) async fn changes(
     tokio::task::spawn_blocking(move || {
         stack_faults::crash_point!("transfer.begun");
         let mut encoder = Encoder::new(&mut writer);
-        match sender.send(&offer.request, index, &mut encoder, &cancelled) {
+        match sender.send(&offer, index, &mut encoder, &cancelled) {
             Ok((index, pause)) => {
                 let (bytes, pause_ms) = (encoder.written(), pause.as_millis());
                 tracing::info!(copy = offer.copy, to = %asker, bytes, pause_ms, "sent volume changes");
@@ -149,7 +151,10 @@ impl Sender {
             if !identity.satisfies(expected) {
                 return Err(CopyError::OtherVolume(name.clone()));
             }
-            Ok((name.clone(), OfferedVolume { identity, labels: volume.labels }))
+            Ok((
+                name.clone(),
+                OfferedVolume { identity, sent_rounds: Some(volume.sent_rounds()), labels: volume.labels },
+            ))
         };
         expected.iter().map(offered).collect()
     }
@@ -166,7 +171,7 @@ impl Sender {
     /// Returns the new index and the pause duration.
     fn send(
         &self,
-        request: &OfferRoundRequest,
+        Offer { request, volumes, .. }: &Offer,
         mut index: Index,
         encoder: &mut Encoder<impl Write>,
         cancelled: &CancellationToken,
@@ -181,6 +186,9 @@ impl Sender {
                 encoder.finish()?;
             }
             RoundMode::Paused { max_pause } => {
+                for (name, rounds) in volumes.iter().filter_map(|(name, volume)| Some((name, volume.next_round()?))) {
+                    self.engine.volumes().raise_sent_rounds(name, rounds).map_err(VolumeDataError::from)?;
+                }
                 source.pre_copy(&mut index, encoder)?;
                 let mut spool = Spool::new(self.engine.volumes().root())?;
                 pause = source.paused_pass(&mut index, &mut spool, max_pause.to_duration(), check)?;

@@ -1,15 +1,16 @@
 //! Pure. Mounts of a container: the standard ones and the requested ones.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crate::mount_options::mount_attribute;
-use crate::volume::VolumeDescription;
+use crate::volume::{VolumeDescription, check_name};
 use stack_shim::launch::{Joined, Mount, MountSource, Propagation};
 
 use super::{Host, SpecError, absolute};
 use crate::cgroup::Hierarchies;
 use crate::config::{ContainerConfig, ContainerId, ContainerMountSource, NamespaceMode};
-use stack_oci::ImageDefaults;
+use stack_oci::{Digest, ImageDefaults};
 
 /// The default size of `/dev/shm`, in bytes.
 const DEFAULT_SHM: u64 = 64 << 20;
@@ -133,6 +134,9 @@ pub(super) fn mapped(mut mount: Mount) -> Mount {
 #[must_use]
 pub fn volumes(id: &ContainerId, config: &ContainerConfig, image: &ImageDefaults) -> Vec<ContainerVolume> {
     let own = |target: &str| {
+        if config.hashed_volumes.iter().any(|hashed| hashed == target) {
+            return format!("{id}.own-{:.32}", Digest::of(target.as_bytes()).hex());
+        }
         let plain: String =
             target.chars().map(|character| if character.is_ascii_alphanumeric() { character } else { '_' }).collect();
         format!("{id}.own{plain}")
@@ -159,6 +163,18 @@ pub fn volumes(id: &ContainerId, config: &ContainerConfig, image: &ImageDefaults
         }
     }
     all
+}
+
+/// Hashes the names of the anonymous volumes that would be too long, or equal, as those of `/a/b` and `/a-b`. Only for a new
+/// container, because an existing one must keep its volumes.
+pub(crate) fn disambiguate_volumes(id: &ContainerId, config: &mut ContainerConfig, image: &ImageDefaults) {
+    config.hashed_volumes.clear();
+    let mut names = BTreeSet::new();
+    for ContainerVolume { name, target, .. } in volumes(id, config, image).into_iter().filter(|one| one.anonymous) {
+        if check_name(&name).is_err() || !names.insert(name) {
+            config.hashed_volumes.push(target);
+        }
+    }
 }
 
 /// A volume that a container uses.
