@@ -92,8 +92,8 @@ pub struct Assignment {
     /// volume inventories.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_volumes: Option<BTreeSet<String>>,
-    /// Anonymous volumes that a move or a restore has brought to the host, with their mounts. The host stores these with the
+    /// The anonymous volumes whose mount or revision the host does not know, as after a move. The host stores these with the
     /// volumes, so that restored controllers find them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub unattached_volumes: BTreeMap<String, crate::inventory::AnonymousMount>,
+    pub unattached_volumes: BTreeMap<String, crate::inventory::AnonymousVolume>,
 }

@@ -78,6 +78,10 @@ pub struct AnonymousVolume {
     /// The newest task whose container has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task: Option<TaskId>,
+    /// The revision of the last task that continued with it, as the controllers have told the host. After a restore, it shows which
+    /// of a slot's volumes is the newest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// The named volumes of a host, and the anonymous ones of its tasks.

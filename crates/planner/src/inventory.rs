@@ -196,6 +196,7 @@ fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
             && let Some(volume) = state.volumes.get_mut(name)
         {
             volume.identify(node, copy.identity.clone());
+            raise_claims(state, node, name, &copy.identity);
         }
         copies.insert(name.clone(), copy);
     }
@@ -207,6 +208,20 @@ fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
         state.standbys.remove(&node);
     } else {
         state.standbys.insert(node, inventory.standbys.clone());
+    }
+}
+
+/// A claim begins with the generation of the task's predecessor, which an old snapshot of the disk would satisfy after a reboot.
+fn raise_claims(state: &mut State, node: NodeId, name: &str, identity: &VolumeIdentity) {
+    let is_behind = |task: &&Task| {
+        let expected = task.claim.as_ref().and_then(|claim| claim.expected.get(name));
+        task.is_active() && expected.is_some_and(|expected| expected.generation < identity.generation)
+    };
+    let behind = state.tasks_on(node).filter(|_| state.controllers_support(RECORDS_COPIES)).filter(is_behind);
+    for id in behind.map(|task| task.id).collect::<Vec<_>>() {
+        if let Some(claim) = state.tasks.get_mut(&id).and_then(|task| task.claim.as_mut()) {
+            claim.expected.insert(name.to_owned(), identity.clone());
+        }
     }
 }
 

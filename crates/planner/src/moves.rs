@@ -18,6 +18,7 @@ use crate::rejected::Rejected;
 use crate::rollout::{Needs, desired_slots};
 use crate::standby::Promotion;
 use crate::state::{Service, State};
+use crate::volumes::location::{Anchor, Hold};
 use crate::volumes::{self, CopyState, SUPERSEDED, Volume, anonymous, carrying, groups, tracking};
 use crate::{drain, inventory, jobs, schedule, standby};
 
@@ -328,6 +329,10 @@ pub(crate) fn hold(state: &State, service: &Service, needs: &mut Needs<'_>, key:
     needs.stops.extend(stops);
     let reason = |(name, moving): &(Cow<'_, str>, VolumeMove)| {
         let (from, to) = (node_name(state, moving.from), node_name(state, moving.to));
+        if !state.is_up(moving.from) {
+            let anchor = Anchor { node: moving.from, name: name.clone(), hold: Hold::Volume, is_own: true };
+            return format!("its move to {to} is interrupted, because {}", anchor.explain(state, "is down"));
+        }
         format!("volume `{name}` is moving from {from} to {to}: the task will start there")
     };
     slots.values().map(reason).collect()

@@ -3,7 +3,7 @@
 
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
-use stack_model::{NodeId, Phase, ServiceKey, Slot, StackName, Task, TaskSpec, Timestamp};
+use stack_model::{NodeId, Phase, Readiness, ServiceKey, Slot, StackName, Task, TaskSpec, Timestamp};
 
 use crate::command::Command;
 use crate::moves::node_name;
@@ -100,7 +100,13 @@ pub(crate) fn awaits_volume(state: &State, key: &ServiceKey, service: &Service, 
     let mut anonymous = volumes::anonymous::of_slot(state, key, &service.task_spec, slot);
     anonymous.retain(|volume| volume.revision < resumed);
     let mut names = exclusive.map(|(_, name)| name).chain(anonymous.iter().map(|volume| volume.name.into()));
-    let name = names.find(|name| !is_settled(name))?;
+    let Some(name) = names.find(|name| !is_settled(name)) else {
+        // Only its host knows whether a task that is newer than the backup has anonymous volumes. A lost host does not delay it.
+        let mut pending = waiting(state)?.pending.iter().filter_map(|node| state.nodes.get(node));
+        let is_due = pending.any(|node| node.readiness == Readiness::Ready);
+        let is_unknown = is_due && state.tasks_in(key, slot).next().is_none();
+        return awaited_hosts(state).filter(|_| is_unknown).map(|hosts| format!("its task may be running on {hosts}"));
+    };
     Some(format!("newer data of volume `{name}` may be on {}", awaited_hosts(state)?))
 }
 

@@ -64,6 +64,8 @@ struct Container {
     joined: Option<u64>,
     /// The name of its anonymous volume.
     anonymous: Option<String>,
+    /// The volume was inherited, or the container has run. Until then nothing reports it.
+    uses_anonymous: bool,
 }
 
 /// The path of the anonymous volume that the command `keep` has.
@@ -78,6 +80,8 @@ pub struct FakeVolume {
     pub rows: u64,
     /// Set for an anonymous volume, once a container on this host has run with it.
     pub mount: Option<AnonymousMount>,
+    /// See [`AnonymousVolume::revision`].
+    pub revision: Option<u64>,
 }
 
 /// A complete standby copy.
@@ -124,8 +128,8 @@ impl Container {
         let written = spec.container.relative_mounts.keys().filter(|_| has_written);
         stack_agent::ObservedVolumes {
             written: written.filter_map(|key| spec.volumes.get(key)?.name.clone()).collect(),
-            anonymous: self.anonymous.iter().map(|_| KEPT_PATH.to_owned()).collect(),
-            heir: self.anonymous.as_ref().map(|_| stack_agent::reconcile::plan::slot_name(&self.assigned)),
+            anonymous: self.uses_anonymous.then(|| KEPT_PATH.to_owned()).into_iter().collect(),
+            heir: self.uses_anonymous.then(|| stack_agent::reconcile::plan::slot_name(&self.assigned)),
             writes: written_volumes(&self.assigned).collect(),
             host_paths: BTreeMap::new(),
         }
@@ -174,7 +178,7 @@ impl FakeHost {
         let anonymous = self.volumes.iter().filter_map(|(name, volume)| {
             let users = self.containers.iter().filter(|(_, container)| container.anonymous.as_ref() == Some(name));
             let task = users.map(|(task, _)| *task).max();
-            Some((name.clone(), AnonymousVolume { mount: volume.mount.clone()?, task }))
+            Some((name.clone(), AnonymousVolume { mount: volume.mount.clone()?, task, revision: volume.revision }))
         });
         let runs_with = |name: &String| {
             let running = self.containers.values().filter(|one| matches!(one.state, ObservedState::Running { .. }));
@@ -203,7 +207,7 @@ impl FakeHost {
     }
 
     /// The anonymous volume for a new container: the claimed one, that of the slot's last container, or a new one.
-    fn inherit(&mut self, task: TaskId, assigned: &AssignedTask) -> String {
+    fn inherit(&self, task: TaskId, assigned: &AssignedTask) -> String {
         let claim = assigned.claim.clone().unwrap_or_default();
         let of_slot = || {
             let all = self.containers.iter().rev();
@@ -216,12 +220,18 @@ impl FakeHost {
         let found =
             claim.anonymous.get(KEPT_PATH).into_iter().chain(previous).find(|name| self.volumes.contains_key(*name));
         let found = found.filter(|_| of_slot().all(|(other, _)| self.life(*other).is_none()));
-        let name = found.cloned().unwrap_or_else(|| format!("t{}.own_data", task.bits()));
+        found.cloned().unwrap_or_else(|| format!("t{}.own_data", task.bits()))
+    }
+
+    fn attach_anonymous(&mut self, task: TaskId) {
+        let Some(container) = self.containers.get_mut(&task) else { return };
+        let (Some(name), AssignedTask { service, slot, .. }) = (&container.anonymous, &container.assigned) else {
+            return;
+        };
         let volume = self.volumes.entry(name.clone()).or_default();
         volume.identity.id.get_or_insert_with(|| task.to_string());
-        volume.mount =
-            Some(AnonymousMount { service: assigned.service.clone(), slot: assigned.slot, path: KEPT_PATH.to_owned() });
-        name
+        volume.mount = Some(AnonymousMount { service: service.clone(), slot: *slot, path: KEPT_PATH.to_owned() });
+        container.uses_anonymous = true;
     }
 
     /// Creates a task's missing volumes and increments their generations.
@@ -336,8 +346,13 @@ impl FakeHost {
                         starts: 0,
                         joined: None,
                         anonymous: does(assigned, "keep").then(|| self.inherit(*task, assigned)),
+                        uses_anonymous: false,
                     };
+                    let is_heir = container.anonymous.as_ref().is_some_and(|name| self.volumes.contains_key(name));
                     self.containers.insert(*task, container);
+                    if is_heir {
+                        self.attach_anonymous(*task);
+                    }
                 }
             }
             Step::Start { task, container, .. } => {
@@ -358,6 +373,7 @@ impl FakeHost {
                 let has_check = found.assigned.spec.container.healthcheck.is_some();
                 self.made = self.made.saturating_add(1);
                 let pid = self.made.saturating_add(1000);
+                self.attach_anonymous(*task);
                 if let Some(found) = self.containers.get_mut(task) {
                     found.starts = found.starts.saturating_add(1);
                     found.joined = joined;

@@ -92,6 +92,26 @@ fn a_restore_does_not_turn_a_mounted_file_into_a_directory() {
 }
 
 #[test]
+fn a_task_waits_if_its_host_returns_with_a_disk_from_before_its_start() {
+    let cluster = cluster(3, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    let host = host_of(&cluster, "shop/db");
+    let record = cluster.host_directory(&host).join("state/volumes/shop_rows/volume.json");
+    let snapshot = fs::read(&record).unwrap();
+    must(&cluster, &["restart", "shop"]);
+    shell(&cluster, "shop/db", APPEND);
+    cluster.dev(&["kill", &host]);
+    fs::write(&record, snapshot).unwrap();
+    cluster.dev(&["restart", &host]);
+    cluster.wait("a task that waits", || {
+        let tasks = cluster.tasks("shop/db");
+        let waits = |task: &&Value| task["message"].as_str().is_some_and(|message| message.contains("shop_rows"));
+        tasks.iter().find(waits).filter(|task| task["ready"] != true).map(drop).ok_or(tasks.clone())
+    });
+    cluster.down();
+}
+
+#[test]
 fn a_path_does_not_get_the_data_of_another_with_the_same_volume_name() {
     let cluster = cluster(2, 1, &[]);
     deploy(&cluster, &[("db", "volumes: ['./db/data:/data']")]);
@@ -125,5 +145,19 @@ fn a_restore_stops_no_service_for_nothing_and_keeps_the_standby_copy_of_its_volu
     let aside = wait_for_volume(&cluster, is_aside);
     let data = cluster.host_directory(&standby).join("state/volumes").join(aside["name"].as_str().unwrap());
     assert_eq!(fs::read_to_string(data.join("_data/rows")).unwrap(), "precious\n");
+    cluster.down();
+}
+
+#[test]
+fn anonymous_paths_with_similar_or_long_names_have_a_volume_each() {
+    let cluster = cluster(2, 1, &[]);
+    let paths =
+        ["/a/b".to_owned(), "/a-b".to_owned(), "/日志".to_owned(), "/数据".to_owned(), format!("/{}", "x".repeat(250))];
+    deploy(&cluster, &[("db", &format!("volumes: [{}]", paths.join(", ")))]);
+    let each =
+        |command: &str| shell(&cluster, "shop/db", &format!("for path in {}; do {command}; done", paths.join(" ")));
+    each("echo $path >>$path/rows");
+    must(&cluster, &["restart", "shop"]);
+    assert_eq!(each("cat $path/rows"), paths.join(" "));
     cluster.down();
 }

@@ -370,7 +370,11 @@ impl Host for EngineHost {
             let Some(task) = container.labels.get(TASK_LABEL).and_then(|task| task.parse().ok()) else { continue };
             let mounts = anonymous::mounts(&self.engine, &container, self.node);
             let anonymous: BTreeSet<String> = mounts.values().map(|mount| mount.path.clone()).collect();
-            used.extend(mounts.into_iter().map(|(name, mount)| (name, AnonymousVolume { mount, task: Some(task) })));
+            used.extend(
+                mounts
+                    .into_iter()
+                    .map(|(name, mount)| (name, AnonymousVolume { mount, task: Some(task), revision: None })),
+            );
             let heir = if anonymous.is_empty() { None } else { slot_of(&container.labels) };
             let (written, writes) = (self.relative.written(&container).await, host_paths::writes(&container));
             let host_paths = self.host_paths.of(&container, &writes);
@@ -385,7 +389,7 @@ impl Host for EngineHost {
         if !assignment.unattached_volumes.is_empty() {
             let (volumes, mounts) = (self.engine.volumes().clone(), assignment.unattached_volumes.clone());
             // They stay in the assignment until an inventory has them, so a later pass repeats a failed attempt.
-            drop(tokio::task::spawn_blocking(move || inventory::attach(&volumes, mounts)));
+            drop(tokio::task::spawn_blocking(move || inventory::store_attachments(&volumes, mounts)));
         }
     }
 

@@ -30,17 +30,27 @@ pub(crate) fn identity(volume: &Volume) -> VolumeIdentity {
 struct Attachment {
     volume: String,
     mount: AnonymousMount,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    revision: Option<u64>,
 }
 
-fn mount_of(volume: &Volume) -> Option<AnonymousMount> {
-    let attachment: Attachment = serde_json::from_str(volume.attachment.as_deref()?).ok()?;
-    (attachment.volume == volume.name).then_some(attachment.mount)
+fn attachment_of(volume: &Volume) -> Option<AnonymousVolume> {
+    let Attachment { volume: name, mount, revision } = serde_json::from_str(volume.attachment.as_deref()?).ok()?;
+    (name == volume.name).then_some(AnonymousVolume { mount, task: None, revision })
 }
 
-/// Makes anonymous volumes of tasks part of the inventory. Blocks.
+/// Makes anonymous volumes of tasks part of the inventory, unless they already are. Blocks.
 pub(crate) fn attach(volumes: &Volumes, mounts: impl IntoIterator<Item = (String, AnonymousMount)>) {
-    for (volume, mount) in mounts {
-        let Ok(attachment) = serde_json::to_string(&Attachment { volume: volume.clone(), mount }) else { continue };
+    let is_new = |name: &String| volumes.inspect(name).is_ok_and(|volume| attachment_of(&volume).is_none());
+    let new = mounts.into_iter().filter(|(name, _)| is_new(name));
+    store_attachments(volumes, new.map(|(name, mount)| (name, AnonymousVolume { mount, task: None, revision: None })));
+}
+
+/// Blocks.
+pub(crate) fn store_attachments(volumes: &Volumes, attachments: impl IntoIterator<Item = (String, AnonymousVolume)>) {
+    for (volume, AnonymousVolume { mount, revision, .. }) in attachments {
+        let attachment = Attachment { volume: volume.clone(), mount, revision };
+        let Ok(attachment) = serde_json::to_string(&attachment) else { continue };
         match volumes.attach(&volume, attachment) {
             // An exited container outlives a volume that has moved.
             Ok(()) | Err(VolumeError::Missing { .. } | VolumeError::Busy { .. }) => {}
@@ -58,9 +68,7 @@ fn read(volumes: &Volumes) -> Inventory {
     let standbys = crate::volumes::standby::store::list(volumes);
     let mut inventory = Inventory { removed: volumes.removed(), standbys, ..Inventory::default() };
     for volume in volumes.list().into_iter().filter(|volume| !is_private(volume)) {
-        inventory
-            .anonymous
-            .extend(mount_of(&volume).map(|mount| (volume.name.clone(), AnonymousVolume { mount, task: None })));
+        inventory.anonymous.extend(attachment_of(&volume).map(|attachment| (volume.name.clone(), attachment)));
         inventory.empty.extend(volumes.is_empty(&volume).then(|| volume.name.clone()));
         inventory.volumes.insert(volume.name.clone(), identity(&volume));
     }

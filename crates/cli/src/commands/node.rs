@@ -94,13 +94,18 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
             output::progress(&format!("{node} is no longer a member"));
             for volume in removed.lost_volumes {
                 output::data_warning(&format!(
-                    "the only copy of volume {volume} was on that node: its tasks start with an empty volume"
+                    "the only copy of volume {volume} was on that node: its tasks start with an empty volume. A standby \
+                     copy on another host stays as {volume}.standby-TIME"
                 ));
             }
             for volume in removed.unverified_volumes {
                 output::data_warning(&format!(
                     "that node reported no write to volume {volume}; any later write was only there"
                 ));
+            }
+            if !removed.left_volumes.is_empty() {
+                let names = removed.left_volumes.join(", ");
+                output::data_warning(&format!("this data stays on the disk of that host: {names}"));
             }
             for image in removed.lost_images {
                 output::data_warning(&format!("no other host has a copy of {image}"));

@@ -208,7 +208,10 @@ async fn wait_for_standbys(client: &Client, node: &str, timeouts: Timeouts) -> R
 async fn move_all(client: &Client, node: &str, timeout: &mut Duration) -> Result<(), Failure> {
     let mut begun = Vec::new();
     let mut failed: Option<Failure> = None;
-    for volume in binding(client, node).await.into_iter().filter(|volume| is_movable(volume, node)) {
+    let mut volumes = binding(client, node).await;
+    // The move of a named volume includes the anonymous ones of its replica, also if that is scaled away.
+    volumes.sort_by_key(|volume| volume.anonymous.is_some());
+    for volume in volumes.into_iter().filter(|volume| is_movable(volume, node)) {
         // The volumes of a storage group move together, and the leader moves anonymous ones by itself.
         let has_begun = async || {
             let present = binding(client, node).await.into_iter().find(|other| other.name == volume.name);

@@ -119,7 +119,8 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
     let state = context.store.state();
     let node = find_node(&state, &id.to_string())?;
     keep_quorum(context, &state, node)?;
-    let Loss { volumes: lost_volumes, images: lost_images, is_unknown } = stack_planner::removal::loss(&state, id);
+    let Loss { volumes, standbys, global_volumes, images: lost_images, is_unknown } =
+        stack_planner::removal::loss(&state, id);
     if is_unknown && !force {
         let message = format!(
             "`{}` has not reported since the restore, and may have data that is newer than the backup",
@@ -130,11 +131,15 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
         );
     }
     if !force {
-        keep_data(node, &lost_volumes, &lost_images)?;
+        keep_data(node, &volumes, &lost_images)?;
+        keep_unmovable(node, &standbys, &global_volumes)?;
     }
+    let lost_volumes = [volumes, global_volumes].concat();
+    let standbys = standbys.iter().map(|name| format!("the standby copy of {name}"));
+    let left_volumes = standbys.chain(stack_planner::removal::left_on(&state, id)).collect();
     let unverified_volumes = stack_planner::volumes::copies::unverified_on(&state, id).map(str::to_owned).collect();
     let Applied { revision, changed, .. } = context.propose(Command::RemoveNode { id, force }).await?;
-    Ok(RemovedNodeView { revision, changed, lost_volumes, unverified_volumes, lost_images })
+    Ok(RemovedNodeView { revision, changed, lost_volumes, unverified_volumes, left_volumes, lost_images })
 }
 
 /// Rejects a removal that would lose the only copy of a volume or an image.
@@ -145,14 +150,38 @@ fn keep_data(node: &Node, volumes: &[String], images: &[String]) -> Result<(), F
         return Ok(());
     }
     let message = format!("`{}` has the only copy of {}", node.name, lists.join("; and of "));
-    let remedy = match node.readiness {
-        Readiness::Ready => format!(
+    let path = volumes.iter().find(|name| stack_planner::volumes::is_host_path(name));
+    let remedy = match (node.readiness, path) {
+        (Readiness::Ready, Some(path)) => {
+            format!("copy the files of {path} to another host, then release it with `stack volume forget {path}`")
+        }
+        (Readiness::Ready, None) => format!(
             "move them with `stack node drain {0} --move-volumes --wait`, or remove one with `stack volume rm NAME --node {0}`",
             node.name
         ),
-        Readiness::Down => "start the host, promote standby copies, or restore backups on other hosts".to_owned(),
+        (Readiness::Down, _) => "start the host, promote standby copies, or restore backups on other hosts".to_owned(),
     };
     Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!("{remedy}; `--force` discards them")))
+}
+
+/// Like [`keep_data`], for data that no drain moves.
+fn keep_unmovable(node: &Node, standbys: &[String], global_volumes: &[String]) -> Result<(), Failure> {
+    let node = &node.name;
+    let (problem, remedy) = match (standbys.first(), global_volumes.first()) {
+        (Some(first), _) => (
+            format!("the only copy of these volumes, a standby copy: {}", standbys.join(", ")),
+            format!("start their own host, or run `stack volume promote {first}` and drain `{node}`"),
+        ),
+        (None, Some(first)) => (
+            format!("the only copy of these volumes of global services: {}", global_volumes.join(", ")),
+            format!(
+                "save each, as with `stack volume backup {first} FILE --node {node}`, and restore it on another host"
+            ),
+        ),
+        (None, None) => return Ok(()),
+    };
+    Err(Failure::new(ErrorCode::Conflict, format!("`{node}` has {problem}"))
+        .with_hint(format!("{remedy}; `--force` discards them")))
 }
 
 /// Rejects the removal of a controller that is needed for quorum.

@@ -6,11 +6,14 @@ use std::sync::Arc;
 use stack_model::inventory::VolumeClaim;
 use stack_model::node::RECORDS_COPIES;
 use stack_model::spec::{ServiceMode, ServiceSpec, StackSpec};
-use stack_model::{AssignedTask, DesiredState, HostState, NetworkService, Phase, ServiceKey, Task, TaskId, TaskStatus};
+use stack_model::{
+    AssignedTask, DesiredState, HostState, NetworkService, NodeId, Phase, ServiceKey, Task, TaskId, TaskStatus,
+};
 
 use super::tasks::{lose, take_report};
 use crate::rollout::desired_slots;
 use crate::state::{Service, Stack, State};
+use crate::volumes::anonymous::Attached;
 use crate::{inventory, networks, reconciliation, schedule, volumes};
 
 /// Adopts a host's reported state. Returns false if the node has already reported.
@@ -29,6 +32,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
         for (id, assigned) in &host.assignment.tasks {
             let counts = |status: &&TaskStatus| is_running(assigned, status) || has_completed(state, assigned, status);
             let status = host.report.tasks.get(id).filter(counts);
+            let status = status.filter(|status| !would_start_empty(state, node, assigned, status));
             // Work on a copy, so that a task that cannot be adopted leaves no partial changes.
             let mut next = state.clone();
             if status.is_some() && !state.tasks.contains_key(id) && adopt(&mut next, &host, *id, assigned).is_some() {
@@ -45,6 +49,13 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
 fn is_running(assigned: &AssignedTask, status: &TaskStatus) -> bool {
     let may_run = !assigned.held && assigned.claim.as_ref().is_none_or(|claim| claim.confirmed);
     assigned.desired == DesiredState::Running && may_run && status.container.is_some() && !status.phase.is_terminal()
+}
+
+/// Whether a task has yet to start, and the anonymous volumes of its slot are on another node. A new task can have them.
+fn would_start_empty(state: &State, node: NodeId, assigned: &AssignedTask, status: &TaskStatus) -> bool {
+    let attached = volumes::anonymous::of_slot(state, &assigned.service, &assigned.spec, assigned.slot);
+    let is_elsewhere = |volume: &Attached<'_>| volume.node != node && state.is_up(volume.node);
+    status.phase < Phase::Running && status.anonymous_volumes.is_empty() && attached.iter().any(is_elsewhere)
 }
 
 /// A job or a step that has completed since the backup must not run again.

@@ -169,8 +169,7 @@ impl Changed {
             let (name, nodes) = match difference {
                 DiffItem::Add(name, home) | DiffItem::Remove(name, home) => (name, home.keepers()),
                 DiffItem::Update { old: (_, old), new: (name, new) } => {
-                    let differ =
-                        (old.nodes(), old.keepers(), old.anonymous()) != (new.nodes(), new.keepers(), new.anonymous());
+                    let differ = (old.nodes(), old.keepers(), &old.kind) != (new.nodes(), new.keepers(), &new.kind);
                     (name, if differ { &old.keepers() | &new.keepers() } else { BTreeSet::new() })
                 }
             };

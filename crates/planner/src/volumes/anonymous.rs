@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use imbl::{OrdMap, OrdSet};
-use stack_model::inventory::AnonymousMount;
+use stack_model::inventory::{AnonymousMount, AnonymousVolume};
 use stack_model::spec::MountSource;
 use stack_model::{NodeId, ServiceKey, Slot, StackName, Task, TaskSpec};
 
@@ -124,13 +124,18 @@ pub(crate) fn record(state: &mut State, node: NodeId) {
             };
             !state.tasks_in(&task.service, task.slot).any(|other| other.is_active() && is_older(other))
         };
-        let mounted_at = task.filter(is_first).map(|task| task.revision);
+        let since_backup = |revision: &u64| {
+            let found = state.reconciliation.as_ref().filter(|_| state.is_pending(node));
+            found.is_some_and(|found| (found.backup + 1..found.resumed).contains(revision))
+        };
+        let stored = reported.revision.filter(since_backup);
+        let mounted_at = task.filter(is_first).map(|task| task.revision).max(stored);
         let revision = match state.volumes.get(name).filter(|_| inventory::has_record(state, name)) {
             Some(volume) => match volume.kind {
                 VolumeKind::Anonymous { revision, .. }
                     if mounted_at > revision
                         && volume.is_on(node)
-                        && (revision.is_some() || task.is_some_and(Task::is_active)) =>
+                        && (revision.or(stored).is_some() || task.is_some_and(Task::is_active)) =>
                 {
                     mounted_at
                 }
@@ -140,7 +145,7 @@ pub(crate) fn record(state: &mut State, node: NodeId) {
                 // A volume that a restored state does not know is newer than all that it does.
                 let restored = state.reconciliation.as_ref().map(|found| found.backup + 1);
                 let unknown = restored.or_else(|| state.stacks.get(&reported.mount.service.stack).map(|_| 0));
-                let revision = if task.is_some() { mounted_at } else { unknown };
+                let revision = if task.is_some() { mounted_at } else { stored.or(unknown) };
                 // This may be the source of a move, whose target does not know the mount yet.
                 let holders = inventory::holders(state, name);
                 let newer = holders.first().filter(|_| task.is_none() && !holders.contains(&node));
@@ -155,11 +160,15 @@ pub(crate) fn record(state: &mut State, node: NodeId) {
 }
 
 /// See [`stack_model::Assignment::unattached_volumes`].
-pub(crate) fn unattached(state: &State, node: NodeId) -> BTreeMap<String, AnonymousMount> {
-    let reported = state.inventories.get(&node).into_iter().flatten().filter(|(_, copy)| copy.anonymous.is_none());
-    let mount = |name: &String| state.volumes.get(name).filter(|volume| volume.is_on(node))?.anonymous().cloned();
-    let found = reported.filter_map(|(name, _)| Some((name.clone(), mount(name)?)));
-    found.filter(|_| state.supports(node, stack_model::node::RECORDS_COPIES)).collect()
+pub(crate) fn unattached(state: &State, node: NodeId) -> BTreeMap<String, AnonymousVolume> {
+    let reported = state.inventories.get(&node).filter(|_| state.supports(node, stack_model::node::RECORDS_COPIES));
+    let unattached = reported.into_iter().flatten().filter_map(|(name, copy)| {
+        let volume = state.volumes.get(name).filter(|volume| volume.is_on(node))?;
+        let VolumeKind::Anonymous { mount, revision } = &volume.kind else { return None };
+        let is_stored = copy.anonymous.as_ref().is_some_and(|stored| stored.revision == *revision);
+        (!is_stored).then(|| (name.clone(), AnonymousVolume { mount: mount.clone(), task: None, revision: *revision }))
+    });
+    unattached.collect()
 }
 
 /// Keeps the anonymous volumes of a removed stack from a later one with its name, as `docker compose down` does.

@@ -53,12 +53,14 @@ fn in_use(state: &State, volume: Option<&Volume>, users: &[User<'_>]) -> BTreeSe
     nodes
 }
 
-/// Whether the name is one that a host has given to replaced data.
+/// The first word of the suffix, if the name is one that a host has given to replaced data.
+fn set_aside_reason(name: &str) -> Option<&str> {
+    let (reason, time) = name.rsplit_once('.')?.1.split_once('-')?;
+    (["replaced", "superseded", "standby"].contains(&reason) && time.parse::<u64>().is_ok()).then_some(reason)
+}
+
 fn is_set_aside(name: &str) -> bool {
-    let suffix = name.rsplit_once('.').and_then(|(_, suffix)| suffix.split_once('-'));
-    suffix.is_some_and(|(reason, time)| {
-        ["replaced", "superseded", "standby"].contains(&reason) && time.parse::<u64>().is_ok()
-    })
+    set_aside_reason(name).is_some()
 }
 
 /// Whether a node's copy of shipped files had no write at its last scan, but a container may have written to it since.
@@ -190,6 +192,8 @@ fn is_precious(state: &State, name: &str, copy: &VolumeCopy) -> bool {
             CopyState::Kept(KeptReason::Unused | KeptReason::Stranded) => {
                 !is_empty && !is_unverified(state, name, copy.node)
             }
+            // It is what remains of a lost host, or of the writes after a disk snapshot.
+            CopyState::Kept(KeptReason::Replaced) if set_aside_reason(name) == Some("standby") => !is_empty,
             CopyState::Kept(KeptReason::Replaced | KeptReason::Superseded)
             | CopyState::Standby
             | CopyState::Incoming(_)
@@ -210,6 +214,40 @@ pub fn only_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
             || state.volumes.get(*name).is_some_and(|volume| volume.copies().any(|copy| copy.node == node))
     };
     names(state).into_iter().filter(is_there).filter(move |name| irreplaceable(state, name).contains(&node))
+}
+
+/// The volumes whose own host is down or has lost them, and whose newest standby copy is on a node.
+pub fn last_standbys_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
+    let is_last = move |name: &&str| {
+        let has_it = |home: &NodeId| state.is_up(*home) && !inventory::is_missing(state, name, *home);
+        standby::newest(state, name).is_some_and(|found| found.node == node)
+            && !current_nodes(state, name).iter().any(has_it)
+    };
+    let copies = state.standbys.get(&node).into_iter().flat_map(|copies| copies.values());
+    copies.flat_map(|copy| copy.volumes.keys()).map(String::as_str).filter(is_last)
+}
+
+/// The volumes with files that belong to a node and not to the cluster, and whether a global service needs each of them.
+pub fn of_host(state: &State, node: NodeId) -> impl Iterator<Item = (&str, bool)> {
+    let (names, reported) = (names(state), state.inventories.get(&node).into_iter().flatten());
+    let with_files = reported.filter(move |(name, _)| !inventory::is_empty(state, name, node));
+    with_files.filter_map(move |(name, copy)| {
+        if let Some(anonymous) = &copy.anonymous {
+            return matches!(anonymous.mount.slot, Slot::Node(_)).then_some((name.as_str(), false));
+        }
+        let (users, spec) = (deployed_users(state, name), spec(state, name));
+        let has_files = users.iter().any(|(_, service, _)| versions(state, service).any(|spec| is_shipped(spec, name)));
+        let is_data = !has_files && spec.is_none_or(|volume| volume.is_local() && !volume.start_empty);
+        (is_data && !names.contains(name.as_str())).then_some((name.as_str(), !users.is_empty()))
+    })
+}
+
+/// The directories on a node's own disk that tasks have written to.
+pub fn host_paths_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
+    let is_there = move |volume: &Volume| {
+        volume.kind == (VolumeKind::HostPath { is_local: true }) && volume.copies().any(|copy| copy.node == node)
+    };
+    state.volumes.iter().filter(move |(_, volume)| is_there(volume)).map(|(path, _)| path.as_str())
 }
 
 /// The named volumes that services of a stack have used, and that no service mounts now.

@@ -50,6 +50,13 @@ fn record<'a>(state: &'a State, key: &ServiceKey, name: &str) -> Option<(&'a Str
     })
 }
 
+/// Whether the only copy of a volume has to leave its node. Replicas that left before it would start on empty copies.
+fn is_leaving(state: &State, volume: &Volume) -> bool {
+    let mut nodes = volume.nodes().into_iter().filter_map(|node| state.nodes.get(&node));
+    let (Some(node), None) = (nodes.next(), nodes.next()) else { return false };
+    state.is_up(node.id) && (node.availability == Availability::Drain || volume.moving().is_some())
+}
+
 /// The data of one slot.
 pub(super) fn anchors<'a>(
     state: &'a State,
@@ -64,7 +71,10 @@ pub(super) fn anchors<'a>(
         let Some((name, volume)) = record(state, key, &name) else { continue };
         let name = Cow::from(name.as_str());
         if let Some(spec) = spec {
-            let is_shared = is_grouped && !is_alone(service) && !spec.per_replica && !spec.start_empty;
+            let is_shared = (is_grouped || is_leaving(state, volume))
+                && !is_alone(service)
+                && !spec.per_replica
+                && !spec.start_empty;
             let node = is_shared.then(|| volume.nodes().into_iter().find(|node| state.nodes.contains_key(node)));
             found.extend(node.flatten().map(|node| own(node, name, Hold::Volume)));
         } else if writes && is_alone(service) && volume.kind == (VolumeKind::HostPath { is_local: true }) {

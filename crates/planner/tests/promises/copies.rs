@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeIdentity};
 use stack_model::spec::UpdateOrder;
-use stack_model::{Availability, Readiness, Report, Slot};
+use stack_model::{Availability, HostState, Readiness, Report, Slot};
 use stack_planner::moves::{Transfer, VolumeChange, VolumeStep, steps};
 use stack_planner::volumes::{CopyState, KeptReason, carrying, copies};
 use stack_planner::{Command, drain, removal};
@@ -30,7 +30,7 @@ fn use_anonymous(cluster: &mut Cluster, name: &str) -> u64 {
     let (task, number) = (cluster.active("shop/db")[0].id, number_of(cluster, "shop/db"));
     cluster.say(task, |status| status.anonymous_volumes = ["/data".to_owned()].into());
     let mount = AnonymousMount { service: key("shop/db"), slot: Slot::Replica(1), path: "/data".to_owned() };
-    let anonymous = [(name.to_owned(), AnonymousVolume { mount, task: Some(task) })].into();
+    let anonymous = [(name.to_owned(), AnonymousVolume { mount, task: Some(task), revision: None })].into();
     report(cluster, number, Inventory { anonymous, ..holding(number, name, 0) });
     number
 }
@@ -272,8 +272,11 @@ fn a_host_learns_the_mount_of_an_anonymous_volume_that_has_moved_there() {
     let (before, generation) = (cluster.state.generations[&node(to)], cluster.state.revision);
     report(&mut cluster, to, holding(to, "own", generation));
     let assignment = stack_planner::assignment(&cluster.state, node(to));
-    assert_eq!((assignment.unattached_volumes["own"].path.as_str(), assignment.generation > before), ("/data", true));
-    use_anonymous(&mut cluster, "own");
+    assert_eq!(
+        (assignment.unattached_volumes["own"].mount.path.as_str(), assignment.generation > before),
+        ("/data", true)
+    );
+    report(&mut cluster, to, Inventory { anonymous: assignment.unattached_volumes, ..holding(to, "own", generation) });
     assert!(stack_planner::assignment(&cluster.state, node(to)).unattached_volumes.is_empty());
 }
 
@@ -340,4 +343,75 @@ fn volumes_that_are_apart_are_to_meet_on_the_node_of_a_host_path() {
         let reason = cluster.unplaced("shop/db");
         assert!(reason.ends_with(&format!("stack volume move {restored} --to node-{home}")), "{reason}");
     }
+}
+
+#[test]
+fn the_volume_of_a_global_service_guards_its_node_and_any_other_is_named() {
+    let mut cluster = deployed(shop([("db", mounting("db:1", &["x"]).global())]));
+    let mut inventory = holding(2, "shop_x", 0);
+    inventory.volumes.extend(holding(2, "standalone", 0).volumes);
+    report(&mut cluster, 2, inventory);
+    assert_eq!(removal::loss(&cluster.state, node(2)).global_volumes, ["shop_x"]);
+    assert_eq!(removal::left_on(&cluster.state, node(2)), ["standalone"]);
+}
+
+#[test]
+fn replicas_leave_a_drained_node_only_with_their_only_copy() {
+    let mut cluster = Cluster::of_nodes(3);
+    [2, 3].into_iter().for_each(|number| cluster.set_availability(number, Availability::Pause));
+    cluster.deploy(shop([("db", mounting("db:1", &["x"]).replicas(2))]));
+    cluster.settle_over_time();
+    [2, 3].into_iter().for_each(|number| cluster.set_availability(number, Availability::Active));
+    cluster.set_availability(1, Availability::Drain);
+    cluster.settle_over_time();
+    assert_eq!(crate::groups::nodes(&cluster), [node(1)].into());
+    let group = carrying::plan_move(&cluster.state, "shop_x", Some(node(3))).expect("a move");
+    let change = VolumeChange::MoveGroup { group, transfer: Transfer::PreCopy };
+    cluster.must(Command::ChangeVolume { name: "shop_x".to_owned(), change });
+    finish_moves(&mut cluster);
+    assert_eq!((crate::groups::nodes(&cluster), cluster.active("shop/db").len()), ([node(3)].into(), 2));
+}
+
+#[test]
+fn a_standby_copy_that_was_set_aside_guards_its_node() {
+    let mut cluster = Cluster::of_nodes(2);
+    for (name, guards) in [("shop_x.standby-17", true), ("shop_x.replaced-17", false)] {
+        report(&mut cluster, 2, holding(2, name, 0));
+        assert_eq!(removal::loss(&cluster.state, node(2)).volumes == [name], guards);
+    }
+}
+
+/// Restores a backup of three nodes without a stack.
+fn restored() -> Cluster {
+    let mut cluster = Cluster::of_nodes(3);
+    let now = cluster.state.time;
+    stack_planner::recovery::recover_without_controllers(&mut cluster.state, now, None);
+    cluster
+}
+
+/// The first report of a node after a restore.
+fn reconcile(cluster: &mut Cluster, number: u64, inventory: Inventory) {
+    let assignment = stack_planner::assignment(&cluster.state, node(number));
+    let (generation, inventory) = (assignment.generation, Some(inventory));
+    let report = Report { node: node(number), generation, tasks: BTreeMap::new(), inventory };
+    cluster.must(Command::Reconcile { host: Box::new(HostState { assignment, services: BTreeMap::new(), report }) });
+}
+
+#[test]
+fn after_a_restore_a_slot_waits_for_its_newest_anonymous_volume() {
+    let mut cluster = restored();
+    let backup = cluster.state.reconciliation.as_ref().expect("a restore").backup;
+    let with_volume = |number, name: &str, revision| {
+        let mount = AnonymousMount { service: key("shop/db"), slot: Slot::Replica(1), path: "/data".to_owned() };
+        let volume = AnonymousVolume { mount, task: None, revision: Some(backup + revision) };
+        Inventory { anonymous: [(name.to_owned(), volume)].into(), ..holding(number, name, 0) }
+    };
+    reconcile(&mut cluster, 1, Inventory::default());
+    cluster.deploy(shop([("db", service("db"))]));
+    cluster.settle();
+    assert!(cluster.active("shop/db").is_empty());
+    reconcile(&mut cluster, 2, with_volume(2, "earlier", 5));
+    reconcile(&mut cluster, 3, with_volume(3, "later", 9));
+    cluster.settle();
+    assert_eq!(number_of(&cluster, "shop/db"), 3);
 }

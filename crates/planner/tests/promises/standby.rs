@@ -156,3 +156,11 @@ fn a_scale_up_that_ends_the_rounds_keeps_the_data_of_the_copy() {
     cluster.settle_over_time();
     assert_eq!(released(&cluster), [(node(standby), true)]);
 }
+
+#[test]
+fn a_standby_copy_guards_its_node_while_the_volume_is_out_of_reach() {
+    let (mut cluster, home, standby) = protected();
+    assert!(stack_planner::removal::loss(&cluster.state, node(standby)).standbys.is_empty());
+    cluster.set_readiness(home, stack_model::Readiness::Down);
+    assert_eq!(stack_planner::removal::loss(&cluster.state, node(standby)).standbys, VOLUMES);
+}

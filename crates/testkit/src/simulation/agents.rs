@@ -212,8 +212,15 @@ impl World {
             Ok(is_news) => {
                 agent.contact = true;
                 if is_news {
-                    let generation = offered.generation;
+                    let (generation, unattached) = (offered.generation, offered.unattached_volumes.clone());
                     agent.assignment = offered;
+                    for (name, attachment) in unattached {
+                        self.change_volumes(node, |volumes| {
+                            if let Some(volume) = volumes.get_mut(&name) {
+                                (volume.mount, volume.revision) = (Some(attachment.mount), attachment.revision);
+                            }
+                        });
+                    }
                     self.tell(|world| format!("{}: has assignment {generation}", world.name(node)));
                 }
                 self.wake_agent(node, 0);

@@ -289,6 +289,7 @@ impl World {
         let copy = FakeVolume {
             identity: VolumeIdentity { generation: moving.generation, ..source.identity },
             mount: None,
+            revision: None,
             ..source
         };
         self.hosts.get_mut(&moving.to)?.host.removed.remove(name);

@@ -146,6 +146,10 @@ impl World {
         self.tell(|_| format!("operator: restores the backup of revision {}", state.revision));
         self.summary.restores += 1;
         self.leave_unknown_hosts(&state);
+        // The restored controllers complete a `stack rm` that was under way at the backup.
+        for (name, _) in state.stacks.iter().filter(|(_, stack)| stack.removing) {
+            self.disks.unbound.detach(|place| place.starts_with(&format!("{name}/")));
+        }
         // Assume that two restores never happen within one millisecond, and that clock skew is smaller than the time
         // between them.
         let now = self.leader_clock().max(self.state.time) + Milliseconds::from_seconds(1);
