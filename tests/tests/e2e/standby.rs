@@ -171,6 +171,10 @@ fn a_disk_snapshot_does_not_overwrite_a_newer_standby_copy() {
     crate::storage::wait_for_volume(&cluster, |one| {
         one["name"].as_str().is_some_and(|name| name.contains(".standby-"))
     });
+    cluster.wait("the problem", || {
+        let status = text(&cluster.stack(&["status"]));
+        status.contains("the last standby copy of volume shop_rows is kept").then_some(()).ok_or(status)
+    });
     cluster.down();
 }
 

@@ -161,3 +161,19 @@ fn anonymous_paths_with_similar_or_long_names_have_a_volume_each() {
     assert_eq!(each("cat $path/rows"), paths.join(" "));
     cluster.down();
 }
+
+#[test]
+fn two_services_keep_their_anonymous_volumes_when_one_becomes_a_sidecar() {
+    let cluster = cluster(3, 1, &[]);
+    let on =
+        |host: &str| format!("volumes: [/data], deploy: {{placement: {{constraints: [node.hostname == {host}]}}}}");
+    deploy(&cluster, &[("db", &on("node2")), ("agent", &on("node3"))]);
+    for service in ["db", "agent"] {
+        shell(&cluster, &format!("shop/{service}"), &format!("echo {service} >/data/rows"));
+    }
+    deploy(&cluster, &[("db", "volumes: [/data]"), ("agent", "volumes: [/data], network_mode: 'service:db'")]);
+    for service in ["db", "agent"] {
+        assert_eq!(shell(&cluster, &format!("shop/{service}"), "cat /data/rows"), service);
+    }
+    cluster.down();
+}

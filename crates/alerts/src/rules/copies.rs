@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use stack_model::alert::{AlertKind, DATA_KEY};
 use stack_planner::State;
 use stack_planner::moves::node_name;
-use stack_planner::volumes::copies::{self, Stranded};
+use stack_planner::volumes::copies::{self, FormerStandby, Stranded};
 use stack_planner::volumes::{Volume, groups, is_host_path};
 
 use super::Finding;
@@ -13,6 +13,7 @@ use super::hosts::lost_key;
 
 pub(super) fn find(state: &State) -> Vec<Finding> {
     let mut findings: Vec<Finding> = copies::stranded(state).map(|found| stranded(state, &found)).collect();
+    findings.extend(copies::former_standbys(state).map(|found| former_standby(state, found)));
     for stack in state.stacks.keys() {
         for split in groups::splits(state, stack) {
             let name = &split.storage;
@@ -35,6 +36,19 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn former_standby(state: &State, FormerStandby { name, original, node }: FormerStandby<'_>) -> Finding {
+    let (node, users) = (node_name(state, node), copies::deployed_users(state, original));
+    let summary = format!(
+        "the last standby copy of volume {original} is kept on {node}, and may have data that the volume lacks"
+    );
+    let hint = format!(
+        "`stack volume backup {name} FILE --node {node}` saves it, for `stack volume restore {original} FILE`; \
+         `stack volume rm {name} --node {node}` discards it"
+    );
+    Finding::new(format!("{DATA_KEY}standby:{name}:{node}"), AlertKind::MissingReplicas, name, summary, hint)
+        .of_stack(users.first().map(|(key, ..)| &key.stack))
 }
 
 fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> Finding {

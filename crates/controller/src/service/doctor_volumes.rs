@@ -23,7 +23,13 @@ pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding
                     .any(|one| one.node == node.id && one.name == name.as_str())
             })
         };
-        for (key, ..) in users().filter(|(_, service, _)| service.unplaced.is_some()) {
+        let is_usable = state.is_up(node.id) && node.availability == stack_model::Availability::Active;
+        for (key, service, _) in users().filter(|(_, service, _)| service.unplaced.is_some()) {
+            if let Some(unplaced) = service.unplaced.as_ref().filter(|_| is_usable) {
+                let text = format!("{key} cannot start on the host of its volume {name}: {}", unplaced.reason);
+                findings.push(Finding::of("data", Verdict::Failure, text, format!("see `stack ps {key}`")));
+                continue;
+            }
             let remedy = format!(
                 "{promote}start the host, restore a backup (`stack volume restore {name} FILE --node NODE`), move \
                  the volume (`stack volume move {name}`), or discard it (`stack volume forget {name}`)"

@@ -40,10 +40,28 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
             }
         }
     }
+    stop_predecessors(state, node);
     volumes::anonymous::record(state, node);
     take_report(state, &host.report);
     reconciliation::dismiss(state, node);
     true
+}
+
+/// A stack that was removed since the backup is back. It must not start on the storage of its successor, also not after that has been
+/// deployed again, so it is stopped.
+fn stop_predecessors(state: &mut State, node: NodeId) {
+    let Some(found) = state.reconciliation.as_ref().filter(|_| state.controllers_support(RECORDS_COPIES)) else {
+        return;
+    };
+    let pairs = volumes::writers::succeeded(state, node).filter(|(old, _)| !found.is_decided(&old.service));
+    let pairs: Vec<_> = pairs.map(|(old, new)| (old.id, old.service.clone(), new.service.clone())).collect();
+    for (id, key, successor) in pairs {
+        state.services.get_mut(&key).into_iter().for_each(|service| service.stopped = true);
+        if let Some(task) = state.tasks.get_mut(&id) {
+            task.status.message =
+                Some(format!("the restore has stopped the service, because {successor} has taken over its storage"));
+        }
+    }
 }
 
 fn is_running(assigned: &AssignedTask, status: &TaskStatus) -> bool {
@@ -128,10 +146,18 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
         lose(state, rival);
     }
     state.insert_task(task.clone());
+    let mut superseded = Vec::new();
     for (name, addresses) in &task.addresses {
+        // Otherwise the task would end, and the version of the backup would start on its data.
+        for (name, former) in networks::adoption::superseded(state, name, host.assignment.networks.get(name)?) {
+            former.tasks.keys().for_each(|task| lose(state, *task));
+            state.networks.remove(&name);
+            superseded.push((name, former));
+        }
         let virtual_address = network_service(host, name, key).and_then(|service| service.addresses.first().copied());
         networks::adoption::join(state, &task, name, host.assignment.networks.get(name)?, addresses, virtual_address)?;
     }
+    superseded.iter().try_for_each(|(name, former)| networks::adoption::replace(state, name, former))?;
     networks::settle_service(state, key);
     inventory::confirm(state, id, host.report.inventory.as_ref());
     Some(())

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
+use stack_model::node::RECORDS_COPIES;
 use stack_model::spec::NetworkSpec;
 use stack_model::swarm::NAMESPACE;
 use stack_model::{AssignedNetwork, StackName, Task};
@@ -71,6 +72,31 @@ pub(crate) fn join(
     {
         network.services.insert(task.service.clone(), number);
     }
+    Some(())
+}
+
+/// The networks of the backup whose name or subnet a newer network has, which shows that they have been removed since.
+pub(crate) fn superseded(state: &State, name: &str, assigned: &AssignedNetwork) -> Vec<(String, Network)> {
+    let Some(found) = state.reconciliation.as_ref().filter(|_| state.controllers_support(RECORDS_COPIES)) else {
+        return Vec::new();
+    };
+    let is_superseded = |(other_name, other): &(&String, &Network)| {
+        let shares_subnet = || other.all_subnets().any(|one| assigned.all_subnets().any(|own| overlaps(one, &own)));
+        other.id <= found.backup && found.backup < assigned.id && (*other_name == name || shares_subnet())
+    };
+    state.networks.iter().filter(is_superseded).map(|(name, network)| (name.clone(), network.clone())).collect()
+}
+
+/// Gives the services of a [`superseded`] network a new one. Returns `None` if its file names the subnet.
+pub(crate) fn replace(state: &mut State, name: &str, former: &Network) -> Option<()> {
+    if !state.networks.contains_key(name) {
+        let stack = former.stack.as_ref().and_then(|stack| state.stacks.get(stack));
+        let demand = stack.map(|stack| super::demand(state, &stack.spec, name)).unwrap_or_default();
+        let (mut networks, spec) = (state.networks.clone(), NetworkSpec::clone(&former.spec));
+        super::put(state, (&mut networks, &state.network_index()), name, former.stack.clone(), spec, demand).ok()?;
+        state.networks = networks;
+    }
+    former.services.keys().for_each(|key| super::settle_service(state, key));
     Some(())
 }
 

@@ -1,6 +1,7 @@
 //! Pure. Anonymous volumes, such as an image's `VOLUME`. Only hosts know them, so their records come from inventories. A slot
 //! continues with the volume that its newest task has mounted; the others are kept.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use imbl::{OrdMap, OrdSet};
@@ -76,14 +77,17 @@ fn is_covered(spec: &TaskSpec, anonymous: &AnonymousMount) -> bool {
     at_path.any(|mount| !matches!(mount.source, MountSource::Volume { name: None, .. }))
 }
 
-/// The anonymous volumes that the next task of a slot and its sidecars get. They are all on one node.
+/// The anonymous volumes that the next task of a slot and its sidecars get. Those of one service are on one node. A service that has
+/// just become a sidecar may have its own on another.
 pub(crate) fn of_slot<'a>(state: &'a State, key: &ServiceKey, spec: &TaskSpec, slot: Slot) -> Vec<Attached<'a>> {
-    let mut all: Vec<Attached<'a>> = sidecars::members(key, spec)
-        .flat_map(|(key, spec)| newest(state, &key, slot).into_iter().filter(|volume| !is_covered(spec, volume.mount)))
-        .collect();
-    let node = all.iter().max_by_key(|volume| volume.revision).map(|volume| volume.node);
-    all.retain(|volume| Some(volume.node) == node && state.nodes.contains_key(&volume.node));
-    all
+    let of_member = |(key, spec): (Cow<'_, ServiceKey>, &TaskSpec)| {
+        let mut all = newest(state, &key, slot);
+        all.retain(|volume| !is_covered(spec, volume.mount));
+        let node = all.iter().max_by_key(|volume| volume.revision).map(|volume| volume.node);
+        all.retain(|volume| Some(volume.node) == node && state.nodes.contains_key(&volume.node));
+        all
+    };
+    sidecars::members(key, spec).flat_map(of_member).collect()
 }
 
 /// The mount and the node of a volume, if it is an anonymous one that its slot continues with.

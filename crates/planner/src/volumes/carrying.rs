@@ -279,7 +279,8 @@ pub(crate) fn carriage(
     if only.is_some() {
         // Other slots may have their data on this node, and would bring theirs back.
         let is_apart = own.iter().any(|own| own.hold == Hold::Volume && own.node != anchor.node);
-        let volumes = own.iter().filter(|own| own.hold == Hold::Anonymous).map(|own| own.name.to_string()).collect();
+        let volumes = own.iter().filter(|own| own.hold == Hold::Anonymous && own.node == lead.node);
+        let volumes = volumes.map(|own| own.name.to_string()).collect();
         load = Some(Load { volumes, slots: vec![(member, slot)] }).filter(|_| !is_apart)?;
     }
     if lead.hold == Hold::Anonymous {

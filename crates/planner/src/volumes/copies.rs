@@ -227,6 +227,25 @@ pub fn last_standbys_on(state: &State, node: NodeId) -> impl Iterator<Item = &st
     copies.flat_map(|copy| copy.volumes.keys()).map(String::as_str).filter(is_last)
 }
 
+/// A standby copy that its host has set aside, because its volume was lost or replaced. It may have data that no other copy has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FormerStandby<'a> {
+    pub name: &'a str,
+    /// The volume that it was a copy of.
+    pub original: &'a str,
+    pub node: NodeId,
+}
+
+/// See [`FormerStandby`].
+pub fn former_standbys(state: &State) -> impl Iterator<Item = FormerStandby<'_>> {
+    let reported = state.inventories.iter().flat_map(|(node, copies)| copies.iter().map(move |copy| (*node, copy)));
+    reported.filter_map(move |(node, (name, copy))| {
+        let is_former = set_aside_reason(name) == Some("standby") && !copy.empty && !copy.outdated;
+        let (original, _) = name.rsplit_once('.').filter(|_| is_former && deployed_users(state, name).is_empty())?;
+        Some(FormerStandby { name, original, node })
+    })
+}
+
 /// The volumes with files that belong to a node and not to the cluster, and whether a global service needs each of them.
 pub fn of_host(state: &State, node: NodeId) -> impl Iterator<Item = (&str, bool)> {
     let (names, reported) = (names(state), state.inventories.get(&node).into_iter().flatten());

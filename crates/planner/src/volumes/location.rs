@@ -171,10 +171,31 @@ pub(crate) fn is_displaced(state: &State, service: &Service, task: &Task) -> boo
 
 /// Explains why no single node has all the data that a slot needs on the node of its anchor.
 pub(crate) fn apart(state: &State, member: Member<'_>, slot: Slot, anchor: &Anchor<'_>) -> Option<String> {
-    let own = anchors(state, member, slot, !groups::peers(state, member.0, member.1).is_empty());
-    let other = own.iter().find(|other| other.node != anchor.node && other.hold != Hold::HostPath)?;
+    let peers = groups::peers(state, member.0, member.1);
+    let mut own = anchors(state, member, slot, !peers.is_empty());
+    // The first task to create a new volume of the group would leave the others apart, after their old tasks have stopped.
+    let is_new = |access: Access<'_>| {
+        access.volume.is_some_and(|volume| !volume.start_empty)
+            && !state.volumes.contains_key(access.name.as_ref())
+            && !is_unwritten(state, &member.1.task_spec, &access.name)
+            && peers.iter().any(|(_, peer)| accesses(&peer.task_spec, FIRST).any(|other| other.name == access.name))
+    };
+    if anchor.is_own && anchor.hold == Hold::HostPath && accesses(&member.1.task_spec, slot).any(is_new) {
+        let theirs = peers.iter().flat_map(|peer| anchors(state, *peer, FIRST, true));
+        own.extend(theirs.filter(|other| other.hold == Hold::HostPath && other.name != anchor.name));
+    }
+    let other =
+        own.iter().filter(|other| other.node != anchor.node).min_by_key(|other| other.hold == Hold::HostPath)?;
     if let Some(lost) = [anchor, other].into_iter().find(|one| !state.is_up(one.node)) {
         return Some(lost.explain(state, "is down"));
+    }
+    if other.hold == Hold::HostPath {
+        let (first, second, path) = (node_name(state, anchor.node), node_name(state, other.node), &other.name);
+        return Some(format!(
+            "{} is on {first}, but {} is on {second}. Copy its files to {first}, then release it: stack volume forget {path}",
+            anchor.subject(),
+            other.subject()
+        ));
     }
     // A node that has a copy of its own cannot receive a volume, and a host path keeps the others of its group.
     let is_taken = inventory::reported(state, &other.name, anchor.node).is_some_and(|copy| !copy.outdated);

@@ -2,10 +2,10 @@
 
 use std::mem::discriminant;
 
-use stack_model::{DesiredState, NodeId, ServiceKey, Slot, Task, TaskSpec};
+use stack_model::{DesiredState, NodeId, Phase, ServiceKey, Slot, Task, TaskSpec};
 
 use super::groups::Member;
-use super::mounts::{Access, accesses};
+use super::mounts::{Access, accesses, is_alone};
 use crate::affinity::sibling;
 use crate::state::State;
 use crate::verdict::located;
@@ -36,8 +36,8 @@ pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, no
         let is_newcomer = previous.is_none_or(|task| !writes(&task.spec, task.slot, &storage));
         let is_leaving = |task: &&Task| {
             let Some(other) = state.services.get(&task.service).filter(|other| !other.removing) else { return true };
-            // After a restore, it may be this service under a name that the backup does not know.
-            if task.service.stack == key.stack && state.is_placeholder(&task.service) {
+            // After a restore, it may be this service under a name that the backup does not know, also in a renamed project.
+            if state.is_placeholder(&task.service) {
                 return true;
             }
             // As in Compose, a dependency starts while the old version of its dependent still runs.
@@ -54,5 +54,26 @@ pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, no
         let mut rivals = writers.filter(|task| writes(&task.spec, task.slot, &storage));
         let old = rivals.find(|task| has_former_mode(task) || (is_other(task) && is_leaving(task)))?;
         Some(format!("waiting until {} no longer writes to `{}`", located(state, old), storage.name))
+    })
+}
+
+/// After a restore: the tasks that have ended on a node since the backup, each with the newer task of another stack that writes to its
+/// storage now, as when a project was renamed.
+pub(crate) fn succeeded(state: &State, node: NodeId) -> impl Iterator<Item = (&Task, &Task)> {
+    let has_ended = |task: &&Task| {
+        let service = state.services.get(&task.service);
+        task.status.phase == Phase::Lost
+            && service.is_some_and(|service| is_alone(service) && !service.spec.mode.is_job() && !service.is_sidecar())
+            && !state.tasks_of(&task.service).any(Task::is_active)
+    };
+    state.tasks_on(node).filter(has_ended).filter_map(move |old| {
+        let has_taken_over = |new: &&Task| {
+            let mut written = accesses(&old.spec, old.slot).filter(|storage| storage.writes);
+            new.newer
+                && new.is_active()
+                && new.service.stack != old.service.stack
+                && written.any(|storage| writes(&new.spec, new.slot, &storage))
+        };
+        Some((old, state.tasks_on(node).find(has_taken_over)?))
     })
 }

@@ -415,3 +415,18 @@ fn after_a_restore_a_slot_waits_for_its_newest_anonymous_volume() {
     cluster.settle();
     assert_eq!(number_of(&cluster, "shop/db"), 3);
 }
+
+#[test]
+fn a_new_group_does_not_take_a_task_from_its_host_path() {
+    let mut cluster =
+        deployed(shop([("db", mounting("db:1", &["/srv/db"])), ("web", mounting("web:1", &["/srv/web"]))]));
+    for (service, path) in [("shop/db", "/srv/db"), ("shop/web", "/srv/web")] {
+        cluster.say(cluster.active(service)[0].id, |status| status.host_paths = [(path.to_owned(), true)].into());
+    }
+    let places = |cluster: &Cluster| ["shop/db", "shop/web"].map(|service| number_of(cluster, service));
+    let before = places(&cluster);
+    assert_ne!(before[0], before[1]);
+    cluster.deploy(shop([("db", mounting("db:1", &["/srv/db", "x"])), ("web", mounting("web:1", &["/srv/web", "x"]))]));
+    cluster.settle_over_time();
+    assert_eq!(places(&cluster), before);
+}

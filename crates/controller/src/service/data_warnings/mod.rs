@@ -25,6 +25,8 @@ pub(super) fn of_stack(
         unshared::volumes(state, deployed, spec),
         origin.map(|origin| unshared::of_other_projects(state, spec, origin, &sees)).unwrap_or_default(),
         detached::warnings(state, spec, origin, &sees),
+        predecessors::of_standby_copies(state, spec, &sees),
+        predecessors::still_writing(state, spec, &sees),
         unshared::separated(state, spec, contents),
     ]
     .concat()

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use stack_model::{Origin, ServiceKey, StackSpec};
-use stack_planner::volumes::copies;
+use stack_planner::volumes::copies::{self, FormerStandby};
 use stack_planner::{Stack, State};
 
 use super::mounted::{Data, Mounted, carry_over_anonymous, mounted};
@@ -32,6 +32,47 @@ pub(super) fn of_removed_stack(
         format!("volume {old} has data of an earlier deploy of this stack, and is no longer mounted. {remedy}")
     };
     left.map(warning).collect()
+}
+
+/// Volumes with a fixed name that a service of the same name still writes to in another stack, as after the rename of a project.
+pub(super) fn still_writing(state: &State, spec: &StackSpec, sees: &dyn Fn(&str) -> bool) -> Vec<String> {
+    let is_new = |new: &&Mounted<'_>| {
+        let key = ServiceKey { stack: spec.name.clone(), service: new.service.clone() };
+        new.writes && new.volume.name.is_some() && state.services.get(&key).is_none_or(|service| service.removing)
+    };
+    let warning = |new: &Mounted<'_>| {
+        let mut users = copies::deployed_users(state, &new.name).into_iter().filter(|_| sees(&new.name));
+        let (old, ..) = users.find(|(key, service, _)| {
+            let writes = |stack: &Stack| {
+                mounted(&stack.spec)
+                    .iter()
+                    .any(|old| old.writes && (old.service, &old.name) == (new.service, &new.name))
+            };
+            key.service == *new.service && !service.stopped && state.stacks.get(&key.stack).is_some_and(writes)
+        })?;
+        Some(format!(
+            "{old} also writes to volume {}. If the project was renamed, run `stack rm {}` first, which keeps volumes",
+            new.name, old.stack
+        ))
+    };
+    mounted(spec).iter().filter(is_new).filter_map(warning).collect()
+}
+
+/// Volumes that begin empty, although a standby copy of their lost data is left.
+pub(super) fn of_standby_copies(state: &State, spec: &StackSpec, sees: &dyn Fn(&str) -> bool) -> Vec<String> {
+    let after = mounted(spec);
+    let warning = |FormerStandby { name, original, .. }| {
+        after
+            .iter()
+            .find(|new| original == new.name || original.rsplit_once('.').is_some_and(|(own, _)| own == new.name))?;
+        (sees(original) && copies::irreplaceable(state, original).is_empty()).then(|| {
+            format!(
+                "volume {original} is new and empty. Its former data is in volume {name}, a standby copy. To use that, stop the \
+                 service, and run `stack volume backup {name} FILE && stack volume restore {original} FILE`"
+            )
+        })
+    };
+    copies::former_standbys(state).filter_map(warning).collect()
 }
 
 /// The deployed stacks that may be this project under its former name, each with whether it came from the same directory.

@@ -1,0 +1,90 @@
+//! A restored cluster brings removed stacks back, and must keep them from the data of their successors.
+
+use stack_testkit::namespaced::{NamespacedCluster, text};
+
+use crate::cluster;
+use crate::inventory::rebuild;
+use crate::storage::{must, shell};
+
+fn deploy(cluster: &NamespacedCluster, stack: &str, version: &str, volume: &str) -> String {
+    let file = format!(
+        "name: {stack}
+services:
+  db:
+    image: busybox:test
+    command: [sh, -c, 'echo {version} >>/data/starts; exec sleep 9999']
+    stop_grace_period: 0s
+    volumes: ['rows:/data']
+    deploy: {{placement: {{constraints: [node.role == worker]}}}}
+volumes: {{rows: {volume}}}
+"
+    );
+    must(cluster, &["deploy", &cluster.file("app.yml", &file), "--stable", "0s"])
+}
+
+/// Backs the cluster up, makes the changes, and restores the backup on a new first host.
+fn restore_after(cluster: &NamespacedCluster, changes: impl FnOnce()) {
+    let (backup, passphrase) = (cluster.scratch().join("cluster.age"), cluster.file("passphrase", "a long passphrase"));
+    let backup = backup.to_str().unwrap();
+    must(cluster, &["cluster", "backup", backup, "--passphrase-file", &passphrase, "--images"]);
+    changes();
+    rebuild(cluster, "node1");
+    crate::commands::on_ok(cluster, "node1", &["cluster", "restore", backup, "--passphrase-file", &passphrase]);
+}
+
+fn wait_for_text(cluster: &NamespacedCluster, command: &[&str], expected: &str) {
+    cluster.wait(expected, || {
+        let output = text(&cluster.stack(command));
+        output.contains(expected).then_some(()).ok_or(output)
+    });
+}
+
+#[test]
+fn a_stack_that_was_removed_and_deployed_again_keeps_its_newer_task() {
+    let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, "shop", "one", "{}");
+    restore_after(&cluster, || {
+        must(&cluster, &["rm", "shop"]);
+        deploy(&cluster, "shop", "two", "{}");
+    });
+    wait_for_text(&cluster, &["doctor"], "a task of shop/db is newer than the restored state");
+    deploy(&cluster, "shop", "two", "{}");
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/starts"), "one two");
+    cluster.down();
+}
+
+#[test]
+fn the_former_name_of_a_project_does_not_start_beside_it() {
+    let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, "shop", "one", "{name: rows}");
+    restore_after(&cluster, || {
+        must(&cluster, &["rm", "shop"]);
+        deploy(&cluster, "store", "two", "{name: rows}");
+    });
+    wait_for_text(&cluster, &["ps", "--all", "shop"], "store/db has taken over its storage");
+    deploy(&cluster, "store", "two", "{name: rows}");
+    assert!(cluster.tasks("shop/db").iter().all(|task| task["ready"] != true));
+    assert_eq!(shell(&cluster, "store/db", "cat /data/starts"), "one two");
+    assert!(deploy(&cluster, "mall", "three", "{name: rows}").contains("store/db also writes to volume rows"));
+    cluster.down();
+}
+
+#[test]
+fn a_standby_copy_that_the_backup_does_not_know_is_reported() {
+    let (cluster, volume) = (cluster(3, 1, &[]), "{x-stack-standby: {every: 1s}}");
+    let mut home = String::new();
+    restore_after(&cluster, || {
+        deploy(&cluster, "shop", "one", volume);
+        home = crate::storage::host_of(&cluster, "shop/db");
+        assert_eq!(shell(&cluster, "shop/db", "cat /data/starts"), "one");
+        crate::standby::wait_for_standby(&cluster, "shop_rows", crate::standby::now());
+        cluster.dev(&["kill", &home]);
+    });
+    cluster.wait("the removal", || {
+        let output = cluster.stack(&["node", "rm", "--force", &home]);
+        output.status.success().then_some(()).ok_or(text(&output))
+    });
+    wait_for_text(&cluster, &["status"], "the last standby copy of volume shop_rows is kept");
+    assert!(deploy(&cluster, "shop", "two", volume).contains("Its former data is in volume shop_rows.standby-"));
+    cluster.down();
+}
