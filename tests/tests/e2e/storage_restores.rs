@@ -40,16 +40,24 @@ fn wait_for_text(cluster: &NamespacedCluster, command: &[&str], expected: &str) 
 }
 
 #[test]
-fn a_stack_that_was_removed_and_deployed_again_keeps_its_newer_task() {
+fn stacks_that_were_removed_and_deployed_again_keep_their_newer_tasks() {
     let cluster = cluster(2, 1, &[]);
-    deploy(&cluster, "shop", "one", "{}");
+    for stack in ["shop", "store"] {
+        deploy(&cluster, stack, "one", "{}");
+    }
     restore_after(&cluster, || {
         must(&cluster, &["rm", "shop"]);
+        must(&cluster, &["rm", "store"]);
+        // In this order they swap their subnets.
+        deploy(&cluster, "store", "two", "{}");
         deploy(&cluster, "shop", "two", "{}");
     });
-    wait_for_text(&cluster, &["doctor"], "a task of shop/db is newer than the restored state");
-    deploy(&cluster, "shop", "two", "{}");
-    assert_eq!(shell(&cluster, "shop/db", "cat /data/starts"), "one two");
+    for (stack, service) in [("shop", "shop/db"), ("store", "store/db")] {
+        wait_for_text(&cluster, &["doctor"], &format!("a task of {service} is newer than the restored state"));
+        assert!(!cluster.stack(&["scale", &format!("{service}=2")]).status.success());
+        deploy(&cluster, stack, "two", "{}");
+        assert_eq!(shell(&cluster, service, "cat /data/starts"), "one two");
+    }
     cluster.down();
 }
 

@@ -47,7 +47,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     true
 }
 
-/// A stack that was removed since the backup is back. It must not start on the storage of its successor, also not after that has been
+/// A service that was removed since the backup is back. It must not start on the storage of its successor, also not after that has been
 /// deployed again, so it is stopped.
 fn stop_predecessors(state: &mut State, node: NodeId) {
     let Some(found) = state.reconciliation.as_ref().filter(|_| state.controllers_support(RECORDS_COPIES)) else {

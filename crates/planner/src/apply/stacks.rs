@@ -388,6 +388,10 @@ pub(super) fn scale(
         if state.is_placeholder(key) {
             return Err(Rejected::NewerThanBackup { service: key.clone() });
         }
+        // New replicas would have the version of the backup, beside the newer one or on its data.
+        if state.controllers_support(stack_model::node::RECORDS_COPIES) {
+            reconciliation::check_replaceable(state, key)?;
+        }
         let service = state
             .services
             .get(key)

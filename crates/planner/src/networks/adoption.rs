@@ -82,7 +82,10 @@ pub(crate) fn superseded(state: &State, name: &str, assigned: &AssignedNetwork) 
     };
     let is_superseded = |(other_name, other): &(&String, &Network)| {
         let shares_subnet = || other.all_subnets().any(|one| assigned.all_subnets().any(|own| overlaps(one, &own)));
-        other.id <= found.backup && found.backup < assigned.id && (*other_name == name || shares_subnet())
+        // `replace` may have created it for an earlier report.
+        let is_undecided = other.stack.as_ref().is_some_and(|stack| !found.decided_stacks.contains(stack));
+        let is_of_backup = other.id <= found.backup || (other.id >= found.resumed && is_undecided);
+        is_of_backup && found.backup < assigned.id && (*other_name == name || shares_subnet())
     };
     state.networks.iter().filter(is_superseded).map(|(name, network)| (name.clone(), network.clone())).collect()
 }

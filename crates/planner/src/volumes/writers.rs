@@ -57,8 +57,8 @@ pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, no
     })
 }
 
-/// After a restore: the tasks that have ended on a node since the backup, each with the newer task of another stack that writes to its
-/// storage now, as when a project was renamed.
+/// After a restore: the tasks that have ended on a node since the backup, each with the newer task of another stack or an unknown service that writes to its
+/// storage now, as after a rename.
 pub(crate) fn succeeded(state: &State, node: NodeId) -> impl Iterator<Item = (&Task, &Task)> {
     let has_ended = |task: &&Task| {
         let service = state.services.get(&task.service);
@@ -71,7 +71,7 @@ pub(crate) fn succeeded(state: &State, node: NodeId) -> impl Iterator<Item = (&T
             let mut written = accesses(&old.spec, old.slot).filter(|storage| storage.writes);
             new.newer
                 && new.is_active()
-                && new.service.stack != old.service.stack
+                && (new.service.stack != old.service.stack || state.is_placeholder(&new.service))
                 && written.any(|storage| writes(&new.spec, new.slot, &storage))
         };
         Some((old, state.tasks_on(node).find(has_taken_over)?))
