@@ -169,3 +169,17 @@ fn a_rollback_names_the_anonymous_volume_that_it_drops() {
     assert!(output.contains("DATA WARNING: shop/db no longer mounts its anonymous volume at /cache"), "{output}");
     cluster.down();
 }
+
+#[test]
+fn a_renamed_project_is_told_of_the_volumes_of_all_replicas() {
+    let cluster = cluster(2, 1, &[]);
+    let file = project(&cluster, &[("db", "volumes: ['rows:/data'], deploy: {replicas: 2}")]);
+    let content = fs::read_to_string(&file).unwrap().replace("rows: {}", "rows: {x-stack-per-replica: true}");
+    fs::write(&file, content).unwrap();
+    must(&cluster, &["deploy", &file, "--stable", "0s"]);
+    cluster.wait("the warning", || {
+        let plan = must(&cluster, &["plan", &file, "--name", "store"]);
+        plan.contains("its data is in volume shop_rows.1, shop_rows.2").then_some(()).ok_or(plan)
+    });
+    cluster.down();
+}

@@ -27,6 +27,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
             elsewhere.map(|task| task.id).collect::<Vec<_>>().into_iter().for_each(|task| lose(state, task));
         }
     }
+    let were_active: Vec<TaskId> = state.tasks_on(node).filter(|task| task.is_active()).map(|task| task.id).collect();
     follow_known_tasks(state, &host);
     if is_ahead {
         for (id, assigned) in &host.assignment.tasks {
@@ -40,7 +41,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
             }
         }
     }
-    stop_predecessors(state, node);
+    stop_predecessors(state, node, &were_active);
     volumes::anonymous::record(state, node);
     take_report(state, &host.report);
     reconciliation::dismiss(state, node);
@@ -49,11 +50,12 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
 
 /// A service that was removed since the backup is back. It must not start on the storage of its successor, also not after that has been
 /// deployed again, so it is stopped.
-fn stop_predecessors(state: &mut State, node: NodeId) {
+fn stop_predecessors(state: &mut State, node: NodeId, were_active: &[TaskId]) {
     let Some(found) = state.reconciliation.as_ref().filter(|_| state.controllers_support(RECORDS_COPIES)) else {
         return;
     };
-    let pairs = volumes::writers::succeeded(state, node).filter(|(old, _)| !found.is_decided(&old.service));
+    let pairs = volumes::writers::succeeded(state, node)
+        .filter(|(old, _)| were_active.contains(&old.id) && !found.is_decided(&old.service));
     let pairs: Vec<_> = pairs.map(|(old, new)| (old.id, old.service.clone(), new.service.clone())).collect();
     for (id, key, successor) in pairs {
         state.services.get_mut(&key).into_iter().for_each(|service| service.stopped = true);

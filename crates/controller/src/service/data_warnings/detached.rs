@@ -101,6 +101,7 @@ pub(super) fn warnings(
         let user = user.map(|stack| {
             format!(". Stack {stack} still uses it, so run `stack rm {stack}` first, which keeps volumes")
         });
+        let old = data.with_replicas(old, new);
         warnings.push(format!(
             "volume {} {condition}. If the project was renamed, its data is in volume {old}. {remedy}{}",
             new.name,

@@ -65,7 +65,8 @@ impl<'a> Data<'a> {
     /// `first`, or the volumes of all replicas.
     pub(super) fn with_replicas(&self, first: &str, mounted: &Mounted<'_>) -> String {
         let is_replica = |name: &&&str| {
-            let number = name.strip_prefix(&mounted.name).and_then(|rest| rest.strip_prefix('.'));
+            let number =
+                name.strip_prefix(first.strip_suffix(".1").unwrap_or(first)).and_then(|rest| rest.strip_prefix('.'));
             mounted.volume.per_replica
                 && number.is_some_and(|number| number.parse::<u32>().is_ok_and(|number| number > 1))
         };
