@@ -43,6 +43,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     }
     stop_predecessors(state, node, &were_active);
     volumes::anonymous::record(state, node);
+    overtaken(state, node).into_iter().for_each(|task| lose(state, task));
     take_report(state, &host.report);
     reconciliation::dismiss(state, node);
     true
@@ -64,6 +65,27 @@ fn stop_predecessors(state: &mut State, node: NodeId, were_active: &[TaskId]) {
                 Some(format!("the restore has stopped the service, because {successor} has taken over its storage"));
         }
     }
+}
+
+/// The tasks that would continue with an anonymous volume, although a successor has had another one since the backup. The task or
+/// that volume is on this node.
+fn overtaken(state: &State, node: NodeId) -> Vec<TaskId> {
+    let Some(found) = &state.reconciliation else { return Vec::new() };
+    let reported = state.inventories.get(&node).into_iter().flat_map(|copies| copies.values());
+    let mounts = reported.filter_map(|copy| Some(&copy.anonymous.as_ref()?.mount));
+    let of_mounts = mounts.flat_map(|mount| state.tasks_in(&mount.service, mount.slot));
+    let is_overtaken = |task: &&Task| {
+        // The revision after the backup stands for an unknown one, as of a canary.
+        let is_newer = |volume: &Attached<'_>| {
+            volume.node != task.node
+                && volume.revision > task.revision.max(found.backup + 1)
+                && volume.mount.service == task.service
+                && task.status.anonymous_volumes.contains(&volume.mount.path)
+        };
+        task.is_active()
+            && volumes::anonymous::of_slot(state, &task.service, &task.spec, task.slot).iter().any(is_newer)
+    };
+    state.tasks_on(node).chain(of_mounts).filter(is_overtaken).map(|task| task.id).collect()
 }
 
 fn is_running(assigned: &AssignedTask, status: &TaskStatus) -> bool {
