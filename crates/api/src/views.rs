@@ -584,7 +584,7 @@ pub struct RemovedNodeView {
     /// The writable relative mounts for which the node had reported no write. Any later write was only there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unverified_volumes: Vec<String>,
-    /// Descriptions of other data that stays on the host: volumes, host paths and standby copies that no service mounts.
+    /// The other volumes and host paths of which the host keeps files, also as the last standby copy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_volumes: Vec<String>,
     /// The images whose only copy was on the node.

@@ -29,7 +29,9 @@ fn restore_after(cluster: &NamespacedCluster, changes: impl FnOnce()) {
     must(cluster, &["cluster", "backup", backup, "--passphrase-file", &passphrase, "--images"]);
     changes();
     rebuild(cluster, "node1");
-    crate::commands::on_ok(cluster, "node1", &["cluster", "restore", backup, "--passphrase-file", &passphrase]);
+    let output =
+        crate::commands::on(cluster, "node1", &["cluster", "restore", backup, "--passphrase-file", &passphrase]);
+    assert!(output.status.success() && text(&output).contains("removed since are back"), "{}", text(&output));
 }
 
 fn wait_for_text(cluster: &NamespacedCluster, command: &[&str], expected: &str) {

@@ -183,3 +183,19 @@ fn a_renamed_project_is_told_of_the_volumes_of_all_replicas() {
     });
     cluster.down();
 }
+
+#[test]
+fn the_removal_of_a_host_says_how_to_save_the_volume_of_a_global_service() {
+    let cluster = cluster(2, 1, &[]);
+    let keys = "volumes: ['rows:/data'], deploy: {mode: global, placement: {constraints: [node.role == worker]}}";
+    deploy(&cluster, &[("db", keys)]);
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    must(&cluster, &["node", "drain", "node2", "--wait"]);
+    let rejected = text(&cluster.stack(&["node", "rm", "node2"]));
+    assert!(rejected.contains("`stack volume backup shop_rows FILE --node node2`"), "{rejected}");
+    let archive = cluster.scratch().join("rows.tar");
+    must(&cluster, &["volume", "backup", "shop_rows", archive.to_str().unwrap(), "--node", "node2"]);
+    assert!(String::from_utf8_lossy(&fs::read(archive).unwrap()).contains("precious"));
+    assert!(must(&cluster, &["node", "rm", "--force", "node2"]).contains("the only copy of volume shop_rows"));
+    cluster.down();
+}

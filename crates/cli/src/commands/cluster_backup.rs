@@ -165,6 +165,10 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
     let request = RestoreRequest { advertise, backup: opened.backup };
     let member = client.call(routes::RESTORE, &[], None::<&()>, Some(&request), STATE_TIMEOUT).await?;
     output::progress(&format!("restored the cluster state from {made} ago"));
+    output::note(
+        "later changes of that state are lost, but newer tasks and volumes stay: deploy the current files. Stacks that were \
+         removed since are back; a service whose storage a newer one has taken over is stopped",
+    );
     if opened.blobs.is_some() {
         let restored = restore_images(&client, Opened { backup: request.backup, ..opened }).await;
         restored

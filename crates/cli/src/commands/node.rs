@@ -105,7 +105,7 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
             }
             if !removed.left_volumes.is_empty() {
                 let names = removed.left_volumes.join(", ");
-                output::data_warning(&format!("this data stays on the disk of that host: {names}"));
+                output::data_warning(&format!("that host keeps files of {names} on its disk"));
             }
             for image in removed.lost_images {
                 output::data_warning(&format!("no other host has a copy of {image}"));

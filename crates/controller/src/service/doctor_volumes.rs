@@ -24,8 +24,9 @@ pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding
             })
         };
         let is_usable = state.is_up(node.id) && node.availability == stack_model::Availability::Active;
-        for (key, service, _) in users().filter(|(_, service, _)| service.unplaced.is_some()) {
-            if let Some(unplaced) = service.unplaced.as_ref().filter(|_| is_usable) {
+        for (key, service, _) in users() {
+            let Some(unplaced) = &service.unplaced else { continue };
+            if is_usable {
                 let text = format!("{key} cannot start on the host of its volume {name}: {}", unplaced.reason);
                 findings.push(Finding::of("data", Verdict::Failure, text, format!("see `stack ps {key}`")));
                 continue;

@@ -135,8 +135,7 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
         keep_unmovable(node, &standbys, &global_volumes)?;
     }
     let lost_volumes = [volumes, global_volumes].concat();
-    let standbys = standbys.iter().map(|name| format!("the standby copy of {name}"));
-    let left_volumes = standbys.chain(stack_planner::removal::left_on(&state, id)).collect();
+    let left_volumes = [standbys, stack_planner::removal::left_on(&state, id)].concat();
     let unverified_volumes = stack_planner::volumes::copies::unverified_on(&state, id).map(str::to_owned).collect();
     let Applied { revision, changed, .. } = context.propose(Command::RemoveNode { id, force }).await?;
     Ok(RemovedNodeView { revision, changed, lost_volumes, unverified_volumes, left_volumes, lost_images })
