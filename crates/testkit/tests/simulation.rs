@@ -115,7 +115,9 @@ fn no_operator_command_loses_a_row_of_a_sidecar() {
 #[test]
 fn no_operator_command_loses_a_row() {
     let play = |seed: u64| run_operator(Settings { seed, faults: seed % 2 == 1, traced: false });
-    let summaries = seeds(100).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")));
+    let regressions = [335].into_iter().filter(|_| from_environment("SIMULATION_SEED").is_none());
+    let summaries =
+        seeds(100).chain(regressions).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")));
     let (restores, promotions) = summaries.fold((0, 0), |sum, run| (sum.0 + run.restores, sum.1 + run.promotions));
     let is_varied = restores >= seeds(50).end && promotions >= seeds(5).end;
     assert!(is_varied || from_environment("SIMULATION_SEED").is_some(), "{restores} restores, {promotions} promotions");

@@ -25,8 +25,16 @@ struct Load<'a> {
     slots: Vec<(Member<'a>, Slot)>,
 }
 
+/// Which volumes of a task belong to a load.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    All,
+    /// No named volume holds the task. Those of its previous version stay with the services that still mount them.
+    Anonymous,
+}
+
 /// Follows a volume to its services, their groups and their other volumes on the same node.
-fn load<'a>(state: &'a State, name: &str, from: NodeId) -> Load<'a> {
+fn load<'a>(state: &'a State, name: &str, from: NodeId, scope: Scope) -> Load<'a> {
     let mut load = Load { volumes: BTreeSet::from([name.to_owned()]), slots: Vec::new() };
     let (mut new, mut seen) = (vec![name.to_owned()], BTreeSet::new());
     while let Some(next) = new.pop() {
@@ -45,6 +53,7 @@ fn load<'a>(state: &'a State, name: &str, from: NodeId) -> Load<'a> {
                             .volume
                             .is_some_and(|volume| !volume.start_empty && (is_whole || count == 1 || volume.per_replica))
                     });
+                    let named = named.filter(|_| scope == Scope::All);
                     let attached = anonymous::of_slot(state, key, &service.task_spec, slot);
                     for other in named.map(|access| access.name).chain(attached.iter().map(|volume| volume.name.into()))
                     {
@@ -87,7 +96,7 @@ pub(crate) fn left_behind(state: &State, name: &str, moving: &VolumeMove) -> Opt
         is_named(other) && generation != Some(moving.generation) && !inventory::is_missing(state, other, moving.from)
     };
     let is_checked = is_named(name) && !moving.copied && state.controllers_support(RECORDS_COPIES);
-    is_checked.then(|| load(state, name, moving.from).volumes.into_iter().find(is_left))?
+    is_checked.then(|| load(state, name, moving.from, Scope::All).volumes.into_iter().find(is_left))?
 }
 
 /// Chooses a node for all slots of a load. `only` restricts the choice.
@@ -164,7 +173,7 @@ pub fn plan_move(state: &State, name: &str, to: Option<NodeId>) -> Result<GroupM
         return stays(name, format!("it is already moving to {}", node_name(state, moving.to)));
     }
     let from = only_node(state, name, &copies::current_nodes(state, name))?;
-    let load = load(state, name, from);
+    let load = load(state, name, from, Scope::All);
     if let Some(other) = load.volumes.iter().find(|name| super::templates::is_unresolved(name)) {
         return stays(
             name,
@@ -275,16 +284,14 @@ pub(crate) fn carriage(
     if reconciliation::awaited_hosts(state).is_some() || !state.supports(lead.node, RECORDS_COPIES) {
         return None;
     }
-    let mut load = load(state, &lead.name, lead.node);
+    let scope = if lead.hold == Hold::Anonymous { Scope::Anonymous } else { Scope::All };
+    let mut load = load(state, &lead.name, lead.node, scope);
     if only.is_some() {
         // Other slots may have their data on this node, and would bring theirs back.
         let is_apart = own.iter().any(|own| own.hold == Hold::Volume && own.node != anchor.node);
         let volumes = own.iter().filter(|own| own.hold == Hold::Anonymous && own.node == lead.node);
         let volumes = volumes.map(|own| own.name.to_string()).collect();
         load = Some(Load { volumes, slots: vec![(member, slot)] }).filter(|_| !is_apart)?;
-    }
-    if lead.hold == Hold::Anonymous {
-        load.volumes.retain(|name| state.volumes.get(name).is_some_and(|volume| volume.anonymous().is_some()));
     }
     let to = target(state, scheduler, &load, lead.node, only).ok().filter(|to| state.supports(*to, RECORDS_COPIES))?;
     let planned = GroupMove { volumes: load.volumes, from: lead.node, to };

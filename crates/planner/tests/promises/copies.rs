@@ -430,3 +430,19 @@ fn a_new_group_does_not_take_a_task_from_its_host_path() {
     cluster.settle_over_time();
     assert_eq!(places(&cluster), before);
 }
+
+#[test]
+fn an_anonymous_volume_follows_a_service_that_leaves_its_group_and_its_node() {
+    let with_db = |db| shop([("db", db), ("web", mounting("web:1", &["x"]).only_where("node.labels.at", "old"))]);
+    let mut cluster = Cluster::of_nodes(3);
+    cluster.label(1, "at", "old");
+    cluster.label(2, "at", "new");
+    cluster.deploy(with_db(mounting("db:1", &["x"])));
+    cluster.settle_over_time();
+    assert_eq!(use_anonymous(&mut cluster, "own"), 1);
+    cluster.deploy(with_db(service("db:1").only_where("node.labels.at", "new")));
+    finish_moves(&mut cluster);
+    cluster.settle_over_time();
+    assert_eq!(["shop/db", "shop/web"].map(|service| number_of(&cluster, service)), [2, 1]);
+    assert_eq!(["own", "shop_x"].map(|name| cluster.state.volumes[name].last()), [node(2), node(1)]);
+}
