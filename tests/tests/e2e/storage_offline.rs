@@ -177,3 +177,14 @@ fn two_services_keep_their_anonymous_volumes_when_one_becomes_a_sidecar() {
     }
     cluster.down();
 }
+
+#[test]
+fn a_step_with_the_volume_of_its_image_is_warned_about() {
+    let cluster = cluster(2, 1, &[]);
+    fs::create_dir(cluster.scratch().join("image")).unwrap();
+    let _ = cluster.file("image/Dockerfile", "FROM busybox:test\nVOLUME /data\n");
+    let keys = "image: own, build: ./image, pre_start: [{command: [touch, /data/schema]}]";
+    let output = deploy(&cluster, &[("db", keys)]);
+    assert!(output.contains("so db does not see what the step writes there"), "{output}");
+    cluster.down();
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 use stack_api::Client;
 use stack_api::bodies::StatusQuery;
 use stack_api::routes;
-use stack_api::views::{StackStatus, TaskView, VolumeView};
+use stack_api::views::{ServiceView, StackStatus, TaskView, VolumeView};
 use stack_model::ServiceKey;
 use stack_model::inventory::AnonymousMount;
 
@@ -17,23 +17,26 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The tasks of a stack at one moment. They only serve for notes, so an error leaves none.
 #[derive(Default)]
-pub(super) struct AnonymousVolumes(Vec<TaskView>);
+pub(super) struct AnonymousVolumes {
+    services: Vec<ServiceView>,
+    tasks: Vec<TaskView>,
+}
 
 impl AnonymousVolumes {
     pub(super) async fn of(client: &Client, stack: &str) -> Self {
         let query = StatusQuery { after: 0, wait_milliseconds: 0 };
         let status = client.call(routes::STACK_STATUS, &[stack], Some(&query), None::<&()>, TIMEOUT).await;
-        Self(status.map(|status: StackStatus| status.tasks).unwrap_or_default())
+        status.map(|StackStatus { services, tasks, .. }| Self { services, tasks }).unwrap_or_default()
     }
 
     fn paths(&self) -> BTreeSet<(&ServiceKey, &String)> {
-        self.0.iter().flat_map(|task| task.anonymous_volumes.iter().map(|path| (&task.service, path))).collect()
+        self.tasks.iter().flat_map(|task| task.anonymous_volumes.iter().map(|path| (&task.service, path))).collect()
     }
 
     /// Whether a task that `before` did not have runs without the mount.
     fn has_dropped(&self, before: &Self, mount: &AnonymousMount) -> bool {
-        let is_new = |task: &&TaskView| task.current && task.ready && before.0.iter().all(|old| old.id != task.id);
-        let mut tasks = self.0.iter().filter(|task| task.service == mount.service && task.slot == mount.slot);
+        let is_new = |task: &&TaskView| task.current && task.ready && before.tasks.iter().all(|old| old.id != task.id);
+        let mut tasks = self.tasks.iter().filter(|task| task.service == mount.service && task.slot == mount.slot);
         tasks.find(is_new).is_some_and(|task| !task.anonymous_volumes.contains(&mount.path))
     }
 
@@ -41,6 +44,15 @@ impl AnonymousVolumes {
         let after = Self::of(client, stack).await;
         let known = self.paths();
         for (service, path) in after.paths().difference(&known) {
+            let view = after.services.iter().find(|view| view.key == **service);
+            if let Some(owner) = view.and_then(|view| view.pre_start_of.as_ref()) {
+                output::data_warning(&format!(
+                    "{service} has its own anonymous volume at {}, so {owner} does not see what the step writes there. To \
+                     share it, mount a named volume",
+                    path.escape_debug()
+                ));
+                continue;
+            }
             output::note(&format!(
                 "{service} has an anonymous volume at {}, which is not backed up. It follows its task, unless the \
                  host is lost; mount a named volume there for important data",
