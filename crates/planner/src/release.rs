@@ -56,6 +56,9 @@ pub struct Release {
     pub batch: bool,
     /// It created the stack.
     pub is_first: bool,
+    /// It replaced tasks that were newer than a restored backup, so the version before it is not the one that ran.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub follows_restore: bool,
     /// For a rollback: the revision that it restores.
     pub target: Option<u64>,
     /// The services that its outcome depends on.
@@ -112,7 +115,7 @@ impl Stack {
 pub(crate) fn begin(
     mut before: Option<&mut Stack>,
     mut services: BTreeSet<ServiceName>,
-    options: ReleaseOptions,
+    (options, follows_restore): (ReleaseOptions, bool),
     (revision, now): (u64, Timestamp),
 ) -> NewVersion {
     let last =
@@ -140,6 +143,7 @@ pub(crate) fn begin(
         min_ready: options.min_ready.unwrap_or(DEFAULT_MIN_READY),
         batch: options.batch,
         is_first: before.is_none() || continued.as_ref().is_some_and(|last| last.is_first),
+        follows_restore: follows_restore || continued.as_ref().is_some_and(|last| last.follows_restore),
         target: options.target,
         services,
         unproven,

@@ -6,8 +6,8 @@ use crate::cluster;
 use crate::inventory::rebuild;
 use crate::storage::{must, shell};
 
-fn deploy(cluster: &NamespacedCluster, stack: &str, version: &str, volume: &str) -> String {
-    let file = format!(
+fn project(stack: &str, version: &str, volume: &str) -> String {
+    format!(
         "name: {stack}
 services:
   db:
@@ -18,8 +18,15 @@ services:
     deploy: {{placement: {{constraints: [node.role == worker]}}}}
 volumes: {{rows: {volume}}}
 "
-    );
-    must(cluster, &["deploy", &cluster.file("app.yml", &file), "--stable", "0s"])
+    )
+}
+
+fn deploy_text(cluster: &NamespacedCluster, text: &str) -> String {
+    must(cluster, &["deploy", &cluster.file("app.yml", text), "--stable", "0s"])
+}
+
+fn deploy(cluster: &NamespacedCluster, stack: &str, version: &str, volume: &str) -> String {
+    deploy_text(cluster, &project(stack, version, volume))
 }
 
 /// Backs the cluster up, makes the changes, and restores the backup on a new first host.
@@ -96,5 +103,48 @@ fn a_standby_copy_that_the_backup_does_not_know_is_reported() {
     });
     wait_for_text(&cluster, &["status"], "the last standby copy of volume shop_rows is kept");
     assert!(deploy(&cluster, "shop", "two", volume).contains("Its former data is in volume shop_rows.standby-"));
+    cluster.down();
+}
+
+#[test]
+fn a_failed_release_does_not_return_to_the_version_of_the_backup() {
+    let cluster = cluster(2, 1, &[]);
+    for stack in ["shop", "store"] {
+        deploy(&cluster, stack, "one", "{}");
+    }
+    restore_after(&cluster, || {
+        for stack in ["shop", "store"] {
+            deploy(&cluster, stack, "two", "{}");
+        }
+    });
+    let policy = "deploy: {update_config: {failure_action: rollback}, ";
+    for (stack, keys, flags) in [("shop", "deploy: {", &["--atomic"][..]), ("store", policy, &[])] {
+        let service = format!("{stack}/db");
+        wait_for_text(&cluster, &["doctor"], &format!("a task of {service} is newer than the restored state"));
+        let failing = project(stack, "three", "{}").replace("echo", "exit 1; echo").replace("deploy: {", keys);
+        let output = cluster.stack(&[&["deploy", &cluster.file("app.yml", &failing)], flags].concat());
+        assert!(!output.status.success(), "{}", text(&output));
+        assert!(flags.is_empty() || text(&output).contains("newer than the restored backup"), "{}", text(&output));
+        deploy(&cluster, stack, "two", "{}");
+        assert_eq!(shell(&cluster, &service, "cat /data/starts"), "one two two");
+    }
+    cluster.down();
+}
+
+#[test]
+fn a_renamed_project_keeps_running_on_the_subnet_that_both_files_name() {
+    let cluster = cluster(2, 1, &[]);
+    let with_subnet = |stack, version| {
+        project(stack, version, "{}") + "networks: {default: {ipam: {config: [{subnet: 10.77.0.0/24}]}}}\n"
+    };
+    deploy_text(&cluster, &with_subnet("shop", "one"));
+    restore_after(&cluster, || {
+        must(&cluster, &["rm", "shop"]);
+        deploy_text(&cluster, &with_subnet("store", "two"));
+    });
+    wait_for_text(&cluster, &["ps", "--all", "shop"], "store/db has taken over the subnet of network shop_default");
+    deploy_text(&cluster, &with_subnet("store", "two"));
+    assert_eq!(shell(&cluster, "store/db", "cat /data/starts"), "two");
+    assert!(cluster.tasks("shop/db").iter().all(|task| task["ready"] != true));
     cluster.down();
 }

@@ -57,13 +57,21 @@ fn stop_predecessors(state: &mut State, node: NodeId, were_active: &[TaskId]) {
     };
     let pairs = volumes::writers::succeeded(state, node)
         .filter(|(old, _)| were_active.contains(&old.id) && !found.is_decided(&old.service));
-    let pairs: Vec<_> = pairs.map(|(old, new)| (old.id, old.service.clone(), new.service.clone())).collect();
-    for (id, key, successor) in pairs {
-        state.services.get_mut(&key).into_iter().for_each(|service| service.stopped = true);
-        if let Some(task) = state.tasks.get_mut(&id) {
-            task.status.message =
-                Some(format!("the restore has stopped the service, because {successor} has taken over its storage"));
-        }
+    let pairs: Vec<_> = pairs.map(|(old, new)| (old.service.clone(), new.service.clone())).collect();
+    for (key, successor) in pairs {
+        stop_service(state, &key, &format!("{successor} has taken over its storage"));
+    }
+}
+
+/// Stops a service of the backup that cannot run as it did. A newer task of it, if one is adopted later, starts it again.
+fn stop_service(state: &mut State, key: &ServiceKey, cause: &str) {
+    if state.tasks_of(key).any(Task::is_active) {
+        return;
+    }
+    state.services.get_mut(key).into_iter().for_each(|service| service.stopped = true);
+    let last = state.tasks_of(key).max_by_key(|task| task.revision).map(|task| task.id);
+    if let Some(task) = last.and_then(|id| state.tasks.get_mut(&id)) {
+        task.status.message = Some(format!("the restore has stopped the service, because {cause}"));
     }
 }
 
@@ -181,7 +189,12 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
         let virtual_address = network_service(host, name, key).and_then(|service| service.addresses.first().copied());
         networks::adoption::join(state, &task, name, host.assignment.networks.get(name)?, addresses, virtual_address)?;
     }
-    superseded.iter().try_for_each(|(name, former)| networks::adoption::replace(state, name, former))?;
+    for (name, former) in &superseded {
+        if !networks::adoption::replace(state, name, former)? {
+            let cause = format!("{key} has taken over the subnet of network {name}");
+            former.services.keys().for_each(|other| stop_service(state, other, &cause));
+        }
+    }
     networks::settle_service(state, key);
     inventory::confirm(state, id, host.report.inventory.as_ref());
     Some(())

@@ -144,6 +144,10 @@ fn roll_back(state: &mut State, name: &StackName, verdict: Verdict, entry: &Entr
         before.filter(|before| is_good(before.revision)).and_then(|before| Some((before, before.spec.as_deref()?)));
     let (target, spec) =
         before.or_else(|| stack.last_successful()).ok_or_else(|| reject("no earlier release has succeeded"))?;
+    let later = stack.versions.iter().filter(|other| other.revision > target.revision);
+    if later.filter_map(|other| other.release.as_ref()).any(|release| release.follows_restore) {
+        return Err(reject("the version that ran before is newer than the restored backup; deploy its files"));
+    }
     let all = spec.services.keys().chain(stack.spec.services.keys());
     let services =
         all.filter(|name| !is_same_service(spec, &stack.spec, name)).chain(&latest.services).cloned().collect();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use stack_model::node::RELEASES;
+use stack_model::node::{RECORDS_COPIES, RELEASES};
 use stack_model::release::{ReleaseKind, ReleaseOutcome};
 use stack_model::spec::{MountSource, NetworkAttachment, NetworkMode, ServiceMode, ServiceSpec, StackSpec, VolumeSpec};
 use stack_model::{Contents, RequestId, ServiceKey, ServiceName, StackName, Task, TaskSpec};
@@ -144,9 +144,16 @@ pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Res
         }
     }
     let mut released: BTreeSet<ServiceKey> = desired.keys().cloned().chain(gone.into_iter().filter(in_scope)).collect();
+    let mut follows_restore = false;
     for (key, (service, task_spec)) in desired {
+        let ran_newer =
+            state.controllers_support(RECORDS_COPIES) && reconciliation::check_replaceable(state, &key).is_err();
         let was_stopped = state.services.get(&key).is_some_and(|service| service.stopped);
         put_service(state, key.clone(), service, task_spec, (options.force, only_scales), request);
+        // The version of the backup may not suit the data any more.
+        if let Some(service) = state.services.get_mut(&key).filter(|_| ran_newer) {
+            (service.previous, service.previous_task_spec, follows_restore) = (None, None, true);
+        }
         // New content is no reason to start a service.
         if was_stopped && options.kind == ReleaseKind::FileUpdate {
             state.services.get_mut(&key).into_iter().for_each(|service| service.stopped = true);
@@ -167,7 +174,7 @@ pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Res
         released.extend(keys.iter().filter(is_restarted).cloned());
         released.iter().for_each(|key| releases::prepare_service(state, key, &spec, &options));
         let services = released.into_iter().map(|key| key.service).collect();
-        Some(release::begin(before.as_mut(), services, options, (revision, now)))
+        Some(release::begin(before.as_mut(), services, (options, follows_restore), (revision, now)))
     } else {
         before.as_ref().is_none_or(|stack| *stack.spec != spec).then_some(NewVersion::Change(None))
     };
@@ -389,7 +396,7 @@ pub(super) fn scale(
             return Err(Rejected::NewerThanBackup { service: key.clone() });
         }
         // New replicas would have the version of the backup, beside the newer one or on its data.
-        if state.controllers_support(stack_model::node::RECORDS_COPIES) {
+        if state.controllers_support(RECORDS_COPIES) {
             reconciliation::check_replaceable(state, key)?;
         }
         let service = state

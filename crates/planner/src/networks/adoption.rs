@@ -90,17 +90,22 @@ pub(crate) fn superseded(state: &State, name: &str, assigned: &AssignedNetwork) 
     state.networks.iter().filter(is_superseded).map(|(name, network)| (name.clone(), network.clone())).collect()
 }
 
-/// Gives the services of a [`superseded`] network a new one. Returns `None` if its file names the subnet.
-pub(crate) fn replace(state: &mut State, name: &str, former: &Network) -> Option<()> {
+/// Gives the services of a [`superseded`] network a new one. Returns whether it has the subnets that its file names.
+pub(crate) fn replace(state: &mut State, name: &str, former: &Network) -> Option<bool> {
+    let mut is_as_named = true;
     if !state.networks.contains_key(name) {
         let stack = former.stack.as_ref().and_then(|stack| state.stacks.get(stack));
         let demand = stack.map(|stack| super::demand(state, &stack.spec, name)).unwrap_or_default();
-        let (mut networks, spec) = (state.networks.clone(), NetworkSpec::clone(&former.spec));
-        super::put(state, (&mut networks, &state.network_index()), name, former.stack.clone(), spec, demand).ok()?;
+        let (mut networks, index) = (state.networks.clone(), state.network_index());
+        let mut put = |spec| super::put(state, (&mut networks, &index), name, former.stack.clone(), spec, demand);
+        is_as_named = put(NetworkSpec::clone(&former.spec)).is_ok();
+        if !is_as_named {
+            put(NetworkSpec { subnets: Vec::new(), ..NetworkSpec::clone(&former.spec) }).ok()?;
+        }
         state.networks = networks;
     }
     former.services.keys().for_each(|key| super::settle_service(state, key));
-    Some(())
+    Some(is_as_named)
 }
 
 /// Adds the subnets that a network got after the backup.
