@@ -71,6 +71,25 @@ fn stop_and_rm_name_the_host_that_may_still_run_a_task() {
 }
 
 #[test]
+fn scale_deploy_and_drain_name_the_host_that_may_still_run_a_task() {
+    let cluster = cluster(2, 1, &[]);
+    let (pinned, free) = ("volumes: ['rows:/data']", "deploy: {placement: {constraints: [node.role == manager]}}");
+    deploy(&cluster, &[("db", pinned), ("queue", pinned), ("agent", "deploy: {mode: global}"), ("web", free)]);
+    cluster.dev(&["partition", "node2"]);
+    wait_for_readiness(&cluster, "node2", "down");
+    let names = |output: &str, service| {
+        output.contains(&format!("node2 is down and has not confirmed the end of shop/{service}"))
+    };
+    let output = must(&cluster, &["scale", "shop/db=0"]);
+    assert!(names(&output, "db") && !names(&output, "queue"), "{output}");
+    let output = deploy(&cluster, &[("agent", "deploy: {mode: global}, environment: {A: b}"), ("web", free)]);
+    assert!(names(&output, "queue") && names(&output, "agent") && !names(&output, "web"), "{output}");
+    let output = must(&cluster, &["node", "drain", "node2", "--wait"]);
+    assert!(output.contains("has not confirmed the end of its tasks"), "{output}");
+    cluster.down();
+}
+
+#[test]
 fn a_move_fails_if_an_old_copy_on_its_target_cannot_be_removed() {
     let cluster = cluster(3, 1, &[]);
     deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);

@@ -8,7 +8,9 @@ use serde::de::DeserializeOwned;
 use stack_api::bodies::{DeployRequest, ScaleRequest};
 use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::routes::{self, Route};
-use stack_api::views::{DeployResponse, ImageSource, NodeView, ResolvedImage, ServiceView, VolumeView, Written};
+use stack_api::views::{
+    DeployResponse, ImageSource, NodeView, ResolvedImage, ServiceView, TaskView, VolumeView, Written,
+};
 use stack_api::{Client, ClientError, ErrorBody, ErrorCode};
 use stack_model::node::RELEASES;
 use stack_model::{Digest, Milliseconds, NodeRole, ServiceKey, ServiceName, StackSpec};
@@ -65,8 +67,13 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     let digests = build::for_deploy(&client, &mut request.spec, &asked.builds, choice).await?;
     let timeout = Timeouts::new(arguments.timeout);
     let is_followed = !arguments.detach && timeout.left() > 2 * SLOW_RESPONSE;
-    let (known_volumes, routes) = if is_followed {
-        tokio::join!(AnonymousVolumes::of(&client, name.as_str()), RouteReport::begin(&client, name.as_str()))
+    let (known_volumes, routes, unconfirmed) = if is_followed {
+        let stack = name.as_str();
+        tokio::join!(
+            AnonymousVolumes::of(&client, stack),
+            RouteReport::begin(&client, stack),
+            Unconfirmed::of(&client, stack)
+        )
     } else {
         Default::default()
     };
@@ -129,6 +136,10 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
             // The leader may have rolled the release back.
             declared.warn_if_detached(&client, name.as_str()).await;
             return Err(failure);
+        }
+        if response.changed {
+            let is_meant = |task: &TaskView| services.is_none_or(|keys| keys.contains(&task.service));
+            unconfirmed.warn_after_change(&client, name.as_str(), is_meant).await;
         }
         if has_routes || routes.had_routes() {
             routes.finish(&client, name.as_str(), timeout.left()).await?;
@@ -276,6 +287,7 @@ pub async fn scale(
     }
     let asked: BTreeSet<ServiceKey> = replicas.keys().cloned().collect();
     let stacks: BTreeSet<String> = replicas.keys().map(|key| key.stack.to_string()).collect();
+    let unconfirmed = futures::future::join_all(stacks.iter().map(|stack| Unconfirmed::of(&client, stack))).await;
     let written: Written =
         client.call(routes::SCALE, &[], None::<&()>, Some(&ScaleRequest { replicas }), timeouts.quick()).await?;
     if !written.changed {
@@ -286,8 +298,9 @@ pub async fn scale(
         output::warning(&format!("{key} is stopped, so its replicas run only after `stack start {key}`"));
     }
     if !detach {
-        for stack in stacks {
+        for (stack, unconfirmed) in stacks.into_iter().zip(unconfirmed) {
             wait_for(&client, &stack, Goal { ignores_updates: true, ..Goal::services(&asked) }, timeouts).await?;
+            unconfirmed.warn_after_change(&client, &stack, |task| asked.contains(&task.service)).await;
             warn_about_data(&client, Some(&stack)).await;
         }
         // Older controllers cannot list volumes.

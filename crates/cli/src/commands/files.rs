@@ -13,6 +13,7 @@ use stack_model::{Content, FileKind, StackName};
 
 use crate::arguments::FileCommand;
 use crate::commands::network::labels_of;
+use crate::commands::unconfirmed::Unconfirmed;
 use crate::commands::wait::{Goal, wait_for};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
@@ -103,6 +104,7 @@ async fn wait_for_users(
         if versions.iter().any(|version| version.revision == revision) {
             output::progress(&format!("stack {stack} is at revision {revision}"));
             wait_for(client, stack, Goal::release(revision), timeouts).await?;
+            Unconfirmed::default().warn_after_change(client, stack, |_| true).await;
         }
     }
     Ok(())

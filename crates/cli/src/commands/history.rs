@@ -13,6 +13,7 @@ use crate::commands::anonymous_volumes::AnonymousVolumes;
 use crate::commands::names::{NameResolver, NameTarget, suggest_stack};
 use crate::commands::plan::difference_line;
 use crate::commands::route_report::RouteReport;
+use crate::commands::unconfirmed::Unconfirmed;
 use crate::commands::wait::{Goal, wait_for};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
@@ -123,7 +124,8 @@ pub async fn rollback(
     };
     let stack = meant.stack().as_str();
     let report = RouteReport::begin(&client, stack).await;
-    let known_volumes = AnonymousVolumes::of(&client, stack).await;
+    let (known_volumes, unconfirmed) =
+        tokio::join!(AnonymousVolumes::of(&client, stack), Unconfirmed::of(&client, stack));
     let request = RollbackRequest { to, service: service.as_ref().map(|key| key.service.clone()) };
     let done: RollbackResponse = client
         .call(routes::ROLLBACK, &[stack], Some(&RollbackQuery { run_jobs }), Some(&request), timeouts.quick())
@@ -135,6 +137,9 @@ pub async fn rollback(
         let asked: Option<BTreeSet<_>> = service.map(|key| [key].into());
         let goal = Goal { is_own: done.changed, services: asked.as_ref(), ..Goal::release(done.revision) };
         wait_for(&client, stack, goal, timeouts).await?;
+        unconfirmed
+            .warn_after_change(&client, stack, |task| asked.as_ref().is_none_or(|keys| keys.contains(&task.service)))
+            .await;
         if report.had_routes() {
             report.finish(&client, stack, timeouts.left()).await?;
         }

@@ -120,7 +120,14 @@ pub async fn finish_drain(
             format!("{count} tasks cannot leave {node} because of their volumes"),
         ));
     }
-    output::progress(&format!("{node} has no tasks"));
+    let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], QUICK).await?;
+    if nodes.iter().any(|one| one.name == node && one.readiness == Readiness::Down) {
+        output::warning(&format!(
+            "{node} is down and has not confirmed the end of its tasks. If it is only cut off, they run until it returns"
+        ));
+    } else {
+        output::progress(&format!("{node} has no tasks"));
+    }
     at(EvictionStage::Unschedulable).for_each(|eviction| output::warning(&line(eviction)));
     wait_for_images(client, node).await?;
     wait_for_standbys(client, node, timeouts).await?;

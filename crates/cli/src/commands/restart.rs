@@ -9,6 +9,7 @@ use stack_api::{Client, routes};
 use stack_model::{DesiredState, ServiceKey, StackName, TaskId};
 
 use crate::commands::names::{NameResolver, NameTarget};
+use crate::commands::unconfirmed::Unconfirmed;
 use crate::commands::wait::{Goal, wait_for};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
@@ -60,6 +61,9 @@ pub async fn restart(
                 timeouts,
             )
             .await?;
+            Unconfirmed::default()
+                .warn_after_change(&client, stack.as_str(), |task| asked.contains(&task.service))
+                .await;
         }
     }
     Ok(ExitCode::Done)

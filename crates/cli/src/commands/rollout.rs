@@ -12,6 +12,7 @@ use crate::arguments::{RolloutCommand, WaitArguments};
 use crate::commands::anonymous_volumes::AnonymousVolumes;
 use crate::commands::detached::ReleaseVolumes;
 use crate::commands::names::suggest_stack;
+use crate::commands::unconfirmed::Unconfirmed;
 use crate::commands::wait::{Follower, Goal, next_steps, title, wait_for};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
@@ -35,7 +36,8 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
         RolloutAction::Abort => ReleaseVolumes::mounted(&client, stack).await,
         RolloutAction::Pause | RolloutAction::Resume | RolloutAction::Promote => ReleaseVolumes::default(),
     };
-    let known_volumes = AnonymousVolumes::of(&client, stack).await;
+    let (known_volumes, unconfirmed) =
+        tokio::join!(AnonymousVolumes::of(&client, stack), Unconfirmed::of(&client, stack));
     let written: Written =
         match client.call(routes::ROLLOUT, &[stack], None::<&()>, Some(&request), timeouts.quick()).await {
             Ok(written) => written,
@@ -60,6 +62,7 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
         |release: &&ReleaseView| release.revision == written.revision || release.outcome != ReleaseOutcome::Succeeded;
     let goal = release.filter(is_affected).map_or_else(Goal::default, |release| Goal::release(release.revision));
     wait_for(&client, stack, goal, timeouts).await?;
+    unconfirmed.warn_after_change(&client, stack, |_| true).await;
     known_volumes.report_changes(&client, stack).await;
     Ok(ExitCode::Done)
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use stack_api::bodies::StatusQuery;
 use stack_api::views::{StackStatus, TaskView};
 use stack_api::{Client, routes};
-use stack_model::Phase;
+use stack_model::{DesiredState, Phase, TaskId};
 
 use crate::output;
 use crate::request::QUICK;
@@ -29,6 +29,21 @@ impl Unconfirmed {
         let is_down = |task: &&TaskView| !task.node_ready && task.node_name != task.node.to_string();
         let may_run = |task: &&TaskView| task.phase == Phase::Lost || !task.phase.is_terminal();
         self.0.extend(status.tasks.iter().filter(is_down).filter(may_run).cloned());
+    }
+
+    /// Warns about the tasks that a change has ended or is to replace. The state forgets some at once, so `self` is from before it.
+    pub(super) async fn warn_after_change(
+        mut self,
+        client: &Client,
+        stack: &str,
+        is_meant: impl Fn(&TaskView) -> bool,
+    ) {
+        let Self(after) = Self::of(client, stack).await;
+        let is_wanted =
+            |task: &&TaskView| task.current && task.desired == DesiredState::Running && task.phase != Phase::Lost;
+        let wanted: BTreeSet<TaskId> = after.iter().filter(is_wanted).map(|task| task.id).collect();
+        self.0.extend(after);
+        self.warn(|task| is_meant(task) && !wanted.contains(&task.id));
     }
 
     pub(super) fn warn(&self, is_meant: impl Fn(&TaskView) -> bool) {
