@@ -17,6 +17,20 @@ pub fn runs_once(stack: &StackSpec, name: &ServiceName) -> bool {
 }
 
 impl Stack {
+    /// The revision of the last release that replaced tasks newer than a restored backup. The versions before it may not suit
+    /// the data, so a rollback restores one only if the user names it.
+    #[must_use]
+    pub fn rollback_limit(&self) -> Option<u64> {
+        let follows_restore = |version: &&Version| version.release.as_ref().is_some_and(|one| one.follows_restore);
+        self.versions.iter().rfind(follows_restore).map(|version| version.revision)
+    }
+
+    /// The previous versions that a rollback may choose by itself.
+    fn candidates(&self) -> impl Iterator<Item = (&Version, &StackSpec, Option<&Release>)> {
+        let limit = self.rollback_limit();
+        self.previous_versions().filter(move |(version, ..)| Some(version.revision) >= limit)
+    }
+
     /// The previous versions, newest first, each with the release whose outcome applies to it.
     fn previous_versions(&self) -> impl Iterator<Item = (&Version, &StackSpec, Option<&Release>)> {
         self.versions.iter().rev().filter_map(|version| {
@@ -30,8 +44,7 @@ impl Stack {
     #[must_use]
     pub fn last_successful(&self) -> Option<(&Version, &StackSpec)> {
         let is_good = |release: &Release| release.outcome == ReleaseOutcome::Succeeded && release.unproven.is_empty();
-        let found =
-            self.previous_versions().find(|(_, spec, release)| release.is_none_or(is_good) && **spec != *self.spec);
+        let found = self.candidates().find(|(_, spec, release)| release.is_none_or(is_good) && **spec != *self.spec);
         found.map(|(version, spec, _)| (version, spec))
     }
 
@@ -42,13 +55,12 @@ impl Stack {
         // A partial release still contains the services that failed before it.
         let may_work =
             |release: &Release| !release.outcome.is_failure() && release.unproven.is_subset(&release.services);
-        let is_target = |(version, spec, release): &(&Version, &StackSpec, Option<&Release>)| match revision {
-            Some(revision) => version.revision == revision,
-            None => **spec != *self.spec && release.is_none_or(may_work),
+        let found = match revision {
+            Some(revision) => self.previous_versions().find(|(version, ..)| version.revision == revision),
+            None => self.candidates().find(|(_, spec, release)| **spec != *self.spec && release.is_none_or(may_work)),
         };
         let successful = self.last_successful().filter(|_| revision.is_none());
-        let found =
-            successful.or_else(|| self.previous_versions().find(is_target).map(|(version, spec, _)| (version, spec)));
+        let found = successful.or(found.map(|(version, spec, _)| (version, spec)));
         found.map(|(version, spec)| (version.revision, spec))
     }
 
@@ -58,7 +70,7 @@ impl Stack {
     pub fn with_previous_service(&self, name: &ServiceName) -> Option<(u64, StackSpec)> {
         self.spec.services.get(name)?;
         let find = |is_good: &dyn Fn(&Release) -> bool| {
-            self.previous_versions().find(|(_, spec, release)| {
+            self.candidates().find(|(_, spec, release)| {
                 spec.services.contains_key(name)
                     && !is_same_service(spec, &self.spec, name)
                     && release.is_none_or(is_good)

@@ -121,10 +121,18 @@ fn a_failed_release_does_not_return_to_the_version_of_the_backup() {
     for (stack, keys, flags) in [("shop", "deploy: {", &["--atomic"][..]), ("store", policy, &[])] {
         let service = format!("{stack}/db");
         wait_for_text(&cluster, &["doctor"], &format!("a task of {service} is newer than the restored state"));
+        let rejects_rollback = |expected: &str| {
+            for target in [stack, &service] {
+                let output = cluster.stack(&["rollback", target]);
+                assert!(!output.status.success() && text(&output).contains(expected), "{}", text(&output));
+            }
+        };
+        rejects_rollback("newer than");
         let failing = project(stack, "three", "{}").replace("echo", "exit 1; echo").replace("deploy: {", keys);
         let output = cluster.stack(&[&["deploy", &cluster.file("app.yml", &failing)], flags].concat());
         assert!(!output.status.success(), "{}", text(&output));
         assert!(flags.is_empty() || text(&output).contains("newer than the restored backup"), "{}", text(&output));
+        rejects_rollback("are of the restored backup");
         deploy(&cluster, stack, "two", "{}");
         assert_eq!(shell(&cluster, &service, "cat /data/starts"), "one two two");
     }

@@ -8,9 +8,10 @@ use stack_api::releases::{DiffQuery, DiffView, RollbackQuery, ServiceDiff};
 use stack_api::views::{ImageSource, PlanAction, ResolvedImage};
 use stack_model::release::ReleaseKind;
 use stack_model::spec::Image;
-use stack_model::{Contents, ServiceName, StackName, StackSpec};
+use stack_model::{Contents, ServiceKey, ServiceName, StackName, StackSpec};
 use stack_planner::Stack;
 use stack_planner::history::resource_differences;
+use stack_planner::reconciliation::check_replaceable;
 use stack_planner::release::ReleaseOptions;
 use stack_planner::rollback::runs_once;
 
@@ -78,7 +79,18 @@ pub async fn diff(context: &Context, name: StackName, query: DiffQuery) -> Resul
 
 /// The specification to roll back to, and its revision.
 fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u64, StackSpec), Failure> {
-    let missing = |message: String| not_in_history(name, message);
+    let missing = |message: String| match stack.rollback_limit().filter(|_| asked.to.is_none()) {
+        Some(limit) => Failure::new(
+            ErrorCode::NotFound,
+            format!(
+                "{message}: those before revision {limit} are of the restored backup, and a newer one has run since"
+            ),
+        )
+        .with_hint(format!(
+            "deploy the files of the version that you want, or name one of `stack history {name}` with `--to`"
+        )),
+        None => not_in_history(name, message),
+    };
     let has_failures =
         stack.versions.iter().rev().skip(1).flat_map(|version| &version.release).any(|one| one.outcome.is_failure());
     let except = if has_failures { ", except for failed ones" } else { "" };
@@ -88,7 +100,7 @@ fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u
             "a single service can only be rolled back to its previous version: omit `to`",
         )),
         (Some(service), None) if !stack.spec.services.contains_key(service) => {
-            Err(missing(format!("there is no service `{name}/{service}`")))
+            Err(not_in_history(name, format!("there is no service `{name}/{service}`")))
         }
         (Some(service), None) => stack.with_previous_service(service).ok_or_else(|| {
             missing(format!("there is no previous version of `{name}/{service}` in the history{except}"))
@@ -113,6 +125,11 @@ pub async fn rollback(
 ) -> Result<RollbackResponse, Failure> {
     let state = context.read().await?;
     let stack = find(&state, &name)?;
+    // The previous version in the history is not the one before that of a newer task.
+    let is_meant =
+        |key: &&ServiceKey| asked.to.is_none() && asked.service.as_ref().is_none_or(|one| *one == key.service);
+    let mut newer = state.newer_tasks().map(|task| &task.service).filter(|key| key.stack == name).filter(is_meant);
+    newer.try_for_each(|key| check_replaceable(&state, key))?;
     let (to, mut spec) = former(stack, &name, &asked)?;
     // The signing rules may have changed since that version was deployed.
     let images = spec.services.values().flat_map(|service| service.container.images()).filter_map(|image| {

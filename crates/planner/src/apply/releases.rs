@@ -137,17 +137,17 @@ fn roll_back(state: &mut State, name: &StackName, verdict: Verdict, entry: &Entr
         |reason: &str| Rejected::NotPossible { action: format!("roll back stack `{name}`"), reason: reason.to_owned() };
     let (version, latest) = stack.latest_release().ok_or_else(|| reject("it has no release"))?;
     // An older version would undo more than this release, so the preceding one is used if these services worked in it.
-    let before = stack.versions.iter().rfind(|other| other.revision < version.revision);
+    let limit = stack.rollback_limit();
+    let before =
+        stack.versions.iter().rfind(|other| other.revision < version.revision && Some(other.revision) >= limit);
     let is_good =
         |revision| stack.release_at(revision).is_none_or(|(_, one)| one.unproven.is_disjoint(&latest.services));
     let before =
         before.filter(|before| is_good(before.revision)).and_then(|before| Some((before, before.spec.as_deref()?)));
-    let (target, spec) =
-        before.or_else(|| stack.last_successful()).ok_or_else(|| reject("no earlier release has succeeded"))?;
-    let later = stack.versions.iter().filter(|other| other.revision > target.revision);
-    if later.filter_map(|other| other.release.as_ref()).any(|release| release.follows_restore) {
-        return Err(reject("the version that ran before is newer than the restored backup; deploy its files"));
-    }
+    let (target, spec) = before.or_else(|| stack.last_successful()).ok_or_else(|| match limit {
+        Some(_) => reject("the version that ran before is newer than the restored backup; deploy its files"),
+        None => reject("no earlier release has succeeded"),
+    })?;
     let all = spec.services.keys().chain(stack.spec.services.keys());
     let services =
         all.filter(|name| !is_same_service(spec, &stack.spec, name)).chain(&latest.services).cloned().collect();
