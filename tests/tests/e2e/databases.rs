@@ -128,6 +128,8 @@ services:
     let hosts: BTreeSet<String> = [home(&cluster), first.clone()].into();
     assert_eq!(hosts.len(), 1, "it never left its data");
 
+    // A drain waits for replicas that no other host can take.
+    cluster.stack_ok(&["rm", "crowd"]);
     cluster.stack_ok(&["node", "drain", &first, "--move-volumes", "--wait"]);
     check(&cluster, "after a drain with its volume");
     assert_ne!(home(&cluster), first);
