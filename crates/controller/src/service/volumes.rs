@@ -227,6 +227,9 @@ fn moving(state: &stack_planner::State, name: &str) -> (Option<VolumeMoveView>, 
         to: named(moving.to),
         since: moving.since,
         step: stack_planner::drain::move_blocker(state, &moving).unwrap_or_else(|| {
+            if !moving.copied && !state.is_up(moving.from) {
+                return format!("waits until {} is up", named(moving.from));
+            }
             match moving.transfer {
                 Transfer::PreCopy => "pre-copies its data",
                 Transfer::Archive | Transfer::Remainder if stops => "stops its tasks",
