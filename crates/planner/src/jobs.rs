@@ -44,13 +44,13 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
     let desired = desired_slots(state, key, service);
     for (slot, tasks) in &tasks_by_slot(state, key, &desired) {
         if desired.contains(slot) {
-            forget_history(service, tasks, &mut needs);
+            forget_history(state, service, tasks, &mut needs);
             stand(state, key, service, *slot, tasks, now, &mut needs);
         } else if !service.removing
             && (service.is_idle() || matches!(slot, Slot::Node(node) if state.nodes.contains_key(node)))
         {
             // Keep the history, so that a temporarily drained node does not rerun the job.
-            rest(service, tasks, &mut needs);
+            rest(state, service, tasks, &mut needs);
         } else {
             retire(state, tasks, &mut needs);
         }

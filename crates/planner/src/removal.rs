@@ -14,6 +14,8 @@ pub struct Loss {
     pub standbys: Vec<String>,
     /// Volumes of global services, which no move carries.
     pub global_volumes: Vec<String>,
+    /// Relative mounts that a task may have written to after the node's last report.
+    pub unconfirmed: Vec<String>,
     /// Images that are tagged or used by a service.
     pub images: Vec<String>,
     /// The cluster was restored, and the node has not yet reported its volumes and images.
@@ -28,6 +30,7 @@ pub fn loss(state: &State, node: NodeId) -> Loss {
         volumes: volumes::copies::only_on(state, node).map(str::to_owned).collect(),
         standbys: volumes::copies::last_standbys_on(state, node).map(str::to_owned).collect(),
         global_volumes: global.map(|(name, _)| name.to_owned()).collect(),
+        unconfirmed: volumes::copies::unconfirmed_on(state, node).into_iter().collect(),
         images: images::needed_only_on(state, Some(node)).into_iter().collect(),
         is_unknown: state.is_pending(node) && reconciliation::awaited_hosts(state).is_some(),
     }

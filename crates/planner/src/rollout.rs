@@ -286,7 +286,7 @@ pub(crate) fn needs<'a>(
     let mut last_ready = None;
     for (slot, tasks) in &slots {
         if service.is_idle() && !service.removing {
-            rest(service, tasks, &mut needs);
+            rest(state, service, tasks, &mut needs);
             continue;
         }
         if !desired.contains(slot) {
@@ -299,7 +299,7 @@ pub(crate) fn needs<'a>(
             retire(state, &leaving, &mut needs);
             continue;
         }
-        forget_history(service, tasks, &mut needs);
+        forget_history(state, service, tasks, &mut needs);
         if lanes.as_ref().is_some_and(|lanes| lanes.plan_frozen(*slot, tasks, &mut needs)) {
             needs.frozen += 1;
             settled = false;
@@ -351,8 +351,8 @@ pub(crate) fn needs<'a>(
 }
 
 /// Handles a temporarily unneeded slot: its tasks are stopped and kept with their logs.
-pub(crate) fn rest(service: &Service, tasks: &[&Task], needs: &mut Needs<'_>) {
-    forget_history(service, tasks, needs);
+pub(crate) fn rest(state: &State, service: &Service, tasks: &[&Task], needs: &mut Needs<'_>) {
+    forget_history(state, service, tasks, needs);
     needs.stops.extend(tasks.iter().filter(|task| task.is_active()).map(|task| task.id));
 }
 
@@ -371,11 +371,12 @@ pub(crate) fn retire(state: &State, tasks: &[&Task], needs: &mut Needs<'_>) {
     }
 }
 
-pub(crate) fn forget_history(service: &Service, tasks: &[&Task], needs: &mut Needs<'_>) {
+pub(crate) fn forget_history(state: &State, service: &Service, tasks: &[&Task], needs: &mut Needs<'_>) {
     let ended: Vec<&Task> = tasks.iter().copied().filter(|task| task.status.phase.is_terminal()).collect();
     let kept = rejections(service, &ended).count().clamp(HISTORY, REJECTIONS);
     let surplus = ended.len().saturating_sub(kept);
-    needs.forgets.extend(ended.iter().take(surplus).map(|task| task.id));
+    let forgotten = ended.iter().take(surplus).filter(|task| !volumes::copies::may_have_written(state, task));
+    needs.forgets.extend(forgotten.map(|task| task.id));
 }
 
 pub(crate) fn stand<'a>(

@@ -188,3 +188,29 @@ fn a_step_with_the_volume_of_its_image_is_warned_about() {
     assert!(output.contains("so db does not see what the step writes there"), "{output}");
     cluster.down();
 }
+
+#[test]
+fn a_drain_does_not_hide_a_first_write_on_a_partitioned_host() {
+    let cluster = with_shipped_rows();
+    deploy(&cluster, &[("db", "volumes: ['./data:/data']")]);
+    let host = host_of(&cluster, "shop/db");
+    let status = |expected: &str| {
+        cluster.wait(expected, || {
+            let output = text(&cluster.stack(&["status"]));
+            if output.contains(expected) { Ok(output) } else { Err(output) }
+        })
+    };
+    cluster.dev(&["partition", &host]);
+    wait_for_readiness(&cluster, &host, "down");
+    let file = cluster.host_directory(&host).join("state/volumes/shop_data/_data/rows");
+    fs::write(file, "written\n").unwrap();
+    must(&cluster, &["node", "drain", &host]);
+    status("it reported no write to shop_data");
+    let output = cluster.stack(&["node", "rm", &host]);
+    assert!(!output.status.success() && text(&output).contains("shop_data"), "{}", text(&output));
+
+    cluster.wait("a successor", || Some(host_of(&cluster, "shop/db")).filter(|now| *now != host).ok_or("none"));
+    cluster.dev(&["heal", &host]);
+    status(&format!("stack volume restore shop_data FILE --node {}", other_worker(&host)));
+    cluster.down();
+}

@@ -6,7 +6,7 @@ use stack_model::alert::{AlertKind, DATA_KEY};
 use stack_planner::State;
 use stack_planner::moves::node_name;
 use stack_planner::volumes::copies::{self, FormerStandby, Stranded};
-use stack_planner::volumes::{Volume, groups, is_host_path};
+use stack_planner::volumes::{Volume, groups, is_host_path, location};
 
 use super::Finding;
 use super::hosts::lost_key;
@@ -70,7 +70,10 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
             let [stop, start] = ["stop", "start"].map(|verb| {
                 stacks.iter().map(|stack| format!("stack {verb} {stack}")).collect::<Vec<_>>().join(" && ")
             });
-            format!("; `{stop} && stack volume restore {present} FILE && {start}` then puts it in the place of the present data")
+            // Shipped files without a write have no copy, so the stranded one would decide the node of a stopped service.
+            let node = location::of_users(state, present).filter(|_| copies::current_nodes(state, present).is_empty());
+            let node = node.map(|node| format!(" --node {}", node_name(state, node))).unwrap_or_default();
+            format!("; `{stop} && stack volume restore {present} FILE{node} && {start}` then puts it in the place of the present data")
         });
         let hint = format!(
             "`stack volume backup {name} FILE --node {first}` saves that data{}; `stack volume rm {name} --node {first}` discards it",

@@ -3,6 +3,7 @@
 use stack_model::alert::{AlertKind, DiskUsage};
 use stack_model::{Availability, Node, NodeId, Phase, Readiness};
 use stack_planner::State;
+use stack_planner::volumes::copies;
 
 use super::{Finding, host_key};
 
@@ -27,9 +28,10 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
     findings
 }
 
-/// A drained host is down for maintenance.
+/// A drained host is down for maintenance, unless it may have data that no other problem names.
 pub(super) fn is_lost(state: &State, node: &Node) -> bool {
-    !state.is_up(node.id) && node.availability != Availability::Drain
+    !state.is_up(node.id)
+        && (node.availability != Availability::Drain || !copies::unconfirmed_on(state, node.id).is_empty())
 }
 
 /// The key of a node's problem, if it is lost.
@@ -65,7 +67,7 @@ fn down(state: &State, node: &Node) -> Finding {
         count => Some(format!("{count} tasks were rescheduled")),
     };
     let silent = format!("the leader gets no heartbeats from {}", node.address.ip());
-    let unverified: Vec<&str> = stack_planner::volumes::copies::unverified_on(state, node.id).collect();
+    let unverified: Vec<&str> = copies::unverified_on(state, node.id).collect();
     let unverified = (!unverified.is_empty())
         .then(|| format!("it reported no write to {}; any later write is only there", unverified.join(", ")));
     let down = finding(format!("{name} is down")).since(Some(node.readiness_since));

@@ -119,7 +119,7 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
     let state = context.store.state();
     let node = find_node(&state, &id.to_string())?;
     keep_quorum(context, &state, node)?;
-    let Loss { volumes, standbys, global_volumes, images: lost_images, is_unknown } =
+    let Loss { volumes, standbys, global_volumes, unconfirmed, images: lost_images, is_unknown } =
         stack_planner::removal::loss(&state, id);
     if is_unknown && !force {
         let message = format!(
@@ -132,7 +132,7 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
     }
     if !force {
         keep_data(node, &volumes, &lost_images)?;
-        keep_unmovable(node, &standbys, &global_volumes)?;
+        keep_unmovable(node, &standbys, &global_volumes, &unconfirmed)?;
     }
     let lost_volumes = [volumes, global_volumes].concat();
     let left_volumes = [standbys, stack_planner::removal::left_on(&state, id)].concat();
@@ -164,7 +164,12 @@ fn keep_data(node: &Node, volumes: &[String], images: &[String]) -> Result<(), F
 }
 
 /// Like [`keep_data`], for data that no drain moves.
-fn keep_unmovable(node: &Node, standbys: &[String], global_volumes: &[String]) -> Result<(), Failure> {
+fn keep_unmovable(
+    node: &Node,
+    standbys: &[String],
+    global_volumes: &[String],
+    unconfirmed: &[String],
+) -> Result<(), Failure> {
     let node = &node.name;
     let (problem, remedy) = match (standbys.first(), global_volumes.first()) {
         (Some(first), _) => (
@@ -177,7 +182,14 @@ fn keep_unmovable(node: &Node, standbys: &[String], global_volumes: &[String]) -
                 "save each, as with `stack volume backup {first} FILE --node {node}`, and restore it on another host"
             ),
         ),
-        (None, None) => return Ok(()),
+        (None, None) if unconfirmed.is_empty() => return Ok(()),
+        (None, None) => (
+            format!(
+                "the only copy of any writes to these relative mounts since its last report: {}",
+                unconfirmed.join(", ")
+            ),
+            "start the host".to_owned(),
+        ),
     };
     Err(Failure::new(ErrorCode::Conflict, format!("`{node}` has {problem}"))
         .with_hint(format!("{remedy}; `--force` discards them")))

@@ -1,9 +1,10 @@
 //! Pure. All copies of a volume: the recorded ones, and those that hosts report. Listings, problems, prunes, drains and the removal of
 //! nodes read this, and no other source.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use stack_model::{NodeId, ServiceKey, ServiceName, Slot, StackName, Task};
+use stack_model::{NodeId, Phase, ServiceKey, ServiceName, Slot, StackName, Task};
 
 use super::mounts::{accesses, host_paths, is_host_path, is_shipped, services, spec, versions};
 use super::record::{CopyState, KeptReason, Usage, Volume, VolumeCopy, VolumeKind};
@@ -76,10 +77,30 @@ fn is_unverified(state: &State, name: &str, node: NodeId) -> bool {
 }
 
 /// The relative mounts on a node whose first write may be unreported. Most are configuration that no program writes to, so they
-/// are listed and named, and neither hold a task nor guard their node.
+/// are listed and named, and hold no task.
 pub fn unverified_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
     let reported = state.inventories.get(&node).into_iter().flat_map(|copies| copies.keys());
     reported.map(String::as_str).filter(move |name| is_unverified(state, name, node))
+}
+
+/// The volumes of shipped files that a task can write to, if its node went down before it reported the end of the task.
+fn writable_when_lost<'a>(state: &State, task: &'a Task) -> impl Iterator<Item = Cow<'a, str>> + use<'a> {
+    let since = state.nodes.get(&task.node).filter(|node| !state.is_up(node.id)).map(|node| node.readiness_since);
+    let is_lost = since.is_some() && task.status.phase == Phase::Lost && task.ended_at >= since;
+    let written = is_lost.then(|| accesses(&task.spec, task.slot).filter(|access| access.writes)).into_iter().flatten();
+    written.map(|access| access.name).filter(|name| task.spec.with_sidecars().any(|spec| is_shipped(spec, name)))
+}
+
+/// Whether a task is the evidence for [`unconfirmed_on`], and so has to stay in the history.
+pub(crate) fn may_have_written(state: &State, task: &Task) -> bool {
+    writable_when_lost(state, task).any(|name| is_unverified(state, &name, task.node))
+}
+
+/// Those of [`unverified_on`] that a task had mounted when its node went down. They guard the node, also a drained one.
+#[must_use]
+pub fn unconfirmed_on(state: &State, node: NodeId) -> BTreeSet<String> {
+    let names = state.tasks_on(node).flat_map(|task| writable_when_lost(state, task));
+    names.filter(|name| is_unverified(state, name, node)).map(Cow::into_owned).collect()
 }
 
 /// The copies of a volume or a host path on the members of the cluster.

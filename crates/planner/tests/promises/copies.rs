@@ -294,8 +294,18 @@ fn a_relative_mount_without_a_reported_write_is_listed_while_its_host_is_down() 
     assert_ne!(number_of(&cluster, "shop/db"), home);
     assert!(unverified(&cluster) && state_on(&cluster, "shop_site", home).is_some());
     assert!(removal::loss(&cluster.state, node(home)).volumes.is_empty() && stranded(&cluster).is_empty());
+    for version in 0..12 {
+        let mut spec = shop([("db", service(&format!("db:{version}")))]);
+        stack_testkit::specs::ship(&mut spec, "db", "site", "files");
+        cluster.deploy(spec);
+        cluster.settle_over_time();
+    }
+    assert_eq!(removal::loss(&cluster.state, node(home)).unconfirmed, ["shop_site"]);
     cluster.set_readiness(home, Readiness::Ready);
     assert_eq!((state_on(&cluster, "shop_site", home), unverified(&cluster)), (None, false));
+    cluster.pass(1_000);
+    cluster.set_readiness(home, Readiness::Down);
+    assert!(removal::loss(&cluster.state, node(home)).unconfirmed.is_empty(), "it has reported since");
 }
 
 #[test]
