@@ -82,8 +82,14 @@ impl Scheduled<'_> {
 
 /// The full names of the volumes whose scheduled backups can never succeed, each with the reason.
 pub fn impossible(state: &State) -> impl Iterator<Item = (String, &'static str)> {
-    state.stacks.values().filter(|stack| !stack.removing).flat_map(|Stack { spec, .. }| {
-        spec.volumes.iter().filter(|(_, volume)| volume.backup.is_some()).filter_map(|(key, volume)| {
+    state.stacks.values().filter(|stack| !stack.removing).flat_map(move |Stack { spec, .. }| {
+        spec.volumes.iter().filter(|(_, volume)| volume.backup.is_some()).filter_map(move |(key, volume)| {
+            let name = spec.name.full_name(volume.name.as_ref(), key);
+            let is_overruled = || {
+                let of_others =
+                    state.volumes.get(&name).is_some_and(|home| home.services().any(|user| user.stack != spec.name));
+                of_others && schedule_of(state, &name).is_some_and(|(_, used)| Some(used) != volume.backup.as_ref())
+            };
             let is_it =
                 |source: &MountSource| matches!(source, MountSource::Volume { name: Some(name), .. } if name == key);
             let mounts_it = |service: &&ServiceSpec| service.container.mounts.iter().any(|mount| is_it(&mount.source));
@@ -91,10 +97,12 @@ pub fn impossible(state: &State) -> impl Iterator<Item = (String, &'static str)>
                 "its data is on external storage"
             } else if spec.services.values().filter(mounts_it).all(|service| service.mode.slots().is_none()) {
                 "no replicated service of its stack mounts it"
+            } else if is_overruled() {
+                "two stacks have different schedules for it, and only that of the first by name runs"
             } else {
                 return None;
             };
-            Some((spec.name.full_name(volume.name.as_ref(), key), reason))
+            Some((name, reason))
         })
     })
 }

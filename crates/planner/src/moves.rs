@@ -206,10 +206,8 @@ pub fn steps(state: &State) -> Vec<(String, VolumeStep)> {
             steps.push(abandon(format!("{} is down", node_name(state, moving.to))));
         } else if state.nodes.get(&moving.to).is_some_and(|node| node.availability != Availability::Active) {
             steps.push(abandon(format!("{} no longer accepts tasks", node_name(state, moving.to))));
-        } else if let Some(other) = carrying::left_behind(state, name, &moving) {
-            steps.push(abandon(format!(
-                "its tasks have begun to use `{other}`, which must move as well: run the move again"
-            )));
+        } else if let Some(reason) = carrying::outdated(state, name, &moving) {
+            steps.push(abandon(reason));
         } else if let Some(generation) = replaced_on_target(state, name, &moving) {
             steps.push((name.clone(), VolumeStep::SetAside { node: moving.to, generation }));
         } else if !moving.copied && state.is_up(moving.from) && can_copy(state, name, &moving) {

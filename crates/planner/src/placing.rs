@@ -102,13 +102,22 @@ impl<'a> Placing<'a, '_, '_> {
                 self.scheduler.sharing_node(&self.service.task_spec).filter(|_| volumes::is_alone(self.service))
             })
             .or_else(|| affinity::followed_node(state, self.key, slot));
-        let (excluded, tight) = self.unfit_nodes(&group, slot);
+        let (mut excluded, mut tight) = self.unfit_nodes(&group, slot);
+        let external = location::without_external(state, &self.service.task_spec, slot);
+        for nodes in [&mut excluded, &mut tight] {
+            nodes.extend(external.iter().flat_map(|(_, lacking)| lacking));
+        }
         let mut choice =
             self.scheduler.choose(state, desired, Hints { only: None, avoid: &[avoid, &tight].concat(), home });
         for avoid in [&tight, &excluded].into_iter().filter(|_| !(avoid.is_empty() && tight.is_empty())) {
             choice = choice.or_else(|_| self.scheduler.choose(state, desired, Hints { only: None, avoid, home }));
         }
-        choice
+        choice.map_err(|reason| match external {
+            Some((name, _)) if self.scheduler.choose(state, desired, Hints::default()).is_ok() => {
+                format!("no host that has the external volume `{name}` can run the task")
+            }
+            Some(_) | None => reason,
+        })
     }
 
     /// For a slot that has no data yet: the node of another task of its group, or else of one that shares a volume of its replica.

@@ -149,9 +149,12 @@ impl Subject<'_> {
         let was_rejected = |task: &&Task| task.status.phase == Phase::Rejected && is_current(self.service, task);
         match tasks.first().filter(|task| task.desired == DesiredState::Running && task.status.phase != Phase::Lost) {
             None => self.service.unplaced.is_none(),
-            Some(Task { status, node, claim, .. }) => {
+            Some(Task { status, node, claim, spec, .. }) => {
                 let mut expected = claim.iter().flat_map(|claim| claim.expected.keys());
-                let lacks_volume = expected.any(|name| stack_planner::inventory::is_missing(self.state, name, *node));
+                let lacks_volume = expected.any(|name| stack_planner::inventory::is_missing(self.state, name, *node))
+                    || (status.container.is_none()
+                        && status.message.is_some()
+                        && volumes::location::lacks_external(self.state, spec, slot, *node).is_some());
                 let has_failed =
                     status.exit_code.is_some() || status.lacks_image || lacks_volume || status.phase.is_terminal();
                 let is_retry = tasks.get(1).is_some_and(was_rejected);

@@ -9,7 +9,7 @@ use super::groups::{self, Member};
 use super::location::{self, Anchor, Hold};
 use super::mounts::{accesses, services, versions};
 use super::{anonymous, copies};
-use crate::moves::{self, GroupMove, VolumeMove, node_name, stays};
+use crate::moves::{self, GroupMove, Transfer, VolumeMove, node_name, stays};
 use crate::rejected::Rejected;
 use crate::schedule::{self, Hints, Scheduler, TaskRequest};
 use crate::state::State;
@@ -88,15 +88,43 @@ pub(crate) fn only_node(state: &State, name: &str, nodes: &BTreeSet<NodeId>) -> 
     }
 }
 
-/// A named volume that has joined those of a move since it began, by a deploy or by the first write to a relative mount.
-pub(crate) fn left_behind(state: &State, name: &str, moving: &VolumeMove) -> Option<String> {
+/// Why a move must be abandoned: a deploy, a label or the first write to a relative mount has changed what it was planned for.
+pub(crate) fn outdated(state: &State, name: &str, moving: &VolumeMove) -> Option<String> {
     let is_named = |name: &str| state.volumes.get(name).is_none_or(|volume| volume.anonymous().is_none());
     let is_left = |other: &String| {
         let generation = state.volumes.get(other).and_then(super::Volume::moving).map(|other| other.generation);
         is_named(other) && generation != Some(moving.generation) && !inventory::is_missing(state, other, moving.from)
     };
     let is_checked = is_named(name) && !moving.copied && state.controllers_support(RECORDS_COPIES);
-    is_checked.then(|| load(state, name, moving.from, Scope::All).volumes.into_iter().find(is_left))?
+    let load = is_checked.then(|| load(state, name, moving.from, Scope::All))?;
+    if let Some(other) = load.volumes.iter().find(|other| is_left(other)) {
+        return Some(format!("its tasks have begun to use `{other}`, which must move as well: run the move again"));
+    }
+    obstacle(state, &load, moving.from, moving.to).or_else(|| {
+        // This visits all tasks, so it is done for one volume of the move, and only while its tasks run.
+        let is_first = moves::of_generation(state, moving.generation)
+            .iter()
+            .find(|one| is_named(one))
+            .is_some_and(|first| first == name);
+        let fits = || target(state, &mut Scheduler::exhaustive(state), &load, moving.from, Some(moving.to));
+        let reason = (is_first && moving.transfer == Transfer::PreCopy).then(fits)?.err()?;
+        Some(format!("its tasks could not start there: {reason}"))
+    })
+}
+
+/// What keeps the slots of a load from another node, whatever that one runs.
+fn obstacle(state: &State, load: &Load<'_>, from: NodeId, to: NodeId) -> Option<String> {
+    load.slots.iter().find_map(|&((key, service), slot)| {
+        if state.nodes.get(&to).is_some_and(|node| !schedule::matches_constraints(node, &service.spec)) {
+            return Some(format!("the placement constraints of `{key}` exclude {}", node_name(state, to)));
+        }
+        let mut own = location::anchors(state, (key, service), slot, false).into_iter();
+        let path = own.find(|own| own.node == from && own.hold == Hold::HostPath)?.name;
+        Some(format!(
+            "`{key}` also writes to the host path {path}, which no move carries: copy the files to the other host, then release \
+             it with `stack volume forget {path}`"
+        ))
+    })
 }
 
 /// Chooses a node for all slots of a load. `only` restricts the choice.
@@ -185,30 +213,19 @@ pub fn plan_move(state: &State, name: &str, to: Option<NodeId>) -> Result<GroupM
         to.map_or_else(|| target(state, &mut scheduler, &load, from, None).or_else(|reason| stays(name, reason)), Ok)?;
     let planned = GroupMove { volumes: load.volumes.clone(), from, to: chosen };
     moves::check(state, name, &planned)?;
+    if let Some(reason) = obstacle(state, &load, from, chosen) {
+        return stays(name, reason);
+    }
     for (member, slot) in &load.slots {
-        let (key, service) = *member;
-        if state.nodes.get(&chosen).is_some_and(|node| !schedule::matches_constraints(node, &service.spec)) {
-            return stays(name, format!("the placement constraints of `{key}` exclude {}", node_name(state, chosen)));
-        }
-        let mut own = location::anchors(state, *member, *slot, false).into_iter().filter(|anchor| anchor.node == from);
-        match own.find(|anchor| matches!(anchor.hold, Hold::HostPath | Hold::Unreported)) {
-            Some(Anchor { hold: Hold::HostPath, name: path, .. }) => {
-                let remedy =
-                    format!("copy the files to the other host, then release it with `stack volume forget {path}`");
-                return stays(
-                    name,
-                    format!("`{key}` also writes to the host path {path}, which no move carries: {remedy}"),
-                );
-            }
-            Some(Anchor { name: path, .. }) => {
-                return stays(
-                    name,
-                    format!(
-                        "`{key}` has an anonymous volume at {path}, which its host has not reported: upgrade `stackd` on all hosts"
-                    ),
-                );
-            }
-            None => {}
+        let mut own = location::anchors(state, *member, *slot, false).into_iter();
+        if let Some(Anchor { name: path, .. }) = own.find(|own| own.node == from && own.hold == Hold::Unreported) {
+            let key = member.0;
+            return stays(
+                name,
+                format!(
+                    "`{key}` has an anonymous volume at {path}, which its host has not reported: upgrade `stackd` on all hosts"
+                ),
+            );
         }
     }
     let has_anonymous =

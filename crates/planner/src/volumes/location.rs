@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use stack_model::inventory::overlap;
 use stack_model::node::RECORDS_COPIES;
-use stack_model::{Availability, Node, NodeId, Readiness, ServiceKey, Slot, Task};
+use stack_model::{Availability, Node, NodeId, Readiness, ServiceKey, Slot, Task, TaskSpec};
 
 use super::groups::{self, Member};
 use super::mounts::{Access, accesses, has_anonymous, host_paths, is_alone, is_unwritten, may_become_bound};
@@ -57,6 +57,46 @@ fn is_leaving(state: &State, volume: &Volume) -> bool {
     state.is_up(node.id) && (node.availability == Availability::Drain || volume.moving().is_some())
 }
 
+/// The node of a volume's only copy, if a single replica of another stack depends on it. A service that started elsewhere would
+/// create a second, empty copy, which would also block the promotion of a standby copy.
+fn held_by_other_stack(state: &State, (key, service): Member<'_>, name: &str, volume: &Volume) -> Option<NodeId> {
+    let depends = |other: &ServiceKey| {
+        let other = state.services.get(other).filter(|other| !other.removing);
+        other.is_some_and(|other| tracking::exclusive(other, &other.task_spec, FIRST).any(|(_, own)| own == name))
+    };
+    volume.services().find(|other| other.stack != key.stack && depends(other))?;
+    let mut nodes = volume.nodes().into_iter().filter_map(|node| state.nodes.get(&node));
+    let (Some(node), None) = (nodes.next(), nodes.next()) else { return None };
+    let may_join = service.spec.mode.slots().is_some() && !service.spec.is_spread();
+    (may_join && schedule::matches_constraints(node, &service.spec)).then_some(node.id)
+}
+
+/// An external volume of a slot that a node does not have. No task creates one.
+#[must_use]
+pub fn lacks_external<'a>(state: &State, spec: &'a TaskSpec, slot: Slot, node: NodeId) -> Option<Cow<'a, str>> {
+    let reported = state.inventories.get(&node)?;
+    external(spec, slot).find(|name| !reported.contains_key(name.as_ref()))
+}
+
+fn external(spec: &TaskSpec, slot: Slot) -> impl Iterator<Item = Cow<'_, str>> {
+    accesses(spec, slot).filter(|access| access.volume.is_some_and(|volume| volume.external)).map(|access| access.name)
+}
+
+/// An external volume of a slot that only some nodes have, and the other nodes.
+pub(crate) fn without_external<'a>(
+    state: &State,
+    spec: &'a TaskSpec,
+    slot: Slot,
+) -> Option<(Cow<'a, str>, Vec<NodeId>)> {
+    let known: Vec<_> = external(spec, slot).filter(|name| inventory::copies(state, name).next().is_some()).collect();
+    let lacks = |name: &str, node: NodeId| {
+        inventory::is_reporting(state, node) && inventory::reported(state, name, node).is_none()
+    };
+    let name = known.iter().find(|name| state.nodes.keys().any(|node| lacks(name, *node)))?.clone();
+    let nodes = state.nodes.keys().copied().filter(|node| known.iter().any(|name| lacks(name, *node)));
+    Some((name, nodes.collect()))
+}
+
 /// The data of one slot.
 pub(super) fn anchors<'a>(
     state: &'a State,
@@ -76,7 +116,11 @@ pub(super) fn anchors<'a>(
                 && !spec.per_replica
                 && !spec.start_empty;
             let node = is_shared.then(|| volume.nodes().into_iter().find(|node| state.nodes.contains_key(node)));
-            found.extend(node.flatten().map(|node| own(node, name, Hold::Volume)));
+            let is_free = !spec.per_replica && (spec.start_empty || !is_alone(service));
+            let node = node
+                .flatten()
+                .or_else(|| is_free.then(|| held_by_other_stack(state, (key, service), &name, volume))?);
+            found.extend(node.map(|node| own(node, name, Hold::Volume)));
         } else if writes && is_alone(service) && volume.kind == (VolumeKind::HostPath { is_local: true }) {
             let is_of_stack = volume.services().any(|other| other.stack == key.stack);
             let node = volume.node_of_service(key).or_else(|| is_of_stack.then(|| volume.first_node()));

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeIdentity};
-use stack_model::spec::UpdateOrder;
-use stack_model::{Availability, HostState, Readiness, Report, Slot};
+use stack_model::spec::{UpdateOrder, VolumeSpec};
+use stack_model::{Availability, HostState, Readiness, Report, Slot, StackSpec};
 use stack_planner::moves::{Transfer, VolumeChange, VolumeStep, steps};
 use stack_planner::volumes::{CopyState, KeptReason, carrying, copies};
 use stack_planner::{Command, drain, removal};
 use stack_testkit::cluster::{Cluster, node};
-use stack_testkit::specs::{key, service, stack_name};
+use stack_testkit::specs::{Service, key, service, stack, stack_name};
 
 use crate::groups::{deployed, finish_moves, mounting, number_of, shop};
 
@@ -455,4 +455,86 @@ fn an_anonymous_volume_follows_a_service_that_leaves_its_group_and_its_node() {
     cluster.settle_over_time();
     assert_eq!(["shop/db", "shop/web"].map(|service| number_of(&cluster, service)), [2, 1]);
     assert_eq!(["own", "shop_x"].map(|name| cluster.state.volumes[name].last()), [node(2), node(1)]);
+}
+
+/// The stack `report` with these services, and the volume `shop_x` as its `x`.
+fn reporting(readers: Service, volume: VolumeSpec) -> StackSpec {
+    let mut spec = stack("report", [("reader", readers)]);
+    spec.volumes.insert("x".to_owned(), VolumeSpec { name: Some("shop_x".to_owned()), ..volume });
+    spec
+}
+
+#[test]
+fn services_of_another_stack_wait_with_the_single_writer_of_a_volume() {
+    for (replicas, start_empty) in [(2, false), (1, true)] {
+        let mut cluster = deployed(shop([("db", mounting("db:1", &["x"]))]));
+        let home = number_of(&cluster, "shop/db");
+        let volume = VolumeSpec { start_empty, ..VolumeSpec::default() };
+        cluster.deploy(reporting(mounting("reader:1", &["x:ro"]).replicas(replicas), volume));
+        cluster.settle_over_time();
+        for readiness in [Readiness::Down, Readiness::Ready] {
+            cluster.set_readiness(home, readiness);
+            cluster.settle_over_time();
+            assert_eq!(cluster.state.volumes["shop_x"].nodes(), [node(home)].into());
+        }
+        assert_eq!(cluster.ready("report/reader"), replicas);
+    }
+}
+
+#[test]
+fn replicas_wait_for_a_node_with_their_external_volume() {
+    let mut cluster = Cluster::of_nodes(3);
+    report(&mut cluster, 2, holding(2, "shop_x", 0));
+    let volume = VolumeSpec { external: true, ..VolumeSpec::default() };
+    cluster.deploy(reporting(mounting("reader:1", &["x"]).replicas(2), volume));
+    cluster.settle_over_time();
+    assert_eq!(cluster.spread("report/reader"), [0, 2, 0]);
+    cluster.set_readiness(2, Readiness::Down);
+    cluster.settle_over_time();
+    assert!(cluster.unplaced("report/reader").contains("external volume `shop_x`"));
+    cluster.set_readiness(2, Readiness::Ready);
+    cluster.settle_over_time();
+    assert_eq!(cluster.spread("report/reader"), [0, 2, 0]);
+}
+
+#[test]
+fn a_move_is_abandoned_if_its_target_no_longer_fits() {
+    let db = || mounting("db:1", &["x"]).publish_on_host(80, 8080);
+    let at = |service: Service, label| service.only_where("node.labels.at", label);
+    let rival = stack("rival", [("web", at(service("web:1").publish_on_host(80, 8080), "target"))]);
+    for (change, expected) in [(shop([("db", at(db(), "source"))]), "constraints"), (rival, "could not start there")] {
+        let mut cluster = deployed(shop([("db", db())]));
+        let from = number_of(&cluster, "shop/db");
+        let to = from % 3 + 1;
+        cluster.label(from, "at", "source");
+        cluster.label(to, "at", "target");
+        let group = carrying::plan_move(&cluster.state, "shop_x", Some(node(to))).expect("it fits");
+        let begin = VolumeChange::MoveGroup { group, transfer: Transfer::PreCopy };
+        cluster.must(Command::ChangeVolume { name: "shop_x".to_owned(), change: begin });
+        cluster.deploy(change);
+        cluster.settle();
+        let steps = steps(&cluster.state);
+        assert!(
+            matches!(&steps[..], [(_, VolumeStep::Abandon { reason, .. })] if reason.contains(expected)),
+            "{steps:?}"
+        );
+    }
+}
+
+#[test]
+fn a_second_backup_schedule_of_a_volume_is_reported() {
+    let with_backup = |to: &str| VolumeSpec {
+        backup: Some(
+            serde_json::from_value(serde_json::json!({"schedule": "@daily", "to": to, "keep": 7})).expect("a schedule"),
+        ),
+        ..VolumeSpec::default()
+    };
+    let mut spec = shop([("db", mounting("db:1", &["x"]))]);
+    spec.volumes.insert("x".to_owned(), with_backup("/one"));
+    let mut cluster = deployed(spec);
+    for (to, problems) in [("/one", 0), ("/other", 1)] {
+        cluster.deploy(reporting(mounting("reader:1", &["x:ro"]), with_backup(to)));
+        cluster.settle_over_time();
+        assert_eq!(stack_planner::backups::impossible(&cluster.state).count(), problems);
+    }
 }
