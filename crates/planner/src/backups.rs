@@ -25,14 +25,16 @@ pub struct Scheduled<'a> {
     pub spec: &'a BackupSpec,
 }
 
-/// The stack that schedules a volume's backups, even if no task has created the volume yet.
+/// The stack that schedules a volume's backups, even if no task has created the volume yet. Of several it is the oldest, so
+/// that a new stack ends no backups.
 #[must_use]
 pub fn schedule_of<'a>(state: &'a State, name: &'a str) -> Option<(&'a Stack, &'a BackupSpec)> {
-    state.services.iter().find_map(|(key, service)| {
+    let schedules = state.services.iter().filter_map(|(key, service)| {
         let stack = state.stacks.get(&key.stack).filter(|stack| !stack.removing)?;
         let is_it = |volume: &Declared<'_>| volume.mounted.slot_of(name).is_some();
         Some((stack, declared(stack, service).find(is_it)?.settings.backup.as_ref()?))
-    })
+    });
+    schedules.min_by_key(|(stack, _)| stack.created_at)
 }
 
 /// All volumes with a record and a schedule.
@@ -98,7 +100,7 @@ pub fn impossible(state: &State) -> impl Iterator<Item = (String, &'static str)>
             } else if spec.services.values().filter(mounts_it).all(|service| service.mode.slots().is_none()) {
                 "no replicated service of its stack mounts it"
             } else if is_overruled() {
-                "two stacks have different schedules for it, and only that of the first by name runs"
+                "two stacks have different schedules for it, and only that of the older stack runs"
             } else {
                 return None;
             };

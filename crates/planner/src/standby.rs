@@ -230,6 +230,12 @@ fn is_available(state: &State, name: &str) -> bool {
     })
 }
 
+/// Whether the host of the volume that was copied is down. Replicas may have continued on another, empty one.
+fn is_original_lost(state: &State, name: &str, copied: &VolumeIdentity) -> bool {
+    inventory::copies(state, name)
+        .any(|(node, copy)| !state.is_up(node) && !copy.outdated && copy.identity.id == copied.id)
+}
+
 /// The pending steps for all standby copies.
 #[must_use]
 pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
@@ -269,6 +275,7 @@ pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
                 // After a scale-up, the volume should have a copy but cannot.
                 let is_left = |name: &str| groups.iter().all(|(group, _)| !group.volumes.contains(name));
                 let keep_data = !orphans.is_empty()
+                    || recorded.iter().any(|(name, copied)| is_original_lost(state, name, copied))
                     || recorded.iter().any(|(name, _)| is_left(name) && wanted(state).contains_key(name.as_str()));
                 steps.push(StandbyStep::Release { node: *node, name: name.clone(), copy: copy.clone(), keep_data });
             }

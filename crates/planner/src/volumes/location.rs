@@ -62,7 +62,10 @@ fn is_leaving(state: &State, volume: &Volume) -> bool {
 fn held_by_other_stack(state: &State, (key, service): Member<'_>, name: &str, volume: &Volume) -> Option<NodeId> {
     let depends = |other: &ServiceKey| {
         let other = state.services.get(other).filter(|other| !other.removing);
-        other.is_some_and(|other| tracking::exclusive(other, &other.task_spec, FIRST).any(|(_, own)| own == name))
+        // At 0 replicas, it returns to its data later.
+        let single = other.filter(|other| other.spec.mode.slots().is_some_and(|slots| slots <= 1));
+        let mut mounts = single.into_iter().flat_map(|other| accesses(&other.task_spec, FIRST));
+        mounts.any(|own| own.name == name && own.volume.is_some_and(|volume| !volume.start_empty))
     };
     volume.services().find(|other| other.stack != key.stack && depends(other))?;
     let mut nodes = volume.nodes().into_iter().filter_map(|node| state.nodes.get(&node));

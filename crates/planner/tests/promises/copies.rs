@@ -466,12 +466,13 @@ fn reporting(readers: Service, volume: VolumeSpec) -> StackSpec {
 
 #[test]
 fn services_of_another_stack_wait_with_the_single_writer_of_a_volume() {
-    for (replicas, start_empty) in [(2, false), (1, true)] {
+    for (replicas, start_empty, writers) in [(2, false, 1), (1, true, 1), (2, false, 0)] {
         let mut cluster = deployed(shop([("db", mounting("db:1", &["x"]))]));
         let home = number_of(&cluster, "shop/db");
         let volume = VolumeSpec { start_empty, ..VolumeSpec::default() };
         cluster.deploy(reporting(mounting("reader:1", &["x:ro"]).replicas(replicas), volume));
         cluster.settle_over_time();
+        cluster.scale("shop/db", writers);
         for readiness in [Readiness::Down, Readiness::Ready] {
             cluster.set_readiness(home, readiness);
             cluster.settle_over_time();
@@ -532,9 +533,11 @@ fn a_second_backup_schedule_of_a_volume_is_reported() {
     let mut spec = shop([("db", mounting("db:1", &["x"]))]);
     spec.volumes.insert("x".to_owned(), with_backup("/one"));
     let mut cluster = deployed(spec);
+    cluster.pass(1_000);
     for (to, problems) in [("/one", 0), ("/other", 1)] {
         cluster.deploy(reporting(mounting("reader:1", &["x:ro"]), with_backup(to)));
         cluster.settle_over_time();
         assert_eq!(stack_planner::backups::impossible(&cluster.state).count(), problems);
+        assert_eq!(stack_planner::backups::schedule_of(&cluster.state, "shop_x").expect("a schedule").1.to, "/one");
     }
 }

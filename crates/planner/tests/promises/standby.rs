@@ -164,3 +164,18 @@ fn a_standby_copy_guards_its_node_while_the_volume_is_out_of_reach() {
     cluster.set_readiness(home, stack_model::Readiness::Down);
     assert_eq!(stack_planner::removal::loss(&cluster.state, node(standby)).standbys, VOLUMES);
 }
+
+#[test]
+fn the_empty_copy_of_new_replicas_does_not_replace_the_standby_copy_of_a_lost_host() {
+    let (mut cluster, home, standby) = protected();
+    cluster.set_readiness(home, Readiness::Down);
+    cluster.deploy(with_volumes(service("db").replicas(2), &["log", "rows"], &VolumeSpec::default()));
+    cluster.settle_over_time();
+    let last = cluster.state.volumes[VOLUMES[0]].last();
+    assert_ne!(last, node(home));
+    let copy = StandbyCopy { volumes: identities("first", 1), taken_at: Some(cluster.state.time) };
+    let standbys = [(VOLUMES[0].to_owned(), copy)].into_iter().filter(|_| last == node(standby)).collect();
+    let volumes = identities("empty", cluster.state.revision);
+    report(&mut cluster, last, Inventory { volumes, standbys, ..Inventory::default() });
+    assert_eq!(released(&cluster), [(node(standby), true)]);
+}
