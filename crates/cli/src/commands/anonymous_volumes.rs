@@ -29,6 +29,10 @@ impl AnonymousVolumes {
         status.map(|StackStatus { services, tasks, .. }| Self { services, tasks }).unwrap_or_default()
     }
 
+    pub(super) fn tasks(&self) -> &[TaskView] {
+        &self.tasks
+    }
+
     fn paths(&self) -> BTreeSet<(&ServiceKey, &String)> {
         self.tasks.iter().flat_map(|task| task.anonymous_volumes.iter().map(|path| (&task.service, path))).collect()
     }

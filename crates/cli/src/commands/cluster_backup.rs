@@ -167,7 +167,7 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
     output::progress(&format!("restored the cluster state from {made} ago"));
     output::note(
         "later changes of that state are lost, but newer tasks and volumes stay: deploy the current files. Stacks that were \
-         removed since are back; a service whose storage a newer one has taken over is stopped",
+         removed since are back; a service whose storage or subnet a newer one has taken over is stopped",
     );
     if opened.blobs.is_some() {
         let restored = restore_images(&client, Opened { backup: request.backup, ..opened }).await;

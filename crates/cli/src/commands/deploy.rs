@@ -67,13 +67,8 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     let digests = build::for_deploy(&client, &mut request.spec, &asked.builds, choice).await?;
     let timeout = Timeouts::new(arguments.timeout);
     let is_followed = !arguments.detach && timeout.left() > 2 * SLOW_RESPONSE;
-    let (known_volumes, routes, unconfirmed) = if is_followed {
-        let stack = name.as_str();
-        tokio::join!(
-            AnonymousVolumes::of(&client, stack),
-            RouteReport::begin(&client, stack),
-            Unconfirmed::of(&client, stack)
-        )
+    let (known_volumes, routes) = if is_followed {
+        tokio::join!(AnonymousVolumes::of(&client, name.as_str()), RouteReport::begin(&client, name.as_str()))
     } else {
         Default::default()
     };
@@ -139,7 +134,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         }
         if response.changed {
             let is_meant = |task: &TaskView| services.is_none_or(|keys| keys.contains(&task.service));
-            unconfirmed.warn_after_change(&client, name.as_str(), is_meant).await;
+            Unconfirmed::among(known_volumes.tasks()).warn_after_change(&client, name.as_str(), is_meant).await;
         }
         if has_routes || routes.had_routes() {
             routes.finish(&client, name.as_str(), timeout.left()).await?;
@@ -341,7 +336,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     let mut follower = Follower::new(&client, stack, timeouts);
     let mut progress = Progress::default();
     while let Some(status) = follower.next(None).await? {
-        unconfirmed.add(&status);
+        unconfirmed.add(&status.tasks);
         let Some(view) = &status.stack else {
             unconfirmed.warn(|_| true);
             output::progress(&format!("stack {stack} is gone"));

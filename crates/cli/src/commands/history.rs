@@ -124,8 +124,8 @@ pub async fn rollback(
     };
     let stack = meant.stack().as_str();
     let report = RouteReport::begin(&client, stack).await;
-    let (known_volumes, unconfirmed) =
-        tokio::join!(AnonymousVolumes::of(&client, stack), Unconfirmed::of(&client, stack));
+    let known_volumes = AnonymousVolumes::of(&client, stack).await;
+    let unconfirmed = Unconfirmed::among(known_volumes.tasks());
     let request = RollbackRequest { to, service: service.as_ref().map(|key| key.service.clone()) };
     let done: RollbackResponse = client
         .call(routes::ROLLBACK, &[stack], Some(&RollbackQuery { run_jobs }), Some(&request), timeouts.quick())

@@ -36,8 +36,8 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
         RolloutAction::Abort => ReleaseVolumes::mounted(&client, stack).await,
         RolloutAction::Pause | RolloutAction::Resume | RolloutAction::Promote => ReleaseVolumes::default(),
     };
-    let (known_volumes, unconfirmed) =
-        tokio::join!(AnonymousVolumes::of(&client, stack), Unconfirmed::of(&client, stack));
+    let known_volumes = AnonymousVolumes::of(&client, stack).await;
+    let unconfirmed = Unconfirmed::among(known_volumes.tasks());
     let written: Written =
         match client.call(routes::ROLLOUT, &[stack], None::<&()>, Some(&request), timeouts.quick()).await {
             Ok(written) => written,

@@ -19,16 +19,20 @@ impl Unconfirmed {
     pub(super) async fn of(client: &Client, stack: &str) -> Self {
         let status =
             client.call(routes::STACK_STATUS, &[stack], Some(&StatusQuery::default()), None::<&()>, QUICK).await;
+        status.map(|status: StackStatus| Self::among(&status.tasks)).unwrap_or_default()
+    }
+
+    pub(super) fn among(tasks: &[TaskView]) -> Self {
         let mut found = Self::default();
-        status.iter().for_each(|status| found.add(status));
+        found.add(tasks);
         found
     }
 
-    pub(super) fn add(&mut self, status: &StackStatus) {
+    pub(super) fn add(&mut self, tasks: &[TaskView]) {
         // A node that has left the cluster has no name.
         let is_down = |task: &&TaskView| !task.node_ready && task.node_name != task.node.to_string();
         let may_run = |task: &&TaskView| task.phase == Phase::Lost || !task.phase.is_terminal();
-        self.0.extend(status.tasks.iter().filter(is_down).filter(may_run).cloned());
+        self.0.extend(tasks.iter().filter(is_down).filter(may_run).cloned());
     }
 
     /// Warns about the tasks that a change has ended or is to replace. The state forgets some at once, so `self` is from before it.
