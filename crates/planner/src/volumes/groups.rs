@@ -140,6 +140,28 @@ fn written_by_replicas<'a>(state: &'a State, stack: &'a StackName) -> Vec<(Membe
     replicated.flat_map(written).collect()
 }
 
+/// The single replicas of a stack, each with a service of another stack that shares one of its volumes.
+fn sharing_with_others<'a>(state: &'a State, stack: &'a StackName) -> Vec<(Member<'a>, Member<'a>, Access<'a>)> {
+    let holds = |service: &Service, access: &Access<'_>| {
+        is_alone(service) && access.volume.is_some_and(|volume| !volume.start_empty)
+    };
+    let mut found = Vec::new();
+    for one in state.services_of(stack).filter(|(_, service)| is_deployed(service)) {
+        for own in shared(state, one.1).filter(|own| holds(one.1, own)) {
+            let users = state.volumes.get(own.name.as_ref()).into_iter().flat_map(super::Volume::services);
+            let others = users.filter(|key| key.stack != *stack).filter_map(|key| state.services.get_key_value(key));
+            let is_linked = |(key, other): &Member<'a>| {
+                let theirs =
+                    shared(state, other).find(|theirs| theirs.name == own.name && (own.writes || theirs.writes));
+                // Two single replicas are one pair, which belongs to the first stack.
+                is_deployed(other) && theirs.is_some_and(|theirs| *stack < key.stack || !holds(other, &theirs))
+            };
+            found.extend(others.filter(is_linked).map(|other| (one, other, own.clone())));
+        }
+    }
+    found
+}
+
 /// The services that share storage, although their placement rules let them, or some of their replicas, never meet.
 #[must_use]
 pub fn separated<'a>(state: &'a State, stack: &'a StackName) -> Vec<(&'a ServiceKey, &'a ServiceKey, String)> {
@@ -150,7 +172,7 @@ pub fn separated<'a>(state: &'a State, stack: &'a StackName) -> Vec<(&'a Service
     found.into_iter().map(|(one, other, storage)| (one.0, other.0, storage.name.into_owned())).collect()
 }
 
-/// The splits of a stack's groups, one for each volume or path.
+/// The splits of a stack's groups and of the volumes that other stacks share with it, one for each volume or path.
 #[must_use]
 pub fn splits(state: &State, stack: &StackName) -> Vec<Split> {
     // A task of an older version may not mount it.
@@ -160,7 +182,8 @@ pub fn splits(state: &State, stack: &StackName) -> Vec<Split> {
         state.tasks_of(key).filter(is_placed).filter(mounts).map(|task| task.node).collect()
     };
     let mut splits: Vec<Split> = Vec::new();
-    for (one, other, storage) in sharing(state, stack).into_iter().chain(written_by_replicas(state, stack)) {
+    let pairs = [sharing(state, stack), written_by_replicas(state, stack), sharing_with_others(state, stack)];
+    for (one, other, storage) in pairs.into_iter().flatten() {
         let (here, there, name) = (nodes(one.0, &storage), nodes(other.0, &storage), storage.name);
         let mut pairs = here.iter().flat_map(|here| there.iter().map(move |there| (*here, *there)));
         let Some((here, there)) = pairs.find(|(here, there)| here != there) else { continue };

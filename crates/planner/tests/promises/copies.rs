@@ -483,6 +483,29 @@ fn services_of_another_stack_wait_with_the_single_writer_of_a_volume() {
 }
 
 #[test]
+fn a_volume_of_two_stacks_that_split_without_its_owner_is_reported() {
+    let owner = || shop([("db", mounting("db:1", &["x"]))]);
+    let mut cluster = deployed(owner());
+    let home = number_of(&cluster, "shop/db");
+    cluster.deploy(reporting(mounting("reader:1", &["x:ro"]).replicas(2), VolumeSpec::default()));
+    cluster.settle_over_time();
+    let splits = |cluster: &Cluster| -> Vec<String> {
+        let all =
+            cluster.state.stacks.keys().flat_map(|stack| stack_planner::volumes::groups::splits(&cluster.state, stack));
+        all.map(|split| split.storage).collect()
+    };
+    assert!(splits(&cluster).is_empty());
+    cluster.set_readiness(home, Readiness::Down);
+    cluster.must(Command::RemoveStack { stack: stack_name("shop") });
+    cluster.settle_over_time();
+    cluster.deploy(owner());
+    cluster.set_readiness(home, Readiness::Ready);
+    cluster.settle_over_time();
+    assert_eq!(number_of(&cluster, "shop/db"), home);
+    assert_eq!(splits(&cluster), ["shop_x"]);
+}
+
+#[test]
 fn replicas_wait_for_a_node_with_their_external_volume() {
     let mut cluster = Cluster::of_nodes(3);
     report(&mut cluster, 2, holding(2, "shop_x", 0));
