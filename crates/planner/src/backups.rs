@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use stack_model::schedule::Schedule;
 use stack_model::spec::{BackupSpec, MountSource, ServiceSpec, StackSpec};
-use stack_model::{Content, Contents, FileKind, Milliseconds, NodeId, Phase, TaskId, Timestamp};
+use stack_model::{Content, Contents, FileKind, Milliseconds, NodeId, Phase, StackName, TaskId, Timestamp};
 
 use crate::inventory;
 use crate::state::{Stack, State};
@@ -25,16 +25,60 @@ pub struct Scheduled<'a> {
     pub spec: &'a BackupSpec,
 }
 
-/// The stack that schedules a volume's backups, even if no task has created the volume yet. Of several it is the oldest, so
-/// that a new stack ends no backups.
-#[must_use]
-pub fn schedule_of<'a>(state: &'a State, name: &'a str) -> Option<(&'a Stack, &'a BackupSpec)> {
-    let schedules = state.services.iter().filter_map(|(key, service)| {
+/// The schedules that stacks declare for a volume, even if no task has created it yet.
+pub fn schedules_of<'a, 'n>(
+    state: &'a State,
+    name: &'n str,
+) -> impl Iterator<Item = (&'a Stack, &'a BackupSpec)> + use<'a, 'n> {
+    state.services.iter().filter_map(move |(key, service)| {
         let stack = state.stacks.get(&key.stack).filter(|stack| !stack.removing)?;
         let is_it = |volume: &Declared<'_>| volume.mounted.slot_of(name).is_some();
         Some((stack, declared(stack, service).find(is_it)?.settings.backup.as_ref()?))
-    });
-    schedules.min_by_key(|(stack, _)| stack.created_at)
+    })
+}
+
+/// The schedule that runs. Of several it is that of the oldest stack, so that a new stack ends no backups.
+#[must_use]
+pub fn schedule_of<'a>(state: &'a State, name: &str) -> Option<(&'a Stack, &'a BackupSpec)> {
+    schedules_of(state, name).min_by_key(|(stack, _)| stack.created_at)
+}
+
+/// A schedule that does not run, because an older stack has a different one for the volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Overruled<'a> {
+    pub volume: &'a str,
+    pub stack: &'a StackName,
+    pub by: &'a StackName,
+}
+
+/// See [`Overruled`].
+#[must_use]
+pub fn overruled(state: &State) -> Vec<Overruled<'_>> {
+    let mut found = Vec::new();
+    for Scheduled { name, home, stack: older, spec } in scheduled(state) {
+        if home.services().any(|user| user.stack != older.spec.name) {
+            let others = schedules_of(state, name).filter(|(_, other)| *other != spec);
+            found.extend(others.map(|(stack, _)| Overruled {
+                volume: name,
+                stack: &stack.spec.name,
+                by: &older.spec.name,
+            }));
+        }
+    }
+    found.dedup();
+    found
+}
+
+impl Overruled<'_> {
+    /// The problem and its remedy.
+    #[must_use]
+    pub fn describe(&self) -> (String, String) {
+        let Self { volume, stack, by } = self;
+        (
+            format!("the backup schedule of stack {stack} for volume {volume} does not run"),
+            format!("only that of the older stack {by} does: remove one `x-stack-backup`, or make them equal"),
+        )
+    }
 }
 
 /// All volumes with a record and a schedule.
@@ -87,11 +131,6 @@ pub fn impossible(state: &State) -> impl Iterator<Item = (String, &'static str)>
     state.stacks.values().filter(|stack| !stack.removing).flat_map(move |Stack { spec, .. }| {
         spec.volumes.iter().filter(|(_, volume)| volume.backup.is_some()).filter_map(move |(key, volume)| {
             let name = spec.name.full_name(volume.name.as_ref(), key);
-            let is_overruled = || {
-                let of_others =
-                    state.volumes.get(&name).is_some_and(|home| home.services().any(|user| user.stack != spec.name));
-                of_others && schedule_of(state, &name).is_some_and(|(_, used)| Some(used) != volume.backup.as_ref())
-            };
             let is_it =
                 |source: &MountSource| matches!(source, MountSource::Volume { name: Some(name), .. } if name == key);
             let mounts_it = |service: &&ServiceSpec| service.container.mounts.iter().any(|mount| is_it(&mount.source));
@@ -99,8 +138,6 @@ pub fn impossible(state: &State) -> impl Iterator<Item = (String, &'static str)>
                 "its data is on external storage"
             } else if spec.services.values().filter(mounts_it).all(|service| service.mode.slots().is_none()) {
                 "no replicated service of its stack mounts it"
-            } else if is_overruled() {
-                "two stacks have different schedules for it, and only that of the older stack runs"
             } else {
                 return None;
             };

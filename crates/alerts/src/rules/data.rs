@@ -41,6 +41,12 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         let summary = format!("volume {name} is not backed up");
         findings.push(of_volume("backup", AlertKind::BackupOverdue, &name, summary, hint).details([reason.to_owned()]));
     }
+    for found in backups::overruled(state) {
+        let (summary, hint) = found.describe();
+        let key = format!("backup-schedule:{}:{}", found.stack, found.volume);
+        findings
+            .push(Finding::new(key, AlertKind::BackupOverdue, found.volume, summary, hint).of_stack(Some(found.stack)));
+    }
     for (node, last) in state.cluster_backups.iter().filter(|(node, _)| state.controllers.contains_key(*node)) {
         let (Some(problem), name) = (&last.problem, node_name(state, *node)) else { continue };
         let (summary, hint) = (format!("the backup of the cluster on {name} failed"), "it is retried each minute");

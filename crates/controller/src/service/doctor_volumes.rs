@@ -93,6 +93,10 @@ pub(super) fn of_cluster(state: &State, now: Timestamp) -> Vec<Finding> {
         let text = format!("volume {name} is not backed up: {reason}");
         Finding::of("backup", Verdict::Failure, text, "remove its `x-stack-backup`, and back it up another way")
     });
+    let overruled = backups::overruled(state).into_iter().map(|found| {
+        let (text, remedy) = found.describe();
+        Finding::of("backup", Verdict::Failure, text, remedy)
+    });
     let lost = images::needed_only_on(state, None).into_iter().map(|image| {
         let remedy = "build or push the image again, or run `stack cluster restore --images-only` with a backup that \
              contains it";
@@ -111,5 +115,5 @@ pub(super) fn of_cluster(state: &State, now: Timestamp) -> Vec<Finding> {
         let text = format!("{key} is newer than the restored state, and its tasks have stopped");
         Finding::of("restore", Verdict::Failure, text, format!("deploy the current files of stack {}", key.stack))
     });
-    impossible.chain(standbys).chain(lost).chain(ended).chain(apart).collect()
+    impossible.chain(overruled).chain(standbys).chain(lost).chain(ended).chain(apart).collect()
 }

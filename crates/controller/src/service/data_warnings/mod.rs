@@ -3,6 +3,7 @@
 mod detached;
 mod mounted;
 mod predecessors;
+mod schedules;
 mod unshared;
 
 use stack_model::access::ObjectKind;
@@ -28,6 +29,7 @@ pub(super) fn of_stack(
         predecessors::of_standby_copies(state, spec, &sees),
         predecessors::still_writing(state, spec, &sees),
         unshared::separated(state, spec, contents),
+        schedules::competing(state, spec, &sees),
     ]
     .concat()
 }

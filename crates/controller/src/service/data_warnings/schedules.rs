@@ -1,0 +1,23 @@
+//! Pure. Backup schedules of two stacks for one volume, of which only one runs.
+
+use std::collections::BTreeSet;
+
+use stack_model::StackSpec;
+use stack_planner::{State, backups};
+
+use super::mounted::{Mounted, mounted};
+
+pub(super) fn competing(state: &State, spec: &StackSpec, sees: &dyn Fn(&str) -> bool) -> Vec<String> {
+    let created_at = state.stacks.get(&spec.name).filter(|stack| !stack.removing).map(|stack| stack.created_at);
+    let warning = |one: &Mounted<'_>| {
+        let (name, own) = (&one.name, one.volume.backup.as_ref().filter(|_| sees(&one.name))?);
+        let others = backups::schedules_of(state, name).filter(|(stack, _)| stack.spec.name != spec.name);
+        let (other, _) = others.min_by_key(|(stack, _)| stack.created_at).filter(|(_, theirs)| *theirs != own)?;
+        let is_older = created_at.is_some_and(|own| (own, &spec.name) < (other.created_at, &other.spec.name));
+        let (other, older) = (&other.spec.name, if is_older { &spec.name } else { &other.spec.name });
+        Some(format!(
+            "stack {other} has another `x-stack-backup` for volume {name}, and only that of the older stack, {older}, runs"
+        ))
+    };
+    mounted(spec).iter().filter_map(warning).collect::<BTreeSet<_>>().into_iter().collect()
+}
