@@ -6,7 +6,7 @@ use stack_api::views::{ServiceView, StackStatus, TaskView};
 use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, Timestamp};
 
 /// Number of restarts without becoming ready after which a container counts as crash-looping.
-const CRASH_LOOP_RESTARTS: u32 = 3;
+pub const CRASH_LOOP_RESTARTS: u32 = 3;
 /// How long to wait for an unschedulable task to be placed on a node.
 const PLACEMENT_TIMEOUT: Milliseconds = Milliseconds::from_seconds(3);
 
@@ -159,7 +159,7 @@ impl Progress {
     }
 }
 
-fn because(task: &TaskView) -> String {
+pub fn because(task: &TaskView) -> String {
     task.message.as_ref().map(|message| format!(": {message}")).unwrap_or_default()
 }
 

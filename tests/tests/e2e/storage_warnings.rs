@@ -6,6 +6,7 @@ use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 use crate::guests::docker;
+use crate::standby::{now, wait_for_standby};
 use crate::storage::{
     deploy, follow, host_of, must, other_worker, project, shell, wait_for_readiness, wait_for_volume,
 };
@@ -104,6 +105,70 @@ fn a_move_fails_if_an_old_copy_on_its_target_cannot_be_removed() {
     let output = text(&cluster.stack(&["volume", "move", "shop_rows", "--to", &first]));
     assert!(output.contains("an old copy is in the way") && output.contains("holder"), "{output}");
     assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
+    cluster.down();
+}
+
+#[test]
+fn a_move_fails_if_its_task_does_not_start_on_the_target() {
+    let cluster = cluster(3, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data'], ports: [{target: 80, published: 8315, mode: host}]")]);
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    let target = other_worker(&host_of(&cluster, "shop/db"));
+    with_docker(&cluster, target, "run -d -p 8315:80 busybox:test sleep 9999");
+    let output = cluster.stack(&["volume", "move", "shop_rows", "--to", target]);
+    assert_eq!(output.status.code(), Some(4), "{}", text(&output));
+    assert!(text(&output).contains(&format!("fails on {target}")), "{}", text(&output));
+    assert!(text(&output).contains("port is already allocated"), "{}", text(&output));
+    follow(&cluster, &text(&output), "shows the result;");
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
+    cluster.down();
+}
+
+#[test]
+fn a_promotion_and_a_restore_fail_if_no_task_can_start_with_the_data() {
+    let cluster = cluster(3, 1, &[]);
+    let file = project(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    let with_standby = fs::read_to_string(&file).unwrap().replace("rows: {}", "rows: {x-stack-standby: {every: 2s}}");
+    fs::write(&file, with_standby).unwrap();
+    must(&cluster, &["deploy", &file, "--stable", "0s"]);
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    let archive = cluster.scratch().join("rows.tar").display().to_string();
+    must(&cluster, &["volume", "backup", "shop_rows", &archive]);
+    let (host, standby) = (host_of(&cluster, "shop/db"), wait_for_standby(&cluster, "shop_rows", now()));
+    cluster.dev(&["kill", &host]);
+    wait_for_readiness(&cluster, &host, "down");
+    let pinned = format!("volumes: ['rows:/data'], deploy: {{placement: {{constraints: [node.hostname == {host}]}}}}");
+    must(&cluster, &["deploy", &project(&cluster, &[("db", &pinned)]), "--detach"]);
+    let (promote, restore) =
+        (["volume", "promote", "shop_rows"], ["volume", "restore", "shop_rows", &archive, "--node", "node1"]);
+    for (command, node) in [(&promote[..], &*standby), (&restore, "node1")] {
+        let output = cluster.stack(command);
+        assert_eq!(output.status.code(), Some(4), "{}", text(&output));
+        assert!(
+            text(&output).contains(&format!("shop_rows is on {node}, but shop/db cannot start")),
+            "{}",
+            text(&output)
+        );
+    }
+    cluster.down();
+}
+
+#[test]
+fn a_deploy_says_that_another_stack_has_a_backup_schedule() {
+    let cluster = cluster(2, 1, &[]);
+    let deploy = |stack: &str, directory: &str| {
+        let (file, to) = (project(&cluster, &[("db", "volumes: ['rows:/data']")]), cluster.scratch().join(directory));
+        let keys =
+            format!("rows: {{name: shop_rows, x-stack-backup: {{schedule: '0 3 1 1 *', to: '{}'}}}}", to.display());
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", &keys)).unwrap();
+        must(&cluster, &["deploy", &file, "--name", stack, "--stable", "0s"])
+    };
+    assert!(!deploy("shop", "one").contains("x-stack-backup"));
+    let output = deploy("archive", "two");
+    assert!(output.contains("only that of the older stack, shop, runs"), "{output}");
+    let status = text(&cluster.stack(&["status"]));
+    assert!(status.contains("the backup schedule of stack archive for volume shop_rows does not run"), "{status}");
+    assert!(!deploy("archive", "one").contains("x-stack-backup"));
     cluster.down();
 }
 

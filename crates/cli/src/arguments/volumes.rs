@@ -1,6 +1,7 @@
 //! The arguments of `stack volume`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Subcommand;
 
@@ -49,6 +50,9 @@ pub enum VolumeCommand {
         /// Do not wait for the move to finish
         #[arg(short, long)]
         detach: bool,
+        /// Timeout for the tasks to be ready on the destination
+        #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
+        timeout: Duration,
     },
     /// Fail over to the standby copy of a volume whose host is lost; writes since its last update are lost
     Promote {

@@ -67,4 +67,5 @@ pub mod version;
 pub mod volume;
 mod volume_data;
 mod volume_standby;
+mod volume_tasks;
 mod wait;

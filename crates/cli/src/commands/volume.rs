@@ -1,12 +1,11 @@
 //! `stack volume`.
 
-use stack_api::views::{NodeView, VolumeView, Written};
+use stack_api::views::{VolumeView, Written};
 use stack_api::volumes::{
     BackupQuery, CopyStateView, CopyView, RemovedVolumeView, UnusedVolumeView, VolumeDetail, VolumeNodeQuery,
     VolumesQuery,
 };
 use stack_api::{Client, routes};
-use stack_model::Availability;
 
 use crate::arguments::VolumeCommand;
 use crate::commands::{volume_data, volume_standby};
@@ -64,8 +63,8 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
         VolumeCommand::Restore { name, file, node } => {
             return volume_data::restore(&session.client()?, &name, &file, &VolumeNodeQuery { node }).await;
         }
-        VolumeCommand::Move { name, to, detach } => {
-            return volume_data::move_to(&session.client()?, &name, to, detach).await;
+        VolumeCommand::Move { name, to, detach, timeout } => {
+            return volume_data::move_to(&session.client()?, &name, to, (!detach).then_some(timeout)).await;
         }
         VolumeCommand::Promote { name, node } => return volume_standby::promote(&session.client()?, &name, node).await,
         VolumeCommand::Rm { name, node } => {
@@ -96,17 +95,6 @@ fn other_copies(volume: &VolumeView) -> String {
     };
     let copies: Vec<String> = volume.copies.iter().filter_map(describe).collect();
     if copies.is_empty() { "-".to_owned() } else { copies.join(", ") }
-}
-
-/// Says whether the tasks of a volume can start on the host that now has its data.
-pub(super) async fn tasks_start(client: &Client, node: &str) -> String {
-    let found: Option<NodeView> = client.invoke(routes::NODE, &[node], QUICK).await.ok();
-    match found.map(|node| node.availability) {
-        Some(Availability::Active) | None => "its tasks start there".to_owned(),
-        Some(Availability::Pause | Availability::Drain) => {
-            format!("its tasks stay pending until `stack node activate {node}`")
-        }
-    }
 }
 
 fn size(bytes: Option<u64>) -> String {

@@ -15,6 +15,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::commands::transfers::Transfers;
 use crate::commands::upload::{Archive, UploadError, upload};
+use crate::commands::volume_tasks::{Goal, START_TIMEOUT, Snapshot};
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::QUICK;
@@ -142,18 +143,20 @@ pub(super) async fn restore_archive(
     archive: Archive,
 ) -> Result<(), Failure> {
     let with = |failure: Failure, data: String| Failure { message: format!("{}; {data}", failure.message), ..failure };
+    let before = Snapshot::take(client, name).await?;
     let restored = upload(client, (routes::RESTORE_VOLUME, &[name]), Some(query), archive).await;
-    print_restored(
-        name,
-        &restored.map_err(|error| match error {
-            UploadError::Rejected(failure) => failure,
-            UploadError::Incomplete(failure) => with(failure, format!("volume `{name}` is unchanged")),
-            UploadError::Unconfirmed(failure) => {
-                with(failure, format!("volume `{name}` is either unchanged or completely restored"))
-                    .with_hint("repeat the restore; replaced data is kept until `stack volume prune`")
-            }
-        })?,
-    );
+    let restored = restored.map_err(|error| match error {
+        UploadError::Rejected(failure) => failure,
+        UploadError::Incomplete(failure) => with(failure, format!("volume `{name}` is unchanged")),
+        UploadError::Unconfirmed(failure) => {
+            with(failure, format!("volume `{name}` is either unchanged or completely restored"))
+                .with_hint("repeat the restore; replaced data is kept until `stack volume prune`")
+        }
+    })?;
+    print_restored(name, &restored);
+    if restored.apart.is_empty() {
+        before.wait_for_tasks(client, &restored.node, Goal::Started, START_TIMEOUT).await?;
+    }
     Ok(())
 }
 
@@ -174,9 +177,6 @@ fn print_restored(name: &str, restored: &RestoredVolumeView) {
              `stack volume move {other} --to {node}`. If its host is down and it has a standby copy, promote that first"
         ));
     }
-    for service in &restored.restarted {
-        output::progress(&format!("{service} is restarting; `stack ps {service}` shows its state"));
-    }
 }
 
 /// Starts moving a volume to the given host, or to the best available one.
@@ -185,22 +185,35 @@ pub async fn begin_move(client: &Client, name: &str, to: Option<String>) -> Resu
     Ok(client.call(routes::MOVE_VOLUME, &[name], None::<&()>, Some(&request), QUICK).await?)
 }
 
-/// Moves a volume to another host, and waits until the copy there is authoritative.
-pub async fn move_to(client: &Client, name: &str, to: Option<String>, detach: bool) -> Result<ExitCode, Failure> {
+/// Moves a volume to another host, and waits until its tasks are ready there. Without a `timeout` for them, it only starts the move.
+pub async fn move_to(
+    client: &Client,
+    name: &str,
+    to: Option<String>,
+    timeout: Option<Duration>,
+) -> Result<ExitCode, Failure> {
+    let before = Snapshot::take(client, name).await?;
     let begun = begin_move(client, name, to).await?;
-    if detach {
+    let Some(timeout) = timeout else {
         output::progress(&format!("moving {name}; `stack volume inspect {name}` shows its state"));
         return Ok(ExitCode::Done);
-    }
+    };
     output::progress(&format!("moving {name}. The move continues if this command exits"));
     let mut unlimited = Duration::MAX;
-    wait_for_move(client, name, begun.revision, &mut unlimited).await?;
+    for node in wait_for_move(client, name, begun.revision, &mut unlimited).await? {
+        before.wait_for_tasks(client, &node, Goal::Ready, timeout).await?;
+    }
     Ok(ExitCode::Done)
 }
 
 /// Waits for a move to finish. `revision` is the revision at which it started. The time that the move waits for other
-/// replicas is deducted from `timeout`.
-pub async fn wait_for_move(client: &Client, name: &str, revision: u64, timeout: &mut Duration) -> Result<(), Failure> {
+/// replicas is deducted from `timeout`. Returns the hosts of the volume.
+pub async fn wait_for_move(
+    client: &Client,
+    name: &str,
+    revision: u64,
+    timeout: &mut Duration,
+) -> Result<Vec<String>, Failure> {
     let mut reported = String::new();
     loop {
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
@@ -227,7 +240,7 @@ pub async fn wait_for_move(client: &Client, name: &str, revision: u64, timeout: 
             Some(moving) => output::status(&format!("{name}: {}", moving.step)),
             None => {
                 output::progress(&format!("{name} is on {}", volume.nodes.join(" ")));
-                return Ok(());
+                return Ok(volume.nodes);
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;

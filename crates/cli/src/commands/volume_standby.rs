@@ -6,6 +6,7 @@ use stack_api::{Client, routes};
 use stack_model::Timestamp;
 
 use crate::commands::volume_data::POLL_INTERVAL;
+use crate::commands::volume_tasks::{Goal, START_TIMEOUT, Snapshot};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::QUICK;
@@ -38,9 +39,9 @@ fn loss(promoted: &PromotedView) -> String {
     }
 }
 
-/// Promotes a standby copy, and returns once its host has made it the live volume.
+/// Promotes a standby copy, and returns once its tasks have started with it.
 pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Result<ExitCode, Failure> {
-    let request = PromoteRequest { node };
+    let (request, before) = (PromoteRequest { node }, Snapshot::take(client, name).await?);
     let promoted: PromotedView =
         client.call(routes::PROMOTE_VOLUME, &[name], None::<&()>, Some(&request), QUICK).await?;
     output::progress(&loss(&promoted));
@@ -61,9 +62,8 @@ pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Resul
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let tasks = super::volume::tasks_start(client, &promoted.node).await;
     for volume in &promoted.volumes {
-        output::progress(&format!("{volume} is on {}; {tasks}", promoted.node));
+        output::progress(&format!("{volume} is on {}", promoted.node));
     }
     if let Some(previous) = promoted.former_node {
         let aside: Vec<String> = promoted.volumes.iter().map(|volume| format!("{volume}.superseded-TIME")).collect();
@@ -73,6 +73,7 @@ pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Resul
         };
         output::progress(&format!("{keeps} as {} until `stack volume prune`", aside.join(" and ")));
     }
+    before.wait_for_tasks(client, &promoted.node, Goal::Started, START_TIMEOUT).await?;
     Ok(ExitCode::Done)
 }
 
