@@ -124,7 +124,11 @@ impl Volumes {
             replacement.file().set_modified(fs::metadata(&record)?.modified()?)?;
             replacement.commit()
         };
-        write().map_err(|source| VolumeError::Disk { what: "update", name: name.to_owned(), source })?;
+        super::reserve::with_reserve(&self.root, write).map_err(|source| VolumeError::Disk {
+            what: "update",
+            name: name.to_owned(),
+            source,
+        })?;
         self.note_change(name);
         Ok(())
     }

@@ -16,6 +16,7 @@ mod data;
 mod inventory;
 mod mounted;
 mod options;
+mod reserve;
 mod seal;
 mod usage;
 
