@@ -92,6 +92,15 @@ impl Exit {
     pub const UNHEALTHY: &str = "stopped: its health check failed";
 }
 
+/// In the message of a task, this stands between the failure of a step and the delay of its next attempt.
+pub const RETRY_SEPARATOR: &str = "; trying again after ";
+
+/// Whether the message of a task says that a step has failed and will be retried.
+#[must_use]
+pub fn is_retry(message: Option<&str>) -> bool {
+    message.is_some_and(|message| message.contains(RETRY_SEPARATOR))
+}
+
 impl TaskStatus {
     /// The initial status, before the node has reported anything.
     #[must_use]

@@ -80,7 +80,7 @@ fn status(member: Member<'_>, memory: &TaskMemory) -> TaskStatus {
         let failure = memory.failure.as_ref()?;
         // Report the full delay, not the remaining time, so that a report only changes on events.
         Some(if failure.may_heal {
-            format!("{failure}; trying again after {}", memory.retry_pause())
+            format!("{failure}{}{}", stack_model::report::RETRY_SEPARATOR, memory.retry_pause())
         } else {
             failure.to_string()
         })

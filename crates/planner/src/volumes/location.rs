@@ -74,13 +74,6 @@ fn held_by_other_stack(state: &State, (key, service): Member<'_>, name: &str, vo
     (may_join && schedule::matches_constraints(node, &service.spec)).then_some(node.id)
 }
 
-/// An external volume of a slot that a node does not have. No task creates one.
-#[must_use]
-pub fn lacks_external<'a>(state: &State, spec: &'a TaskSpec, slot: Slot, node: NodeId) -> Option<Cow<'a, str>> {
-    let reported = state.inventories.get(&node)?;
-    external(spec, slot).find(|name| !reported.contains_key(name.as_ref()))
-}
-
 fn external(spec: &TaskSpec, slot: Slot) -> impl Iterator<Item = Cow<'_, str>> {
     accesses(spec, slot).filter(|access| access.volume.is_some_and(|volume| volume.external)).map(|access| access.name)
 }
