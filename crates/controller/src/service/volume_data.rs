@@ -13,7 +13,7 @@ use stack_api::volumes::{
 use stack_api::{ErrorCode, routes};
 use stack_model::node::{COPIES_BLOCKS, MOVES_VOLUMES, READS_BACKUPS, RECORDS_COPIES};
 use stack_model::{Node, NodeId, Readiness, ServiceKey};
-use stack_planner::moves::{Transfer, VolumeChange};
+use stack_planner::moves::{Transfer, VolumeChange, node_name};
 use stack_planner::protocol::MinProtocol;
 use stack_planner::volumes::{self, Volume, carrying, copies, location};
 use stack_planner::{Command, Rejected, matches_constraints};
@@ -71,6 +71,7 @@ pub async fn restore(
     upload: Forwarded,
 ) -> Result<RestoredVolumeView, Failure> {
     let state = context.read().await?;
+    check_not_moving(&state, &name)?;
     let node = restore_target(&state, &name, query.node.as_deref())?.id;
     let running =
         volumes::services(&state, &name).filter(|(_, service, _)| query.stop && !service.stopped && !service.removing);
@@ -84,14 +85,21 @@ pub async fn restore(
     let context = context.clone();
     // Spawn a task, so that the services are restarted even if the client disconnects.
     let restored = tokio::spawn(async move {
-        let set_stopped = |stopped| Command::SetStopped { services: services.clone(), stopped };
-        context.propose(set_stopped(true)).await?;
+        context.propose(Command::SetStopped { services: services.clone(), stopped: true }).await?;
         let mut states = context.store.watch();
         let have_ended = states.wait_for(|state| volumes::tasks(state, &name).all(|task| !state.is_up(task.node)));
         // The next check reports any task that is still running.
         let _ = tokio::time::timeout(STOP_TIMEOUT, have_ended).await;
         let restored = replace_data(&context, &name, node, upload).await;
-        context.propose(set_stopped(false)).await.map_err(|Failure(error)| {
+        // A deploy may have removed or renamed some meanwhile.
+        let state = context.store.state();
+        let mut services = services;
+        services.retain(|key| state.services.get(key).is_some_and(|service| !service.removing));
+        if services.is_empty() {
+            return restored;
+        }
+        let start = Command::SetStopped { services: services.clone(), stopped: false };
+        context.propose(start).await.map_err(|Failure(error)| {
             let result =
                 restored.as_ref().map_or_else(|failure| failure.0.message.as_str(), |_| "the volume is restored");
             Failure::new(ErrorCode::Unavailable, format!("{result}, but its services are still stopped: {error}"))
@@ -100,6 +108,15 @@ pub async fn restore(
         Ok(RestoredVolumeView { restarted: services.into_iter().collect(), ..restored? })
     });
     restored.await.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?
+}
+
+/// Pure. A move copies the data that a restore would replace. One whose source is down is abandoned instead.
+fn check_not_moving(state: &stack_planner::State, name: &str) -> Result<(), Failure> {
+    let moving = state.volumes.get(name).and_then(Volume::moving).filter(|moving| state.is_up(moving.from));
+    let Some(moving) = moving else { return Ok(()) };
+    let (from, to) = (node_name(state, moving.from), node_name(state, moving.to));
+    Err(Failure::new(ErrorCode::Conflict, format!("volume `{name}` is moving to {to}"))
+        .with_hint(format!("wait for the end of the move, or cancel it: `stack volume move {name} --to {from}`")))
 }
 
 /// Pure. Rejects a restore that would stop working services, and leave their data where none of them may start.
@@ -157,6 +174,7 @@ async fn replace_data(
     wait_for_ends(context, name, |node| before.is_up(node)).await?;
     // The command's revision becomes the data's generation, which must exceed that of every task that used the volume.
     let state = context.store.state();
+    check_not_moving(&state, name)?;
     let (node, homes) = (find_node(&state, &node.to_string())?, homes(&state, name));
     let settles = homes.iter().map(|node| node.id).ne([node.id])
         || state.volumes.get(name).is_none_or(|found| !found.is_on(node.id));
@@ -175,11 +193,10 @@ async fn replace_data(
     // The data is replaced even if the rest of the response is lost.
     let replaced = hosts::successful(node, response).await?.json().await.unwrap_or_default();
     let after = context.read().await?;
-    let is_moving = |state: &stack_planner::State| {
-        state.volumes.get(name).and_then(Volume::moving).is_some_and(|moving| state.is_up(moving.from))
-    };
     let now = copies::current_nodes(&after, name);
-    if is_moving(&after) || !now.iter().all(|other| *other == node.id || homes.iter().any(|home| home.id == *other)) {
+    if check_not_moving(&after, name).is_err()
+        || !now.iter().all(|other| *other == node.id || homes.iter().any(|home| home.id == *other))
+    {
         let message =
             format!("volume `{name}` was moved during the restore, so its services may not get the restored data");
         return Err(Failure::new(ErrorCode::Conflict, message).with_hint("restore it again when the move has ended"));
