@@ -154,6 +154,75 @@ fn a_promotion_and_a_restore_fail_if_no_task_can_start_with_the_data() {
 }
 
 #[test]
+fn a_move_and_a_restore_fail_if_the_task_exits_right_after_its_start() {
+    let cluster = cluster(3, 1, &[]);
+    let keys =
+        "volumes: ['rows:/data'], command: [sh, -c, 'test ! -e /data/poison && touch /ready && exec sleep 9999']";
+    let checked =
+        format!("{keys}, healthcheck: {{test: [CMD, ls, /ready], interval: 200ms, timeout: 60s, retries: 500}}");
+    let (file, to) = (project(&cluster, &[("db", &checked)]), cluster.scratch().join("backups"));
+    let backup = format!("rows: {{x-stack-backup: {{schedule: '0 3 1 1 *', to: '{}'}}}}", to.display());
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", &backup)).unwrap();
+    must(&cluster, &["deploy", &file, "--stable", "0s"]);
+    shell(&cluster, "shop/db", "touch /data/poison");
+    must(&cluster, &["backup", "run", "shop_rows"]);
+    let target = other_worker(&host_of(&cluster, "shop/db"));
+    let fails = |command: &[&str]| {
+        let output = cluster.stack(command);
+        assert_eq!(output.status.code(), Some(4), "{}", text(&output));
+        assert!(text(&output).contains("db.1 fails on"), "{}", text(&output));
+    };
+    fails(&["backup", "restore", "shop_rows"]);
+    must(&cluster, &["deploy", &project(&cluster, &[("db", keys)]), "--detach"]);
+    fails(&["volume", "move", "shop_rows", "--to", target, "--stable", "60s"]);
+    cluster.down();
+}
+
+#[test]
+fn a_restore_during_a_move_is_rejected_before_it_changes_anything() {
+    let cluster = cluster(3, 1, &[]);
+    let script = "trap \"until test -e /data/go; do sleep 0.1; done; exit\" TERM; sleep 9999 & wait";
+    let keys = format!("volumes: ['rows:/data'], stop_grace_period: 10m, command: [sh, -c, '{script}']");
+    let (file, to) = (project(&cluster, &[("db", &keys)]), cluster.scratch().join("backups"));
+    let backup = format!("rows: {{x-stack-backup: {{schedule: '0 3 1 1 *', to: '{}'}}}}", to.display());
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", &backup)).unwrap();
+    must(&cluster, &["deploy", &file, "--stable", "0s"]);
+    must(&cluster, &["backup", "run", "shop_rows"]);
+    shell(&cluster, "shop/db", "echo newer >/data/rows");
+    let source = host_of(&cluster, "shop/db");
+    must(&cluster, &["volume", "move", "shop_rows", "--detach"]);
+    let output = text(&cluster.stack(&["backup", "restore", "shop_rows"]));
+    assert!(output.contains(&format!("cancel it: `stack volume move shop_rows --to {source}`")), "{output}");
+    fs::write(cluster.host_directory(&source).join("state/volumes/shop_rows/_data/go"), "").unwrap();
+    wait_for_volume(&cluster, |volume| volume["nodes"][0] == other_worker(&source));
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "newer");
+    cluster.down();
+}
+
+#[test]
+fn a_task_starts_on_a_full_volume_disk_and_status_names_one_that_cannot() {
+    let cluster = cluster(2, 1, &[]);
+    let volumes = cluster.host_directory("node2").join("state/volumes");
+    let daemon = cluster.host("node2").pid.unwrap().to_string();
+    let mount = ["--mount", "--target", &daemon, "mount", "-t", "tmpfs", "-o", "size=4m,mode=711", "tmpfs"];
+    assert!(std::process::Command::new("nsenter").args(mount).arg(volumes).status().unwrap().success());
+    let db = ("db", "volumes: ['rows:/data']");
+    deploy(&cluster, &[db]);
+    for _ in 0..2 {
+        shell(&cluster, "shop/db", "! head -c 5000000 /dev/zero >>/data/junk");
+        must(&cluster, &["restart", "shop", "--timeout", "2m"]);
+    }
+    must(&cluster, &["deploy", &project(&cluster, &[db, ("new", "volumes: ['renamed:/data']")]), "--detach"]);
+    cluster.wait("the problem", || {
+        let status = text(&cluster.stack(&["status"]));
+        if status.contains("shop/new has 0 of 1 replicas ready") { Ok(()) } else { Err(status) }
+    });
+    shell(&cluster, "shop/db", "rm /data/junk");
+    cluster.wait_ready("shop/new", 1);
+    cluster.down();
+}
+
+#[test]
 fn a_deploy_says_that_another_stack_has_a_backup_schedule() {
     let cluster = cluster(2, 1, &[]);
     let deploy = |stack: &str, directory: &str| {

@@ -53,6 +53,9 @@ pub enum VolumeCommand {
         /// Timeout for the tasks to be ready on the destination
         #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
         timeout: Duration,
+        /// How long they must run without failing
+        #[arg(long, default_value = "2s", value_parser = humantime::parse_duration, value_name = "TIME")]
+        stable: Duration,
     },
     /// Fail over to the standby copy of a volume whose host is lost; writes since its last update are lost
     Promote {

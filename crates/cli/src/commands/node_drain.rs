@@ -10,6 +10,7 @@ use stack_api::{Client, ErrorCode, routes};
 use stack_model::{Availability, Milliseconds, Readiness, ServiceKey, Slot};
 
 use crate::commands::volume_data::{POLL_INTERVAL, begin_move, wait_for_move};
+use crate::commands::volume_tasks::Patience;
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::{QUICK, Timeouts};
@@ -84,6 +85,7 @@ pub async fn finish_drain(
     }
     let (timeouts, mut reported) = (Timeouts::new(left), BTreeSet::new());
     let line = |eviction: &EvictionView| format!("{}.{} {}", eviction.service, eviction.slot, eviction.reason);
+    let mut last_pending = Instant::now();
     let evictions = loop {
         let evictions = match evictions(client, node, &staying).await {
             // The drain continues across a leader change.
@@ -97,8 +99,13 @@ pub async fn finish_drain(
             |eviction: &&EvictionView| matches!(eviction.stage, EvictionStage::Leaving | EvictionStage::Starting);
         let pending: Vec<String> = evictions.iter().filter(is_pending).map(line).collect();
         if pending.is_empty() {
-            break evictions;
+            if replicas.is_empty() || last_pending.elapsed() >= Patience::DEFAULT.stable {
+                break evictions;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            continue;
         }
+        last_pending = Instant::now();
         if timeouts.left().is_zero() {
             let message = format!(
                 "the drain of {node} has not finished after {}: {}",

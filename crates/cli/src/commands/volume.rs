@@ -8,6 +8,7 @@ use stack_api::volumes::{
 use stack_api::{Client, routes};
 
 use crate::arguments::VolumeCommand;
+use crate::commands::volume_tasks::Patience;
 use crate::commands::{volume_data, volume_standby};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
@@ -63,8 +64,14 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
         VolumeCommand::Restore { name, file, node } => {
             return volume_data::restore(&session.client()?, &name, &file, &VolumeNodeQuery { node }).await;
         }
-        VolumeCommand::Move { name, to, detach, timeout } => {
-            return volume_data::move_to(&session.client()?, &name, to, (!detach).then_some(timeout)).await;
+        VolumeCommand::Move { name, to, detach, timeout, stable } => {
+            return volume_data::move_to(
+                &session.client()?,
+                &name,
+                to,
+                (!detach).then_some(Patience { timeout, stable }),
+            )
+            .await;
         }
         VolumeCommand::Promote { name, node } => return volume_standby::promote(&session.client()?, &name, node).await,
         VolumeCommand::Rm { name, node } => {

@@ -15,7 +15,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::commands::transfers::Transfers;
 use crate::commands::upload::{Archive, UploadError, upload};
-use crate::commands::volume_tasks::{Goal, START_TIMEOUT, Snapshot};
+use crate::commands::volume_tasks::{Patience, Snapshot};
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::QUICK;
@@ -155,7 +155,7 @@ pub(super) async fn restore_archive(
     })?;
     print_restored(name, &restored);
     if restored.apart.is_empty() {
-        before.wait_for_tasks(client, &restored.node, Goal::Started, START_TIMEOUT).await?;
+        before.wait_for_tasks(client, &restored.node, Patience::DEFAULT).await?;
     }
     Ok(())
 }
@@ -185,23 +185,23 @@ pub async fn begin_move(client: &Client, name: &str, to: Option<String>) -> Resu
     Ok(client.call(routes::MOVE_VOLUME, &[name], None::<&()>, Some(&request), QUICK).await?)
 }
 
-/// Moves a volume to another host, and waits until its tasks are ready there. Without a `timeout` for them, it only starts the move.
+/// Moves a volume to another host, and waits until its tasks are ready there. Without `patience`, it only starts the move.
 pub async fn move_to(
     client: &Client,
     name: &str,
     to: Option<String>,
-    timeout: Option<Duration>,
+    patience: Option<Patience>,
 ) -> Result<ExitCode, Failure> {
     let before = Snapshot::take(client, name).await?;
     let begun = begin_move(client, name, to).await?;
-    let Some(timeout) = timeout else {
+    let Some(patience) = patience else {
         output::progress(&format!("moving {name}; `stack volume inspect {name}` shows its state"));
         return Ok(ExitCode::Done);
     };
     output::progress(&format!("moving {name}. The move continues if this command exits"));
     let mut unlimited = Duration::MAX;
     for node in wait_for_move(client, name, begun.revision, &mut unlimited).await? {
-        before.wait_for_tasks(client, &node, Goal::Ready, timeout).await?;
+        before.wait_for_tasks(client, &node, patience).await?;
     }
     Ok(ExitCode::Done)
 }

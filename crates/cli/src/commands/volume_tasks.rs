@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use stack_api::bodies::TaskQuery;
 use stack_api::views::{NodeView, ServiceView, TaskView, VolumeView};
 use stack_api::{Client, routes};
-use stack_model::{Availability, DesiredState, Milliseconds, Phase, ServiceKey, StackName};
+use stack_model::{Availability, DesiredState, Milliseconds, Phase, Readiness, ServiceKey, StackName, report};
 
 use crate::commands::list::task_name;
 use crate::commands::wait::{Follower, show_last_lines};
@@ -15,23 +15,31 @@ use crate::output;
 use crate::progress::{CRASH_LOOP_RESTARTS, because};
 use crate::request::{QUICK, Timeouts};
 
-/// For commands without `--timeout`.
-pub const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// While another volume of the stack is still lost.
+const PARTIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// An obstacle may be outdated, or pass with the next attempt.
 const OBSTACLE_GRACE: Duration = Duration::from_secs(10);
 
-/// What the services of a volume have to reach.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Goal {
-    /// As many ready tasks as before.
-    Ready,
-    /// A task has started with the data. Its health may depend on the next volume that the operator recovers.
-    Started,
+/// How long to wait for tasks.
+#[derive(Debug, Clone, Copy)]
+pub struct Patience {
+    pub timeout: Duration,
+    /// How long they must stay ready. One without a health check is ready at its start, also if it exits right away.
+    pub stable: Duration,
+}
+
+impl Patience {
+    /// For commands without flags for it.
+    pub const DEFAULT: Self = Self { timeout: Duration::from_secs(300), stable: Duration::from_secs(2) };
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict<'a> {
-    Reached,
+    /// No task has to run.
+    Idle,
+    Ready {
+        restarts: u32,
+    },
     Pending(Option<&'a TaskView>),
     Failing(&'a TaskView),
     Unplaced(&'a str),
@@ -73,75 +81,117 @@ impl Snapshot {
 
     /// Waits until the services run with the data that is now on `node`. A host that is not active gets only a note, because
     /// the operator has asked for that.
-    pub async fn wait_for_tasks(
-        &self,
-        client: &Client,
-        node: &str,
-        goal: Goal,
-        timeout: Duration,
-    ) -> Result<(), Failure> {
+    pub async fn wait_for_tasks(&self, client: &Client, node: &str, patience: Patience) -> Result<(), Failure> {
+        let Patience { timeout, stable } = patience;
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
         let affected = self.affected(&volumes, node);
-        let host: NodeView = client.invoke(routes::NODE, &[node], QUICK).await?;
-        if !affected.is_empty() && host.availability != Availability::Active {
+        if affected.is_empty() {
+            return Ok(());
+        }
+        let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], QUICK).await?;
+        if nodes.iter().any(|host| host.name == node && host.availability != Availability::Active) {
             output::progress(&format!("its tasks stay pending until `stack node activate {node}`"));
             return Ok(());
         }
-        let timeouts = Timeouts::new(timeout);
-        for key in affected {
-            let Some(before) = self.tasks.get(&key.stack) else { continue };
-            if let Err(reason) = wait_for_service(client, (key, before), goal, timeouts).await? {
-                let message = format!("{} is on {node}, but {reason}", self.name);
-                return Err(Failure::new(ExitCode::NotConverged, message).with_hint(self.hint(key, node, goal)));
+        let is_up = |name: &String| nodes.iter().any(|host| host.name == *name && host.readiness == Readiness::Ready);
+        let is_lost = |volume: &&VolumeView| {
+            let mut pinned = volume.bound.iter().filter(|(host, _)| !is_up(host)).flat_map(|(_, services)| services);
+            pinned.any(|key| self.tasks.contains_key(&key.stack))
+        };
+        // The health of a service may depend on the next volume that the operator recovers.
+        let lost = volumes.iter().find(is_lost);
+        let timeouts = Timeouts::new(lost.map_or(timeout, |_| timeout.min(PARTIAL_TIMEOUT)));
+        let waits = affected.into_iter().filter_map(|key| {
+            let before = self.tasks.get(&key.stack)?;
+            Some(async move { (key, wait_for_service(client, key, before, (timeouts, stable)).await) })
+        });
+        for (key, result) in futures::future::join_all(waits).await {
+            match (result?, lost) {
+                (Ending::Running, _) => {}
+                (Ending::Unready(reason), Some(VolumeView { name, .. })) => {
+                    output::warning(&format!("{reason}. It may need volume {name}, whose host is down"));
+                }
+                (Ending::Unready(reason) | Ending::NotStarted(reason), _) => {
+                    let source = self.volumes.iter().find(|volume| volume.name == self.name);
+                    let source = source.and_then(|volume| volume.nodes.first()).filter(|source| is_up(source));
+                    return Err(self.failure(key, (source, node), &reason));
+                }
             }
         }
         Ok(())
     }
 
-    fn hint(&self, key: &ServiceKey, node: &str, goal: Goal) -> String {
+    fn failure(&self, key: &ServiceKey, (source, node): (Option<&String>, &str), reason: &str) -> Failure {
         let name = &self.name;
-        let source = self.volumes.iter().find(|volume| volume.name == *name).and_then(|volume| volume.nodes.first());
-        let back = source.filter(|source| goal == Goal::Ready && *source != node);
+        let back = source.filter(|source| *source != node);
         let back = back.map(|source| format!("; `stack volume move {name} --to {source}` moves it back"));
-        format!("the cluster keeps trying, and `stack ps {key}` shows the result{}", back.unwrap_or_default())
+        Failure::new(ExitCode::NotConverged, format!("{name} is on {node}, but {reason}")).with_hint(format!(
+            "the cluster keeps trying, and `stack ps {key}` shows the result{}",
+            back.unwrap_or_default()
+        ))
     }
 }
 
-/// The inner error says why the service has not reached the goal.
+/// How the wait for a service has ended, with the reason.
+enum Ending {
+    Running,
+    /// Its container has started.
+    Unready(String),
+    NotStarted(String),
+}
+
 async fn wait_for_service(
     client: &Client,
-    (key, before): (&ServiceKey, &[TaskView]),
-    goal: Goal,
-    timeouts: Timeouts,
-) -> Result<Result<(), String>, Failure> {
-    // The deadline applies only after one status has been read.
-    let mut follower = Follower::new(client, key.stack.as_str(), Timeouts::new(timeouts.left() + QUICK));
-    let mut obstructed_since = None;
-    let timed_out = |detail: &str| format!("{key} is not running after {}{detail}", Milliseconds::from(timeouts.whole));
-    while let Some(status) = follower.next(None).await? {
-        let Some(service) = status.services.iter().find(|service| service.key == *key) else { return Ok(Ok(())) };
-        let verdict = judge(service, before, &status.tasks, goal);
+    key: &ServiceKey,
+    before: &[TaskView],
+    (timeouts, stable): (Timeouts, Duration),
+) -> Result<Ending, Failure> {
+    // A service that is ready at the deadline still gets its time to be stable.
+    let mut follower =
+        Follower::new(client, key.stack.as_str(), Timeouts::new(stable.saturating_add(timeouts.left() + QUICK)));
+    let (mut obstructed_since, mut ready_since, mut wait) = (None, None, None);
+    let timed_out = |detail: &str| format!("{key} is not ready after {}{detail}", Milliseconds::from(timeouts.whole));
+    let ending = |task: Option<&TaskView>, reason| match task {
+        Some(task) if task.phase == Phase::Running => Ending::Unready(reason),
+        _ => Ending::NotStarted(reason),
+    };
+    while let Some(status) = follower.next(wait.take()).await? {
+        let Some(service) = status.services.iter().find(|service| service.key == *key) else {
+            return Ok(Ending::Running);
+        };
+        let was_ready = ready_since.take();
         let mut is_final = || {
             obstructed_since.get_or_insert_with(Instant::now).elapsed() >= OBSTACLE_GRACE || timeouts.left().is_zero()
         };
-        match verdict {
-            Verdict::Reached => return Ok(Ok(())),
+        match judge(service, before, &status.tasks) {
+            Verdict::Idle => return Ok(Ending::Running),
+            Verdict::Ready { restarts } => {
+                let since =
+                    was_ready.filter(|(_, then)| *then == restarts).map_or_else(Instant::now, |(since, _)| since);
+                let Some(left) = stable.checked_sub(since.elapsed()) else { return Ok(Ending::Running) };
+                (ready_since, wait) = (Some((since, restarts)), Some(Milliseconds::from(left)));
+            }
             Verdict::Failing(task) if is_final() => {
                 if task.phase >= Phase::Running {
                     show_last_lines(client, task).await;
                 }
-                return Ok(Err(format!("{} fails on {}{}", task_name(task), task.node_name, because(task))));
+                return Ok(ending(
+                    Some(task),
+                    format!("{} fails on {}{}", task_name(task), task.node_name, because(task)),
+                ));
             }
-            Verdict::Unplaced(reason) if is_final() => return Ok(Err(format!("{key} cannot start: {reason}"))),
+            Verdict::Unplaced(reason) if is_final() => {
+                return Ok(ending(None, format!("{key} cannot start: {reason}")));
+            }
             Verdict::Pending(task) if timeouts.left().is_zero() => {
-                return Ok(Err(timed_out(&task.map(because).unwrap_or_default())));
+                return Ok(ending(task, timed_out(&task.map(because).unwrap_or_default())));
             }
             Verdict::Pending(_) | Verdict::Failing(_) | Verdict::Unplaced(_) => {
                 output::status(&format!("waiting for {key}"));
             }
         }
     }
-    Ok(Err(timed_out(": no controller responds")))
+    Ok(Ending::NotStarted(timed_out("")))
 }
 
 fn is_wanted(task: &TaskView) -> bool {
@@ -152,38 +202,36 @@ fn serves(task: &TaskView) -> bool {
     is_wanted(task) && task.ready
 }
 
-fn has_started(task: &TaskView) -> bool {
-    task.phase == Phase::Running || task.exit_code.is_some()
-}
-
 fn is_failing(task: &TaskView) -> bool {
-    let is_retried = task.message.as_ref().is_some_and(|message| message.contains("; trying again"));
+    let is_retried = report::is_retry(task.message.as_deref());
     !task.ready && (task.phase.is_terminal() || task.restarts >= CRASH_LOOP_RESTARTS || is_retried)
 }
 
-/// Pure. Replicas that were already failing or pending do not count against the command.
-fn judge<'a>(service: &'a ServiceView, before: &[TaskView], tasks: &'a [TaskView], goal: Goal) -> Verdict<'a> {
-    if service.job.is_some() || service.schedule.is_some() || service.stopped || service.removing {
-        return Verdict::Reached;
+/// Pure. Each ready task that the command has ended needs a successor, and at least one task has to run with the data. Other
+/// replicas that were already failing or pending do not count against the command.
+fn judge<'a>(service: &'a ServiceView, before: &[TaskView], tasks: &'a [TaskView]) -> Verdict<'a> {
+    if service.job.is_some()
+        || service.schedule.is_some()
+        || service.stopped
+        || service.removing
+        || service.desired == 0
+    {
+        return Verdict::Idle;
     }
-    let before = || before.iter().filter(|task| task.service == service.key);
-    let is_new = |task: &TaskView| !before().any(|old| old.id == task.id && has_started(old));
-    let counts =
-        |task: &&TaskView| task.service == service.key && is_wanted(task) && (goal == Goal::Ready || is_new(task));
-    let tasks = || tasks.iter().filter(counts);
-    let (needed, is_done): (usize, fn(&TaskView) -> bool) = match goal {
-        Goal::Ready => (before().filter(|task| serves(task)).count(), serves),
-        Goal::Started => (usize::from(!service.converged), has_started),
-    };
-    let needed = needed.min(usize::try_from(service.desired).unwrap_or(usize::MAX));
-    if tasks().filter(|task| is_done(task)).count() >= needed {
-        return Verdict::Reached;
+    let served = || before.iter().filter(|old| old.service == service.key && serves(old));
+    let ended = served().filter(|old| !tasks.iter().any(|task| task.id == old.id && is_wanted(task))).count();
+    let is_new =
+        |task: &&TaskView| task.service == service.key && is_wanted(task) && served().all(|old| old.id != task.id);
+    let new = || tasks.iter().filter(is_new);
+    let needed = ended.max(1);
+    if service.converged || new().filter(|task| task.ready).count() >= needed {
+        return Verdict::Ready { restarts: new().filter(|task| task.ready).map(|task| task.restarts).sum() };
     }
-    let is_short = tasks().filter(|task| !is_failing(task)).count() < needed;
-    match (tasks().filter(|task| is_failing(task)).max_by_key(|task| task.created_at), &service.unplaced) {
+    let is_short = new().filter(|task| !is_failing(task)).count() < needed;
+    match (new().filter(|task| is_failing(task)).max_by_key(|task| task.created_at), &service.unplaced) {
         (Some(task), _) if is_short => Verdict::Failing(task),
         (None, Some(unplaced)) if is_short => Verdict::Unplaced(&unplaced.reason),
-        _ => Verdict::Pending(tasks().find(|task| !is_done(task))),
+        _ => Verdict::Pending(new().filter(|task| !task.ready).max_by_key(|task| task.created_at)),
     }
 }
 
@@ -209,21 +257,22 @@ mod tests {
         let (service, broken) = (service(), task(2, Phase::Running, false, 9));
         let before = [task(1, Phase::Running, true, 0), broken.clone()];
         let starting = [broken.clone(), task(3, Phase::Preparing, false, 0)];
-        assert!(matches!(judge(&service, &before, &starting, Goal::Ready), Verdict::Pending(_)));
+        assert!(matches!(judge(&service, &before, &starting), Verdict::Pending(_)));
         assert_eq!(
-            judge(&service, &before, &[broken, task(3, Phase::Running, true, 0)], Goal::Ready),
-            Verdict::Reached
+            judge(&service, &before, &[broken, task(3, Phase::Running, true, 0)]),
+            Verdict::Ready { restarts: 0 }
         );
         let looping = [task(3, Phase::Running, false, 3)];
-        assert_eq!(judge(&service, &before, &looping, Goal::Ready), Verdict::Failing(&looping[0]));
-        assert_eq!(judge(&service, &before, &[], Goal::Ready), Verdict::Unplaced("no memory"));
+        assert_eq!(judge(&service, &before, &looping), Verdict::Failing(&looping[0]));
+        assert_eq!(judge(&service, &before, &[]), Verdict::Unplaced("no memory"));
     }
 
     #[test]
-    fn a_recovery_needs_a_new_task_but_not_its_health() {
+    fn a_recovery_needs_a_ready_task_beside_those_that_kept_running() {
         let (service, other) = (service(), [task(1, Phase::Running, true, 0)]);
-        assert_eq!(judge(&service, &other, &other, Goal::Started), Verdict::Unplaced("no memory"));
-        assert_eq!(judge(&service, &other, &[task(2, Phase::Running, false, 9)], Goal::Started), Verdict::Reached);
-        assert_eq!(judge(&ServiceView { desired: 0, ..service }, &[], &[], Goal::Started), Verdict::Reached);
+        assert_eq!(judge(&service, &other, &other), Verdict::Unplaced("no memory"));
+        assert!(matches!(judge(&service, &[], &[task(2, Phase::Running, false, 0)]), Verdict::Pending(Some(_))));
+        assert_eq!(judge(&service, &[], &[task(2, Phase::Running, true, 1)]), Verdict::Ready { restarts: 1 });
+        assert_eq!(judge(&ServiceView { desired: 0, ..service }, &[], &[]), Verdict::Idle);
     }
 }
