@@ -52,7 +52,7 @@ fn is_away(state: &State, slot: Slot) -> bool {
     state.nodes.get(&node).is_none_or(|node| node.readiness == Readiness::Down)
 }
 
-fn has_reached(state: &State, task: &Task, condition: DependencyCondition) -> bool {
+pub(crate) fn has_reached(state: &State, task: &Task, condition: DependencyCondition) -> bool {
     // The task of a sidecar that has completed lasts as long as that of its partner.
     let is_done_sidecar = task.spec.container.sidecar.is_some()
         && task.status.ready

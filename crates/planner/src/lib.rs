@@ -51,6 +51,7 @@ mod sidecar_tracking;
 pub mod sidecars;
 pub mod stable;
 pub mod standby;
+mod start_order;
 pub mod state;
 pub mod status;
 mod stored_state;

@@ -9,7 +9,7 @@ use crate::schedule::Scheduler;
 use crate::service_plan::ServicePlan;
 use crate::state::State;
 use crate::verdict::{Evaluation, evaluate};
-use crate::{networks, runs, sidecars};
+use crate::{networks, runs, sidecars, start_order};
 
 /// The source of a plan's ids: 128 random bits per call in production, a counter in tests.
 pub struct Ids<'a>(pub &'a mut dyn FnMut() -> u128);
@@ -105,6 +105,7 @@ fn plan_services(
             is_settled &= ServicePlan::new(state, key, service, stable.as_ref(), plan, now).build(ids, scheduler);
         }
     }
+    start_order::defer(state, now, plan);
     sidecars::merge_stops(state, plan);
     is_settled
 }

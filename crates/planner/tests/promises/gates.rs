@@ -1,9 +1,11 @@
-//! Services wait for their dependencies at the first deploy and at updates, and not later.
+//! Services wait for their dependencies at the first deploy and at updates, and later only while those are starting.
+
+use std::collections::BTreeSet;
 
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::spec::{FailureAction, UpdateOrder, UpdatePolicy};
 use stack_model::{Milliseconds, Phase, StackSpec};
-use stack_planner::UpdateState;
+use stack_planner::{Command, UpdateState};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{service, stack};
 
@@ -38,6 +40,33 @@ fn a_service_starts_only_after_its_dependency_is_ready() {
     assert_eq!(cluster.ready("app/web"), 2);
     assert!(cluster.status("app/web").converged);
     assert!(cluster.plan().is_empty(), "the gate is opened once");
+}
+
+#[test]
+fn services_that_start_again_together_keep_their_order_unless_the_dependency_fails() {
+    let mut cluster = Cluster::of_nodes(2);
+    cluster.deploy(app("db:1", "web:1", on(HEALTHY)));
+    cluster.settle_over_time();
+    let services = ["app/db", "app/web"].map(|key| key.parse().unwrap()).into();
+    cluster.must(Command::SetStopped { services: BTreeSet::clone(&services), stopped: true });
+    cluster.settle_over_time();
+    cluster.must(Command::SetStopped { services, stopped: false });
+    cluster.turn();
+    let db = cluster.active("app/db").remove(0).id;
+    cluster.report_phase(db, Phase::Running, "");
+    cluster.turn();
+    assert!(cluster.active("app/web").is_empty(), "it runs, and is not ready");
+    let endings: [&dyn Fn(&mut Cluster); 3] = [
+        &|cluster| _ = cluster.say(db, |status| status.ready = true),
+        &|cluster| _ = cluster.say(db, |status| status.exit_code = Some(1)),
+        &|cluster| cluster.pass(300_000),
+    ];
+    for ending in endings {
+        let mut cluster = cluster.clone();
+        ending(&mut cluster);
+        cluster.turn();
+        assert_eq!(cluster.active("app/web").len(), 2);
+    }
 }
 
 #[test]

@@ -1,0 +1,96 @@
+//! Pure. The order of services that start again together, as after a move, a restore or `stack start`. Their [`gates`] are open, so
+//! a task waits only while its dependency is starting, and never for one that has failed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stack_model::lifecycle::DependencyCondition;
+use stack_model::{Health, Milliseconds, Phase, ServiceKey, Slot, Task, Timestamp, report};
+
+use crate::command::{Change, Plan};
+use crate::state::{Service, State};
+use crate::{gates, moves, sidecars};
+
+/// A dependency that takes longer holds up no task.
+const MAX_WAIT: Milliseconds = Milliseconds::from_seconds(300);
+
+/// Removes the starts that have to wait from the plan of one stack. A later plan has them again.
+pub(crate) fn defer(state: &State, now: Timestamp, plan: &mut Plan) {
+    let planned: BTreeSet<ServiceKey> =
+        plan.changes.iter().filter_map(|change| started(state, change).cloned()).collect();
+    let deadline = |key: &ServiceKey| Some((key.clone(), awaited_until(state, key, &planned, now)?));
+    let waiting: BTreeMap<ServiceKey, Timestamp> = planned.iter().filter_map(deadline).collect();
+    if waiting.is_empty() {
+        return;
+    }
+    plan.changes.retain(|change| started(state, change).is_none_or(|key| !waiting.contains_key(key)));
+    waiting.into_values().for_each(|at| plan.wake(at));
+}
+
+/// The service of a change that starts a task in a slot without a running one.
+fn started<'a>(state: &'a State, change: &'a Change) -> Option<&'a ServiceKey> {
+    let (key, slot) = match change {
+        Change::StartTask { start } | Change::ReplaceLostTask { start, .. } => (&start.service, start.slot),
+        Change::LaunchTask { launch } => state.tasks.get(launch).map(|task| (&task.service, task.slot))?,
+        _ => return None,
+    };
+    let runs = |task: &Task| task.is_active() && !task.held && state.is_up(task.node);
+    (!state.tasks_in(key, slot).any(runs)).then_some(key)
+}
+
+/// The latest end of the wait for a dependency that is starting. A dependency whose own start is deferred is in `planned`.
+fn awaited_until(state: &State, key: &ServiceKey, planned: &BTreeSet<ServiceKey>, now: Timestamp) -> Option<Timestamp> {
+    let dependencies = state.services.get(key)?.spec.depends_on.iter();
+    let serves = |task: &Task| task.is_active() && task.status.ready && state.is_up(task.node);
+    if dependencies.len() == 0 || state.tasks_of(key).any(serves) {
+        return None;
+    }
+    let deadlines = dependencies.filter_map(|(name, dependency)| {
+        let other = ServiceKey { stack: key.stack.clone(), service: name.clone() };
+        let (other, service) = state.services.get_key_value(&other)?;
+        let is_met = |task: &Task| state.is_up(task.node) && gates::has_reached(state, task, dependency.condition);
+        // A sidecar starts with its partner.
+        let (starter, _) = sidecars::partner(state, other, &service.spec.container).unwrap_or((other, service));
+        let is_exempt = dependency.condition == DependencyCondition::Completed
+            || service.spec.mode.is_job()
+            || service.removing
+            || service.is_idle()
+            || leads_to(state, starter, key);
+        if is_exempt || state.tasks_of(other).any(is_met) {
+            return None;
+        }
+        let is_planned = planned.contains(starter) && !state.tasks_of(starter).any(was_rejected);
+        Some(starting_since(state, other, service).or(is_planned.then_some(now))? + MAX_WAIT)
+    });
+    deadlines.filter(|until| *until > now).max()
+}
+
+/// Whether a service is another one or depends on it. The rollback of one service can close a cycle.
+fn leads_to(state: &State, from: &ServiceKey, to: &ServiceKey) -> bool {
+    let (mut seen, mut next) = (BTreeSet::new(), vec![&from.service]);
+    while let Some(name) = next.pop() {
+        if seen.insert(name) {
+            let service = state.services.get(&ServiceKey { stack: from.stack.clone(), service: name.clone() });
+            next.extend(service.into_iter().flat_map(|service| service.spec.depends_on.keys()));
+        }
+    }
+    seen.contains(&to.service)
+}
+
+fn was_rejected(task: &Task) -> bool {
+    task.status.phase == Phase::Rejected
+}
+
+/// Since when a service has been on its way to a running task, if nothing has gone wrong so far.
+fn starting_since(state: &State, key: &ServiceKey, service: &Service) -> Option<Timestamp> {
+    let is_sound = |task: &&Task| {
+        let status = &task.status;
+        let has_failed = status.exit_code.is_some()
+            || status.lacks_image
+            || status.health == Some(Health::Unhealthy)
+            || report::is_retry(status.message.as_deref());
+        task.is_active() && state.is_up(task.node) && !has_failed
+    };
+    let moving = moves::moving(state, key, service, Slot::Replica(1)).filter(|(_, moving)| state.is_up(moving.from));
+    let starts = state.tasks_of(key).filter(is_sound).map(|task| task.created_at);
+    starts.chain(moving.map(|(_, moving)| moving.since)).max()
+}
