@@ -119,7 +119,7 @@ fn a_move_fails_if_its_task_does_not_start_on_the_target() {
     assert_eq!(output.status.code(), Some(4), "{}", text(&output));
     assert!(text(&output).contains(&format!("fails on {target}")), "{}", text(&output));
     assert!(text(&output).contains("port is already allocated"), "{}", text(&output));
-    follow(&cluster, &text(&output), "shows the result;");
+    follow(&cluster, &text(&output), "shows its state;");
     assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
     cluster.down();
 }
@@ -175,6 +175,37 @@ fn a_move_and_a_restore_fail_if_the_task_exits_right_after_its_start() {
     fails(&["backup", "restore", "shop_rows"]);
     must(&cluster, &["deploy", &project(&cluster, &[("db", keys)]), "--detach"]);
     fails(&["volume", "move", "shop_rows", "--to", target, "--stable", "60s"]);
+    cluster.down();
+}
+
+#[test]
+fn a_move_starts_a_service_after_its_dependency() {
+    let cluster = cluster(3, 1, &[]);
+    let db = "volumes: ['rows:/data'], stop_grace_period: 60s, healthcheck: {test: [CMD, ls, /ready], interval: 200ms, timeout: 60s, retries: 500}, \
+        command: [sh, -c, 'sleep 2; trap \"rm /data/up; exit\" TERM; touch /data/up /ready; sleep 9999 & wait']";
+    let app = "volumes: ['rows:/data'], depends_on: {db: {condition: service_healthy}}, \
+        command: [sh, -c, 'ls /data/up >>/data/seen 2>&1; echo >/started; exec sleep 9999']";
+    deploy(&cluster, &[("db", db), ("app", app)]);
+    let seen = || shell(&cluster, "shop/app", "until test -e /started; do sleep 0.1; done; cat /data/seen");
+    assert_eq!(seen(), "/data/up");
+    must(&cluster, &["volume", "move", "shop_rows"]);
+    assert_eq!(seen(), "/data/up /data/up");
+    cluster.down();
+}
+
+#[test]
+fn a_drain_fails_if_a_successor_keeps_exiting() {
+    let cluster = cluster(3, 1, &[]);
+    deploy(
+        &cluster,
+        &[(
+            "db",
+            "volumes: ['rows:/data'], command: [sh, -c, 'test ! -e /data/poison && exec sleep 9999; sleep 0.3; exit 3']",
+        )],
+    );
+    shell(&cluster, "shop/db", "touch /data/poison");
+    let output = cluster.stack(&["node", "drain", &host_of(&cluster, "shop/db"), "--move-volumes", "--wait"]);
+    assert_eq!(output.status.code(), Some(4), "{}", text(&output));
     cluster.down();
 }
 

@@ -85,7 +85,7 @@ pub async fn finish_drain(
     }
     let (timeouts, mut reported) = (Timeouts::new(left), BTreeSet::new());
     let line = |eviction: &EvictionView| format!("{}.{} {}", eviction.service, eviction.slot, eviction.reason);
-    let mut last_pending = Instant::now();
+    let (mut last_pending, mut restarts) = (Instant::now(), 0);
     let evictions = loop {
         let evictions = match evictions(client, node, &staying).await {
             // The drain continues across a leader change.
@@ -99,7 +99,13 @@ pub async fn finish_drain(
             |eviction: &&EvictionView| matches!(eviction.stage, EvictionStage::Leaving | EvictionStage::Starting);
         let pending: Vec<String> = evictions.iter().filter(is_pending).map(line).collect();
         if pending.is_empty() {
-            if replicas.is_empty() || last_pending.elapsed() >= Patience::DEFAULT.stable {
+            // A successor without a health check is ready between its crashes.
+            let now = restarts_of(client, replicas).await.unwrap_or(restarts);
+            if std::mem::replace(&mut restarts, now) != now && !timeouts.left().is_zero() {
+                last_pending = Instant::now();
+            }
+            let is_stable = last_pending.elapsed() >= Patience::DEFAULT.stable;
+            if replicas.is_empty() || is_stable || failing(&evictions, replicas).is_some() {
                 break evictions;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -138,11 +144,28 @@ pub async fn finish_drain(
     at(EvictionStage::Unschedulable).for_each(|eviction| output::warning(&line(eviction)));
     wait_for_images(client, node).await?;
     wait_for_standbys(client, node, timeouts).await?;
-    // A replica that was failing before is not the drain's fault.
-    match at(EvictionStage::Failing).find(|eviction| replicas.contains(&(eviction.service.clone(), eviction.slot))) {
+    match failing(&evictions, replicas) {
         Some(eviction) => Err(Failure::new(ExitCode::NotConverged, line(eviction))),
         None => Ok(ExitCode::Done),
     }
+}
+
+/// Pure. A replica that was failing before is not the drain's fault.
+fn failing<'a>(evictions: &'a [EvictionView], replicas: &BTreeSet<(ServiceKey, Slot)>) -> Option<&'a EvictionView> {
+    let mut failing = evictions.iter().filter(|eviction| eviction.stage == EvictionStage::Failing);
+    failing.find(|eviction| replicas.contains(&(eviction.service.clone(), eviction.slot)))
+}
+
+/// The sum of the restarts of the tasks in these slots.
+async fn restarts_of(client: &Client, replicas: &BTreeSet<(ServiceKey, Slot)>) -> Result<u32, Failure> {
+    let mut restarts = 0_u32;
+    for stack in replicas.iter().map(|(key, _)| &key.stack).collect::<BTreeSet<_>>() {
+        let query = TaskQuery { stack: Some(stack.to_string()), ..TaskQuery::default() };
+        let tasks: Vec<TaskView> = client.call(routes::TASKS, &[], Some(&query), None::<&()>, QUICK).await?;
+        let successors = tasks.into_iter().filter(|task| replicas.contains(&(task.service.clone(), task.slot)));
+        restarts = successors.fold(restarts, |sum, task| sum.saturating_add(task.restarts));
+    }
+    Ok(restarts)
 }
 
 /// What the drain waits for. An older controller cannot tell, so the tasks on the node are all that is known then.

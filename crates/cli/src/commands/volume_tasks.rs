@@ -125,10 +125,8 @@ impl Snapshot {
         let name = &self.name;
         let back = source.filter(|source| *source != node);
         let back = back.map(|source| format!("; `stack volume move {name} --to {source}` moves it back"));
-        Failure::new(ExitCode::NotConverged, format!("{name} is on {node}, but {reason}")).with_hint(format!(
-            "the cluster keeps trying, and `stack ps {key}` shows the result{}",
-            back.unwrap_or_default()
-        ))
+        Failure::new(ExitCode::NotConverged, format!("{name} is on {node}, but {reason}"))
+            .with_hint(format!("`stack ps {key}` shows its state{}", back.unwrap_or_default()))
     }
 }
 
