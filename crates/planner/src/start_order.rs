@@ -26,7 +26,7 @@ pub(crate) fn defer(state: &State, now: Timestamp, plan: &mut Plan) {
     waiting.into_values().for_each(|at| plan.wake(at));
 }
 
-/// The service of a change that starts a task in a slot without a running one.
+/// The service of a change that starts a task in a slot without a running one. A further replica of a service that works is exempt.
 fn started<'a>(state: &'a State, change: &'a Change) -> Option<&'a ServiceKey> {
     let (key, slot) = match change {
         Change::StartTask { start } | Change::ReplaceLostTask { start, .. } => (&start.service, start.slot),
@@ -34,34 +34,42 @@ fn started<'a>(state: &'a State, change: &'a Change) -> Option<&'a ServiceKey> {
         _ => return None,
     };
     let runs = |task: &Task| task.is_active() && !task.held && state.is_up(task.node);
-    (!state.tasks_in(key, slot).any(runs)).then_some(key)
+    let is_added = || {
+        state.tasks_in(key, slot).next().is_none() && state.tasks_of(key).any(|task| runs(task) && task.status.ready)
+    };
+    (!state.tasks_in(key, slot).any(runs) && !is_added()).then_some(key)
 }
 
 /// The latest end of the wait for a dependency that is starting. A dependency whose own start is deferred is in `planned`.
 fn awaited_until(state: &State, key: &ServiceKey, planned: &BTreeSet<ServiceKey>, now: Timestamp) -> Option<Timestamp> {
-    let dependencies = state.services.get(key)?.spec.depends_on.iter();
-    let serves = |task: &Task| task.is_active() && task.status.ready && state.is_up(task.node);
-    if dependencies.len() == 0 || state.tasks_of(key).any(serves) {
-        return None;
-    }
-    let deadlines = dependencies.filter_map(|(name, dependency)| {
-        let other = ServiceKey { stack: key.stack.clone(), service: name.clone() };
-        let (other, service) = state.services.get_key_value(&other)?;
-        let is_met = |task: &Task| state.is_up(task.node) && gates::has_reached(state, task, dependency.condition);
+    let deadlines = dependencies(state, key).into_iter().filter_map(|(other, service, condition)| {
+        let is_met = |task: &Task| state.is_up(task.node) && gates::has_reached(state, task, condition);
         // A sidecar starts with its partner.
         let (starter, _) = sidecars::partner(state, other, &service.spec.container).unwrap_or((other, service));
-        let is_exempt = dependency.condition == DependencyCondition::Completed
-            || service.spec.mode.is_job()
-            || service.removing
-            || service.is_idle()
-            || leads_to(state, starter, key);
-        if is_exempt || state.tasks_of(other).any(is_met) {
+        if service.removing || service.is_idle() || leads_to(state, starter, key) || state.tasks_of(other).any(is_met) {
             return None;
         }
         let is_planned = planned.contains(starter) && !state.tasks_of(starter).any(was_rejected);
         Some(starting_since(state, other, service).or(is_planned.then_some(now))? + MAX_WAIT)
     });
     deadlines.filter(|until| *until > now).max()
+}
+
+/// The long-running services that a service depends on. A job does not run again, so its dependencies take its place.
+fn dependencies<'a>(state: &'a State, key: &ServiceKey) -> Vec<(&'a ServiceKey, &'a Service, DependencyCondition)> {
+    let (mut found, mut seen, mut next) = (Vec::new(), BTreeSet::new(), Vec::from_iter(state.services.get(key)));
+    while let Some(dependent) = next.pop() {
+        for (name, dependency) in &dependent.spec.depends_on {
+            let other = ServiceKey { stack: key.stack.clone(), service: name.clone() };
+            let Some((other, service)) = state.services.get_key_value(&other) else { continue };
+            if dependency.condition != DependencyCondition::Completed && !service.spec.mode.is_job() {
+                found.push((other, service, dependency.condition));
+            } else if seen.insert(other) {
+                next.push(service);
+            }
+        }
+    }
+    found
 }
 
 /// Whether a service is another one or depends on it. The rollback of one service can close a cycle.

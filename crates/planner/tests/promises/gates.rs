@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::spec::{FailureAction, UpdateOrder, UpdatePolicy};
-use stack_model::{Milliseconds, Phase, StackSpec};
+use stack_model::{Milliseconds, Phase, Readiness, StackSpec};
 use stack_planner::{Command, UpdateState};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{service, stack};
@@ -66,6 +66,34 @@ fn services_that_start_again_together_keep_their_order_unless_the_dependency_fai
         ending(&mut cluster);
         cluster.turn();
         assert_eq!(cluster.active("app/web").len(), 2);
+    }
+}
+
+#[test]
+fn each_replaced_replica_waits_for_a_starting_dependency_also_behind_a_job() {
+    let spec = app("db:1", "web:1", on(HEALTHY));
+    let mut migrate = spec.services[&"web".parse().unwrap()].clone();
+    migrate.mode = stack("app", [("job", service("job:1").job(1, 1))]).services.into_values().next().unwrap().mode;
+    let mut behind_job = spec.clone();
+    behind_job.services.insert("migrate".parse().unwrap(), migrate);
+    behind_job.services.get_mut(&"web".parse().unwrap()).unwrap().depends_on =
+        [("migrate".parse().unwrap(), on(DependencyCondition::Completed))].into();
+    for spec in [spec, behind_job] {
+        let mut cluster = Cluster::of_nodes(2);
+        cluster.deploy(spec);
+        cluster.settle_over_time();
+        for job in cluster.active("app/migrate") {
+            cluster.report_phase(job.id, Phase::Complete, "");
+        }
+        cluster.settle_over_time();
+        assert_eq!(cluster.spread("app/web"), [1, 1]);
+        cluster.set_readiness(cluster.spread("app/db")[1] as u64 + 1, Readiness::Down);
+        cluster.turn();
+        cluster.turn();
+        let starting = |cluster: &Cluster, key| cluster.active(key).iter().filter(|task| !task.status.ready).count();
+        assert_eq!((starting(&cluster, "app/db"), starting(&cluster, "app/web")), (1, 0));
+        cluster.settle_over_time();
+        assert_eq!(cluster.ready("app/web"), 2);
     }
 }
 
