@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use stack_model::ServiceKey;
 use stack_model::alert::{AlertKind, DATA_KEY};
 use stack_planner::State;
 use stack_planner::moves::node_name;
@@ -14,6 +15,7 @@ use super::hosts::lost_key;
 pub(super) fn find(state: &State) -> Vec<Finding> {
     let mut findings: Vec<Finding> = copies::stranded(state).map(|found| stranded(state, &found)).collect();
     findings.extend(copies::former_standbys(state).map(|found| former_standby(state, found)));
+    findings.extend(copies::possibly_moved(state).iter().map(|(key, name)| possibly_moved(state, key, name)));
     for stack in state.stacks.keys() {
         for split in groups::splits(state, stack) {
             let name = &split.storage;
@@ -36,6 +38,19 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn possibly_moved(state: &State, service: &ServiceKey, name: &str) -> Finding {
+    let pending = state.nodes.values().filter(|node| state.is_pending(node.id)).map(|node| node.name.as_str());
+    let summary = format!("{service} may run without the data of volume {name}");
+    let hint = "start those hosts, or remove the lost ones with `stack node rm --force`".to_owned();
+    let detail = format!(
+        "its task was replaced after the restored state, and these hosts have not reported since: {}",
+        pending.collect::<Vec<_>>().join(", ")
+    );
+    Finding::new(format!("{DATA_KEY}unreported:{service}:{name}"), AlertKind::MissingReplicas, name, summary, hint)
+        .of_stack(Some(&service.stack))
+        .details([detail])
 }
 
 fn former_standby(state: &State, FormerStandby { name, original, node }: FormerStandby<'_>) -> Finding {

@@ -408,6 +408,26 @@ fn reconcile(cluster: &mut Cluster, number: u64, inventory: Inventory) {
 }
 
 #[test]
+fn after_a_recovery_a_relative_mount_that_may_have_moved_is_named() {
+    let mut spec = shop([("db", service("db"))]);
+    stack_testkit::specs::ship(&mut spec, "db", "site", "files");
+    let mut cluster = deployed(spec);
+    let (home, now) = (number_of(&cluster, "shop/db"), cluster.state.time);
+    stack_planner::recovery::recover_without_controllers(&mut cluster.state, now, None);
+    let mut assignment = stack_planner::assignment(&cluster.state, node(home));
+    assignment.tasks.clear();
+    let (generation, inventory) = (assignment.generation, Some(Inventory::default()));
+    let report = Report { node: node(home), generation, tasks: BTreeMap::new(), inventory };
+    cluster.must(Command::Reconcile { host: Box::new(HostState { assignment, services: BTreeMap::new(), report }) });
+    cluster.pass(3_600_000);
+    cluster.settle_over_time();
+    assert_eq!(number_of(&cluster, "shop/db"), home);
+    assert_eq!(copies::possibly_moved(&cluster.state), [(&key("shop/db"), "shop_site".into())].into());
+    (1..=3).filter(|other| *other != home).for_each(|other| reconcile(&mut cluster, other, Inventory::default()));
+    assert!(copies::possibly_moved(&cluster.state).is_empty());
+}
+
+#[test]
 fn after_a_restore_a_slot_waits_for_its_newest_anonymous_volume() {
     let mut cluster = restored();
     let backup = cluster.state.reconciliation.as_ref().expect("a restore").backup;
