@@ -270,6 +270,9 @@ fn a_volume_that_replaces_a_host_path_is_announced_and_takes_its_files() {
     let path = directory.to_str().unwrap();
     deploy(&cluster, &[("db", &format!("volumes: ['{path}:/data']"))]);
     shell(&cluster, "shop/db", "echo precious >/data/rows");
+    let other = project(&cluster, &[("db", &format!("volumes: ['{path}/sub:/data']"))]);
+    let output = must(&cluster, &["plan", &other]);
+    assert!(output.contains(&format!("`db` gets {path}/sub at /data. Its files stay in {path} on node2")), "{output}");
     let output = deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
     assert!(
         output.contains(&format!("`db` gets the empty volume shop_rows at /data. Its files stay in {path} on node2")),

@@ -1,6 +1,7 @@
 //! Pure. Data that a new version of a stack leaves behind.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use stack_model::spec::{Mount, MountSource, ServiceSpec};
 use stack_model::{Origin, ServiceKey, StackSpec, Task};
@@ -40,6 +41,7 @@ pub(super) fn warnings(
         Some(stack) => [
             anonymous(state, &stack.spec, spec),
             host_paths(state, &stack.spec, &after),
+            changed_host_paths(state, &stack.spec, spec),
             hidden(state, (&stack.spec, &before), (spec, &after)),
             left_by_global(state, &stack.spec, spec, &after),
         ]
@@ -187,6 +189,25 @@ fn host_paths(state: &State, old: &StackSpec, after: &[Mounted<'_>]) -> Vec<Stri
         })
     };
     after.iter().filter_map(warning).collect()
+}
+
+/// Writable host paths whose place another path takes.
+fn changed_host_paths(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<String> {
+    let mounts =
+        old.services.iter().flat_map(|(name, old)| old.container.mounts.iter().map(move |mount| (name, mount)));
+    let warnings = mounts.filter(|(_, mount)| !mount.read_only).filter_map(|(name, old)| {
+        let new = spec.services.get(name)?.container.mounts.iter().find(|new| new.target == old.target)?;
+        let (MountSource::Bind { path: from, .. }, MountSource::Bind { path: to, .. }) = (&old.source, &new.source) else {
+            return None;
+        };
+        let node = *copies::irreplaceable(state, from).first().filter(|_| Path::new(from) != Path::new(to))?;
+        Some(format!(
+            "`{name}` gets {to} at {}. Its files stay in {from} on {}. To carry them over, stop the service and copy them",
+            old.target,
+            node_name(state, node)
+        ))
+    });
+    warnings.collect()
 }
 
 /// Anonymous volumes whose service is removed, changes its mode, or gets another mount at their path.
