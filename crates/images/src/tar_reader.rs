@@ -433,6 +433,7 @@ struct PaxSparse {
     size: Option<u64>,
     numbers: Vec<u64>,
     in_data: bool,
+    has_name: bool,
 }
 
 /// GNU tar writes `%` and `=` in the name of an attribute as `%25` and `%3D`.
@@ -476,7 +477,10 @@ fn apply_record(
         return Ok(());
     }
     match key {
-        b"path" | b"GNU.sparse.name" => entry.path = value.to_vec(),
+        // The path of a sparse file is a placeholder, and format 0.1 writes it after the name.
+        b"path" if sparse.has_name => {}
+        b"path" => entry.path = value.to_vec(),
+        b"GNU.sparse.name" => (entry.path, sparse.has_name) = (value.to_vec(), true),
         b"linkpath" => entry.link = value.to_vec(),
         b"size" => *stored = decimal(value).ok_or("invalid PAX size")?,
         b"uid" => entry.user = small(value).ok_or("invalid PAX user id")?,

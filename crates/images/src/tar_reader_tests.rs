@@ -103,7 +103,12 @@ fn the_three_pax_sparse_formats_give_the_same_map() {
         data,
     );
     let one = with_records(
-        &[record("GNU.sparse.size", b"200"), record("GNU.sparse.name", b"f"), record("GNU.sparse.map", b"10,4,100,2")],
+        &[
+            record("GNU.sparse.size", b"200"),
+            record("GNU.sparse.name", b"f"),
+            record("GNU.sparse.map", b"10,4,100,2"),
+            record("path", b"GNUSparseFile.0/f"),
+        ],
         &block(EntryType::Regular, "GNUSparseFile.0/f", 6),
         data,
     );
