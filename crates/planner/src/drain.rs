@@ -9,6 +9,7 @@ use stack_model::{Availability, DesiredState, NodeId, Phase, ServiceKey, Slot, T
 use crate::moves::{Transfer, VolumeMove};
 use crate::rollout::{desired_slots, is_current, tasks_by_slot};
 use crate::schedule::{Scheduler, TaskRequest};
+use crate::start_order;
 use crate::state::{Service, State};
 use crate::verdict::{CRASH_LOOP_RESTARTS, because, located};
 use crate::volumes::carrying::{self, Carriage};
@@ -77,6 +78,9 @@ pub fn move_blocker(state: &State, moving: &VolumeMove) -> Option<String> {
     moved.find_map(|task| {
         move_of(state, task).filter(|own| own.generation == moving.generation)?;
         let (key, service) = state.services.get_key_value(&task.service)?;
+        if let Some(dependent) = start_order::starting_dependent(state, key) {
+            return Some(format!("waits until {dependent} has started"));
+        }
         let is_ahead = |other: VolumeMove| other.transfer != Transfer::PreCopy || other.generation < moving.generation;
         let ahead = state.tasks_of(key).find(|other| other.is_active() && move_of(state, other).is_some_and(is_ahead));
         let slot = ahead.map(|other| other.slot).or_else(|| Some(blocker(state, key, service)?.slot))?;

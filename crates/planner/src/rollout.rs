@@ -335,7 +335,8 @@ pub(crate) fn needs<'a>(
             SlotState::Lost(_) | SlotState::Empty | SlotState::Waiting(_) => {
                 in_flux += 1;
                 settled = false;
-                let stable = stable.filter(|_| lanes.as_ref().is_some_and(|lanes| lanes.is_unreached(tasks)));
+                let stable =
+                    stable.filter(|_| lanes.as_ref().is_some_and(|lanes| lanes.heals_with_stable(*slot, tasks)));
                 needs.refill(state, (key, stable.unwrap_or(service)), (*slot, tasks), &standing, stable.is_some(), now);
             }
         }

@@ -170,6 +170,15 @@ impl<'a, 'b> Lanes<'a, 'b> {
         !has_successor && (self.is_frozen() || last.status.phase == Phase::Lost)
     }
 
+    /// Whether a slot without a task gets one of the stable version. Not if only that version needs the data of a lost host.
+    pub(crate) fn heals_with_stable(&self, slot: Slot, tasks: &[&'a Task]) -> bool {
+        let is_stuck = |version: &Service| {
+            volumes::location::bound(self.state, self.key, version, slot)
+                .is_some_and(|anchor| !self.state.is_up(anchor.node))
+        };
+        self.is_unreached(tasks) && (self.is_frozen() || !is_stuck(self.stable) || is_stuck(self.service))
+    }
+
     /// Plans a slot of a frozen rollout. Returns false if the slot is left to the rollout.
     pub(crate) fn plan_frozen(&self, slot: Slot, tasks: &[&'a Task], needs: &mut Needs<'a>) -> bool {
         let (new, old) = self.split(tasks);

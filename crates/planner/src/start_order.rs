@@ -90,15 +90,28 @@ fn was_rejected(task: &Task) -> bool {
 
 /// Since when a service has been on its way to a running task, if nothing has gone wrong so far.
 fn starting_since(state: &State, key: &ServiceKey, service: &Service) -> Option<Timestamp> {
-    let is_sound = |task: &&Task| {
-        let status = &task.status;
-        let has_failed = status.exit_code.is_some()
-            || status.lacks_image
-            || status.health == Some(Health::Unhealthy)
-            || report::is_retry(status.message.as_deref());
-        task.is_active() && state.is_up(task.node) && !has_failed
-    };
     let moving = moves::moving(state, key, service, Slot::Replica(1)).filter(|(_, moving)| state.is_up(moving.from));
-    let starts = state.tasks_of(key).filter(is_sound).map(|task| task.created_at);
+    let starts = state.tasks_of(key).filter(|task| is_sound(state, task)).map(|task| task.created_at);
     starts.chain(moving.map(|(_, moving)| moving.since)).max()
+}
+
+fn is_sound(state: &State, task: &Task) -> bool {
+    let status = &task.status;
+    let has_failed = status.exit_code.is_some()
+        || status.lacks_image
+        || status.health == Some(Health::Unhealthy)
+        || report::is_retry(status.message.as_deref());
+    task.is_active() && state.is_up(task.node) && !has_failed
+}
+
+/// A service that has been allowed to start because this one is ready, and that would fail if it stopped now.
+pub(crate) fn starting_dependent<'a>(state: &'a State, key: &'a ServiceKey) -> Option<&'a ServiceKey> {
+    let is_starting = |task: &Task| {
+        let is_early = task.status.phase < Phase::Running || task.status.health == Some(Health::Starting);
+        is_early && !task.held && is_sound(state, task)
+    };
+    let dependents = state.services_of(&key.stack).filter(|(_, service)| !service.spec.depends_on.is_empty());
+    dependents.map(|(other, _)| other).find(|other| {
+        state.tasks_of(other).any(is_starting) && dependencies(state, other).iter().any(|(found, ..)| *found == key)
+    })
 }

@@ -526,6 +526,40 @@ fn a_volume_of_two_stacks_that_split_without_its_owner_is_reported() {
 }
 
 #[test]
+fn a_version_without_the_volume_of_a_lost_host_starts_elsewhere() {
+    for mounts in [&[][..], &["y"]] {
+        let mut cluster = deployed(shop([("db", mounting("db:1", &["x"]))]));
+        let home = number_of(&cluster, "shop/db");
+        cluster.set_readiness(home, Readiness::Down);
+        cluster.deploy(shop([("db", mounting("db:2", &["x"]))]));
+        cluster.settle_over_time();
+        assert_eq!(cluster.ready("shop/db"), 0);
+        cluster.deploy(shop([("db", mounting("db:3", mounts))]));
+        cluster.settle_over_time();
+        assert!(cluster.ready("shop/db") == 1 && cluster.all_run_image("shop/db", "db:3"));
+        assert_eq!(cluster.state.volumes["shop_x"].nodes(), [node(home)].into());
+    }
+}
+
+#[test]
+fn a_drain_stops_no_service_while_its_dependent_is_starting() {
+    let mut spec = shop([("db", mounting("db:1", &["x"])), ("web", service("web:1"))]);
+    let web = spec.services.get_mut(&key("shop/web").service).expect("a service");
+    web.depends_on.insert(key("shop/db").service, Default::default());
+    let mut cluster = deployed(spec);
+    cluster.set_availability(number_of(&cluster, "shop/db"), Availability::Drain);
+    cluster.settle_over_time();
+    cluster.scale("shop/web", 2);
+    cluster.turn();
+    let group = carrying::plan_move(&cluster.state, "shop_x", None).expect("it fits");
+    let begin = VolumeChange::MoveGroup { group, transfer: Transfer::PreCopy };
+    cluster.must(Command::ChangeVolume { name: "shop_x".to_owned(), change: begin });
+    assert!(steps(&cluster.state).is_empty());
+    cluster.settle();
+    assert!(matches!(&steps(&cluster.state)[..], [(_, VolumeStep::Copy(_))]));
+}
+
+#[test]
 fn replicas_wait_for_a_node_with_their_external_volume() {
     let mut cluster = Cluster::of_nodes(3);
     report(&mut cluster, 2, holding(2, "shop_x", 0));
