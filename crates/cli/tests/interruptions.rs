@@ -30,8 +30,18 @@ impl Running {
         command.args([signals, env!("CARGO_BIN_EXE_stack"), "--socket"]).arg(&socket).args(arguments);
         command.current_dir(&directory).env("HOME", home.path()).stdin(Stdio::piped()).stderr(Stdio::piped());
         let process = command.spawn().unwrap();
-        let mut connection = BufReader::new(listener.accept().unwrap().0);
-        while connection.read_line(&mut String::new()).unwrap() > 2 {}
+        let connection = loop {
+            let (mut connection, mut head) = (BufReader::new(listener.accept().unwrap().0), String::new());
+            while connection.read_line(&mut head).unwrap() > 2 {}
+            if head.split(' ').nth(1).is_none_or(|target| !target.ends_with("/v1/volumes")) {
+                break connection;
+            }
+            // A restore first lists the volumes.
+            connection
+                .get_mut()
+                .write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 2\r\n\r\n[]")
+                .unwrap();
+        };
         // A client whose connection breaks checks whether the socket still accepts others.
         std::thread::spawn(move || listener.incoming().for_each(drop));
         Self { directory, process, connection }

@@ -255,7 +255,7 @@ fn the_volume_of_an_image_survives_restarts_and_updates() {
     assert!(project.run("plan").contains("`db` starts without the anonymous volume that it had at /data"));
     project.0.wait("their removal", || {
         let _ = project.0.stack(&["volume", "prune", "--yes"]);
-        fs::read_dir(&volumes).unwrap().next().map_or(Ok(()), Err)
+        fs::read_dir(&volumes).unwrap().flatten().find(|entry| entry.file_name() != ".reserve").map_or(Ok(()), Err)
     });
     project.0.down();
 }

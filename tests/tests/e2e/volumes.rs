@@ -130,7 +130,11 @@ fn a_task_runs_while_the_client_of_a_backup_is_slow() {
     assert_eq!(starts.stdout, b"start\n");
     let volumes = cluster.host_directory("node1").join("state/volumes");
     cluster.wait("the removal of the copy", || {
-        let count = std::fs::read_dir(&volumes).expect("the volumes").count();
+        let count = std::fs::read_dir(&volumes)
+            .expect("the volumes")
+            .flatten()
+            .filter(|entry| entry.file_name() != ".reserve")
+            .count();
         if count == 1 { Ok(()) } else { Err(count) }
     });
     cluster.down();
