@@ -88,7 +88,7 @@ pub fn move_blocker(state: &State, moving: &VolumeMove) -> Option<String> {
     })
 }
 
-fn move_of(state: &State, task: &Task) -> Option<VolumeMove> {
+pub(crate) fn move_of(state: &State, task: &Task) -> Option<VolumeMove> {
     let named = task.spec.with_sidecars().flat_map(|spec| volumes::local_volumes(spec, task.slot));
     let anonymous = anonymous::of_slot(state, &task.service, &task.spec, task.slot);
     let mut names = named.chain(anonymous.iter().map(|volume| volume.name.into()));

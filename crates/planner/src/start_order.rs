@@ -8,10 +8,12 @@ use stack_model::{Health, Milliseconds, Phase, ServiceKey, Slot, Task, Timestamp
 
 use crate::command::{Change, Plan};
 use crate::state::{Service, State};
-use crate::{gates, moves, sidecars};
+use crate::{drain, gates, moves, sidecars};
 
 /// A dependency that takes longer holds up no task.
 const MAX_WAIT: Milliseconds = Milliseconds::from_seconds(300);
+/// A short pre-copy is about to stop the dependency. During a long one it serves.
+const MAX_PRE_COPY_WAIT: Milliseconds = Milliseconds::from_seconds(15);
 
 /// Removes the starts that have to wait from the plan of one stack. A later plan has them again.
 pub(crate) fn defer(state: &State, now: Timestamp, plan: &mut Plan) {
@@ -46,8 +48,15 @@ fn awaited_until(state: &State, key: &ServiceKey, planned: &BTreeSet<ServiceKey>
         let is_met = |task: &Task| state.is_up(task.node) && gates::has_reached(state, task, condition);
         // A sidecar starts with its partner.
         let (starter, _) = sidecars::partner(state, other, &service.spec.container).unwrap_or((other, service));
-        if service.removing || service.is_idle() || leads_to(state, starter, key) || state.tasks_of(other).any(is_met) {
+        if service.removing || service.is_idle() || leads_to(state, starter, key) {
             return None;
+        }
+        if state.tasks_of(other).any(is_met) {
+            let is_leaving = |task: &Task| drain::is_on_drained_node(state, task);
+            let moves = state.tasks_of(other).filter(|task| is_met(task)).map(|task| {
+                drain::move_of(state, task).filter(|_| is_leaving(task)).map(|moving| moving.since + MAX_PRE_COPY_WAIT)
+            });
+            return moves.min().flatten();
         }
         let is_planned = planned.contains(starter) && !state.tasks_of(starter).any(was_rejected);
         Some(starting_since(state, other, service).or(is_planned.then_some(now))? + MAX_WAIT)

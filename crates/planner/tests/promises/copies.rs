@@ -557,6 +557,16 @@ fn a_drain_stops_no_service_while_its_dependent_is_starting() {
     assert!(steps(&cluster.state).is_empty());
     cluster.settle();
     assert!(matches!(&steps(&cluster.state)[..], [(_, VolumeStep::Copy(_))]));
+
+    // A dependent that is about to start waits for a short pre-copy.
+    for stopped in [true, false] {
+        cluster.must(Command::SetStopped { services: [key("shop/web")].into(), stopped });
+        cluster.settle();
+    }
+    assert!(cluster.active("shop/web").is_empty());
+    cluster.pass(15_000);
+    cluster.settle();
+    assert_eq!(cluster.ready("shop/web"), 2);
 }
 
 #[test]
