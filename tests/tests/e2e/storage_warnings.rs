@@ -254,6 +254,22 @@ fn a_task_starts_on_a_full_volume_disk_and_status_names_one_that_cannot() {
 }
 
 #[test]
+fn a_service_that_becomes_global_without_its_data_is_reported() {
+    let cluster = cluster(3, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    let host = host_of(&cluster, "shop/db");
+    wait_for_volume(&cluster, |volume| volume["only_on"][0] == *host);
+    cluster.dev(&["kill", &host]);
+    wait_for_readiness(&cluster, &host, "down");
+    let output = deploy(&cluster, &[("db", "volumes: ['rows:/data'], deploy: {mode: global}")]);
+    assert!(output.contains(&format!("`db` is global, and only {host} has its data in volume shop_rows")), "{output}");
+    let status = text(&cluster.stack(&["status"]));
+    assert!(status.contains("it has the data of volume shop_rows, which shop/db lacks"), "{status}");
+    cluster.down();
+}
+
+#[test]
 fn a_deploy_says_that_another_stack_has_a_backup_schedule() {
     let cluster = cluster(2, 1, &[]);
     let deploy = |stack: &str, directory: &str| {

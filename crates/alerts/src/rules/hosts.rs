@@ -71,7 +71,10 @@ fn down(state: &State, node: &Node) -> Finding {
     let unverified = (!unverified.is_empty())
         .then(|| format!("it reported no write to {}; any later write is only there", unverified.join(", ")));
     let down = finding(format!("{name} is down")).since(Some(node.readiness_since));
-    down.details([silent]).details(replaced).details(unverified)
+    let inherited = copies::inherited_by_global(state, node.id).map(|(volume, service)| {
+        format!("it has the data of volume {volume}, which {service} lacks on the other hosts")
+    });
+    down.details([silent]).details(replaced).details(unverified).details(inherited)
 }
 
 fn missing_controller(state: &State, node: &Node, risk: &str) -> Finding {

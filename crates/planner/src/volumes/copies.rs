@@ -303,6 +303,17 @@ pub fn of_host(state: &State, node: NodeId) -> impl Iterator<Item = (&str, bool)
     })
 }
 
+/// The volumes on a node whose data is from replicas, and that a global service now mounts. No task waits for them.
+pub fn inherited_by_global(state: &State, node: NodeId) -> impl Iterator<Item = (&str, &ServiceKey)> {
+    let reported = state.inventories.get(&node).into_iter().flat_map(|copies| copies.keys());
+    let recorded = reported.filter(move |name| state.volumes.get(*name).is_some_and(|volume| volume.is_on(node)));
+    recorded.filter_map(|name| {
+        let (key, ..) =
+            deployed_users(state, name).into_iter().find(|(_, service, _)| service.spec.mode.slots().is_none())?;
+        Some((name.as_str(), key))
+    })
+}
+
 /// The directories on a node's own disk that tasks have written to.
 pub fn host_paths_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
     let is_there = move |volume: &Volume| {

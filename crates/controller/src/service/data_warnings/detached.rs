@@ -48,6 +48,7 @@ pub(super) fn warnings(
         .concat(),
         None => anonymous_of_other_stacks(state, spec, origin, sees),
     };
+    warnings.extend(made_global(state, spec, &after, sees));
     let is_new = |one: &&Mounted<'_>| before.iter().all(|old| old.name != one.name);
     let is_dropped = |one: &&Mounted<'_>| after.iter().all(|new| new.name != one.name) && !one.volume.start_empty;
     let stable = deployed.map(|stack| mounted_by_stable(state, stack)).unwrap_or_default();
@@ -162,6 +163,28 @@ fn left_by_global(state: &State, old: &StackSpec, spec: &StackSpec, after: &[Mou
         Some(format!(
             "`{service}` leaves {}, and its data there stays in volume {name}. `stack volume backup {name} FILE --node {first}` saves it",
             left.join(" and ")
+        ))
+    };
+    after.iter().filter_map(warning).collect()
+}
+
+/// Volumes with the data of replicas that a global service mounts anew. Each other host starts it with an empty one.
+fn made_global(state: &State, spec: &StackSpec, after: &[Mounted<'_>], sees: &dyn Fn(&str) -> bool) -> Vec<String> {
+    let warning = |new: &Mounted<'_>| {
+        let service = spec.services.get(new.service).filter(|service| service.mode.slots().is_none())?;
+        let was_global =
+            copies::deployed_users(state, &new.name).iter().any(|(_, old, _)| old.spec.mode.slots().is_none());
+        if was_global || !state.volumes.contains_key(&new.name) || !sees(&new.name) {
+            return None;
+        }
+        let holders = Some(copies::irreplaceable(state, &new.name)).filter(|nodes| !nodes.is_empty())?;
+        state.nodes.values().find(|node| !holders.contains(&node.id) && matches_constraints(node, service))?;
+        let holders: Vec<String> = holders.into_iter().map(|node| node_name(state, node)).collect();
+        Some(format!(
+            "`{}` is global, and only {} has its data in volume {}: the other hosts start with empty copies",
+            new.service,
+            holders.join(" and "),
+            new.name
         ))
     };
     after.iter().filter_map(warning).collect()
