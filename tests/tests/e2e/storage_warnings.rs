@@ -270,6 +270,29 @@ fn a_service_that_becomes_global_without_its_data_is_reported() {
 }
 
 #[test]
+fn the_run_of_a_job_fails_if_another_client_stops_it() {
+    let cluster = cluster(1, 1, &[]);
+    let script = "test ! -e /data/ran && touch /data/ran || { touch /data/again; sleep 9999; }";
+    deploy(
+        &cluster,
+        &[(
+            "job",
+            &format!("volumes: ['rows:/data'], deploy: {{mode: replicated-job}}, command: [sh, -c, '{script}']"),
+        )],
+    );
+    let mut command = cluster.command(&["job", "run", "shop/job"]);
+    let run = command.stderr(std::process::Stdio::piped()).spawn().unwrap();
+    cluster.wait("the second run", || {
+        fs::metadata(cluster.host_directory("node1").join("state/volumes/shop_rows/_data/again"))
+    });
+    must(&cluster, &["stop", "shop"]);
+    let output = run.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(4), "{}", text(&output));
+    assert!(text(&output).contains("shop/job was stopped in the meantime"), "{}", text(&output));
+    cluster.down();
+}
+
+#[test]
 fn a_deploy_says_that_another_stack_has_a_backup_schedule() {
     let cluster = cluster(2, 1, &[]);
     let deploy = |stack: &str, directory: &str| {

@@ -126,6 +126,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
             services,
             stable,
             ignores_updates: false,
+            must_run: false,
         };
         if let Err(failure) = wait_for(&client, name.as_str(), goal, timeout).await {
             // The leader may have rolled the release back.

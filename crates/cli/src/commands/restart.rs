@@ -57,7 +57,11 @@ pub async fn restart(
             wait_for(
                 &client,
                 stack.as_str(),
-                Goal { ignores_updates: request.services.is_empty(), ..Goal::services(&asked) },
+                Goal {
+                    ignores_updates: request.services.is_empty(),
+                    must_run: request.tasks.is_empty(),
+                    ..Goal::services(&asked)
+                },
                 timeouts,
             )
             .await?;

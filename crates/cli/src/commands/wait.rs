@@ -73,6 +73,8 @@ pub struct Goal<'a> {
     pub stable: Milliseconds,
     /// Only the number of tasks matters, whatever happened to the last update.
     pub ignores_updates: bool,
+    /// The command has started the services. A stopped one has converged, but not to this goal.
+    pub must_run: bool,
 }
 
 impl<'a> Goal<'a> {
@@ -128,6 +130,9 @@ pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Tim
                     others.push(problem);
                 }
             }
+        }
+        if let Some(ServiceView { key, .. }) = status.services.iter().find(|service| goal.must_run && service.stopped) {
+            return Err(Failure::new(ExitCode::NotConverged, format!("{key} was stopped in the meantime")));
         }
         progress.news(&status).iter().for_each(|line| output::progress(line));
         if goal.ignores_updates {
