@@ -10,7 +10,7 @@ use stack_api::{Client, ErrorCode, routes};
 use stack_model::{Availability, Milliseconds, Readiness, ServiceKey, Slot};
 
 use crate::commands::volume_data::{POLL_INTERVAL, begin_move, wait_for_move};
-use crate::commands::volume_tasks::Patience;
+use crate::commands::volume_tasks::{TaskTimeouts, tasks_of};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::{QUICK, Timeouts};
@@ -104,7 +104,7 @@ pub async fn finish_drain(
             if std::mem::replace(&mut restarts, now) != now && !timeouts.left().is_zero() {
                 last_pending = Instant::now();
             }
-            let is_stable = last_pending.elapsed() >= Patience::DEFAULT.stable;
+            let is_stable = last_pending.elapsed() >= TaskTimeouts::DEFAULT.stable;
             if replicas.is_empty() || is_stable || failing(&evictions, replicas).is_some() {
                 break evictions;
             }
@@ -160,8 +160,7 @@ fn failing<'a>(evictions: &'a [EvictionView], replicas: &BTreeSet<(ServiceKey, S
 async fn restarts_of(client: &Client, replicas: &BTreeSet<(ServiceKey, Slot)>) -> Result<u32, Failure> {
     let mut restarts = 0_u32;
     for stack in replicas.iter().map(|(key, _)| &key.stack).collect::<BTreeSet<_>>() {
-        let query = TaskQuery { stack: Some(stack.to_string()), ..TaskQuery::default() };
-        let tasks: Vec<TaskView> = client.call(routes::TASKS, &[], Some(&query), None::<&()>, QUICK).await?;
+        let tasks = tasks_of(client, stack).await?;
         let successors = tasks.into_iter().filter(|task| replicas.contains(&(task.service.clone(), task.slot)));
         restarts = successors.fold(restarts, |sum, task| sum.saturating_add(task.restarts));
     }

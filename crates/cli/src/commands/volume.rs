@@ -8,7 +8,7 @@ use stack_api::volumes::{
 use stack_api::{Client, routes};
 
 use crate::arguments::VolumeCommand;
-use crate::commands::volume_tasks::Patience;
+use crate::commands::volume_tasks::TaskTimeouts;
 use crate::commands::{volume_data, volume_standby};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
@@ -69,7 +69,7 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
                 &session.client()?,
                 &name,
                 to,
-                (!detach).then_some(Patience { timeout, stable }),
+                (!detach).then_some(TaskTimeouts { timeout, stable }),
             )
             .await;
         }

@@ -15,7 +15,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::commands::transfers::Transfers;
 use crate::commands::upload::{Archive, UploadError, upload};
-use crate::commands::volume_tasks::{Patience, Snapshot};
+use crate::commands::volume_tasks::{Snapshot, TaskTimeouts};
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::QUICK;
@@ -155,7 +155,7 @@ pub(super) async fn restore_archive(
     })?;
     print_restored(name, &restored);
     if restored.apart.is_empty() {
-        before.wait_for_tasks(client, &restored.node, Patience::DEFAULT).await?;
+        before.wait_for_tasks(client, &restored.node, TaskTimeouts::DEFAULT).await?;
     }
     Ok(())
 }
@@ -185,23 +185,23 @@ pub async fn begin_move(client: &Client, name: &str, to: Option<String>) -> Resu
     Ok(client.call(routes::MOVE_VOLUME, &[name], None::<&()>, Some(&request), QUICK).await?)
 }
 
-/// Moves a volume to another host, and waits until its tasks are ready there. Without `patience`, it only starts the move.
+/// Moves a volume to another host, and waits until its tasks are ready there. Without `task_timeouts`, it only starts the move.
 pub async fn move_to(
     client: &Client,
     name: &str,
     to: Option<String>,
-    patience: Option<Patience>,
+    task_timeouts: Option<TaskTimeouts>,
 ) -> Result<ExitCode, Failure> {
     let before = Snapshot::take(client, name).await?;
     let begun = begin_move(client, name, to).await?;
-    let Some(patience) = patience else {
+    let Some(task_timeouts) = task_timeouts else {
         output::progress(&format!("moving {name}; `stack volume inspect {name}` shows its state"));
         return Ok(ExitCode::Done);
     };
     output::progress(&format!("moving {name}. The move continues if this command exits"));
     let mut unlimited = Duration::MAX;
     for node in wait_for_move(client, name, begun.revision, &mut unlimited).await? {
-        before.wait_for_tasks(client, &node, patience).await?;
+        before.wait_for_tasks(client, &node, task_timeouts).await?;
     }
     Ok(ExitCode::Done)
 }

@@ -6,7 +6,7 @@ use stack_api::{Client, routes};
 use stack_model::Timestamp;
 
 use crate::commands::volume_data::POLL_INTERVAL;
-use crate::commands::volume_tasks::{Patience, Snapshot};
+use crate::commands::volume_tasks::{Snapshot, TaskTimeouts};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::QUICK;
@@ -73,7 +73,7 @@ pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Resul
         };
         output::progress(&format!("{keeps} as {} until `stack volume prune`", aside.join(" and ")));
     }
-    before.wait_for_tasks(client, &promoted.node, Patience::DEFAULT).await?;
+    before.wait_for_tasks(client, &promoted.node, TaskTimeouts::DEFAULT).await?;
     Ok(ExitCode::Done)
 }
 

@@ -22,13 +22,13 @@ const OBSTACLE_GRACE: Duration = Duration::from_secs(10);
 
 /// How long to wait for tasks.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct TaskTimeouts {
     pub timeout: Duration,
     /// How long they must stay ready. One without a health check is ready at its start, also if it exits right away.
     pub stable: Duration,
 }
 
-impl Patience {
+impl TaskTimeouts {
     /// For commands without flags for it.
     pub const DEFAULT: Self = Self { timeout: Duration::from_secs(300), stable: Duration::from_secs(2) };
 }
@@ -58,8 +58,7 @@ impl Snapshot {
         let services = volumes.iter().filter(|volume| volume.name == name).flat_map(|volume| &volume.services);
         let mut tasks = BTreeMap::new();
         for stack in services.map(|key| &key.stack).collect::<BTreeSet<_>>() {
-            let query = TaskQuery { stack: Some(stack.to_string()), ..TaskQuery::default() };
-            tasks.insert(stack.clone(), client.call(routes::TASKS, &[], Some(&query), None::<&()>, QUICK).await?);
+            tasks.insert(stack.clone(), tasks_of(client, stack).await?);
         }
         Ok(Self { name: name.to_owned(), volumes, tasks })
     }
@@ -81,8 +80,13 @@ impl Snapshot {
 
     /// Waits until the services run with the data that is now on `node`. A host that is not active gets only a note, because
     /// the operator has asked for that.
-    pub async fn wait_for_tasks(&self, client: &Client, node: &str, patience: Patience) -> Result<(), Failure> {
-        let Patience { timeout, stable } = patience;
+    pub async fn wait_for_tasks(
+        &self,
+        client: &Client,
+        node: &str,
+        task_timeouts: TaskTimeouts,
+    ) -> Result<(), Failure> {
+        let TaskTimeouts { timeout, stable } = task_timeouts;
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
         let affected = self.affected(&volumes, node);
         if affected.is_empty() {
@@ -128,6 +132,11 @@ impl Snapshot {
         Failure::new(ExitCode::NotConverged, format!("{name} is on {node}, but {reason}"))
             .with_hint(format!("`stack ps {key}` shows its state{}", back.unwrap_or_default()))
     }
+}
+
+pub async fn tasks_of(client: &Client, stack: &StackName) -> Result<Vec<TaskView>, Failure> {
+    let query = TaskQuery { stack: Some(stack.to_string()), ..TaskQuery::default() };
+    Ok(client.call(routes::TASKS, &[], Some(&query), None::<&()>, QUICK).await?)
 }
 
 /// How the wait for a service has ended, with the reason.
