@@ -293,6 +293,24 @@ fn the_run_of_a_job_fails_if_another_client_stops_it() {
 }
 
 #[test]
+fn a_restore_warns_of_an_unready_task_while_another_volume_is_lost() {
+    let cluster = cluster(3, 1, &[]);
+    let app = "volumes: ['rows:/data'], command: [sh, -c, 'test ! -e /data/poison && touch /ready && exec sleep 9999'], \
+        healthcheck: {test: [CMD, ls, /ready], interval: 200ms, timeout: 60s, retries: 500}";
+    must(&cluster, &["node", "pause", "node3"]);
+    deploy(&cluster, &[("app", app), ("db", "volumes: ['renamed:/data']")]);
+    must(&cluster, &["node", "activate", "node3"]);
+    shell(&cluster, "shop/app", "touch /data/poison");
+    let archive = cluster.scratch().join("rows.tar").display().to_string();
+    must(&cluster, &["volume", "backup", "shop_rows", &archive]);
+    cluster.dev(&["kill", "node2"]);
+    wait_for_readiness(&cluster, "node2", "down");
+    let output = must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", "node3"]);
+    assert!(output.contains("It may need volume shop_renamed, whose host is down"), "{output}");
+    cluster.down();
+}
+
+#[test]
 fn a_deploy_says_that_another_stack_has_a_backup_schedule() {
     let cluster = cluster(2, 1, &[]);
     let deploy = |stack: &str, directory: &str| {
