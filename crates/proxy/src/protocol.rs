@@ -58,7 +58,7 @@ pub struct Status {
     pub build: String,
     /// The generation of its routes. `None` before the first update.
     pub generation: Option<u64>,
-    /// The lowest [`Update::revision`] that removed a backend which still has requests.
+    /// The lowest revision that may have removed a backend which still has requests.
     pub draining_since: Option<u64>,
     /// Those of HTTP and HTTPS.
     pub addresses: Vec<SocketAddr>,

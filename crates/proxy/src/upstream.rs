@@ -142,6 +142,7 @@ impl Upstream {
 /// A backend that was removed while it had requests.
 struct Retired {
     backend: Arc<Backend>,
+    /// The first one that may have removed it.
     revision: u64,
     since: u64,
 }
@@ -151,6 +152,8 @@ pub struct Upstreams {
     workers: usize,
     by_name: HashMap<String, Arc<Upstream>>,
     retired: Vec<Retired>,
+    /// That of the last update.
+    revision: u64,
 }
 
 /// A short hash, so that cookies reveal no names or addresses.
@@ -161,7 +164,7 @@ fn token(text: &str, bytes: usize) -> String {
 
 impl Upstreams {
     pub fn new(workers: usize) -> Self {
-        Self { workers, by_name: HashMap::new(), retired: Vec::new() }
+        Self { workers, by_name: HashMap::new(), retired: Vec::new(), revision: 0 }
     }
 
     pub fn get(&mut self, name: &str) -> Arc<Upstream> {
@@ -170,6 +173,8 @@ impl Upstreams {
     }
 
     pub fn update(&mut self, Backends { mut ready, draining }: Backends, revision: u64) {
+        // An update can span many revisions, and the leader waits only for the one that began the drain.
+        let revision = std::mem::replace(&mut self.revision, revision).saturating_add(1).min(revision);
         self.by_name.retain(|_, upstream| Arc::strong_count(upstream) > 1 || upstream.backends() > 0);
         ready.keys().for_each(|name| drop(self.get(name)));
         for (name, upstream) in &self.by_name {
@@ -267,7 +272,7 @@ mod tests {
     #[test]
     fn only_a_draining_backend_with_requests_holds_up_its_revision() {
         let mut upstreams = Upstreams::new(1);
-        upstreams.update(backends(&[1], &[]), 1);
+        upstreams.update(backends(&[1], &[]), 6);
         let lease = upstreams.get("web").lease(0, None, &[], now());
         upstreams.update(backends(&[2], &[1]), 7);
         upstreams.update(backends(&[2, 3], &[1]), 8);
@@ -277,5 +282,14 @@ mod tests {
         upstreams.update(backends(&[2, 3], &[1]), 10);
         drop(lease);
         assert_eq!(upstreams.draining_since(), None);
+    }
+
+    #[test]
+    fn a_request_holds_up_every_revision_that_an_update_has_skipped() {
+        let mut upstreams = Upstreams::new(1);
+        upstreams.update(backends(&[1], &[]), 4);
+        let _lease = upstreams.get("web").lease(0, None, &[], now());
+        upstreams.update(backends(&[2], &[1]), 9);
+        assert_eq!(upstreams.draining_since(), Some(5));
     }
 }
