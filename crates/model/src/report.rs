@@ -125,6 +125,16 @@ impl TaskStatus {
             since: now,
         }
     }
+
+    /// Whether the task has had a failure, even one that is retried. Otherwise a task that is not ready is only slow.
+    #[must_use]
+    pub fn has_had_failure(&self) -> bool {
+        self.exit_code.is_some()
+            || self.lacks_image
+            || self.phase.is_terminal()
+            || self.health == Some(Health::Unhealthy)
+            || is_retry(self.message.as_deref())
+    }
 }
 
 /// A host's status report for its tasks.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::lifecycle::DependencyCondition;
-use stack_model::{Health, Milliseconds, Phase, ServiceKey, Slot, Task, Timestamp, report};
+use stack_model::{Health, Milliseconds, Phase, ServiceKey, Slot, Task, Timestamp};
 
 use crate::command::{Change, Plan};
 use crate::state::{Service, State};
@@ -105,12 +105,7 @@ fn starting_since(state: &State, key: &ServiceKey, service: &Service) -> Option<
 }
 
 fn is_sound(state: &State, task: &Task) -> bool {
-    let status = &task.status;
-    let has_failed = status.exit_code.is_some()
-        || status.lacks_image
-        || status.health == Some(Health::Unhealthy)
-        || report::is_retry(status.message.as_deref());
-    task.is_active() && state.is_up(task.node) && !has_failed
+    task.is_active() && state.is_up(task.node) && !task.status.has_had_failure()
 }
 
 /// A service that has been allowed to start because this one is ready, and that would fail if it stopped now.

@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 use stack_model::alert::{AlertKind, OOM_WINDOW};
 use stack_model::job::RunOutcome;
 use stack_model::spec::RestartCondition;
-use stack_model::{
-    DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, Task, Timestamp, report,
-};
+use stack_model::{DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, Task, Timestamp};
 use stack_planner::verdict::{because, located};
 use stack_planner::{Service, ServiceStatus, State, desired_slots, is_current, service_status, volumes};
 
@@ -154,13 +152,8 @@ impl Subject<'_> {
             Some(Task { status, node, claim, .. }) => {
                 let mut expected = claim.iter().flat_map(|claim| claim.expected.keys());
                 let lacks_volume = expected.any(|name| stack_planner::inventory::is_missing(self.state, name, *node));
-                let has_failed = status.exit_code.is_some()
-                    || status.lacks_image
-                    || lacks_volume
-                    || status.phase.is_terminal()
-                    || report::is_retry(status.message.as_deref());
                 let is_retry = tasks.get(1).is_some_and(was_rejected);
-                !has_failed && !is_retry && status.health != Some(Health::Unhealthy) && self.state.is_up(*node)
+                !status.has_had_failure() && !lacks_volume && !is_retry && self.state.is_up(*node)
             }
         }
     }
