@@ -53,6 +53,11 @@ impl Project {
         if self.spares_first_host {
             keys["deploy"]["placement"]["constraints"] = json!(["node.hostname != node1"]);
         }
+        if let Some(dependency) = service.depends_on.and_then(|role| self.with_role(role)) {
+            let is_job = dependency.kind == Kind::Job;
+            let condition = if is_job { "service_completed_successfully" } else { "service_started" };
+            keys["depends_on"][&dependency.name]["condition"] = json!(condition);
+        }
         if service.starts_first {
             keys["deploy"]["update_config"]["order"] = json!("start-first");
         }

@@ -150,11 +150,14 @@ impl Case {
         let controllers = if random.percent(30) { 3 } else { 1 };
         let mut generator =
             Generator { random, sources, features, themes, faults, remedies, next_role: 0, controllers };
-        let project = generator.project(volumes);
+        let mut project = generator.project(volumes);
         let hosts = if project.spares_first_host { 4 } else { 3 + generator.random.below(2) };
         let mut steps = generator.steps();
         if generator.random.percent(25) {
             steps.insert(generator.random.below(steps.len()), generator.failed_release());
+        }
+        if generator.random.percent(35) {
+            generator.add_dependencies(&mut project);
         }
         Self { hosts, controllers, project, steps }
     }
@@ -220,6 +223,16 @@ impl Generator {
             pre_start: self.uses(Feature::PreStart, 60),
             canary: self.uses(Feature::Canary, 60),
             crashes: false,
+            depends_on: None,
+        }
+    }
+
+    /// A sidecar starts with its partner, so it has none of its own.
+    fn add_dependencies(&mut self, project: &mut Project) {
+        let mut older = Vec::new();
+        for service in project.services.iter_mut().filter(|service| !matches!(service.kind, Kind::Sidecar { .. })) {
+            service.depends_on = (!older.is_empty()).then(|| self.random.pick(&older));
+            older.push(service.role);
         }
     }
 

@@ -37,6 +37,9 @@ pub struct Service {
     /// It exits with an error after its first row.
     #[serde(default)]
     pub crashes: bool,
+    /// The role of an older service, so that there is no cycle.
+    #[serde(default)]
+    pub depends_on: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
