@@ -270,6 +270,19 @@ fn a_service_that_becomes_global_without_its_data_is_reported() {
 }
 
 #[test]
+fn a_service_that_is_no_longer_global_is_told_of_its_copies() {
+    let cluster = cluster(2, 1, &[]);
+    let keys = "volumes: ['rows:/data'], command: [sh, -c, 'hostname >/data/rows; sleep 9999']";
+    deploy(&cluster, &[("db", &format!("{keys}, deploy: {{mode: global}}"))]);
+    let file = project(&cluster, &[("db", keys)]);
+    cluster.wait("the warning", || {
+        let output = must(&cluster, &["plan", &file]);
+        output.contains("each have their own data in volume shop_rows").then_some(()).ok_or(output)
+    });
+    cluster.down();
+}
+
+#[test]
 fn the_run_of_a_job_fails_if_another_client_stops_it() {
     let cluster = cluster(1, 1, &[]);
     let script = "test ! -e /data/ran && touch /data/ran || { touch /data/again; sleep 9999; }";

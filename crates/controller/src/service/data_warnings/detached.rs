@@ -44,6 +44,7 @@ pub(super) fn warnings(
             changed_host_paths(state, &stack.spec, spec),
             hidden(state, (&stack.spec, &before), (spec, &after)),
             left_by_global(state, &stack.spec, spec, &after),
+            no_longer_global(state, &stack.spec, spec, &after),
         ]
         .concat(),
         None => anonymous_of_other_stacks(state, spec, origin, sees),
@@ -163,6 +164,23 @@ fn left_by_global(state: &State, old: &StackSpec, spec: &StackSpec, after: &[Mou
         Some(format!(
             "`{service}` leaves {}, and its data there stays in volume {name}. `stack volume backup {name} FILE --node {first}` saves it",
             left.join(" and ")
+        ))
+    };
+    after.iter().filter_map(warning).collect()
+}
+
+/// Volumes that a global service has written on several hosts, and that replicas take over.
+fn no_longer_global(state: &State, old: &StackSpec, spec: &StackSpec, after: &[Mounted<'_>]) -> Vec<String> {
+    let warning = |new: &Mounted<'_>| {
+        spec.services.get(new.service)?.mode.slots()?;
+        old.services.get(new.service).filter(|former| former.mode.slots().is_none())?;
+        let holders = Some(copies::irreplaceable(state, &new.name)).filter(|nodes| nodes.len() > 1)?;
+        let holders: Vec<String> = holders.into_iter().map(|node| node_name(state, node)).collect();
+        let (service, name) = (new.service, &new.name);
+        Some(format!(
+            "`{service}` is no longer global, and {} each have their own data in volume {name}. A replica sees only that of its \
+             host. `stack volume backup {name} FILE --node NODE` saves a copy",
+            holders.join(" and ")
         ))
     };
     after.iter().filter_map(warning).collect()
