@@ -16,10 +16,6 @@ impl Rejection {
         Self(ErrorBody::new(code, message))
     }
 
-    pub(crate) fn with_code(self, code: ErrorCode) -> Self {
-        Self(ErrorBody { code, ..self.0 })
-    }
-
     pub(crate) fn of(code: ErrorCode, error: &(dyn std::error::Error + 'static)) -> Self {
         Self::new(code, full_text(error))
     }

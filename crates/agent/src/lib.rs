@@ -29,4 +29,5 @@ pub use reconcile::plan::{Step, plan};
 pub use reconcile::report::report;
 pub use reconcile::restart_state::{Memory, TaskMemory};
 pub use runtime::mounts::RelativeVolumes;
+pub use volumes::backups::Saver;
 pub use volumes::inventory::claimed_volumes;

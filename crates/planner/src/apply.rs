@@ -169,8 +169,8 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
         Command::Reconcile { host } => {
             Ok(if adoption::reconcile(state, *host) { changed(state) } else { unchanged(state) })
         }
-        Command::SetStopped { services, stopped } => {
-            restart::set_stopped(state, &services, stopped, entry.request.as_ref())
+        Command::SetStopped { services, stopped, temporary } => {
+            restart::set_stopped(state, &services, stopped, temporary, entry.request.as_ref())
         }
         Command::AddNode { id, role, address, description, raft_id } => {
             add_node(state, id, role, address, description, raft_id)

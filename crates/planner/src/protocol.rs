@@ -76,7 +76,9 @@ impl Command {
             }
             Self::UpdateFile { kind: _, name: _, id: _, content: _ } => needs(RELEASES, "updating secrets and configs"),
             Self::Restart { services: _, before: _ } => needs(RESTARTS, "restarting services"),
-            Self::SetStopped { services: _, stopped: _ } => needs(RUNS_JOBS, "stopping and starting services"),
+            Self::SetStopped { services: _, stopped: _, temporary } => {
+                needs(if *temporary { RECORDS_COPIES } else { RUNS_JOBS }, "stopping and starting services")
+            }
             Self::UpdateNode { id: _, availability, labels: _, expected_revision } => {
                 if *availability == Some(Availability::Pause) || expected_revision.is_some() {
                     needs(EDITS, "pausing nodes or comparing their versions")

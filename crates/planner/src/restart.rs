@@ -67,16 +67,23 @@ pub(crate) fn set_stopped(
     state: &mut State,
     services: &BTreeSet<ServiceKey>,
     stopped: bool,
+    temporary: bool,
     request: Option<&RequestId>,
 ) -> Result<Applied, Rejected> {
     check(state, services)?;
     let request_keys = services.iter().map(|key| (key.clone(), ())).collect();
     sidecars::extend_request(state, if stopped { "stop" } else { "start" }, request_keys)?;
     services.iter().filter(|_| stopped).try_for_each(|key| check_replaceable(state, key))?;
+    let changes = |service: &&mut Service| match (stopped, temporary) {
+        (true, true) => !service.stopped,
+        (true, false) => !service.stopped || service.stop_is_temporary,
+        (false, true) => service.stopped && service.stop_is_temporary,
+        (false, false) => service.stopped,
+    };
     let mut any = false;
     for key in services {
-        if let Some(service) = state.services.get_mut(key).filter(|service| service.stopped != stopped) {
-            service.stopped = stopped;
+        if let Some(service) = state.services.get_mut(key).filter(changes) {
+            (service.stopped, service.stop_is_temporary) = (stopped, stopped && temporary);
             service.request = request.cloned();
             service.unplaced = None;
             any = true;

@@ -176,6 +176,9 @@ pub struct Service {
     /// The user stopped the service: it has no tasks until it is started or deployed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// The last stop was that of a restore, which starts the service again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stop_is_temporary: bool,
     /// This version starts no tasks yet because its dependencies are not met. Set by a deploy and cleared by the
     /// leader's plan, once per version.
     #[serde(default)]
@@ -236,6 +239,7 @@ impl Service {
             update: None,
             removing: false,
             stopped: false,
+            stop_is_temporary: false,
             waits: false,
             request: None,
             unplaced: None,

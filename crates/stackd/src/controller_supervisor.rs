@@ -58,6 +58,8 @@ pub struct Served {
     pub loaded: Loaded,
     /// Image builds on this host.
     pub builds: Builds,
+    /// Volume backups on this host.
+    pub saver: stack_agent::Saver,
     /// The cluster's registry on this host.
     pub images: stack_registry::Registry,
     /// Detects another host with the same identity.
@@ -99,8 +101,10 @@ impl Daemon {
         router = router.merge(guard::protect(own, routes::HOST_LEAVE, service.clone()));
         let networks = served.networks.clone();
         let engine = self.engine.clone();
-        let Served { loaded, builds, usage, relative, .. } = served;
-        for endpoint in stack_agent::http::host_routes(engine, networks, context, loaded, builds, usage, relative) {
+        let Served { loaded, builds, usage, relative, saver, .. } = served;
+        for endpoint in
+            stack_agent::http::host_routes(engine, networks, context, loaded, builds, usage, (relative, saver))
+        {
             let route = endpoint.route;
             let part = endpoint.into_router().layer(axum::middleware::map_request(sharing::attach_peer_identity));
             router = router.merge(guard::protect(part, route, service.clone()));

@@ -22,7 +22,7 @@ use stack_agent::runtime::engine_host::EngineHost;
 use stack_agent::secrets::Files;
 use stack_agent::session::{CloneAddress, Session, SessionConfig};
 use stack_agent::usage::Usage;
-use stack_agent::{Builds, Host as _, HostNetworks, Loaded, Networks, Sharing};
+use stack_agent::{Builds, Host as _, HostNetworks, Loaded, Networks, Saver, Sharing};
 pub use stack_api::error::full_text as chain;
 use stack_api::session::Life;
 use stack_api::{Client, Endpoint};
@@ -423,7 +423,8 @@ impl Daemon {
         agent_metrics.register(&mut registry);
         let usage = Usage::new(&self.engine, &self.configuration.state_directory);
         usage.register(&mut registry);
-        let ledger = Ledger::open(&self.configuration.state_directory.join("agent"), node)?;
+        let agent_directory = self.configuration.state_directory.join("agent");
+        let ledger = Ledger::open(&agent_directory, node)?;
         let networks = Networks::new(ledger.networks().clone());
         let tunnels = Tunnels::open(
             self.configuration.tunnels.clone(),
@@ -448,7 +449,11 @@ impl Daemon {
         let relative = stack_agent::RelativeVolumes::new(self.engine.clone());
         let ingress = crate::ingress::open(&self.configuration);
         self.member_tasks.spawn(usage.clone().sample(ingress.clone(), self.member_tasks.token()));
+        let saver = Saver::new(self.engine.clone(), credentials.identity().cluster_id.clone(), agent_directory);
+        self.member_tasks
+            .spawn(self.member_tasks.token().run_until_cancelled_owned(saver.clone().finish_interrupted()));
         let served = Served {
+            saver,
             ingress: ingress.clone(),
             network: Switch::default(),
             registry: Arc::new(registry),

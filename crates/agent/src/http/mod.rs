@@ -57,13 +57,12 @@ pub fn host_routes(
     loaded: &Loaded,
     builds: &Builds,
     usage: &Usage,
-    relative: &RelativeVolumes,
+    (relative, saver): (&RelativeVolumes, &backups::Saver),
 ) -> Vec<Endpoint<()>> {
     let shared = (engine.clone(), loaded.sharing().clone());
     let sending = sender::Sender::new(engine.clone());
     let receiving = receiver::Receiver::new(engine.clone(), loaded.sharing().clone());
     let loading = (engine.clone(), loaded.clone());
-    let saving = backups::Saver::new(engine.clone(), context.cluster_id.clone());
     let examined = (engine.clone(), networks.clone(), context);
     let one_off = OneOff::new(engine.clone(), relative.clone(), networks.clone(), examined.2.node);
     vec![
@@ -87,7 +86,7 @@ pub fn host_routes(
         handle(api::HOST_VOLUME_REMOVE, volumes::remove).with_state(engine.clone()),
         handle(api::HOST_VOLUME_BACKUP, volume_data::backup).with_state(engine.clone()),
         handle(api::HOST_VOLUME_RESTORE, volume_data::restore).with_state(engine.clone()),
-        handle(api::HOST_VOLUME_SAVE, backups::save).with_state(saving),
+        handle(api::HOST_VOLUME_SAVE, backups::save).with_state(saver.clone()),
         handle(api::HOST_BACKUPS, backups::list).with_state(engine.clone()),
         handle(api::HOST_BACKUP, backups::read).with_state(engine.clone()),
         handle(api::HOST_BACKUP_CHECK, backups::check).with_state(engine.clone()),

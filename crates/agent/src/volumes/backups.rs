@@ -4,7 +4,6 @@
 //! of its own series, so an empty volume of the same name never displaces those of a lost one.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
@@ -14,9 +13,7 @@ use stack_api::ErrorCode;
 use stack_api::backups::{BackupTargetRequest, StoredBackupView, VerifiedBackupView};
 use stack_api::volumes::SaveVolumeRequest;
 use stack_backup::{ARCHIVE, Address, BackupName, Bucket, ENCRYPTED, Lock, Place, PlaceError, Pruned};
-use stack_engine::container::ContainerId;
 use stack_engine::{Engine, Form};
-use stack_model::lifecycle::Hook;
 use stack_model::schedule::stamp;
 use stack_model::spec::BackupSpec;
 use stack_model::{Content, Digest};
@@ -26,17 +23,16 @@ use tokio_util::io::StreamReader;
 use crate::body::reader;
 use crate::error::Rejection;
 use crate::error::volume_rejection;
-use crate::hooks;
+use crate::volumes::backup_hooks::BackupHooks;
 use crate::volumes::locks::NamedLocks;
 
 const SERIES_DIGITS: usize = 12;
-/// The total timeout for a backup's `before` commands, and again for its `after` commands.
-const HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Writes the backups of this host.
 #[derive(Clone)]
-pub(crate) struct Saver {
+pub struct Saver {
     engine: Engine,
+    hooks: BackupHooks,
     cluster_id: String,
     /// One lock per volume, since concurrent backups would interleave their hook commands.
     running: NamedLocks,
@@ -77,13 +73,33 @@ pub(crate) async fn save(
 }
 
 impl Saver {
-    pub(crate) fn new(engine: Engine, cluster_id: String) -> Self {
-        Self { engine, cluster_id, running: NamedLocks::default() }
+    /// `directory` is the agent's.
+    #[must_use]
+    pub fn new(engine: Engine, cluster_id: String, directory: PathBuf) -> Self {
+        let hooks = BackupHooks { engine: engine.clone(), directory };
+        Self { engine, hooks, cluster_id, running: NamedLocks::default() }
+    }
+
+    /// Runs the `after` commands of the backups that a previous daemon has begun.
+    pub async fn finish_interrupted(self) {
+        let saver = &self;
+        let finish = |name: String| async move {
+            let _turn = saver.running.lock(&name).await;
+            saver.finish_interrupted_backup(&name).await;
+        };
+        futures::future::join_all(self.hooks.pending_volumes().into_iter().map(finish)).await;
+    }
+
+    async fn finish_interrupted_backup(&self, name: &str) {
+        if let Err(problem) = self.hooks.run_after(name).await {
+            tracing::warn!(volume = name, problem, "the `after` commands of an interrupted backup");
+        }
     }
 
     async fn save(&self, name: &str, request: &SaveVolumeRequest) -> Result<(), Rejection> {
         let (place, lock) = (place(&request.spec, request.key.as_ref())?, lock(&request.spec)?);
         let _turn = self.running.lock(name).await;
+        self.finish_interrupted_backup(name).await;
         let prefix = format!("{}-", request.stem);
         let volume = self.engine.volumes().inspect(name).map_err(|error| volume_rejection(&error.into()))?;
         if request
@@ -100,17 +116,18 @@ impl Saver {
         let file = format!("{prefix}{}{suffix}{}", stamp(request.due), if lock.is_some() { ENCRYPTED } else { "" });
         if !place.has(&file).await.unwrap_or(false) {
             let read = async {
-                self.run_hooks("before", &request.spec.before, request).await?;
+                let before = self.hooks.run_before(name, request).await;
+                before.map_err(|reason| Rejection::new(ErrorCode::Conflict, format!("`before`: {reason}")))?;
                 self.read(name, &place, &file, lock.as_ref()).await
             };
             let read = read.await;
-            let after = self.run_hooks("after", &request.spec.after, request).await;
+            let after = self.hooks.run_after(name).await;
             if let Some((mut copy, size)) = read? {
                 place.write(&file, &mut copy, Some(size)).await.map_err(failed)?;
             }
             tracing::info!(volume = name, backup = file, place = ?place, "backed up a volume");
             // Not retryable: the backup exists, so a retry would succeed and hide the failure.
-            after.map_err(|rejection| rejection.with_code(ErrorCode::Unprocessable))?;
+            after.map_err(|reason| Rejection::new(ErrorCode::Unprocessable, format!("`after`: {reason}")))?;
         }
         let keep = usize::try_from(request.spec.keep).unwrap_or(usize::MAX);
         let pruned = match place.remove_old((&prefix, &suffix), keep).await {
@@ -128,16 +145,6 @@ impl Saver {
             tracing::warn!(volume = name, backup, reason, "an old backup is only hidden: the bucket keeps its version");
         }
         Ok(())
-    }
-
-    async fn run_hooks(&self, key: &str, hooks: &[Hook], request: &SaveVolumeRequest) -> Result<(), Rejection> {
-        if hooks.is_empty() {
-            return Ok(());
-        }
-        let failed = |reason: String| Rejection::new(ErrorCode::Conflict, format!("`{key}`: {reason}"));
-        let container = request.task.and_then(|task| task.to_string().parse::<ContainerId>().ok());
-        let container = container.ok_or_else(|| failed("no task is running to execute the commands".to_owned()))?;
-        hooks::run(&self.engine, &container, hooks, HOOK_TIMEOUT).await.map_err(failed)
     }
 
     /// Writes the archive to the target directory. For a bucket, returns a local file and its size instead, so that the

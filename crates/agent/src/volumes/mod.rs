@@ -1,5 +1,6 @@
 //! This host's volumes: inventory, backups and standby copies.
 
+mod backup_hooks;
 pub(crate) mod backups;
 pub(crate) mod inventory;
 pub(crate) mod locks;

@@ -178,5 +178,5 @@ fn replace(tasks: BTreeSet<TaskId>) -> Command {
 pub async fn set_stopped(context: &Context, stopped: bool, body: ServicesRequest) -> Result<Written, Failure> {
     context.store.read_barrier().await?;
     tracing::info!(services = listed(&body.services), "{}", if stopped { "stop" } else { "start" });
-    context.write(Command::SetStopped { services: body.services, stopped }).await
+    context.write(Command::SetStopped { services: body.services, stopped, temporary: false }).await
 }

@@ -82,10 +82,10 @@ pub async fn restore(
     check_restart(&state, &name, &services, node)?;
     let required = MinProtocol { version: READS_BACKUPS, feature: "stopping services for a restore" };
     admission::require_on_controllers(&state, required)?;
-    let context = context.clone();
+    let (context, temporary) = (context.clone(), state.controllers_support(RECORDS_COPIES));
     // Spawn a task, so that the services are restarted even if the client disconnects.
     let restored = tokio::spawn(async move {
-        context.propose(Command::SetStopped { services: services.clone(), stopped: true }).await?;
+        context.propose(Command::SetStopped { services: services.clone(), stopped: true, temporary }).await?;
         let mut states = context.store.watch();
         let have_ended = states.wait_for(|state| volumes::tasks(state, &name).all(|task| !state.is_up(task.node)));
         // The next check reports any task that is still running.
@@ -98,13 +98,15 @@ pub async fn restore(
         if services.is_empty() {
             return restored;
         }
-        let start = Command::SetStopped { services: services.clone(), stopped: false };
+        let start = Command::SetStopped { services: services.clone(), stopped: false, temporary };
         context.propose(start).await.map_err(|Failure(error)| {
             let result =
                 restored.as_ref().map_or_else(|failure| failure.0.message.as_str(), |_| "the volume is restored");
             Failure::new(ErrorCode::Unavailable, format!("{result}, but its services are still stopped: {error}"))
                 .with_hint("`stack start` starts them")
         })?;
+        let state = context.store.state();
+        services.retain(|key| state.services.get(key).is_some_and(|service| !service.stopped));
         Ok(RestoredVolumeView { restarted: services.into_iter().collect(), ..restored? })
     });
     restored.await.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?

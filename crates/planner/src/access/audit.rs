@@ -107,7 +107,7 @@ fn describe(state: &State, command: &Command) -> (String, Vec<Object>) {
             ("scale", replicas.iter().map(one).collect())
         }
         Command::Restart { services, .. } => ("restart", services.iter().map(service).collect()),
-        Command::SetStopped { services, stopped } => {
+        Command::SetStopped { services, stopped, .. } => {
             (either(*stopped, "stop", "start"), services.iter().map(service).collect())
         }
         Command::Commit { plan } => {

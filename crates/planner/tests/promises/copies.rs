@@ -343,7 +343,8 @@ fn volumes_that_are_apart_are_to_meet_on_the_node_of_a_host_path() {
         let mut cluster = deployed(shop([("db", mounting("db", &["x", "y", "/srv/db"]))]));
         let (task, home) = (cluster.active("shop/db")[0].id, number_of(&cluster, "shop/db"));
         cluster.say(task, |status| status.host_paths = [("/srv/db".to_owned(), true)].into());
-        let set_stopped = |stopped| Command::SetStopped { services: [key("shop/db")].into(), stopped };
+        let set_stopped =
+            |stopped| Command::SetStopped { services: [key("shop/db")].into(), stopped, temporary: false };
         cluster.must(set_stopped(true));
         cluster.settle();
         let change = VolumeChange::Settle { node: node(home % 3 + 1) };
@@ -560,7 +561,7 @@ fn a_drain_stops_no_service_while_its_dependent_is_starting() {
 
     // A dependent that is about to start waits for a short pre-copy.
     for stopped in [true, false] {
-        cluster.must(Command::SetStopped { services: [key("shop/web")].into(), stopped });
+        cluster.must(Command::SetStopped { services: [key("shop/web")].into(), stopped, temporary: false });
         cluster.settle();
     }
     assert!(cluster.active("shop/web").is_empty());

@@ -48,9 +48,9 @@ fn services_that_start_again_together_keep_their_order_unless_the_dependency_fai
     cluster.deploy(app("db:1", "web:1", on(HEALTHY)));
     cluster.settle_over_time();
     let services = ["app/db", "app/web"].map(|key| key.parse().unwrap()).into();
-    cluster.must(Command::SetStopped { services: BTreeSet::clone(&services), stopped: true });
+    cluster.must(Command::SetStopped { services: BTreeSet::clone(&services), stopped: true, temporary: false });
     cluster.settle_over_time();
-    cluster.must(Command::SetStopped { services, stopped: false });
+    cluster.must(Command::SetStopped { services, stopped: false, temporary: false });
     cluster.turn();
     let db = cluster.active("app/db").remove(0).id;
     cluster.report_phase(db, Phase::Running, "");
@@ -232,4 +232,25 @@ fn a_rollback_uses_its_own_policy() {
     assert!(cluster.active("app/web").len() >= running, "nothing was stopped before its successor is ready");
     cluster.settle_over_time();
     assert!(cluster.active("app/web").iter().all(|task| task.spec.container.image.reference == "web:1"));
+}
+
+#[test]
+fn the_end_of_a_temporary_stop_starts_no_service_that_a_user_has_stopped() {
+    // Whether each stop is temporary.
+    for (stops, stays_stopped) in [(&[true][..], false), (&[true, false], true), (&[false, true], true)] {
+        let mut cluster = Cluster::of_nodes(2);
+        cluster.deploy(app("db:1", "web:1", on(HEALTHY)));
+        cluster.settle_over_time();
+        let set = |stopped, temporary| Command::SetStopped {
+            services: ["app/web".parse().unwrap()].into(),
+            stopped,
+            temporary,
+        };
+        for temporary in stops {
+            cluster.must(set(true, *temporary));
+        }
+        cluster.must(set(false, true));
+        cluster.settle_over_time();
+        assert_eq!(cluster.active("app/web").is_empty(), stays_stopped, "{stops:?}");
+    }
 }

@@ -149,7 +149,7 @@ fn no_history_is_kept_while_an_older_controller_is_a_member() {
 #[test]
 fn a_stopped_service_keeps_its_replica_count() {
     let spec = || stack("app", [("web", service("web:1").replicas(3)), ("job", service("job:1").job(1, 0))]);
-    let stop = |stopped| Command::SetStopped { services: [key("app/web")].into(), stopped };
+    let stop = |stopped| Command::SetStopped { services: [key("app/web")].into(), stopped, temporary: false };
     let mut cluster = Cluster::of_nodes(2);
     cluster.deploy(spec());
     cluster.settle();

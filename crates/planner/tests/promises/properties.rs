@@ -150,7 +150,7 @@ impl Run {
             }
             Operation::Stop(stack, stopped) => {
                 let services = [key(&format!("{}/web", name(stack)))].into();
-                self.commit(Command::SetStopped { services, stopped })?;
+                self.commit(Command::SetStopped { services, stopped, temporary: false })?;
             }
             Operation::Availability(number, drain) => {
                 let availability = Some(if drain { Availability::Drain } else { Availability::Active });

@@ -60,9 +60,13 @@ fn a_sidecar_is_not_scaled_or_stopped_alone() {
     let scale = cluster.apply(Command::Scale { replicas: [(key("app/web"), 2)].into() }).unwrap_err().to_string();
     assert!(scale.contains("beside each task of `vpn`; scale that service instead"), "{scale}");
     cluster.refused(pair(service("vpn"), service("web").replicas(2)));
-    assert!(cluster.apply(Command::SetStopped { services: [key("app/web")].into(), stopped: true }).is_err());
+    assert!(
+        cluster
+            .apply(Command::SetStopped { services: [key("app/web")].into(), stopped: true, temporary: false })
+            .is_err()
+    );
     for (stopped, count) in [(true, 0), (false, 1)] {
-        cluster.must(Command::SetStopped { services: [key("app/vpn")].into(), stopped });
+        cluster.must(Command::SetStopped { services: [key("app/vpn")].into(), stopped, temporary: false });
         cluster.settle_over_time();
         assert_paired(&cluster, count);
     }

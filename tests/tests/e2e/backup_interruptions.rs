@@ -1,0 +1,60 @@
+//! What other clients and restarts do to a backup or a restore in progress.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Child, Stdio};
+
+use stack_testkit::namespaced::{NamespacedCluster, text};
+
+use crate::cluster;
+use crate::storage::{must, project};
+
+/// Deploys `shop/db` with backups of `shop_rows`. Returns the volume's directory.
+fn deploy_with_backups(cluster: &NamespacedCluster, service_keys: &str, backup_keys: &str) -> PathBuf {
+    let file = project(cluster, &[("db", &format!("volumes: ['rows:/data'], {service_keys}"))]);
+    let to = cluster.scratch().join("backups");
+    let backup = format!("rows: {{x-stack-backup: {{schedule: '0 3 1 1 *', to: {to:?}, {backup_keys}}}}}");
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", &backup)).unwrap();
+    must(cluster, &["deploy", &file, "--stable", "0s"]);
+    cluster.host_directory("node2").join("state/volumes/shop_rows/_data")
+}
+
+fn spawn(cluster: &NamespacedCluster, arguments: &[&str]) -> Child {
+    cluster.command(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+#[test]
+fn after_runs_also_if_the_task_is_replaced_or_stackd_restarts() {
+    let cluster = cluster(2, 1, &[]);
+    let hooks =
+        "before: [{command: [sh, -c, 'touch /data/locked; sleep 9999']}], after: [{command: [rm, /data/locked]}]";
+    let lock = deploy_with_backups(&cluster, "", hooks).join("locked");
+    let interruptions: [&dyn Fn(); 2] =
+        [&|| drop(must(&cluster, &["restart", "shop/db"])), &|| drop(cluster.dev(&["restart", "node2", "--daemon"]))];
+    for interrupt in interruptions {
+        let backup = spawn(&cluster, &["backup", "run", "shop_rows"]);
+        cluster.wait("`before`", || fs::metadata(&lock));
+        interrupt();
+        cluster.wait("`after`", || (!lock.exists()).then_some(()).ok_or("still locked"));
+        let output = backup.wait_with_output().unwrap();
+        assert!(!output.status.success(), "{}", text(&output));
+    }
+    cluster.down();
+}
+
+#[test]
+fn a_service_that_is_stopped_during_a_restore_stays_stopped() {
+    let cluster = cluster(2, 1, &[]);
+    let script =
+        "trap \"touch /data/stopping; until test -e /data/go; do sleep 0.1; done; exit\" TERM; sleep 9999 & wait";
+    let data = deploy_with_backups(&cluster, &format!("stop_grace_period: 10m, command: [sh, -c, '{script}']"), "");
+    must(&cluster, &["backup", "run", "shop_rows"]);
+    let restore = spawn(&cluster, &["backup", "restore", "shop_rows"]);
+    cluster.wait("the stop of the restore", || fs::metadata(data.join("stopping")));
+    must(&cluster, &["stop", "shop/db", "--detach"]);
+    fs::write(data.join("go"), "").unwrap();
+    let output = restore.wait_with_output().unwrap();
+    assert!(output.status.success() && !data.join("go").exists(), "{}", text(&output));
+    assert_eq!(cluster.json(&["services", "shop"])[0]["stopped"], true);
+    cluster.down();
+}
