@@ -20,6 +20,7 @@ const MAX_RUNS: usize = 20;
 const MAX_DELAY: Milliseconds = Milliseconds::from_seconds(30);
 /// A run fails when nodes have rejected one of its tasks this often.
 const MAX_REJECTIONS: usize = 3;
+const NO_REPLICAS: &str = "the job is scaled to 0";
 
 /// The schedule state of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,6 +95,8 @@ pub(crate) fn plan(state: &State, key: &ServiceKey, service: &Service, now: Time
     let startable = runs.history.iter().filter_map(|run| run.ended_at).fold(due, Timestamp::max);
     let skip = if let Some(run) = runs.active() {
         Some(format!("run {} was still active", run.id))
+    } else if service.spec.mode.slots() == Some(0) {
+        Some(NO_REPLICAS.to_owned())
     } else if schedule.missed_fires == MissedFires::Skip && now.since(startable) > MAX_DELAY {
         Some(format!("it was missed by {}", now.since(due)))
     } else {
@@ -108,8 +111,14 @@ fn result(state: &State, key: &ServiceKey, service: &Service) -> Option<(RunOutc
         return Some((RunOutcome::Failed, Some("the job was stopped".to_owned())));
     }
     let is_away = |slot: &Slot| matches!(slot, Slot::Node(node) if state.nodes.get(node).is_none_or(|node| node.readiness == Readiness::Down));
+    let mut slots = desired_slots(state, key, service);
+    slots.retain(|slot| !is_away(slot));
+    if slots.is_empty() {
+        let reason = if service.spec.mode.slots().is_some() { NO_REPLICAS } else { "no host can run the job" };
+        return Some((RunOutcome::Failed, Some(reason.to_owned())));
+    }
     let mut failure = None;
-    for slot in desired_slots(state, key, service).into_iter().filter(|slot| !is_away(slot)) {
+    for slot in slots {
         if has_succeeded(state, key, service, slot) {
             continue;
         }

@@ -100,7 +100,12 @@ async fn start(session: &Session, name: &str, WaitArguments { detach, timeout }:
             )));
         }
         Some(job) if job.schedule.is_none() => {
-            return restart::restart(session, &[key.to_string()], detach, timeout).await.map(drop);
+            restart::restart(session, &[key.to_string()], detach, timeout).await?;
+            // A job without tasks has converged, but has not run.
+            let services: Vec<ServiceView> = client.invoke(routes::SERVICES, &[], QUICK).await?;
+            let has_tasks = services.iter().any(|job| job.key == key && job.desired > 0);
+            let message = format!("{key} has not completed: it is scaled to 0 or removed, or no host can run it");
+            return if has_tasks { Ok(()) } else { Err(Failure::new(ExitCode::NotConverged, message)) };
         }
         Some(_) => {}
     }

@@ -90,3 +90,14 @@ fn a_manual_run_is_stopped_after_the_timeout() {
     assert_eq!((after(&mut cluster, 4_999), cluster.active(JOB).len()), (vec![Running], 1));
     assert_eq!((after(&mut cluster, 1), cluster.active(JOB).len()), (vec![TimedOut], 0));
 }
+
+#[test]
+fn no_run_of_a_job_without_replicas_succeeds() {
+    let mut cluster = scheduled(JobSchedule::default());
+    assert_eq!(after(&mut cluster, MINUTE), [Running]);
+    cluster.must(Command::Scale { replicas: [(key(JOB), 0)].into() });
+    assert_eq!(after(&mut cluster, 1), [Failed]);
+    assert_eq!(after(&mut cluster, MINUTE), [Failed, Skipped]);
+    cluster.must(Command::RunJob { service: key(JOB) });
+    assert_eq!(after(&mut cluster, 1), [Failed, Skipped, Failed]);
+}
