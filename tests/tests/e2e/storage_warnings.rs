@@ -302,6 +302,9 @@ fn the_run_of_a_job_fails_if_another_client_stops_it() {
     let output = run.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(4), "{}", text(&output));
     assert!(text(&output).contains("shop/job was stopped in the meantime"), "{}", text(&output));
+    must(&cluster, &["scale", "shop/job=0"]);
+    let output = text(&cluster.stack(&["job", "run", "shop/job"]));
+    assert!(output.contains("shop/job has not completed: it is scaled to 0"), "{output}");
     cluster.down();
 }
 
@@ -450,6 +453,11 @@ fn the_removal_of_a_host_says_how_to_save_the_volume_of_a_global_service() {
     let archive = cluster.scratch().join("rows.tar");
     must(&cluster, &["volume", "backup", "shop_rows", archive.to_str().unwrap(), "--node", "node2"]);
     assert!(String::from_utf8_lossy(&fs::read(archive).unwrap()).contains("precious"));
+    cluster.dev(&["kill", "node2"]);
+    wait_for_readiness(&cluster, "node2", "down");
+    must(&cluster, &["node", "activate", "node2"]);
+    let status = text(&cluster.stack(&["status"]));
+    assert!(status.contains("it has its own data of global services in shop_rows"), "{status}");
     assert!(must(&cluster, &["node", "rm", "--force", "node2"]).contains("the only copy of volume shop_rows"));
     cluster.down();
 }

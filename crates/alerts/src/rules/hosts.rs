@@ -74,7 +74,11 @@ fn down(state: &State, node: &Node) -> Finding {
     let inherited = copies::inherited_by_global(state, node.id).map(|(volume, service)| {
         format!("it has the data of volume {volume}, which {service} lacks on the other hosts")
     });
-    down.details([silent]).details(replaced).details(unverified).details(inherited)
+    let global: Vec<&str> =
+        copies::of_host(state, node.id).filter(|(_, is_needed)| *is_needed).map(|(volume, _)| volume).collect();
+    let global =
+        (!global.is_empty()).then(|| format!("it has its own data of global services in {}", global.join(", ")));
+    down.details([silent]).details(replaced).details(unverified).details(inherited).details(global)
 }
 
 fn missing_controller(state: &State, node: &Node, risk: &str) -> Finding {
