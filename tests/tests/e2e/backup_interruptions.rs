@@ -42,19 +42,49 @@ fn after_runs_also_if_the_task_is_replaced_or_stackd_restarts() {
     cluster.down();
 }
 
+/// Returns a restore that waits for the end of `shop/db`, which follows once the volume's directory has the file `go`.
+fn restore_with_slow_stop(cluster: &NamespacedCluster) -> (Child, PathBuf) {
+    let script =
+        "trap \"touch /data/stopping; until test -e /data/go; do sleep 0.1; done; exit\" TERM; sleep 9999 & wait";
+    let data = deploy_with_backups(cluster, &format!("stop_grace_period: 10m, command: [sh, -c, '{script}']"), "");
+    must(cluster, &["backup", "run", "shop_rows"]);
+    let restore = spawn(cluster, &["backup", "restore", "shop_rows"]);
+    cluster.wait("the stop of the restore", || fs::metadata(data.join("stopping")));
+    (restore, data)
+}
+
 #[test]
 fn a_service_that_is_stopped_during_a_restore_stays_stopped() {
     let cluster = cluster(2, 1, &[]);
-    let script =
-        "trap \"touch /data/stopping; until test -e /data/go; do sleep 0.1; done; exit\" TERM; sleep 9999 & wait";
-    let data = deploy_with_backups(&cluster, &format!("stop_grace_period: 10m, command: [sh, -c, '{script}']"), "");
-    must(&cluster, &["backup", "run", "shop_rows"]);
-    let restore = spawn(&cluster, &["backup", "restore", "shop_rows"]);
-    cluster.wait("the stop of the restore", || fs::metadata(data.join("stopping")));
+    let (restore, data) = restore_with_slow_stop(&cluster);
     must(&cluster, &["stop", "shop/db", "--detach"]);
     fs::write(data.join("go"), "").unwrap();
     let output = restore.wait_with_output().unwrap();
     assert!(output.status.success() && !data.join("go").exists(), "{}", text(&output));
     assert_eq!(cluster.json(&["services", "shop"])[0]["stopped"], true);
     cluster.down();
+}
+
+#[test]
+fn a_start_or_the_end_of_its_client_cancels_a_restore() {
+    for is_killed in [false, true] {
+        let cluster = cluster(2, 1, &[]);
+        let (mut restore, data) = restore_with_slow_stop(&cluster);
+        if is_killed {
+            restore.kill().unwrap();
+        } else {
+            must(&cluster, &["start", "shop/db", "--detach"]);
+        }
+        let output = text(&restore.wait_with_output().unwrap());
+        assert!(is_killed || output.contains("`shop/db` was started during the restore"), "{output}");
+        cluster.wait("the start", || {
+            let service = cluster.json(&["services", "shop"])[0].clone();
+            (service["stopped"] != true).then_some(()).ok_or(service)
+        });
+        fs::write(data.join("go"), "").unwrap();
+        must(&cluster, &["stop", "shop"]);
+        must(&cluster, &["start", "shop"]);
+        assert!(data.join("stopping").exists(), "the data was replaced");
+        cluster.down();
+    }
 }

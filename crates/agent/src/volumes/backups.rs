@@ -122,6 +122,10 @@ impl Saver {
             };
             let read = read.await;
             let after = self.hooks.run_after(name).await;
+            let read = read.map_err(|Rejection(mut error)| {
+                error.message.extend(after.as_ref().err().map(|reason| format!("; `after`: {reason}")));
+                Rejection(error)
+            });
             if let Some((mut copy, size)) = read? {
                 place.write(&file, &mut copy, Some(size)).await.map_err(failed)?;
             }

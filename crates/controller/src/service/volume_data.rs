@@ -17,6 +17,7 @@ use stack_planner::moves::{Transfer, VolumeChange, node_name};
 use stack_planner::protocol::MinProtocol;
 use stack_planner::volumes::{self, Volume, carrying, copies, location};
 use stack_planner::{Command, Rejected, matches_constraints};
+use tokio_util::sync::CancellationToken;
 
 use super::nodes::find_node;
 use super::proxy::{self, Forwarded, Proxied};
@@ -83,14 +84,17 @@ pub async fn restore(
     let required = MinProtocol { version: READS_BACKUPS, feature: "stopping services for a restore" };
     admission::require_on_controllers(&state, required)?;
     let (context, temporary) = (context.clone(), state.controllers_support(RECORDS_COPIES));
-    // Spawn a task, so that the services are restarted even if the client disconnects.
+    // If the client disconnects, the restore is cancelled. It is spawned so that the services are restarted nevertheless.
+    let disconnected = CancellationToken::new();
+    let _client = disconnected.clone().drop_guard();
     let restored = tokio::spawn(async move {
         context.propose(Command::SetStopped { services: services.clone(), stopped: true, temporary }).await?;
-        let mut states = context.store.watch();
-        let have_ended = states.wait_for(|state| volumes::tasks(state, &name).all(|task| !state.is_up(task.node)));
-        // The next check reports any task that is still running.
-        let _ = tokio::time::timeout(STOP_TIMEOUT, have_ended).await;
-        let restored = replace_data(&context, &name, node, upload).await;
+        let replace = async {
+            wait_until_stopped(&context, &name).await?;
+            replace_data(&context, &name, node, upload).await
+        };
+        let restored = disconnected.run_until_cancelled(replace).await;
+        let restored = restored.unwrap_or_else(|| Err(Failure::new(ErrorCode::Conflict, "the restore was cancelled")));
         // A deploy may have removed or renamed some meanwhile.
         let state = context.store.state();
         let mut services = services;
@@ -110,6 +114,22 @@ pub async fn restore(
         Ok(RestoredVolumeView { restarted: services.into_iter().collect(), ..restored? })
     });
     restored.await.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?
+}
+
+/// Fails as soon as a service of the volume is started. A restore that kept waiting would replace its newer data at any later stop.
+async fn wait_until_stopped(context: &Context, name: &str) -> Result<(), Failure> {
+    let started = |state: &stack_planner::State| {
+        let mut services = volumes::services(state, name);
+        services.find(|(_, service, _)| !service.stopped && !service.removing).map(|(key, ..)| key.clone())
+    };
+    let mut states = context.store.watch();
+    let is_over = states
+        .wait_for(|state| started(state).is_some() || volumes::tasks(state, name).all(|task| !state.is_up(task.node)));
+    // The next check reports any task that is still running.
+    let _ = tokio::time::timeout(STOP_TIMEOUT, is_over).await;
+    let Some(service) = started(&context.store.state()) else { return Ok(()) };
+    let message = format!("`{service}` was started during the restore, so volume `{name}` is unchanged");
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint("restore it again, without a deploy or a start meanwhile"))
 }
 
 /// Pure. A move copies the data that a restore would replace. One whose source is down is abandoned instead.
