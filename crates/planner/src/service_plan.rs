@@ -159,9 +159,11 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
             let (task, version) = (candidate.task, self.version(candidate.is_stable));
             let has_moved = match blocker.filter(|_| task.status.ready && !self.is_pinned(version, task)) {
                 None => self.replace(placing, &candidate),
-                // The other replica may never recover, so this one moves without downtime instead.
+                // The other replica may never recover, so this one moves without downtime instead. A task that only
+                // lacks its affinity waits: no surge is applied for it.
                 Some(Blocker { is_failing: true, .. })
-                    if rollout::can_overlap(self.state, self.key, version, task)
+                    if drain::is_on_drained_node(self.state, task)
+                        && rollout::can_overlap(self.state, self.key, version, task)
                         && self.state.controllers_support(RELEASES) =>
                 {
                     let start = placing.select(version).start(task.slot, &candidate.avoid);

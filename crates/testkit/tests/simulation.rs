@@ -87,7 +87,11 @@ fn releases_are_judged_correctly_and_never_stop_healing() {
 #[test]
 fn capacities_and_affinities_hold_while_tasks_are_rebalanced() {
     let play = |seed: u64| run_placement(Settings { seed, faults: seed % 2 == 1, traced: false });
-    let moves: u64 = seeds(40).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")).moves).sum();
+    let regression = from_environment("SIMULATION_SEED").is_none().then_some(121);
+    let moves: u64 = seeds(40)
+        .chain(regression)
+        .map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")).moves)
+        .sum();
     assert!(moves >= seeds(5).end || from_environment("SIMULATION_SEED").is_some(), "only {moves} moves");
 }
 
