@@ -31,9 +31,10 @@ impl IntoResponse for Rejection {
 pub(crate) fn volume_rejection(error: &VolumeDataError) -> Rejection {
     let code = match error {
         VolumeDataError::Volume(error) => code_of(error),
-        VolumeDataError::Elsewhere { .. } | VolumeDataError::InUse { .. } | VolumeDataError::Taken { .. } => {
-            ErrorCode::Conflict
-        }
+        VolumeDataError::Elsewhere { .. }
+        | VolumeDataError::InUse { .. }
+        | VolumeDataError::Taken { .. }
+        | VolumeDataError::Overtaken { .. } => ErrorCode::Conflict,
         VolumeDataError::Archive(_)
         | VolumeDataError::Compression(_)
         | VolumeDataError::CutOff

@@ -1,13 +1,14 @@
 //! What other clients and restarts do to a backup or a restore in progress.
 
 use std::fs;
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
 use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
-use crate::storage::{must, project};
+use crate::storage::{deploy, must, project, shell};
 
 /// Deploys `shop/db` with backups of `shop_rows`. Returns the volume's directory.
 fn deploy_with_backups(cluster: &NamespacedCluster, service_keys: &str, backup_keys: &str) -> PathBuf {
@@ -47,6 +48,8 @@ fn restore_with_slow_stop(cluster: &NamespacedCluster) -> (Child, PathBuf) {
     let script =
         "trap \"touch /data/stopping; until test -e /data/go; do sleep 0.1; done; exit\" TERM; sleep 9999 & wait";
     let data = deploy_with_backups(cluster, &format!("stop_grace_period: 10m, command: [sh, -c, '{script}']"), "");
+    // Too large for one read of the controller, and small enough for the socket buffers.
+    shell(cluster, "shop/db", "head -c 100000 /dev/urandom >/data/rows");
     must(cluster, &["backup", "run", "shop_rows"]);
     let restore = spawn(cluster, &["backup", "restore", "shop_rows"]);
     cluster.wait("the stop of the restore", || fs::metadata(data.join("stopping")));
@@ -87,4 +90,36 @@ fn a_start_or_the_end_of_its_client_cancels_a_restore() {
         assert!(data.join("stopping").exists(), "the data was replaced");
         cluster.down();
     }
+}
+
+#[test]
+fn a_restore_fails_if_a_task_has_run_meanwhile() {
+    let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    shell(&cluster, "shop/db", "head -c 100000 /dev/urandom >/data/rows");
+    let file = cluster.scratch().join("rows.tar");
+    must(&cluster, &["volume", "backup", "shop_rows", file.to_str().unwrap()]);
+    let archive = fs::read(file).unwrap();
+    for node in ["node2", "node1"] {
+        must(&cluster, &["stop", "shop"]);
+        let mut command = cluster.command(&["volume", "restore", "shop_rows", "-", "--node", node]);
+        let mut restore = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let (mut input, (first, rest)) = (restore.stdin.take().unwrap(), archive.split_at(archive.len() / 2));
+        input.write_all(first).unwrap();
+        let volumes = cluster.host_directory(node).join("state/volumes");
+        cluster.wait("the unpacking", || {
+            let mut entries = fs::read_dir(&volumes).into_iter().flatten().flatten();
+            entries.find(|entry| entry.file_name() != "shop_rows" && entry.path().join("_data").exists()).ok_or(())
+        });
+        must(&cluster, &["start", "shop"]);
+        shell(&cluster, "shop/db", &format!("echo {node} >/data/rows"));
+        must(&cluster, &["stop", "shop"]);
+        input.write_all(rest).unwrap();
+        drop(input);
+        let output = restore.wait_with_output().unwrap();
+        assert!(!output.status.success() && text(&output).contains("during the restore"), "{}", text(&output));
+        must(&cluster, &["start", "shop"]);
+        assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), node);
+    }
+    cluster.down();
 }

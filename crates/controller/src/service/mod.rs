@@ -44,6 +44,7 @@ mod partial_deploy;
 mod permissions;
 mod preview;
 pub mod proxy;
+mod read_ahead;
 pub mod rebalance;
 pub mod registry;
 pub mod releases;

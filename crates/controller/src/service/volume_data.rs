@@ -16,13 +16,13 @@ use stack_model::{Node, NodeId, Readiness, ServiceKey};
 use stack_planner::moves::{Transfer, VolumeChange, node_name};
 use stack_planner::protocol::MinProtocol;
 use stack_planner::volumes::{self, Volume, carrying, copies, location};
-use stack_planner::{Command, Rejected, matches_constraints};
+use stack_planner::{Command, Rejected, inventory, matches_constraints};
 use tokio_util::sync::CancellationToken;
 
 use super::nodes::find_node;
 use super::proxy::{self, Forwarded, Proxied};
 use super::volumes::{ask_host, holders, unknown, wait_for_ends};
-use super::{Context, Failure, admission, hosts};
+use super::{Context, Failure, admission, hosts, read_ahead};
 
 /// The timeout for stopping tasks before a restore.
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -90,7 +90,7 @@ pub async fn restore(
     let restored = tokio::spawn(async move {
         context.propose(Command::SetStopped { services: services.clone(), stopped: true, temporary }).await?;
         let replace = async {
-            wait_until_stopped(&context, &name).await?;
+            let upload = read_ahead::during(upload, wait_until_stopped(&context, &name)).await?;
             replace_data(&context, &name, node, upload).await
         };
         let restored = disconnected.run_until_cancelled(replace).await;
@@ -193,7 +193,7 @@ async fn replace_data(
     upload: Forwarded,
 ) -> Result<RestoredVolumeView, Failure> {
     let before = context.store.state();
-    wait_for_ends(context, name, |node| before.is_up(node)).await?;
+    let upload = read_ahead::during(upload, wait_for_ends(context, name, |node| before.is_up(node))).await?;
     // The command's revision becomes the data's generation, which must exceed that of every task that used the volume.
     let state = context.store.state();
     check_not_moving(&state, name)?;
@@ -222,6 +222,18 @@ async fn replace_data(
         let message =
             format!("volume `{name}` was moved during the restore, so its services may not get the restored data");
         return Err(Failure::new(ErrorCode::Conflict, message).with_hint("restore it again when the move has ended"));
+    }
+    let was_used = |home: &&&Node| {
+        let generation = |state| inventory::expected(state, name, home.id).generation;
+        home.id != node.id && generation(&after) > generation(&state).max(state.revision)
+    };
+    if let Some(home) = homes.iter().find(was_used) {
+        let message = format!("a task has used volume `{name}` on {} during the restore, so it stays there", home.name);
+        let hint = format!(
+            "stop its services and jobs, and restore it again, or remove the restored copy: `stack volume rm {name} --node {}`",
+            node.name
+        );
+        return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
     }
     if settles {
         context.propose(settle).await?;

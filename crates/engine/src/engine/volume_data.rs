@@ -271,6 +271,7 @@ impl VolumeData<'_> {
         archive: &mut (impl AsyncRead + Send + Unpin),
     ) -> Result<Option<String>, VolumeDataError> {
         let only_own = origin == Origin::Move;
+        let initial = self.engine.volumes().inspect_local(name).ok().map(|volume| volume.generation);
         let check = {
             let (engine, name) = (self.engine.clone(), name.to_owned());
             move || match engine.volumes().inspect_local(&name) {
@@ -279,6 +280,10 @@ impl VolumeData<'_> {
                 }
                 // An earlier attempt completed, and its tasks may have written since.
                 Ok(_) if only_own => Ok(true),
+                // The generation of the restore would be too low for later tasks, or undo a restore that has succeeded.
+                Ok(volume) if Some(volume.generation) != initial => {
+                    Err(VolumeDataError::Overtaken { name: name.clone() })
+                }
                 Ok(_) => engine.volume_data().check_stopped(&name).map(|()| false),
                 Err(VolumeDataError::Volume(VolumeError::Missing { .. })) => Ok(false),
                 Err(error) => Err(error),

@@ -43,6 +43,10 @@ pub enum VolumeDataError {
     /// A volume with this name holds different data.
     #[error("this host has a different volume named `{name}`: remove it first")]
     Taken { name: String },
+    #[error(
+        "a task has started with volume `{name}` during the restore, or another restore has replaced it: stop its services and jobs, and restore it again"
+    )]
+    Overtaken { name: String },
     #[error("could not pause a container that uses the volume")]
     Pause(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
