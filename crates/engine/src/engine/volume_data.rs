@@ -309,6 +309,10 @@ impl VolumeData<'_> {
                     return Err(busy(&volume));
                 }
             };
+            // Unpacking may outlast the client. The leader of a move still wants the data.
+            if !only_own && abandoned.is_cancelled() {
+                return Err(VolumeDataError::Interrupted);
+            }
             // A container may have started in the meantime.
             if check()? {
                 return Ok(None);
