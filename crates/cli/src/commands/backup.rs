@@ -91,14 +91,23 @@ pub fn newest<'a>(backups: &'a [StoredBackupView], of: &str) -> Result<&'a Store
     }
 }
 
+/// Pure. `VOLUME.SUFFIX` is the copy of a host, or another volume with a dot in its name, so only the user chooses it.
+fn newest_of_volume<'a>(backups: &'a [StoredBackupView], volume: &str) -> Result<&'a str, Failure> {
+    let name = &newest(backups, &format!("volume `{volume}`"))?.name;
+    let suffix = BackupName::parse(name).and_then(|parts| parts.volume?.strip_prefix(volume)?.strip_prefix('.'));
+    if suffix.is_some_and(|suffix| suffix.parse::<u32>().is_err()) {
+        return Err(Failure::new(ExitCode::Usage, format!("no backup has the exact name of volume `{volume}`"))
+            .with_hint(format!("if {name} is one of it, specify that after the volume")));
+    }
+    Ok(name)
+}
+
 /// Opens a backup and returns its name and decrypted content.
 async fn open(session: &Session, choice: &BackupChoice) -> Result<(String, ByteStream), Failure> {
     let (place, volume) = (place(&choice.source)?, choice.volume.as_str());
     let name = match &choice.backup {
         Some(name) => name.clone(),
-        None => {
-            newest(&list(session, place.as_ref(), Some(volume)).await?, &format!("volume `{volume}`"))?.name.clone()
-        }
+        None => newest_of_volume(&list(session, place.as_ref(), Some(volume)).await?, volume)?.to_owned(),
     };
     let parts = BackupName::parse(&name).filter(|parts| parts.volume.is_some()).ok_or_else(|| {
         Failure::new(ExitCode::Usage, format!("`{name}` is not the name of a volume backup"))
@@ -165,5 +174,13 @@ mod tests {
         all.push(backup("rows-20261225T030000Z-bb.tar.zst"));
         assert!(newest(&all, "rows").unwrap_err().message.contains("2 different series"));
         assert!(newest(&[], "rows").is_err());
+    }
+
+    #[test]
+    fn the_backup_of_a_volume_with_a_longer_name_is_not_chosen() {
+        for (stem, is_chosen) in [("rows", true), ("rows.1", true), ("rows.cache", false)] {
+            let all = [StoredBackupView { name: format!("{stem}-20261224T030000Z-aa.tar.zst"), size_bytes: 1 }];
+            assert_eq!(newest_of_volume(&all, "rows").is_ok(), is_chosen, "{stem}");
+        }
     }
 }
