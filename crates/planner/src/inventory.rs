@@ -129,6 +129,20 @@ pub(crate) fn refresh(state: &mut State, name: &str, node: NodeId) {
     }
 }
 
+/// Records which copies a task without a claim has started with, so that their loss is noticed. They were reported before their
+/// records existed.
+pub(crate) fn identify_unclaimed(state: &mut State, task: &Task, report: &Report) {
+    let is_current = state.generations.get(&report.node) == Some(&report.generation);
+    if task.claim.is_some() || !is_current || !state.controllers_support(RECORDS_COPIES) {
+        return;
+    }
+    for name in volumes::local_volumes(&task.spec, task.slot) {
+        if reported(state, &name, task.node).is_some_and(|copy| !copy.outdated) {
+            refresh(state, &name, task.node);
+        }
+    }
+}
+
 /// Marks the copies of a dropped record as outdated so that they are not adopted. A volume that a user substituted for
 /// the expected one is exempt.
 pub(crate) fn give_up(state: &mut State, name: &str) {

@@ -49,6 +49,7 @@ mod stack_files;
 mod standby;
 mod storage;
 mod storage_offline;
+mod storage_replicas;
 mod storage_restores;
 mod storage_warnings;
 mod subnets;

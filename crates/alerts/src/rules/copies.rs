@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::ServiceKey;
 use stack_model::alert::{AlertKind, DATA_KEY};
+use stack_model::{ServiceKey, Task};
 use stack_planner::State;
 use stack_planner::moves::node_name;
 use stack_planner::volumes::copies::{self, FormerStandby, Stranded};
@@ -16,6 +16,7 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
     let mut findings: Vec<Finding> = copies::stranded(state).map(|found| stranded(state, &found)).collect();
     findings.extend(copies::former_standbys(state).map(|found| former_standby(state, found)));
     findings.extend(copies::possibly_moved(state).iter().map(|(key, name)| possibly_moved(state, key, name)));
+    findings.extend(copies::vanished(state).map(|(name, task)| vanished(state, name, task)));
     for stack in state.stacks.keys() {
         for split in groups::splits(state, stack) {
             let name = &split.storage;
@@ -38,6 +39,17 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn vanished(state: &State, name: &str, task: &Task) -> Finding {
+    let (service, stack, node) = (&task.service, &task.service.stack, node_name(state, task.node));
+    let summary = format!("{node} has lost its copy of volume {name}, and {service} runs there with a new one");
+    let hint = format!(
+        "`stack backup restore {name} BACKUP --node {node}` restores that copy; \
+         `stack stop {stack} && stack volume rm {name} --node {node} && stack start {stack}` begins with an empty one"
+    );
+    Finding::new(format!("{DATA_KEY}vanished:{name}:{node}"), AlertKind::MissingReplicas, name, summary, hint)
+        .of_stack(Some(stack))
 }
 
 fn possibly_moved(state: &State, service: &ServiceKey, name: &str) -> Finding {
@@ -77,7 +89,7 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
     } else {
         let mount = state.volumes.get(*name).and_then(Volume::anonymous);
         let place = mount.map(|mount| format!(" (anonymous, at {})", mount.path)).unwrap_or_default();
-        // A restore would replace the copies of all replicas.
+        // With several copies, it is unknown which one to replace.
         let has_one_copy = |present: &&str| copies::current_nodes(state, present).len() <= 1;
         let back = copies::successor(state, name).filter(has_one_copy).map(|present| {
             let users = copies::deployed_users(state, present).into_iter().map(|(key, ..)| key.stack.as_str());

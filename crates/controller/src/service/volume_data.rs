@@ -74,6 +74,7 @@ pub async fn restore(
     let state = context.read().await?;
     check_not_moving(&state, &name)?;
     let node = restore_target(&state, &name, query.node.as_deref())?.id;
+    is_one_of_several(&state, &name, node)?;
     let running =
         volumes::services(&state, &name).filter(|(_, service, _)| query.stop && !service.stopped && !service.removing);
     let services: BTreeSet<ServiceKey> = running.map(|(key, ..)| key.clone()).collect();
@@ -163,6 +164,24 @@ fn check_restart(
     }
 }
 
+/// Pure. Whether each host has its own copy, as for replicas or a global service. A restore then replaces only that of its node.
+fn is_one_of_several(state: &stack_planner::State, name: &str, node: NodeId) -> Result<bool, Failure> {
+    let slots: Vec<_> = copies::deployed_users(state, name).iter().map(|(_, user, _)| user.spec.mode.slots()).collect();
+    if !slots.is_empty() && slots.iter().all(Option::is_none) && !state.volumes.contains_key(name) {
+        return Ok(true);
+    }
+    let homes = homes(state, name);
+    if homes.len() <= 1 || slots.iter().all(|slots| slots.is_some_and(|count| count <= 1)) {
+        return Ok(false);
+    }
+    let has_copy = homes.iter().any(|home| home.id == node);
+    if has_copy || !homes.iter().any(|home| state.is_up(home.id)) {
+        return Ok(has_copy);
+    }
+    let hint = format!("no replica uses a copy on {}; specify one of them with `--node`", node_name(state, node));
+    Err(several(name, &homes).with_hint(hint))
+}
+
 fn restore_target<'a>(state: &'a stack_planner::State, name: &str, node: Option<&str>) -> Result<&'a Node, Failure> {
     let node = match (node, homes(state, name).as_slice()) {
         (Some(node), _) => find_node(state, node)?,
@@ -197,9 +216,12 @@ async fn replace_data(
     // The command's revision becomes the data's generation, which must exceed that of every task that used the volume.
     let state = context.store.state();
     check_not_moving(&state, name)?;
-    let (node, homes) = (find_node(&state, &node.to_string())?, homes(&state, name));
-    let settles = homes.iter().map(|node| node.id).ne([node.id])
-        || state.volumes.get(name).is_none_or(|found| !found.is_on(node.id));
+    let (node, all_homes) = (find_node(&state, &node.to_string())?, copies::current_nodes(&state, name));
+    let keeps_others = is_one_of_several(&state, name, node.id)?;
+    let homes = if keeps_others { vec![node] } else { homes(&state, name) };
+    let settles = !keeps_others
+        && (homes.iter().map(|node| node.id).ne([node.id])
+            || state.volumes.get(name).is_none_or(|found| !found.is_on(node.id)));
     let settle = Command::ChangeVolume { name: name.to_owned(), change: VolumeChange::Settle { node: node.id } };
     if settles {
         context.check(&state, &settle)?;
@@ -217,7 +239,7 @@ async fn replace_data(
     let after = context.read().await?;
     let now = copies::current_nodes(&after, name);
     if check_not_moving(&after, name).is_err()
-        || !now.iter().all(|other| *other == node.id || homes.iter().any(|home| home.id == *other))
+        || !now.iter().all(|other| *other == node.id || all_homes.contains(other))
     {
         let message =
             format!("volume `{name}` was moved during the restore, so its services may not get the restored data");

@@ -100,6 +100,7 @@ pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
         let (spec, started) = (Arc::clone(&task.spec), (begins && !is_unconfirmed).then(|| task.clone()));
         if let Some(task) = started {
             tracking::note(state, &task, with_paths);
+            inventory::identify_unclaimed(state, &task, report);
         }
         if has_ended {
             end_draining(state, id);

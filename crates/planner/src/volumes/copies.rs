@@ -363,6 +363,20 @@ pub fn anonymous_left_by<'a>(state: &'a State, key: &ServiceKey) -> impl Iterato
     })
 }
 
+/// The copies that have vanished from their nodes, each with a running task that has got a new one. Replicas do not wait for theirs.
+pub fn vanished(state: &State) -> impl Iterator<Item = (&str, &Task)> {
+    let named = state.volumes.iter().filter(|(_, volume)| volume.kind == VolumeKind::Named);
+    let recorded = named.flat_map(|(name, volume)| volume.nodes().into_iter().map(move |node| (name.as_str(), node)));
+    recorded.filter(|(name, node)| state.is_up(*node) && inventory::is_missing(state, name, *node)).filter_map(
+        |(name, node)| {
+            inventory::reported(state, name, node)?;
+            spec(state, name).filter(|volume| !volume.start_empty)?;
+            let runs = |task: &&Task| task.node == node && task.is_active() && task.status.phase == Phase::Running;
+            Some((name, super::users(state, name).find(runs)?))
+        },
+    )
+}
+
 /// Data that a deployed service has continued without.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stranded<'a> {

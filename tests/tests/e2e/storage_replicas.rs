@@ -1,0 +1,70 @@
+//! Volumes of which each host has its own copy.
+
+use std::fs;
+
+use stack_testkit::namespaced::{NamespacedCluster, text};
+
+use crate::cluster;
+use crate::storage::{deploy, follow, must, wait_for_volume};
+
+const WORKERS: [&str; 2] = ["node2", "node3"];
+const ON_WORKERS: &str = "constraints: [node.role == worker]";
+
+/// Runs `shop/db` on both workers, and writes the name of each into its copy.
+fn deploy_on_each_worker(cluster: &NamespacedCluster, policy: &str) {
+    deploy(cluster, &[("db", &format!("volumes: ['rows:/data'], deploy: {{{policy}}}"))]);
+    for host in WORKERS {
+        fs::write(rows_file(cluster, host), host).unwrap();
+    }
+}
+
+fn replicas() -> String {
+    format!("replicas: 2, placement: {{max_replicas_per_node: 1, {ON_WORKERS}}}")
+}
+
+fn rows_file(cluster: &NamespacedCluster, host: &str) -> std::path::PathBuf {
+    cluster.host_directory(host).join("state/volumes/shop_rows/_data/rows")
+}
+
+#[test]
+fn the_restore_of_one_copy_keeps_the_others() {
+    for policy in [replicas(), format!("mode: global, placement: {{{ON_WORKERS}}}")] {
+        let cluster = cluster(3, 1, &[]);
+        deploy_on_each_worker(&cluster, &policy);
+        let archive = cluster.file("rows.tar", "");
+        fs::remove_file(&archive).unwrap();
+        must(&cluster, &["volume", "backup", "shop_rows", &archive, "--node", "node3"]);
+        fs::write(rows_file(&cluster, "node3"), "damaged").unwrap();
+        must(&cluster, &["stop", "shop"]);
+        if policy == replicas() {
+            let output = text(&cluster.stack(&["volume", "restore", "shop_rows", &archive, "--node", "node1"]));
+            assert!(output.contains("no replica uses a copy on node1"), "{output}");
+        }
+        let output = must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", "node3"]);
+        assert!(!output.contains("previous data"), "{output}");
+        must(&cluster, &["volume", "prune", "--yes"]);
+        must(&cluster, &["start", "shop"]);
+        assert_eq!(WORKERS.map(|host| fs::read_to_string(rows_file(&cluster, host)).unwrap()), WORKERS, "{policy}");
+        cluster.down();
+    }
+}
+
+#[test]
+fn a_replica_whose_copy_has_vanished_is_reported() {
+    let cluster = cluster(3, 1, &[]);
+    deploy_on_each_worker(&cluster, &replicas());
+    wait_for_volume(&cluster, |volume| volume["only_on"].as_array().is_some_and(|hosts| hosts.len() == 2));
+    cluster.dev(&["kill", "node3"]);
+    fs::remove_dir_all(cluster.host_directory("node3").join("state/volumes/shop_rows")).unwrap();
+    cluster.dev(&["restart", "node3"]);
+    let problem = "node3 has lost its copy of volume shop_rows";
+    let status = cluster.wait("problem", || {
+        let status = text(&cluster.stack(&["status"]));
+        if status.contains(problem) { Ok(status) } else { Err(status) }
+    });
+    follow(&cluster, &status, "restores that copy");
+    let status = text(&cluster.stack(&["status"]));
+    assert!(!status.contains(problem), "{status}");
+    assert_eq!(fs::read_to_string(rows_file(&cluster, "node2")).unwrap(), "node2");
+    cluster.down();
+}
