@@ -143,7 +143,7 @@ pub fn plan(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Steps
         if runs {
             let hooks = assigned.map(|assigned| assigned.spec.container.pre_stop.clone()).unwrap_or_default();
             ends.push(Step::Stop { task: *task, container: container.id.clone(), unhealthy: false, hooks });
-        } else if assigned.is_none() && !awaits_heir(container, want, have) {
+        } else if assigned.is_none() && !awaits_heir(container, want, have, inputs.memory) {
             ends.push(Step::Remove { task: *task, container: container.id.clone() });
         }
     }
@@ -202,10 +202,12 @@ fn awaits_writer(
 }
 
 /// Whether removing a container would hide its anonymous volumes from the slot's next one, whose claim may not name them.
-fn awaits_heir(container: &ObservedContainer, want: &Assignment, have: &Observed) -> bool {
+fn awaits_heir(container: &ObservedContainer, want: &Assignment, have: &Observed, memory: &Memory) -> bool {
     let Some(slot) = &container.volumes.heir else { return false };
     let is_heir = |assigned: &AssignedTask| assigned.desired == DesiredState::Running && slot_name(assigned) == *slot;
-    let mut heirs = want.tasks.iter().filter(|(_, assigned)| is_heir(assigned)).peekable();
+    // A rejected task stays assigned as history, and never gets a container.
+    let mut heirs =
+        want.tasks.iter().filter(|(task, assigned)| is_heir(assigned) && !is_rejected(&memory.of(**task))).peekable();
     heirs.peek().is_some() && heirs.all(|(task, _)| !have.containers.contains_key(task))
 }
 
