@@ -68,6 +68,7 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
             Some(format!("{name} was stopped before its release ended"))
         } else {
             failed_update(name, service, release.atomic)
+                .or_else(|| former_version(stack, name, service))
                 .or_else(|| failed_tasks(state, key, service, &status))
                 .or_else(|| failed_dependency(state, key, service, &release.services))
                 .or_else(|| rejected_task(state, key, service, now, &mut wake_times))
@@ -135,6 +136,14 @@ fn failed_update(name: &ServiceName, service: &Service, is_atomic: bool) -> Opti
         UpdateState::RollingBack { .. } | UpdateState::Rolling => return None,
     };
     Some(format!("the update of {name} is {state}: {reason}"))
+}
+
+/// A restart during an automatic rollback replaces the record of that, and the service keeps the former version.
+fn former_version(stack: &Stack, name: &ServiceName, service: &Service) -> Option<String> {
+    let is_exempt =
+        service.is_rolled_back() || service.rollout.skipped || service.is_sidecar() || service.runs.is_some();
+    let released = stack.spec.services.get(name).filter(|_| !is_exempt)?;
+    (released.container != service.spec.container).then(|| format!("the update of {name} is rolled back"))
 }
 
 /// Describes tasks that have failed permanently or are crash-looping.

@@ -16,6 +16,11 @@ fn seeds(percent: u64) -> std::ops::Range<u64> {
     from_environment("SIMULATION_SEED").map_or(0..count.max(1), |seed| seed..seed + 1)
 }
 
+/// Seeds that have found defects.
+fn regressions(seeds: &[u64]) -> impl Iterator<Item = u64> {
+    seeds.iter().copied().filter(|_| from_environment("SIMULATION_SEED").is_none())
+}
+
 fn play(faults: bool, seeds: impl Iterator<Item = u64>) -> Summary {
     let mut total = Summary::default();
     for seed in seeds {
@@ -38,7 +43,7 @@ fn play(faults: bool, seeds: impl Iterator<Item = u64>) -> Summary {
 
 #[test]
 fn clusters_recover_from_all_faults() {
-    let total = play(true, seeds(100));
+    let total = play(true, seeds(100).chain(regressions(&[570])));
     println!("{total:?}");
     if from_environment("SIMULATION_SEED").is_none() {
         assert!(total.faults > seeds(100).end * 3 && total.skipped > 0, "the seeds are too tame: {total:?}");
@@ -75,8 +80,10 @@ fn a_rollout_never_stops_more_tasks_than_its_policy_allows() {
 #[test]
 fn releases_are_judged_correctly_and_never_stop_healing() {
     let play = |seed: u64| run_releases(Settings { seed, faults: !seed.is_multiple_of(4), traced: false });
-    let runs: Vec<Summary> =
-        seeds(50).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}"))).collect();
+    let runs: Vec<Summary> = seeds(50)
+        .chain(regressions(&[226]))
+        .map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")))
+        .collect();
     let counters: [fn(&Summary) -> u64; 4] =
         [|run| run.successful_releases, |run| run.failed_releases, |run| run.frozen_rollouts, |run| run.due_times];
     let totals = counters.map(|counter| runs.iter().map(counter).sum::<u64>());
@@ -87,20 +94,18 @@ fn releases_are_judged_correctly_and_never_stop_healing() {
 #[test]
 fn capacities_and_affinities_hold_while_tasks_are_rebalanced() {
     let play = |seed: u64| run_placement(Settings { seed, faults: seed % 2 == 1, traced: false });
-    let regression = from_environment("SIMULATION_SEED").is_none().then_some(121);
     let moves: u64 = seeds(40)
-        .chain(regression)
+        .chain(regressions(&[121]))
         .map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")).moves)
         .sum();
     assert!(moves >= seeds(5).end || from_environment("SIMULATION_SEED").is_some(), "only {moves} moves");
 }
 
-/// `regressions` are seeds that have found defects.
-fn play_sidecars(has_operator: bool, regressions: &[u64]) {
+fn play_sidecars(has_operator: bool, failed_seeds: &[u64]) {
     let play = |seed: u64| run_sidecars(Settings { seed, faults: seed % 2 == 1, traced: false }, has_operator);
-    let regressions = regressions.iter().copied().filter(|_| from_environment("SIMULATION_SEED").is_none());
-    let summaries =
-        seeds(25).chain(regressions).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")));
+    let summaries = seeds(25)
+        .chain(regressions(failed_seeds))
+        .map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")));
     let (starts, grown) = summaries.fold((0, 0), |sum, run| (sum.0 + run.sidecars, sum.1 + run.grown_networks));
     let is_varied = starts >= seeds(25).end && grown >= seeds(5).end;
     assert!(is_varied || from_environment("SIMULATION_SEED").is_some(), "{starts} sidecars, {grown} added subnets");
