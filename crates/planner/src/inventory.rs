@@ -184,6 +184,7 @@ pub(crate) fn take_report(state: &mut State, report: &Report) -> Vec<String> {
     let before = state.inventories.get(&report.node).cloned().unwrap_or_default();
     store(state, report.node, inventory);
     volumes::anonymous::record(state, report.node);
+    claim_anonymous(state, report.node);
     // A volume that no service uses is not protected from removal, and its host may have restarted before it could
     // report the removal.
     let vanished = before.keys().filter(|name| !inventory.volumes.contains_key(*name));
@@ -235,6 +236,29 @@ fn raise_claims(state: &mut State, node: NodeId, name: &str, identity: &VolumeId
     for id in behind.map(|task| task.id).collect::<Vec<_>>() {
         if let Some(claim) = state.tasks.get_mut(&id).and_then(|task| task.claim.as_mut()) {
             claim.expected.insert(name.to_owned(), identity.clone());
+        }
+    }
+}
+
+/// An anonymous volume that is new or empty when its task is planned is in no claim. Once it has files, the task must not start
+/// without it.
+fn claim_anonymous(state: &mut State, node: NodeId) {
+    if !state.controllers_support(RECORDS_COPIES) || !state.supports(node, RECORDS_COPIES) {
+        return;
+    }
+    for (name, copy) in &state.inventories.get(&node).cloned().unwrap_or_default() {
+        let task = copy.anonymous.as_ref().and_then(|found| found.task).filter(|_| !copy.empty && !copy.outdated);
+        let is_current = state.volumes.get(name).is_some_and(|volume| volume.is_on(node));
+        let is_unclaimed = |task: &Task| {
+            task.is_active()
+                && matches!(task.slot, Slot::Replica(_))
+                && task.claim.as_ref().is_none_or(|claim| !claim.expected.contains_key(name))
+        };
+        let task = task.filter(|id| is_current && state.tasks.get(id).is_some_and(is_unclaimed));
+        let identity = expected(state, name, node);
+        if let Some(task) = task.and_then(|id| state.tasks.get_mut(&id)) {
+            let claim = task.claim.get_or_insert_with(|| VolumeClaim { confirmed: true, ..VolumeClaim::default() });
+            claim.expected.insert(name.clone(), identity);
         }
     }
 }
