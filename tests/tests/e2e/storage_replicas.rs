@@ -1,18 +1,22 @@
-//! Volumes of which each host has its own copy.
+//! Copies that no single writer has claimed: those of several replicas, of global services, and new anonymous volumes.
 
 use std::fs;
 
 use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
-use crate::storage::{deploy, follow, must, wait_for_volume};
+use crate::storage::{deploy, follow, must, shell, wait_for_volume};
 
 const WORKERS: [&str; 2] = ["node2", "node3"];
 const ON_WORKERS: &str = "constraints: [node.role == worker]";
 
+fn deploy_with(cluster: &NamespacedCluster, policy: &str) {
+    deploy(cluster, &[("db", &format!("volumes: ['rows:/data'], deploy: {{{policy}}}"))]);
+}
+
 /// Runs `shop/db` on both workers, and writes the name of each into its copy.
 fn deploy_on_each_worker(cluster: &NamespacedCluster, policy: &str) {
-    deploy(cluster, &[("db", &format!("volumes: ['rows:/data'], deploy: {{{policy}}}"))]);
+    deploy_with(cluster, policy);
     for host in WORKERS {
         fs::write(rows_file(cluster, host), host).unwrap();
     }
@@ -28,23 +32,30 @@ fn rows_file(cluster: &NamespacedCluster, host: &str) -> std::path::PathBuf {
 
 #[test]
 fn the_restore_of_one_copy_keeps_the_others() {
-    for policy in [replicas(), format!("mode: global, placement: {{{ON_WORKERS}}}")] {
+    let (global, stop) = (format!("mode: global, placement: {{{ON_WORKERS}}}"), ["stop", "shop"]);
+    for (policy, end) in
+        [(global, stop), (replicas(), stop), (replicas(), ["scale", "shop/db=0"]), (replicas(), ["rm", "shop"])]
+    {
         let cluster = cluster(3, 1, &[]);
         deploy_on_each_worker(&cluster, &policy);
         let archive = cluster.file("rows.tar", "");
         fs::remove_file(&archive).unwrap();
         must(&cluster, &["volume", "backup", "shop_rows", &archive, "--node", "node3"]);
         fs::write(rows_file(&cluster, "node3"), "damaged").unwrap();
-        must(&cluster, &["stop", "shop"]);
+        must(&cluster, &end);
         if policy == replicas() {
             let output = text(&cluster.stack(&["volume", "restore", "shop_rows", &archive, "--node", "node1"]));
             assert!(output.contains("no replica uses a copy on node1"), "{output}");
         }
         let output = must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", "node3"]);
         assert!(!output.contains("previous data"), "{output}");
+        deploy_with(&cluster, &policy);
         must(&cluster, &["volume", "prune", "--yes"]);
-        must(&cluster, &["start", "shop"]);
-        assert_eq!(WORKERS.map(|host| fs::read_to_string(rows_file(&cluster, host)).unwrap()), WORKERS, "{policy}");
+        assert_eq!(
+            WORKERS.map(|host| fs::read_to_string(rows_file(&cluster, host)).unwrap()),
+            WORKERS,
+            "{policy}, {end:?}"
+        );
         cluster.down();
     }
 }
@@ -66,5 +77,27 @@ fn a_replica_whose_copy_has_vanished_is_reported() {
     let status = text(&cluster.stack(&["status"]));
     assert!(!status.contains(problem), "{status}");
     assert_eq!(fs::read_to_string(rows_file(&cluster, "node2")).unwrap(), "node2");
+    cluster.down();
+}
+
+#[test]
+fn the_first_task_waits_for_its_vanished_anonymous_volume() {
+    let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['/data']")]);
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    let volume = wait_for_volume(&cluster, |volume| volume["only_on"][0] == "node2");
+    let (name, state) = (volume["name"].as_str().unwrap(), cluster.host_directory("node2").join("state"));
+    cluster.wait("the claim", || {
+        let assignment = fs::read_to_string(state.join("agent/assignment.json")).unwrap();
+        assignment.contains(&format!(r#""expected":{{"{name}""#)).then_some(()).ok_or(assignment)
+    });
+    cluster.dev(&["kill", "node2"]);
+    fs::remove_dir_all(state.join("volumes").join(name)).unwrap();
+    cluster.dev(&["restart", "node2"]);
+    cluster.wait("problem", || {
+        let status = text(&cluster.stack(&["status"]));
+        status.contains("is missing on this host").then_some(()).ok_or(status)
+    });
+    assert!(!state.join("volumes").join(name).exists());
     cluster.down();
 }

@@ -46,7 +46,7 @@ fn vanished(state: &State, name: &str, task: &Task) -> Finding {
     let summary = format!("{node} has lost its copy of volume {name}, and {service} runs there with a new one");
     let hint = format!(
         "`stack backup restore {name} BACKUP --node {node}` restores that copy; \
-         `stack stop {stack} && stack volume rm {name} --node {node} && stack start {stack}` begins with an empty one"
+         `stack stop {stack} && stack volume rm {name} --node {node} && stack start {stack}` discards the new one"
     );
     Finding::new(format!("{DATA_KEY}vanished:{name}:{node}"), AlertKind::MissingReplicas, name, summary, hint)
         .of_stack(Some(stack))

@@ -170,8 +170,13 @@ fn is_one_of_several(state: &stack_planner::State, name: &str, node: NodeId) -> 
     if !slots.is_empty() && slots.iter().all(Option::is_none) && !state.volumes.contains_key(name) {
         return Ok(true);
     }
-    let homes = homes(state, name);
-    if homes.len() <= 1 || slots.iter().all(|slots| slots.is_some_and(|count| count <= 1)) {
+    // Without replicas for now, the record says which copies they return to.
+    let recorded = state.volumes.get(name).filter(|_| slots.iter().all(|slots| *slots == Some(0))).map(Volume::nodes);
+    let homes = match &recorded {
+        Some(nodes) => nodes.iter().filter_map(|id| state.nodes.get(id)).collect(),
+        None => homes(state, name),
+    };
+    if homes.len() <= 1 || (recorded.is_none() && slots.iter().all(|slots| slots.is_some_and(|count| count <= 1))) {
         return Ok(false);
     }
     let has_copy = homes.iter().any(|home| home.id == node);
