@@ -201,7 +201,9 @@ pub fn tasks<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = &'a Ta
     state.tasks.values().filter(move |task| {
         let is_heir = attached
             .is_some_and(|(mount, node)| (&mount.service, mount.slot, node) == (&task.service, task.slot, task.node));
-        let is_claimed = task.claim.as_ref().is_some_and(|claim| claim.anonymous.values().any(|other| other == name));
+        let is_claimed = task.claim.as_ref().is_some_and(|claim| {
+            claim.expected.contains_key(name) || claim.anonymous.values().any(|other| other == name)
+        });
         // The record may have been discarded, or point to a restored copy on another node.
         let reported = || inventory::reported(state, name, task.node)?.anonymous.as_ref()?.task;
         (is_heir || is_claimed || reported() == Some(task.id) || has(&task.spec, name, task.slot))
