@@ -109,7 +109,12 @@ impl LastBackup {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum VolumeChange {
     /// A backup was restored on a node, whose data is now authoritative.
-    Settle { node: NodeId },
+    Settle {
+        node: NodeId,
+        /// Other nodes have different data, which is not what the backup replaces.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        keeps_others: bool,
+    },
     /// A node's data was removed.
     Remove { node: NodeId },
     /// Starts a move. Moving to the source node cancels the current move.
@@ -339,7 +344,7 @@ pub(crate) fn hold(state: &State, service: &Service, needs: &mut Needs<'_>, key:
 /// Applies a change. A stale result from the leader changes nothing.
 pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Result<bool, Rejected> {
     match change {
-        VolumeChange::Settle { node } => {
+        VolumeChange::Settle { node, keeps_others } => {
             check_settled(state, name, node)?;
             if let Some(moving) = state.volumes.get(name).and_then(Volume::moving) {
                 // Otherwise the task's other volumes would wait for this one.
@@ -353,7 +358,7 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
                 home.expect_new(0);
                 inventory::refresh(state, name, node);
             }
-            if state.controllers_support(RECORDS_COPIES) {
+            if state.controllers_support(RECORDS_COPIES) && !keeps_others {
                 inventory::mark_outdated(state, name, replaced);
             }
             Ok(true)

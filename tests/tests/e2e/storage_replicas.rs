@@ -5,7 +5,7 @@ use std::fs;
 use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
-use crate::storage::{deploy, follow, must, shell, wait_for_volume};
+use crate::storage::{deploy, follow, host_of, must, other_worker, shell, wait_for_volume};
 
 const WORKERS: [&str; 2] = ["node2", "node3"];
 const ON_WORKERS: &str = "constraints: [node.role == worker]";
@@ -38,12 +38,11 @@ fn the_restore_of_one_copy_keeps_the_others() {
     {
         let cluster = cluster(3, 1, &[]);
         deploy_on_each_worker(&cluster, &policy);
-        let archive = cluster.file("rows.tar", "");
-        fs::remove_file(&archive).unwrap();
+        let archive = cluster.scratch().join("rows.tar").display().to_string();
         must(&cluster, &["volume", "backup", "shop_rows", &archive, "--node", "node3"]);
         fs::write(rows_file(&cluster, "node3"), "damaged").unwrap();
         must(&cluster, &end);
-        if policy == replicas() {
+        if policy == replicas() && end == stop {
             let output = text(&cluster.stack(&["volume", "restore", "shop_rows", &archive, "--node", "node1"]));
             assert!(output.contains("no replica uses a copy on node1"), "{output}");
         }
@@ -56,6 +55,29 @@ fn the_restore_of_one_copy_keeps_the_others() {
             WORKERS,
             "{policy}, {end:?}"
         );
+        cluster.down();
+    }
+}
+
+#[test]
+fn a_single_replica_gets_a_restored_copy_and_those_of_former_replicas_stay() {
+    for count in ["shop/db=0", "shop/db=1"] {
+        let cluster = cluster(3, 1, &[]);
+        deploy_on_each_worker(&cluster, &replicas());
+        wait_for_volume(&cluster, |volume| volume["only_on"].as_array().is_some_and(|hosts| hosts.len() == 2));
+        must(&cluster, &["scale", "shop/db=1"]);
+        let former = other_worker(&host_of(&cluster, "shop/db"));
+        let archive = cluster.scratch().join("rows.tar").display().to_string();
+        must(&cluster, &["volume", "backup", "shop_rows", &archive, "--node", former]);
+        must(&cluster, &["scale", count]);
+        must(&cluster, &["stop", "shop"]);
+        must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", former]);
+        must(&cluster, &["start", "shop"]);
+        must(&cluster, &["scale", "shop/db=1"]);
+        assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), former);
+        must(&cluster, &["volume", "prune", "--yes"]);
+        must(&cluster, &["scale", "shop/db=2"]);
+        assert_eq!(WORKERS.map(|host| fs::read_to_string(rows_file(&cluster, host)).unwrap()), WORKERS, "{count}");
         cluster.down();
     }
 }
@@ -99,5 +121,7 @@ fn the_first_task_waits_for_its_vanished_anonymous_volume() {
         status.contains("is missing on this host").then_some(()).ok_or(status)
     });
     assert!(!state.join("volumes").join(name).exists());
+    must(&cluster, &["volume", "forget", name]);
+    cluster.wait_ready("shop/db", 1);
     cluster.down();
 }

@@ -170,13 +170,8 @@ fn is_one_of_several(state: &stack_planner::State, name: &str, node: NodeId) -> 
     if !slots.is_empty() && slots.iter().all(Option::is_none) && !state.volumes.contains_key(name) {
         return Ok(true);
     }
-    // Without replicas for now, the record says which copies they return to.
-    let recorded = state.volumes.get(name).filter(|_| slots.iter().all(|slots| *slots == Some(0))).map(Volume::nodes);
-    let homes = match &recorded {
-        Some(nodes) => nodes.iter().filter_map(|id| state.nodes.get(id)).collect(),
-        None => homes(state, name),
-    };
-    if homes.len() <= 1 || (recorded.is_none() && slots.iter().all(|slots| slots.is_some_and(|count| count <= 1))) {
+    let homes = homes(state, name);
+    if homes.len() <= 1 || slots.iter().all(|slots| slots.is_some_and(|count| count <= 1)) {
         return Ok(false);
     }
     let has_copy = homes.iter().any(|home| home.id == node);
@@ -222,12 +217,17 @@ async fn replace_data(
     let state = context.store.state();
     check_not_moving(&state, name)?;
     let (node, all_homes) = (find_node(&state, &node.to_string())?, copies::current_nodes(&state, name));
-    let keeps_others = is_one_of_several(&state, name, node.id)?;
-    let homes = if keeps_others { vec![node] } else { homes(&state, name) };
-    let settles = !keeps_others
+    let is_per_host = is_one_of_several(&state, name, node.id)?;
+    let homes = if is_per_host { vec![node] } else { homes(&state, name) };
+    let settles = !is_per_host
         && (homes.iter().map(|node| node.id).ne([node.id])
             || state.volumes.get(name).is_none_or(|found| !found.is_on(node.id)));
-    let settle = Command::ChangeVolume { name: name.to_owned(), change: VolumeChange::Settle { node: node.id } };
+    // Replicas may return to their copies. Until then those are kept and reported.
+    let recorded = state.volumes.get(name).map_or(0, |volume| volume.nodes().len());
+    let keeps_others =
+        state.controllers_support(RECORDS_COPIES) && recorded.max(copies::irreplaceable(&state, name).len()) > 1;
+    let change = VolumeChange::Settle { node: node.id, keeps_others };
+    let settle = Command::ChangeVolume { name: name.to_owned(), change };
     if settles {
         context.check(&state, &settle)?;
     }
@@ -265,7 +265,7 @@ async fn replace_data(
     if settles {
         context.propose(settle).await?;
     }
-    let others = homes.iter().filter(|other| other.id != node.id).map(|other| other.name.clone());
+    let others = homes.iter().filter(|other| other.id != node.id && !keeps_others).map(|other| other.name.clone());
     let (outdated, apart) = (others.collect(), location::elsewhere(&after, name, node.id).into_iter().collect());
     Ok(RestoredVolumeView { node: node.name.clone(), outdated, replaced, restarted: Vec::new(), apart })
 }

@@ -105,7 +105,7 @@ fn a_replaced_copy_is_not_mounted_after_the_data_is_discarded() {
         cluster.settle_over_time();
         cluster.must(Command::ChangeVolume {
             name: "shop_x".to_owned(),
-            change: VolumeChange::Settle { node: node(second) },
+            change: VolumeChange::Settle { node: node(second), keeps_others: false },
         });
         assert_eq!(
             (state_on(&cluster, "shop_x", first), stranded(&cluster)),
@@ -222,7 +222,7 @@ fn a_move_sets_a_replaced_copy_on_its_target_aside() {
     cluster.scale("shop/db", 0);
     cluster.settle_over_time();
     let change = |change| Command::ChangeVolume { name: "shop_x".to_owned(), change };
-    cluster.must(change(VolumeChange::Settle { node: node(first % 3 + 1) }));
+    cluster.must(change(VolumeChange::Settle { node: node(first % 3 + 1), keeps_others: false }));
     let group = carrying::plan_move(&cluster.state, "shop_x", Some(node(first))).expect("a move");
     cluster.must(change(VolumeChange::MoveGroup { group, transfer: Transfer::PreCopy }));
     assert_eq!(
@@ -239,7 +239,7 @@ fn anonymous_volumes_stay_while_the_named_ones_of_their_task_are_apart() {
     let home = use_anonymous(&mut cluster, "own");
     cluster.scale("shop/db", 0);
     cluster.settle_over_time();
-    let change = VolumeChange::Settle { node: node(home % 3 + 1) };
+    let change = VolumeChange::Settle { node: node(home % 3 + 1), keeps_others: false };
     cluster.must(Command::ChangeVolume { name: "shop_x".to_owned(), change });
     cluster.scale("shop/db", 1);
     cluster.settle_over_time();
@@ -254,7 +254,7 @@ fn a_task_does_not_resume_with_an_anonymous_volume_that_was_discarded_or_replace
         let (home, task) = (use_anonymous(&mut cluster, "own"), cluster.active("shop/db")[0].id);
         cluster.set_readiness(home, Readiness::Down);
         cluster.settle_over_time();
-        let (name, change) = ("own".to_owned(), VolumeChange::Settle { node: node(home % 3 + 1) });
+        let (name, change) = ("own".to_owned(), VolumeChange::Settle { node: node(home % 3 + 1), keeps_others: false });
         cluster.must(if is_restored { Command::ChangeVolume { name, change } } else { Command::ForgetVolume { name } });
         assert!(!cluster.state.tasks[&task].is_active());
         assert!(copies::names(&cluster.state).contains("own"));
@@ -347,7 +347,7 @@ fn volumes_that_are_apart_are_to_meet_on_the_node_of_a_host_path() {
             |stopped| Command::SetStopped { services: [key("shop/db")].into(), stopped, temporary: false };
         cluster.must(set_stopped(true));
         cluster.settle();
-        let change = VolumeChange::Settle { node: node(home % 3 + 1) };
+        let change = VolumeChange::Settle { node: node(home % 3 + 1), keeps_others: false };
         cluster.must(Command::ChangeVolume { name: restored.to_owned(), change });
         cluster.must(set_stopped(false));
         cluster.settle();

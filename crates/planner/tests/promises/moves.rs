@@ -198,7 +198,7 @@ fn the_volume_of_another_service_is_not_a_copy() {
 #[test]
 fn a_waiting_task_starts_where_its_backup_was_restored() {
     let (mut cluster, from, to) = deployed();
-    let settle = || change(VolumeChange::Settle { node: node(to) });
+    let settle = || change(VolumeChange::Settle { node: node(to), keeps_others: false });
     assert!(cluster.apply(settle()).expect_err("a task runs").to_string().contains("in use by `shop/db`"));
     cluster.set_readiness(from, Readiness::Down);
     cluster.settle_over_time();
@@ -247,7 +247,7 @@ fn the_volumes_of_a_task_move_together() {
     // A backup of one of them elsewhere is not enough for the task.
     cluster.set_readiness(to, Readiness::Down);
     cluster.settle_over_time();
-    cluster.must(change(VolumeChange::Settle { node: node(home) }));
+    cluster.must(change(VolumeChange::Settle { node: node(home), keeps_others: false }));
     cluster.settle_over_time();
     assert_eq!(cluster.ready("shop/db"), 0);
     assert!(cluster.unplaced("shop/db").contains("volume `shop_log` is on"), "{}", cluster.unplaced("shop/db"));
@@ -319,9 +319,9 @@ fn a_restore_ends_the_move_of_all_volumes_of_a_task() {
     let arrive = VolumeChange::Arrive { generation: moving.generation };
     cluster.must(Command::ChangeVolume { name: "shop_log".to_owned(), change: arrive });
     cluster.set_readiness(home, Readiness::Down);
-    cluster.must(change(VolumeChange::Settle { node: node(third) }));
+    cluster.must(change(VolumeChange::Settle { node: node(third), keeps_others: false }));
     assert!(cluster.state.volumes.values().all(|home| home.moving().is_none()), "no volume waits for the restored one");
-    let settle = VolumeChange::Settle { node: node(third) };
+    let settle = VolumeChange::Settle { node: node(third), keeps_others: false };
     cluster.must(Command::ChangeVolume { name: "shop_log".to_owned(), change: settle });
     cluster.settle_over_time();
     assert_eq!((number_of(&cluster), cluster.ready("shop/db")), (third, 1));
