@@ -11,6 +11,7 @@ pub mod hooks;
 pub mod http;
 pub mod images;
 pub mod ingress;
+pub mod labels;
 pub mod network;
 pub mod reconcile;
 pub mod runtime;

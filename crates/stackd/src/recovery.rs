@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::{Json, State};
-use stack_agent::runtime::translate::TASK_LABEL;
+use stack_agent::labels::TASK_LABEL;
 use stack_api::recovery::{LeaveRequest, LostController, RecoveryView, RestoreRequest};
 use stack_api::routes::operations;
 use stack_api::views::MemberView;

@@ -19,12 +19,13 @@ use stack_api::error::full_text;
 use crate::error::Rejection;
 use crate::http::task_streams::{self, Process, begin, outgoing, terminal_size};
 use crate::http::tasks::frames;
+use crate::labels::TASK_LABEL;
 use crate::reconcile::host::StepFailure;
 use crate::reconcile::networks::Networks;
 use crate::runtime::docker_socket;
 use crate::runtime::engine_host::{make_volumes, pull, require_volumes};
 use crate::runtime::mounts::RelativeVolumes;
-use crate::runtime::translate::{TASK_LABEL, TaskHost, container_config, described_volumes, external_volumes, filled};
+use crate::runtime::translate::{TaskHost, container_config, described_volumes, external_volumes, filled};
 use crate::secrets::Files;
 
 /// The label of these containers. Its value identifies the daemon that created them.

@@ -13,7 +13,7 @@ use stack_engine::volume::{Volume, VolumeError};
 use stack_model::Timestamp;
 
 use crate::error::{Rejection, code_of};
-use crate::runtime::translate::TASK_LABEL;
+use crate::labels::TASK_LABEL;
 
 /// The total time budget for measuring the sizes of all volumes.
 const SIZE_BUDGET: Duration = Duration::from_secs(4);

@@ -26,6 +26,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio_util::sync::CancellationToken;
 
 use crate::hooks;
+use crate::labels::{TASK_LABEL, slot_of};
 use crate::network::encryption::encryption;
 use crate::network::names;
 use crate::network::overlay::{self, Underlay};
@@ -36,7 +37,7 @@ use crate::runtime::docker_socket;
 use crate::runtime::mounts::host_paths::{self, HostPaths};
 use crate::runtime::mounts::{RelativeVolumes, anonymous};
 use crate::runtime::translate::{
-    DescribedVolume, TASK_LABEL, TaskHost, container_config, described_volumes, external_volumes, filled, slot_of,
+    DescribedVolume, TaskHost, container_config, described_volumes, external_volumes, filled,
 };
 use crate::secrets::Files;
 use crate::volumes::inventory::{self, InventoryCache};

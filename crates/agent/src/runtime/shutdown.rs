@@ -7,8 +7,8 @@ use stack_engine::container::{ContainerId, ContainerState};
 use stack_model::TaskId;
 
 use crate::hooks;
+use crate::labels::TASK_LABEL;
 use crate::reconcile::ledger::SharedLedger;
-use crate::runtime::translate::TASK_LABEL;
 
 /// Stops every container the same way as a normal task stop, running its `pre_stop` commands first. Neither the
 /// commands nor the stop may exceed `longest`. The shutdown is recorded on disk first, so that the next agent does not

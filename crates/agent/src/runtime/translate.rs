@@ -16,11 +16,9 @@ use stack_model::swarm::{NAMESPACE, OWN_NAME, service_name};
 use stack_model::{AssignedNetwork, AssignedTask, NodeId, Placeholders, Slot, TaskId};
 use stack_network::PortBinding;
 
+use crate::labels::TASK_LABEL;
 use crate::network::overlay;
 use crate::secrets;
-
-/// The label with a container's task id. The agent owns every container that has it.
-pub const TASK_LABEL: &str = "stack.task";
 
 /// The host that a task runs on.
 #[derive(Debug, Clone, Copy)]
@@ -233,11 +231,6 @@ fn own_labels(task: TaskId, assigned: &AssignedTask) -> BTreeMap<String, String>
         ("stack.service".to_owned(), key.service.to_string()),
         ("stack.slot".to_owned(), assigned.slot.to_string()),
     ])
-}
-
-/// The slot of a task's container, as in [`crate::reconcile::plan::slot_name`].
-pub(crate) fn slot_of(labels: &BTreeMap<String, String>) -> Option<String> {
-    Some(format!("{}/{}.{}", labels.get("stack.stack")?, labels.get("stack.service")?, labels.get("stack.slot")?))
 }
 
 /// Docker Swarm's container labels, which tools on the host use to find a container's service.

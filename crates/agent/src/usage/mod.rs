@@ -28,7 +28,7 @@ use stack_proxy::protocol::RequestCounts;
 use tokio_util::sync::CancellationToken;
 
 use crate::ingress::Ingress;
-use crate::runtime::translate::TASK_LABEL;
+use crate::labels::TASK_LABEL;
 use crate::session::Session;
 use crate::usage::archive::Archive;
 use crate::usage::history::{Counters, History};

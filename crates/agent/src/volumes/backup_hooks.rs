@@ -15,7 +15,7 @@ use stack_model::Digest;
 use stack_model::lifecycle::Hook;
 
 use crate::hooks;
-use crate::runtime::translate::{TASK_LABEL, slot_of};
+use crate::labels::{TASK_LABEL, slot_of};
 
 const FILE_PREFIX: &str = "backup-after-";
 /// The total timeout for a backup's `before` commands, and again for its `after` commands.

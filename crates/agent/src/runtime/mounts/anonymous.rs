@@ -12,8 +12,8 @@ use stack_engine::volume::VolumeError;
 use stack_model::inventory::{AnonymousMount, VolumeClaim};
 use stack_model::{NodeId, ServiceKey, Slot};
 
+use crate::labels::{TASK_LABEL, slot_of};
 use crate::reconcile::host::StepFailure;
-use crate::runtime::translate::{TASK_LABEL, slot_of};
 
 /// The label that lists a container's inherited volumes, comma-separated.
 const INHERITED: &str = "stack.inherited-volumes";
