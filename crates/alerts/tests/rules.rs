@@ -440,3 +440,14 @@ fn the_outbox_is_bounded_while_a_receiver_fails() {
     watched.change(AlertChange::Receiver { name: "broken".to_owned(), target: None });
     assert_eq!(watched.cluster.state.alerts.outbox.len(), 100);
 }
+
+#[test]
+fn an_update_that_cannot_be_placed_is_a_problem_while_the_old_task_serves() {
+    let mut watched = Watched::with(2, stack("shop", [("web", service("web:1"))]));
+    watched.cluster.deploy(stack("shop", [("web", service("web:2").reserve_memory(1000 * GIB))]));
+    watched.cluster.settle();
+    assert_eq!(watched.cluster.ready("shop/web"), 1);
+    let [problem] = watched.problems().try_into().unwrap();
+    assert_eq!(problem.summary, "shop/web cannot replace its outdated tasks");
+    assert_eq!(problem.details, [watched.cluster.unplaced("shop/web")]);
+}

@@ -62,6 +62,14 @@ impl VolumeIdentity {
     }
 }
 
+/// How many tasks have mounted a copy without raising its generation. The count only grows, unless the disk is rolled back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MountCount {
+    pub count: u64,
+    /// Random for each mount, because a copy that was rolled back reaches the same count again.
+    pub nonce: u32,
+}
+
 /// The place of an anonymous volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AnonymousMount {
@@ -101,6 +109,9 @@ pub struct Inventory {
     /// The volumes that have no files and no running container.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub empty: BTreeSet<String>,
+    /// By volume.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub mounts: BTreeMap<String, MountCount>,
 }
 
 /// A copy of another host's volumes.

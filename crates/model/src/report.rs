@@ -159,6 +159,7 @@ impl Report {
         if let Some(inventory) = &mut self.inventory {
             inventory.anonymous.clear();
             inventory.empty.clear();
+            inventory.mounts.clear();
         }
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use stack_model::inventory::{AnonymousVolume, Inventory, VolumeClaim, VolumeIdentity};
+use stack_model::inventory::{AnonymousVolume, Inventory, MountCount, VolumeClaim, VolumeIdentity};
 use stack_model::node::{COMPARES_COPIES, RECORDS_COPIES, REPORTS_VOLUMES};
 use stack_model::placeholders::Placeholders;
 use stack_model::spec::VolumeSpec;
@@ -29,12 +29,15 @@ pub struct ReportedCopy {
     /// See [`Inventory::empty`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub empty: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mounts: Option<MountCount>,
 }
 
 impl ReportedCopy {
     fn new(state: &State, inventory: &Inventory, name: &str, identity: &VolumeIdentity) -> Self {
         let (anonymous, empty) = (inventory.anonymous.get(name).cloned(), inventory.empty.contains(name));
-        Self { identity: normalized(state, identity), outdated: false, anonymous, empty }
+        let mounts = inventory.mounts.get(name).copied();
+        Self { identity: normalized(state, identity), outdated: false, anonymous, empty, mounts }
     }
 }
 
@@ -218,6 +221,7 @@ fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
     state.inventories.insert(node, copies);
     if state.controllers_support(RECORDS_COPIES) {
         state.inventory_times.insert(node, state.time);
+        volumes::losses::record(state, node, &before, inventory);
     }
     if inventory.standbys.is_empty() {
         state.standbys.remove(&node);

@@ -19,7 +19,7 @@ use crate::rollout::{Needs, desired_slots};
 use crate::standby::Promotion;
 use crate::state::{Service, State};
 use crate::volumes::location::{Anchor, Hold};
-use crate::volumes::{self, CopyState, SUPERSEDED, Volume, anonymous, carrying, groups, tracking};
+use crate::volumes::{self, CopyState, SUPERSEDED, Volume, anonymous, carrying, groups, losses, tracking};
 use crate::{drain, inventory, jobs, schedule, standby};
 
 /// A move in progress.
@@ -117,6 +117,8 @@ pub enum VolumeChange {
     },
     /// A node's data was removed.
     Remove { node: NodeId },
+    /// A user accepts that a node has lost its copy. See [`losses`].
+    AcceptLoss { node: NodeId },
     /// Starts a move. Moving to the source node cancels the current move.
     Move { to: NodeId },
     /// The same as `Move`, with [`Transfer::PreCopy`].
@@ -363,15 +365,8 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
             }
             Ok(true)
         }
-        VolumeChange::Remove { node } => {
-            let Some(home) = state.volumes.get_mut(name) else { return Ok(false) };
-            let was_there = home.is_on(node);
-            if !home.leave(node) {
-                anonymous::drop_record(state, name);
-                inventory::give_up(state, name);
-            }
-            Ok(was_there)
-        }
+        VolumeChange::Remove { node } => Ok(remove(state, name, node)),
+        VolumeChange::AcceptLoss { node } => Ok(losses::accept(state, name, node)),
         VolumeChange::MoveGroup { group, transfer } => begin_group(state, &group, transfer).map(|()| true),
         VolumeChange::Move { to } | VolumeChange::MoveWithPreCopy { to } => {
             let transfer = if change == (VolumeChange::Move { to }) { Transfer::Archive } else { Transfer::PreCopy };
@@ -439,6 +434,32 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
             Ok(is_cleaned)
         }
     }
+}
+
+/// Records that a user has removed one copy. The data of other nodes stays valid, unless a move or a promotion has replaced it.
+fn remove(state: &mut State, name: &str, node: NodeId) -> bool {
+    let records_copies = state.controllers_support(RECORDS_COPIES);
+    let was_reported = records_copies && inventory::reported(state, name, node).is_some();
+    if was_reported && state.is_up(node) {
+        // Otherwise the host's next report would look like a loss.
+        state.inventories.get_mut(&node).map(|copies| copies.remove(name));
+    } else if was_reported {
+        inventory::mark_outdated(state, name, vec![node]);
+    }
+    let is_changed = losses::accept(state, name, node) || was_reported;
+    let Some(home) = state.volumes.get_mut(name) else { return is_changed };
+    let was_there = home.is_on(node);
+    if !home.leave(node) {
+        let replaced = home.marked(&CopyState::Outdated).chain(home.marked(&SUPERSEDED));
+        let replaced = replaced.map(|(other, _)| other).collect();
+        anonymous::drop_record(state, name);
+        if records_copies {
+            inventory::mark_outdated(state, name, replaced);
+        } else {
+            inventory::give_up(state, name);
+        }
+    }
+    was_there || is_changed
 }
 
 /// Drops the record of a copy that its host has removed or renamed, unless it has been marked again since.

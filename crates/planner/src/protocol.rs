@@ -154,7 +154,7 @@ impl VolumeChange {
                 needs(READS_BACKUPS, "recording the last successful backup")
             }
             Self::BackUp(_) => needs(MOVES_VOLUMES, "volume backups"),
-            Self::Settle { keeps_others: true, .. } => COPIES,
+            Self::Settle { keeps_others: true, .. } | Self::AcceptLoss { .. } => COPIES,
             Self::Settle { .. }
             | Self::Remove { .. }
             | Self::Move { .. }

@@ -35,6 +35,7 @@ use crate::stable::StableVersion;
 use crate::stored_state::StoredState;
 use crate::volumes::Volume;
 use crate::volumes::anonymous::AnonymousIndex;
+use crate::volumes::losses::LostCopy;
 
 /// Hosts of a restored cluster that do not rejoin within this time are considered lost.
 pub const RETURN: Milliseconds = Milliseconds::from_seconds(600);
@@ -77,6 +78,8 @@ pub struct State {
     pub inventories: OrdMap<NodeId, OrdMap<String, ReportedCopy>>,
     /// When each of those inventories last changed.
     pub inventory_times: OrdMap<NodeId, Timestamp>,
+    /// The copies that each node has lost, by name. A node without any has no entry.
+    pub lost_copies: OrdMap<NodeId, OrdMap<String, LostCopy>>,
     /// The standby copies that each node has reported, by name. A node without any has no entry.
     pub standbys: OrdMap<NodeId, BTreeMap<String, StandbyCopy>>,
     /// The last scheduled backup of the cluster on each controller.

@@ -28,6 +28,7 @@ use crate::networks::Network;
 use crate::reconciliation::Reconciliation;
 use crate::state::{ControllerMember, Service, Stack, State, StoredFile};
 use crate::volumes::Volume;
+use crate::volumes::losses::LostCopy;
 
 /// [`State`] as it is written into snapshots: without the indexes.
 #[derive(Clone, Serialize, Deserialize)]
@@ -70,6 +71,8 @@ pub(crate) struct StoredState {
     standbys: OrdMap<NodeId, BTreeMap<String, StandbyCopy>>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     inventory_times: OrdMap<NodeId, Timestamp>,
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    lost_copies: OrdMap<NodeId, OrdMap<String, LostCopy>>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     cluster_backups: OrdMap<NodeId, LastBackup>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -122,6 +125,7 @@ impl TryFrom<StoredState> for State {
             volumes: stored.volumes,
             inventories: stored.inventories,
             inventory_times: stored.inventory_times,
+            lost_copies: stored.lost_copies,
             cluster_backups: stored.cluster_backups,
             standbys: stored.standbys,
             reconciliation: stored.reconciliation,
@@ -176,6 +180,7 @@ impl From<State> for StoredState {
             volumes: state.volumes,
             inventories: state.inventories,
             inventory_times: state.inventory_times,
+            lost_copies: state.lost_copies,
             cluster_backups: state.cluster_backups,
             standbys: state.standbys,
             reconciliation: state.reconciliation,

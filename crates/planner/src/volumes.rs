@@ -5,6 +5,7 @@
 //! | `record`, `stored` | which copies the state has recorded |
 //! | `tracking`, `anonymous` | how `apply` records them |
 //! | [`copies`] | which copies exist, and in which state |
+//! | [`losses`] | which copies their disks have lost |
 //! | [`groups`] | which services must see the same copies |
 //! | [`location`] | on which node a slot must run |
 //! | [`claims`], `writers` | which copies a new task mounts, and when |
@@ -18,6 +19,7 @@ pub mod claims;
 pub mod copies;
 pub mod groups;
 pub mod location;
+pub mod losses;
 mod mounts;
 pub(crate) mod protection;
 mod record;

@@ -191,6 +191,7 @@ impl FakeHost {
             standbys,
             anonymous: anonymous.collect(),
             empty: empty.map(|(name, _)| name.clone()).collect(),
+            mounts: BTreeMap::new(),
         }
     }
 

@@ -8,16 +8,20 @@ use std::process::{Child, Stdio};
 use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
-use crate::storage::{deploy, must, project, shell};
+use crate::storage::{deploy, host_of, must, other_worker, project, shell};
 
 /// Deploys `shop/db` with backups of `shop_rows`. Returns the volume's directory.
 fn deploy_with_backups(cluster: &NamespacedCluster, service_keys: &str, backup_keys: &str) -> PathBuf {
     let file = project(cluster, &[("db", &format!("volumes: ['rows:/data'], {service_keys}"))]);
+    deploy_file_with_backups(cluster, &file, backup_keys);
+    cluster.host_directory("node2").join("state/volumes/shop_rows/_data")
+}
+
+fn deploy_file_with_backups(cluster: &NamespacedCluster, file: &str, backup_keys: &str) {
     let to = cluster.scratch().join("backups");
     let backup = format!("rows: {{x-stack-backup: {{schedule: '0 3 1 1 *', to: {to:?}, {backup_keys}}}}}");
-    fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", &backup)).unwrap();
-    must(cluster, &["deploy", &file, "--stable", "0s"]);
-    cluster.host_directory("node2").join("state/volumes/shop_rows/_data")
+    fs::write(file, fs::read_to_string(file).unwrap().replace("rows: {}", &backup)).unwrap();
+    must(cluster, &["deploy", file, "--stable", "0s"]);
 }
 
 fn spawn(cluster: &NamespacedCluster, arguments: &[&str]) -> Child {
@@ -121,5 +125,23 @@ fn a_restore_fails_if_a_task_has_run_meanwhile() {
         must(&cluster, &["start", "shop"]);
         assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), node);
     }
+    cluster.down();
+}
+
+#[test]
+fn a_restore_apart_from_the_other_volume_of_a_service_stops_nothing() {
+    let cluster = cluster(3, 1, &[]);
+    let file = project(&cluster, &[("db", "volumes: ['rows:/data', 'renamed:/more']")]);
+    deploy_file_with_backups(&cluster, &file, "");
+    must(&cluster, &["backup", "run", "shop_rows"]);
+    let (task, other) =
+        (cluster.wait_ready("shop/db", 1)[0]["id"].clone(), other_worker(&host_of(&cluster, "shop/db")));
+    let output = cluster.stack(&["backup", "restore", "shop_rows", "--node", other]);
+    assert!(
+        !output.status.success() && text(&output).contains("also needs volume `shop_renamed`"),
+        "{}",
+        text(&output)
+    );
+    assert_eq!(cluster.wait_ready("shop/db", 1)[0]["id"], task);
     cluster.down();
 }

@@ -26,15 +26,19 @@ fn replicas() -> String {
     format!("replicas: 2, placement: {{max_replicas_per_node: 1, {ON_WORKERS}}}")
 }
 
+fn global() -> String {
+    format!("mode: global, placement: {{{ON_WORKERS}}}")
+}
+
 fn rows_file(cluster: &NamespacedCluster, host: &str) -> std::path::PathBuf {
     cluster.host_directory(host).join("state/volumes/shop_rows/_data/rows")
 }
 
 #[test]
 fn the_restore_of_one_copy_keeps_the_others() {
-    let (global, stop) = (format!("mode: global, placement: {{{ON_WORKERS}}}"), ["stop", "shop"]);
+    let stop = ["stop", "shop"];
     for (policy, end) in
-        [(global, stop), (replicas(), stop), (replicas(), ["scale", "shop/db=0"]), (replicas(), ["rm", "shop"])]
+        [(global(), stop), (replicas(), stop), (replicas(), ["scale", "shop/db=0"]), (replicas(), ["rm", "shop"])]
     {
         let cluster = cluster(3, 1, &[]);
         deploy_on_each_worker(&cluster, &policy);
@@ -46,6 +50,8 @@ fn the_restore_of_one_copy_keeps_the_others() {
             let output = text(&cluster.stack(&["volume", "restore", "shop_rows", &archive, "--node", "node1"]));
             assert!(output.contains("no replica uses a copy on node1"), "{output}");
         }
+        let output = text(&cluster.stack(&["volume", "restore", "shop_rows", &archive]));
+        assert!(output.contains("has different data on"), "{policy}, {end:?}: {output}");
         let output = must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", "node3"]);
         assert!(!output.contains("previous data"), "{output}");
         deploy_with(&cluster, &policy);
@@ -83,22 +89,47 @@ fn a_single_replica_gets_a_restored_copy_and_those_of_former_replicas_stay() {
 }
 
 #[test]
-fn a_replica_whose_copy_has_vanished_is_reported() {
-    let cluster = cluster(3, 1, &[]);
-    deploy_on_each_worker(&cluster, &replicas());
-    wait_for_volume(&cluster, |volume| volume["only_on"].as_array().is_some_and(|hosts| hosts.len() == 2));
-    cluster.dev(&["kill", "node3"]);
-    fs::remove_dir_all(cluster.host_directory("node3").join("state/volumes/shop_rows")).unwrap();
-    cluster.dev(&["restart", "node3"]);
-    let problem = "node3 has lost its copy of volume shop_rows";
-    let status = cluster.wait("problem", || {
-        let status = text(&cluster.stack(&["status"]));
-        if status.contains(problem) { Ok(status) } else { Err(status) }
-    });
-    follow(&cluster, &status, "restores that copy");
-    let status = text(&cluster.stack(&["status"]));
-    assert!(!status.contains(problem), "{status}");
-    assert_eq!(fs::read_to_string(rows_file(&cluster, "node2")).unwrap(), "node2");
+fn a_copy_that_is_rolled_back_or_gone_is_reported_until_that_is_accepted() {
+    for policy in [replicas(), global()] {
+        let cluster = cluster(3, 1, &[]);
+        deploy_on_each_worker(&cluster, &policy);
+        let volume = cluster.host_directory("node3").join("state/volumes/shop_rows");
+        let snapshot = fs::read(volume.join("volume.json")).unwrap();
+        must(&cluster, &["restart", "shop/db"]);
+        let faults: [(&dyn Fn() -> std::io::Result<()>, _); 2] = [
+            (&|| fs::write(volume.join("volume.json"), &snapshot), "volume shop_rows on node3 was rolled back"),
+            (&|| fs::remove_dir_all(&volume), "node3 has lost its copy of volume shop_rows"),
+        ];
+        for (fault, problem) in faults {
+            assert!(!cluster.stack(&["volume", "forget", "shop_rows", "--node", "node3"]).status.success());
+            cluster.dev(&["kill", "node3"]);
+            fault().unwrap();
+            cluster.dev(&["restart", "node3"]);
+            let status = cluster.wait("problem", || {
+                let status = text(&cluster.stack(&["status"]));
+                if status.contains(problem) { Ok(status) } else { Err(status) }
+            });
+            cluster.wait_ready("shop/db", 2);
+            follow(&cluster, &status, "restores that copy");
+            let status = text(&cluster.stack(&["status"]));
+            assert!(!status.contains(problem), "{status}");
+        }
+        assert_eq!(fs::read_to_string(rows_file(&cluster, "node2")).unwrap(), "node2");
+        cluster.down();
+    }
+}
+
+#[test]
+fn a_drain_fails_if_its_host_dies_before_an_anonymous_volume_has_moved() {
+    let cluster = cluster(3, 1, &["--set", "node_timeout=15s"]);
+    deploy(&cluster, &[("db", "volumes: ['/data']")]);
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    let host = host_of(&cluster, "shop/db");
+    let volume = wait_for_volume(&cluster, |volume| volume["only_on"][0] == host);
+    cluster.dev(&["pause", &host]);
+    let output = cluster.stack(&["node", "drain", &host, "--wait"]);
+    let message = format!("without their anonymous volumes: {}", volume["name"].as_str().unwrap());
+    assert!(!output.status.success() && text(&output).contains(&message), "{}", text(&output));
     cluster.down();
 }
 

@@ -361,7 +361,11 @@ fn has_module(name: &str, loaded: &str, builtin: &str, there: &str) -> bool {
 
 fn disk(directory: &Path) -> Finding {
     match crate::images::gc::used_percent(directory) {
-        Ok(percent) => check_disk_usage(percent, directory),
+        Ok(percent) => match crate::usage::disk::fullest(directory).filter(|usage| Path::new(&usage.path) != directory)
+        {
+            Some(usage) => check_disk_usage(usage.percent, Path::new(&usage.path)),
+            None => check_disk_usage(percent, directory),
+        },
         Err(error) => {
             let text = format!("cannot inspect {}: {error}", directory.display());
             Finding::of("disk", Verdict::Failure, text, "check that it is mounted")

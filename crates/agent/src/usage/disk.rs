@@ -26,11 +26,12 @@ fn usage_of(path: &Path) -> Option<DiskUsage> {
 }
 
 /// The fullest file system of the state directory.
+pub(crate) fn fullest(state_directory: &Path) -> Option<DiskUsage> {
+    let paths = PARTS.map(|part| state_directory.join(part));
+    // Of equal ones the last is chosen.
+    paths.iter().map(PathBuf::as_path).chain([state_directory]).filter_map(usage_of).max_by_key(|usage| usage.percent)
+}
+
 pub(super) async fn measure(state_directory: PathBuf) -> Option<DiskUsage> {
-    let fullest = move || {
-        let paths = PARTS.map(|part| state_directory.join(part));
-        // Of equal ones the last is chosen.
-        paths.iter().chain([&state_directory]).filter_map(|path| usage_of(path)).max_by_key(|usage| usage.percent)
-    };
-    tokio::task::spawn_blocking(fullest).await.ok()?
+    tokio::task::spawn_blocking(move || fullest(&state_directory)).await.ok()?
 }

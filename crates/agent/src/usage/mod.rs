@@ -1,7 +1,7 @@
 //! Resource usage of this host's tasks: a sample every few seconds, an hour in memory, a month in files, and metrics.
 
 mod archive;
-mod disk;
+pub(crate) mod disk;
 mod history;
 
 use std::collections::BTreeMap;

@@ -60,21 +60,33 @@ impl BackupHooks {
         files.filter_map(|entry| Some(read(&entry.path()).ok()?.volume)).collect()
     }
 
-    pub(super) async fn run_before(&self, volume: &str, request: &SaveVolumeRequest) -> Result<(), String> {
+    /// Returns the container in which `before` has run.
+    pub(super) async fn run_before(
+        &self,
+        volume: &str,
+        request: &SaveVolumeRequest,
+    ) -> Result<Option<Container>, String> {
         if !request.spec.has_hooks() {
-            return Ok(());
+            return Ok(None);
         }
         let container = request.task.and_then(|task| self.engine.inspect(&task.to_string().parse().ok()?));
-        let Container { id, labels, .. } = container.ok_or("no task is running to execute the commands")?;
+        let container = container.ok_or("no task is running to execute the commands")?;
+        let Container { id, labels, .. } = &container;
         if !request.spec.after.is_empty() {
-            let (slot, hooks) = (slot_of(&labels), request.spec.after.clone());
+            let (slot, hooks) = (slot_of(labels), request.spec.after.clone());
             let (file, pending) =
                 (self.file(volume), PendingAfter { volume: volume.to_owned(), container: id.clone(), slot, hooks });
             let store = move || stack_keyring::write(&file, serde_json::to_vec(&pending)?);
             let stored = tokio::task::spawn_blocking(store).await.unwrap_or_else(|error| Err(error.into()));
             stored.map_err(|error| format!("not run, because `after` cannot be stored: {error}"))?;
         }
-        hooks::run(&self.engine, &id, &request.spec.before, TIMEOUT).await
+        hooks::run(&self.engine, id, &request.spec.before, TIMEOUT).await?;
+        Ok((!request.spec.before.is_empty()).then_some(container))
+    }
+
+    /// Whether a container has run without interruption since it was inspected.
+    pub(super) fn is_same_run(&self, container: &Container) -> bool {
+        self.engine.inspect(&container.id).is_some_and(|now| is_running(&now) && now.starts == container.starts)
     }
 
     /// Runs the pending `after` commands of a volume, if it has any.
@@ -92,8 +104,7 @@ impl BackupHooks {
     async fn run_pending(&self, pending: &PendingAfter) -> Result<(), String> {
         let mut container = self.running_container(pending).await?;
         if let Err(problem) = hooks::run(&self.engine, &container.id, &pending.hooks, TIMEOUT).await {
-            let is_same_run = |now: Container| is_running(&now) && now.starts == container.starts;
-            let has_ended = || (!self.engine.inspect(&container.id).is_some_and(is_same_run)).then_some(());
+            let has_ended = || (!self.is_same_run(&container)).then_some(());
             poll(EXIT_TIMEOUT, has_ended).await.ok_or(problem)?;
             container = self.running_container(pending).await?;
             hooks::run(&self.engine, &container.id, &pending.hooks, TIMEOUT).await?;

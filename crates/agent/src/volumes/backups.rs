@@ -13,6 +13,7 @@ use stack_api::ErrorCode;
 use stack_api::backups::{BackupTargetRequest, StoredBackupView, VerifiedBackupView};
 use stack_api::volumes::SaveVolumeRequest;
 use stack_backup::{ARCHIVE, Address, BackupName, Bucket, ENCRYPTED, Lock, Place, PlaceError, Pruned};
+use stack_engine::container::Container;
 use stack_engine::{Engine, Form};
 use stack_model::schedule::stamp;
 use stack_model::spec::BackupSpec;
@@ -117,8 +118,9 @@ impl Saver {
         if !place.has(&file).await.unwrap_or(false) {
             let read = async {
                 let before = self.hooks.run_before(name, request).await;
-                before.map_err(|reason| Rejection::new(ErrorCode::Conflict, format!("`before`: {reason}")))?;
-                self.read(name, &place, &file, lock.as_ref()).await
+                let prepared =
+                    before.map_err(|reason| Rejection::new(ErrorCode::Conflict, format!("`before`: {reason}")))?;
+                self.read(name, prepared.as_ref(), &place, &file, lock.as_ref()).await
             };
             let read = read.await;
             let after = self.hooks.run_after(name).await;
@@ -156,11 +158,19 @@ impl Saver {
     async fn read(
         &self,
         name: &str,
+        prepared: Option<&Container>,
         place: &Place,
         file: &str,
         lock: Option<&Lock>,
     ) -> Result<Option<(tokio::fs::File, u64)>, Rejection> {
         let archive = crate::volumes::standby::staging::archive(&self.engine, name, Form::Compressed).await?;
+        // A lock or a backup mode that `before` has begun ends with its container.
+        if prepared.is_some_and(|container| !self.hooks.is_same_run(container)) {
+            return Err(Rejection::new(
+                ErrorCode::Conflict,
+                "the container of `before` ended before the volume was read",
+            ));
+        }
         let mut archive = archive.map_err(std::io::Error::other).boxed();
         if let Some(lock) = lock {
             archive =

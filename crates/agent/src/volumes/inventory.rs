@@ -9,7 +9,7 @@ use stack_engine::Engine;
 use stack_engine::container::ContainerState;
 use stack_engine::volume::{Volume, VolumeDataError, VolumeError, Volumes};
 use stack_model::AssignedTask;
-use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeIdentity};
+use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, MountCount, VolumeIdentity};
 
 use crate::reconcile::host::StepFailure;
 use crate::reconcile::report::missing_volume;
@@ -70,6 +70,7 @@ fn read(volumes: &Volumes) -> Inventory {
     for volume in volumes.list().into_iter().filter(|volume| !is_private(volume)) {
         inventory.anonymous.extend(attachment_of(&volume).map(|attachment| (volume.name.clone(), attachment)));
         inventory.empty.extend(volumes.is_empty(&volume).then(|| volume.name.clone()));
+        inventory.mounts.extend(volume.mounts.map(|(count, nonce)| (volume.name.clone(), MountCount { count, nonce })));
         inventory.volumes.insert(volume.name.clone(), identity(&volume));
     }
     inventory
@@ -170,12 +171,29 @@ pub(crate) async fn claim(volumes: &Volumes, assigned: &AssignedTask) -> Result<
                 return Err(StepFailure { message: missing_volume(name), may_heal: true });
             }
         }
-        names.iter().try_for_each(|name| match volumes.raise_generation(name, claim.generation) {
-            Ok(()) | Err(VolumeError::Missing { .. } | VolumeError::Name { .. }) => Ok(()),
-            Err(error) => Err(StepFailure::retryable(&error)),
-        })
+        names.iter().try_for_each(|name| unless_absent(volumes.raise_generation(name, claim.generation)))
     };
     tokio::task::spawn_blocking(work).await.map_err(|error| StepFailure::retryable(&error))?
+}
+
+/// Marks the named volumes of a task that raises no generation, so that the controllers notice a disk snapshot from before it.
+pub(crate) async fn count_mounts(volumes: &Volumes, assigned: &AssignedTask) -> Result<(), StepFailure> {
+    let local = assigned.spec.volumes.values().filter(|volume| volume.is_local() && !volume.start_empty);
+    let names: Vec<String> = local.filter_map(|volume| volume.name_for(assigned.slot)).map(Into::into).collect();
+    if names.is_empty() || assigned.claim.as_ref().is_some_and(|claim| claim.generation > 0) {
+        return Ok(());
+    }
+    let volumes = volumes.clone();
+    let work = move || names.iter().try_for_each(|name| unless_absent(volumes.count_mount(name)));
+    tokio::task::spawn_blocking(work).await.map_err(|error| StepFailure::retryable(&error))?
+}
+
+/// The engine creates a volume only at the first start, and a name with a placeholder is not the one on the host.
+fn unless_absent(updated: Result<(), VolumeError>) -> Result<(), StepFailure> {
+    match updated {
+        Ok(()) | Err(VolumeError::Missing { .. } | VolumeError::Name { .. }) => Ok(()),
+        Err(error) => Err(StepFailure::retryable(&error)),
+    }
 }
 
 /// Creates the volumes that a task claims. The engine would do so only at the start, too late for the controllers to record their

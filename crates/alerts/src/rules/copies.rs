@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use stack_model::ServiceKey;
 use stack_model::alert::{AlertKind, DATA_KEY};
-use stack_model::{ServiceKey, Task};
 use stack_planner::State;
 use stack_planner::moves::node_name;
 use stack_planner::volumes::copies::{self, FormerStandby, Stranded};
+use stack_planner::volumes::losses::{self, Loss};
 use stack_planner::volumes::{Volume, groups, is_host_path, location};
 
 use super::Finding;
@@ -16,7 +17,7 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
     let mut findings: Vec<Finding> = copies::stranded(state).map(|found| stranded(state, &found)).collect();
     findings.extend(copies::former_standbys(state).map(|found| former_standby(state, found)));
     findings.extend(copies::possibly_moved(state).iter().map(|(key, name)| possibly_moved(state, key, name)));
-    findings.extend(copies::vanished(state).map(|(name, task)| vanished(state, name, task)));
+    findings.extend(losses::all(state).map(|loss| lost(state, loss)));
     for stack in state.stacks.keys() {
         for split in groups::splits(state, stack) {
             let name = &split.storage;
@@ -41,15 +42,20 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
     findings
 }
 
-fn vanished(state: &State, name: &str, task: &Task) -> Finding {
-    let (service, stack, node) = (&task.service, &task.service.stack, node_name(state, task.node));
-    let summary = format!("{node} has lost its copy of volume {name}, and {service} runs there with a new one");
+fn lost(state: &State, Loss { name, node, service, is_rollback, noticed_at }: Loss<'_>) -> Finding {
+    let node = node_name(state, node);
+    let summary = if is_rollback {
+        format!("the copy of volume {name} on {node} was rolled back, so {service} lacks its later writes there")
+    } else {
+        format!("{node} has lost its copy of volume {name}, so {service} lacks that data")
+    };
     let hint = format!(
-        "`stack backup restore {name} BACKUP --node {node}` restores that copy; \
-         `stack stop {stack} && stack volume rm {name} --node {node} && stack start {stack}` discards the new one"
+        "check the disk of {node}. `stack volume restore {name} FILE --node {node}` restores that copy while its services are \
+         stopped; `stack volume forget {name} --node {node}` accepts the loss"
     );
-    Finding::new(format!("{DATA_KEY}vanished:{name}:{node}"), AlertKind::MissingReplicas, name, summary, hint)
-        .of_stack(Some(stack))
+    Finding::new(format!("{DATA_KEY}lost:{name}:{node}"), AlertKind::MissingReplicas, name, summary, hint)
+        .of_stack(Some(&service.stack))
+        .since(Some(noticed_at))
 }
 
 fn possibly_moved(state: &State, service: &ServiceKey, name: &str) -> Finding {
@@ -97,8 +103,8 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
             let [stop, start] = ["stop", "start"].map(|verb| {
                 stacks.iter().map(|stack| format!("stack {verb} {stack}")).collect::<Vec<_>>().join(" && ")
             });
-            // Shipped files without a write have no copy, so the stranded one would decide the node of a stopped service.
-            let node = location::of_users(state, present).filter(|_| copies::current_nodes(state, present).is_empty());
+            // Without `--node`, the restore of a stopped service could mean the stranded copy.
+            let node = copies::current_nodes(state, present).pop_first().or_else(|| location::of_users(state, present));
             let node = node.map(|node| format!(" --node {}", node_name(state, node))).unwrap_or_default();
             format!("; `{stop} && stack volume restore {present} FILE{node} && {start}` then puts it in the place of the present data")
         });

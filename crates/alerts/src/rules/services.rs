@@ -1,4 +1,4 @@
-//! Pure. Crash loops, OOM kills, missing replicas and failed jobs. A service has at most one of them.
+//! Pure. Crash loops, OOM kills, missing replicas, blocked updates and failed jobs. A service has at most one of them.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,8 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         let finding = if service.spec.mode.is_job() {
             subject.failed_job().or_else(|| subject.crash_loop().filter(|_| retries_forever(service)))
         } else {
-            subject.crash_loop().or_else(|| subject.missing_replicas()).or_else(|| subject.out_of_memory())
+            let failure = subject.crash_loop().or_else(|| subject.missing_replicas());
+            failure.or_else(|| subject.out_of_memory()).or_else(|| subject.blocked_update())
         }?;
         let is_oom = finding.problem.kind == AlertKind::OutOfMemory;
         let dependencies = service.spec.depends_on.keys().filter(|name| !is_oom && subject.waits_for(name));
@@ -202,6 +203,15 @@ impl Subject<'_> {
             .details(self.service.waits.then(|| "it waits for its dependencies".to_owned()))
             .details(tasks.iter().map(describe));
         Some(finding.caused_by(hosts.into_iter().flatten().chain(group)))
+    }
+
+    /// The old tasks keep serving, so no replica is missing.
+    fn blocked_update(&self) -> Option<Finding> {
+        let unplaced = self.service.unplaced.as_ref().filter(|_| !self.service.waits && !self.service.is_sidecar())?;
+        self.live_tasks().find(|task| !is_current(self.service, task))?;
+        let hint = format!("`stack ps {}` shows its tasks", self.key);
+        let finding = self.finding(AlertKind::MissingReplicas, "cannot replace its outdated tasks", hint);
+        Some(finding.details([unplaced.reason.clone()]))
     }
 
     fn failed_job(&self) -> Option<Finding> {

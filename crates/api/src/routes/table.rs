@@ -261,6 +261,7 @@ routes! {
         REMOVE_NETWORK = "DELETE" "/v1/networks/{network}" Deploy none => Written, "Remove a manually created network";
         VOLUMES = "GET" "/v1/volumes" ?VolumesQuery View none => [VolumeView], "List stack volumes and their hosts";
         FORGET_VOLUME = "DELETE" "/v1/volumes/{volume}" Deploy none => Written, "Discard a volume's data so that its tasks can start elsewhere";
+        ACCEPT_VOLUME_LOSS = "DELETE" "/v1/volumes/{volume}/losses/{node}" Deploy none => Written, "Accept that a host has lost its copy of a volume";
         VOLUME = "GET" "/v1/volumes/{volume}" View none => VolumeDetail, "Inspect a volume";
         REMOVE_VOLUME = "DELETE" "/v1/volumes/{volume}/data" ?VolumeNodeQuery Deploy none => [RemovedVolumeView], "Remove the data of a volume from its hosts";
         BACKUP_VOLUME = "GET" "/v1/volumes/{volume}/data" ?BackupQuery Deploy none => (Binary), "Export a volume as a tar archive";

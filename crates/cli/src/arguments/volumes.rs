@@ -83,5 +83,8 @@ pub enum VolumeCommand {
     Forget {
         /// Full name; `STACK_KEY` in a stack
         name: String,
+        /// Only accept that this host's copy is gone or rolled back, as `stack status` reports; no files change
+        #[arg(long)]
+        node: Option<String>,
     },
 }

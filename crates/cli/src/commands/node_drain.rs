@@ -58,9 +58,9 @@ pub async fn finish_drain(
     if move_volumes {
         move_all(client, node, &mut left).await?;
     }
-    let mut staying = binding(client, node).await;
     // The leader moves the anonymous volumes of tasks.
-    staying.retain(|volume| volume.anonymous.is_none() || volume.services.is_empty());
+    let is_carried = |volume: &VolumeView| volume.anonymous.is_some() && !volume.services.is_empty();
+    let (carried, staying): (Vec<_>, Vec<_>) = binding(client, node).await.into_iter().partition(is_carried);
     for volume in &staying {
         for service in volume.bound.get(node).into_iter().flatten() {
             output::progress(&format!("{service} stays on the node: its volume {} exists only there", volume.name));
@@ -142,12 +142,33 @@ pub async fn finish_drain(
         output::progress(&format!("{node} has no tasks"));
     }
     at(EvictionStage::Unschedulable).for_each(|eviction| output::warning(&line(eviction)));
+    check_carried(client, node, &carried).await?;
     wait_for_images(client, node).await?;
     wait_for_standbys(client, node, timeouts).await?;
     match failing(&evictions, replicas) {
         Some(eviction) => Err(Failure::new(ExitCode::NotConverged, line(eviction))),
         None => Ok(ExitCode::Done),
     }
+}
+
+/// Fails if a task has left without its anonymous volume, because the node went down before that had moved.
+async fn check_carried(client: &Client, node: &str, carried: &[VolumeView]) -> Result<(), Failure> {
+    if carried.is_empty() {
+        return Ok(());
+    }
+    let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
+    let is_left = |volume: &&VolumeView| {
+        carried.iter().any(|other| other.name == volume.name)
+            && volume.only_on.iter().any(|only| only == node)
+            && volume.copies.iter().any(|copy| copy.node == node && copy.stranded)
+    };
+    let left: Vec<&str> = volumes.iter().filter(is_left).map(|volume| volume.name.as_str()).collect();
+    if left.is_empty() {
+        return Ok(());
+    }
+    let message = format!("tasks have left {node} without their anonymous volumes: {}", left.join(", "));
+    Err(Failure::new(ExitCode::NotConverged, message)
+        .with_hint("the data is kept; `stack status` shows how to put it back"))
 }
 
 /// Pure. A replica that was failing before is not the drain's fault.

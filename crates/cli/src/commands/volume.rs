@@ -80,7 +80,11 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
             }
         }
         VolumeCommand::Prune { yes } => return prune(&session.client()?, yes).await,
-        VolumeCommand::Forget { name } => {
+        VolumeCommand::Forget { name, node: Some(node) } => {
+            let _: Written = session.client()?.invoke(routes::ACCEPT_VOLUME_LOSS, &[&name, &node], QUICK).await?;
+            output::progress(&format!("volume {name} continues with the data that {node} has now"));
+        }
+        VolumeCommand::Forget { name, node: None } => {
             let _: Written = session.client()?.invoke(routes::FORGET_VOLUME, &[&name], QUICK).await?;
             output::progress(&match name.starts_with('/') {
                 true => format!("forgot a host of {name}; its files stay there"),

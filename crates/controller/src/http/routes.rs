@@ -196,6 +196,7 @@ fn networks_and_volumes() -> Vec<Endpoint<()>> {
         json!(VOLUMES => volumes::list, Query(query)),
         json!(VOLUME => volumes::inspect, Named(name)),
         json!(FORGET_VOLUME => volumes::forget, Named(name)),
+        json!(ACCEPT_VOLUME_LOSS => volumes::accept_loss, Path(names)),
         json!(REMOVE_VOLUME => volumes::remove, Named(name), Query(query)),
         json!(UNUSED_VOLUMES => volumes::unused),
         stream!(BACKUP_VOLUME => volume_data::backup, Named(name), Query(query), Headers(headers)),

@@ -65,6 +65,7 @@ mod validation;
 pub(crate) mod views;
 pub mod volume_backups;
 pub mod volume_data;
+mod volume_restore_plan;
 pub mod volumes;
 
 use std::sync::{Arc, OnceLock};

@@ -13,30 +13,20 @@ use stack_api::volumes::{
 use stack_api::{ErrorCode, routes};
 use stack_model::node::{COPIES_BLOCKS, MOVES_VOLUMES, READS_BACKUPS, RECORDS_COPIES};
 use stack_model::{Node, NodeId, Readiness, ServiceKey};
-use stack_planner::moves::{Transfer, VolumeChange, node_name};
+use stack_planner::moves::{Transfer, VolumeChange};
 use stack_planner::protocol::MinProtocol;
 use stack_planner::volumes::{self, Volume, carrying, copies, location};
-use stack_planner::{Command, Rejected, inventory, matches_constraints};
+use stack_planner::{Command, Rejected};
 use tokio_util::sync::CancellationToken;
 
 use super::nodes::find_node;
 use super::proxy::{self, Forwarded, Proxied};
+use super::volume_restore_plan::{RestorePlan, candidates, several};
 use super::volumes::{ask_host, holders, unknown, wait_for_ends};
 use super::{Context, Failure, admission, hosts, read_ahead};
 
 /// The timeout for stopping tasks before a restore.
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
-
-fn several(name: &str, nodes: &[&Node]) -> Failure {
-    let nodes: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-    let message = format!("volume `{name}` has different data on {}", nodes.join(" and "));
-    Failure::new(ErrorCode::Conflict, message).with_hint("specify one of them with `--node`")
-}
-
-/// Pure. The nodes with the data of a volume.
-fn homes<'a>(state: &'a stack_planner::State, name: &str) -> Vec<&'a Node> {
-    copies::current_nodes(state, name).iter().filter_map(|id| state.nodes.get(id)).collect()
-}
 
 pub async fn backup(
     context: &Context,
@@ -47,7 +37,7 @@ pub async fn backup(
     let state = context.read().await?;
     let mut nodes = match &query.node {
         Some(node) => vec![find_node(&state, node)?],
-        None => homes(&state, &name),
+        None => candidates(&state, &name),
     };
     if nodes.is_empty() {
         // No task has ever used the volume, so ask the hosts which of them has it.
@@ -72,16 +62,15 @@ pub async fn restore(
     upload: Forwarded,
 ) -> Result<RestoredVolumeView, Failure> {
     let state = context.read().await?;
-    check_not_moving(&state, &name)?;
-    let node = restore_target(&state, &name, query.node.as_deref())?.id;
-    is_one_of_several(&state, &name, node)?;
+    let plan = RestorePlan::new(&state, &name, query.node.as_deref())?;
+    let node = plan.node.id;
     let running =
         volumes::services(&state, &name).filter(|(_, service, _)| query.stop && !service.stopped && !service.removing);
     let services: BTreeSet<ServiceKey> = running.map(|(key, ..)| key.clone()).collect();
     if services.is_empty() {
         return replace_data(context, &name, node, upload).await;
     }
-    check_restart(&state, &name, &services, node)?;
+    plan.check_restart(&services)?;
     let required = MinProtocol { version: READS_BACKUPS, feature: "stopping services for a restore" };
     admission::require_on_controllers(&state, required)?;
     let (context, temporary) = (context.clone(), state.controllers_support(RECORDS_COPIES));
@@ -133,78 +122,6 @@ async fn wait_until_stopped(context: &Context, name: &str) -> Result<(), Failure
     Err(Failure::new(ErrorCode::Conflict, message).with_hint("restore it again, without a deploy or a start meanwhile"))
 }
 
-/// Pure. A move copies the data that a restore would replace. One whose source is down is abandoned instead.
-fn check_not_moving(state: &stack_planner::State, name: &str) -> Result<(), Failure> {
-    let moving = state.volumes.get(name).and_then(Volume::moving).filter(|moving| state.is_up(moving.from));
-    let Some(moving) = moving else { return Ok(()) };
-    let (from, to) = (node_name(state, moving.from), node_name(state, moving.to));
-    Err(Failure::new(ErrorCode::Conflict, format!("volume `{name}` is moving to {to}"))
-        .with_hint(format!("wait for the end of the move, or cancel it: `stack volume move {name} --to {from}`")))
-}
-
-/// Pure. Rejects a restore that would stop working services, and leave their data where none of them may start.
-fn check_restart(
-    state: &stack_planner::State,
-    name: &str,
-    services: &BTreeSet<ServiceKey>,
-    node: NodeId,
-) -> Result<(), Failure> {
-    let Some(node) = state.nodes.get(&node) else { return Ok(()) };
-    let mut own = services.iter().filter_map(|key| state.services.get(key)).filter(|service| !service.is_sidecar());
-    let working = volumes::users(state, name).find(|task| task.status.ready && state.is_up(task.node));
-    match working.filter(|_| !own.any(|service| matches_constraints(node, &service.spec))) {
-        Some(task) => {
-            let message = format!(
-                "the placement constraints of `{}` exclude {}, so it would not start again",
-                task.service, node.name
-            );
-            Err(Failure::new(ErrorCode::Conflict, message).with_hint("omit `--node`, or choose a host that they allow"))
-        }
-        None => Ok(()),
-    }
-}
-
-/// Pure. Whether each host has its own copy, as for replicas or a global service. A restore then replaces only that of its node.
-fn is_one_of_several(state: &stack_planner::State, name: &str, node: NodeId) -> Result<bool, Failure> {
-    let slots: Vec<_> = copies::deployed_users(state, name).iter().map(|(_, user, _)| user.spec.mode.slots()).collect();
-    if !slots.is_empty() && slots.iter().all(Option::is_none) && !state.volumes.contains_key(name) {
-        return Ok(true);
-    }
-    let homes = homes(state, name);
-    if homes.len() <= 1 || slots.iter().all(|slots| slots.is_some_and(|count| count <= 1)) {
-        return Ok(false);
-    }
-    let has_copy = homes.iter().any(|home| home.id == node);
-    if has_copy || !homes.iter().any(|home| state.is_up(home.id)) {
-        return Ok(has_copy);
-    }
-    let hint = format!("no replica uses a copy on {}; specify one of them with `--node`", node_name(state, node));
-    Err(several(name, &homes).with_hint(hint))
-}
-
-fn restore_target<'a>(state: &'a stack_planner::State, name: &str, node: Option<&str>) -> Result<&'a Node, Failure> {
-    let node = match (node, homes(state, name).as_slice()) {
-        (Some(node), _) => find_node(state, node)?,
-        (None, [node]) if !state.is_up(node.id) => {
-            let message = format!("volume `{name}` is on {}, which is down", node.name);
-            let hint = "`--node NODE` restores it on another host, and its task starts there";
-            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
-        }
-        (None, [node]) => *node,
-        (None, []) if state.nodes.len() == 1 => state.nodes.values().next().ok_or_else(|| unknown(name))?,
-        // A relative mount has no copy before its first write.
-        (None, []) => location::of_users(state, name).and_then(|node| state.nodes.get(&node)).ok_or_else(|| {
-            Failure::new(ErrorCode::Conflict, format!("no host has volume `{name}`"))
-                .with_hint("specify a host with `--node`")
-        })?,
-        (None, nodes) => return Err(several(name, nodes)),
-    };
-    if !state.is_up(node.id) {
-        return Err(Failure::new(ErrorCode::Conflict, format!("{} is down", node.name)));
-    }
-    Ok(node)
-}
-
 async fn replace_data(
     context: &Context,
     name: &str,
@@ -215,21 +132,11 @@ async fn replace_data(
     let upload = read_ahead::during(upload, wait_for_ends(context, name, |node| before.is_up(node))).await?;
     // The command's revision becomes the data's generation, which must exceed that of every task that used the volume.
     let state = context.store.state();
-    check_not_moving(&state, name)?;
-    let (node, all_homes) = (find_node(&state, &node.to_string())?, copies::current_nodes(&state, name));
-    let is_per_host = is_one_of_several(&state, name, node.id)?;
-    let homes = if is_per_host { vec![node] } else { homes(&state, name) };
-    let settles = !is_per_host
-        && (homes.iter().map(|node| node.id).ne([node.id])
-            || state.volumes.get(name).is_none_or(|found| !found.is_on(node.id)));
-    // Replicas may return to their copies. Until then those are kept and reported.
-    let recorded = state.volumes.get(name).map_or(0, |volume| volume.nodes().len());
-    let keeps_others =
-        state.controllers_support(RECORDS_COPIES) && recorded.max(copies::irreplaceable(&state, name).len()) > 1;
-    let change = VolumeChange::Settle { node: node.id, keeps_others };
-    let settle = Command::ChangeVolume { name: name.to_owned(), change };
-    if settles {
-        context.check(&state, &settle)?;
+    let plan = RestorePlan::new(&state, name, Some(&node.to_string()))?;
+    let node = plan.node;
+    let settle = plan.change.clone().map(|change| Command::ChangeVolume { name: name.to_owned(), change });
+    if let Some(settle) = &settle {
+        context.check(&state, settle)?;
     }
     let spec = volumes::spec(&state, name);
     let labels = spec.map(|spec| spec.labels.clone()).unwrap_or_default();
@@ -242,31 +149,11 @@ async fn replace_data(
     // The data is replaced even if the rest of the response is lost.
     let replaced = hosts::successful(node, response).await?.json().await.unwrap_or_default();
     let after = context.read().await?;
-    let now = copies::current_nodes(&after, name);
-    if check_not_moving(&after, name).is_err()
-        || !now.iter().all(|other| *other == node.id || all_homes.contains(other))
-    {
-        let message =
-            format!("volume `{name}` was moved during the restore, so its services may not get the restored data");
-        return Err(Failure::new(ErrorCode::Conflict, message).with_hint("restore it again when the move has ended"));
-    }
-    let was_used = |home: &&&Node| {
-        let generation = |state| inventory::expected(state, name, home.id).generation;
-        home.id != node.id && generation(&after) > generation(&state).max(state.revision)
-    };
-    if let Some(home) = homes.iter().find(was_used) {
-        let message = format!("a task has used volume `{name}` on {} during the restore, so it stays there", home.name);
-        let hint = format!(
-            "stop its services and jobs, and restore it again, or remove the restored copy: `stack volume rm {name} --node {}`",
-            node.name
-        );
-        return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
-    }
-    if settles {
+    plan.check_not_overtaken(&after)?;
+    if let Some(settle) = settle {
         context.propose(settle).await?;
     }
-    let others = homes.iter().filter(|other| other.id != node.id && !keeps_others).map(|other| other.name.clone());
-    let (outdated, apart) = (others.collect(), location::elsewhere(&after, name, node.id).into_iter().collect());
+    let (outdated, apart) = (plan.outdated(), location::elsewhere(&after, name, node.id).into_iter().collect());
     Ok(RestoredVolumeView { node: node.name.clone(), outdated, replaced, restarted: Vec::new(), apart })
 }
 

@@ -11,14 +11,14 @@ use stack_api::volumes::{
 };
 use stack_api::{ErrorCode, routes};
 use stack_model::access::ObjectKind;
-use stack_model::node::MOVES_VOLUMES;
+use stack_model::node::{MOVES_VOLUMES, RECORDS_COPIES};
 use stack_model::{Node, NodeId, Readiness, ServiceKey, StackSpec, Task};
 use stack_planner::moves::{Transfer, VolumeChange, node_name};
 use stack_planner::volumes::{
-    CopyState, KeptReason, Volume, VolumeCopy, copies, is_host_path, location, services, spec as volume_spec, tasks,
-    users,
+    CopyState, KeptReason, Volume, VolumeCopy, copies, is_host_path, location, losses, services, spec as volume_spec,
+    tasks, users,
 };
-use stack_planner::{Command, Rejected, standby};
+use stack_planner::{Command, Rejected, inventory, standby};
 
 use super::nodes::find_node;
 use super::{Context, Failure, hosts};
@@ -153,6 +153,17 @@ pub async fn forget(context: &Context, name: String) -> Result<Written, Failure>
         Some(written) => Ok(written),
         None => context.write(Command::ForgetVolume { name }).await,
     }
+}
+
+pub async fn accept_loss(context: &Context, (name, node): (String, String)) -> Result<Written, Failure> {
+    let state = context.read().await?;
+    let node = find_node(&state, &node)?;
+    if !losses::all(&state).any(|loss| loss.name == name && loss.node == node.id) {
+        let message = format!("no service continues without a lost copy of volume `{name}` on {}", node.name);
+        let hint = "if a task waits for the volume, omit `--node`; `stack volume rm` removes a copy that exists";
+        return Err(Failure::new(ErrorCode::NotFound, message).with_hint(hint));
+    }
+    context.write(Command::ChangeVolume { name, change: VolumeChange::AcceptLoss { node: node.id } }).await
 }
 
 /// Lists a host's volumes, optionally filtered by name.
@@ -394,8 +405,12 @@ pub async fn remove(
         removed.map(|volume| RemovedVolumeView { node: node.name.clone(), freed_bytes: volume.size_bytes })
     });
     let removed = join_all(removals).await.into_iter().collect::<Result<Vec<_>, _>>()?;
+    // The recorded copies come last, because a task would follow any other that is left.
+    let is_unrecorded = |node: &&NodeId| !homes.contains(node) && inventory::reported(&state, &name, **node).is_some();
+    let unrecorded = state.nodes.keys().filter(is_unrecorded).filter(|_| state.controllers_support(RECORDS_COPIES));
+    let nodes: Vec<NodeId> = unrecorded.chain(&homes).copied().filter(|node| is_meant(*node)).collect();
     // No data is left on these nodes, so a task may start elsewhere.
-    for node in homes.iter().copied().filter(|node| is_meant(*node)) {
+    for node in nodes {
         let command = match state.controllers_support(MOVES_VOLUMES) {
             true => Command::ChangeVolume { name: name.clone(), change: VolumeChange::Remove { node } },
             false if homes.len() == 1 => Command::ForgetVolume { name: name.clone() },

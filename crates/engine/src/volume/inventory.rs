@@ -82,6 +82,15 @@ impl Volumes {
         self.update(name, |volume| volume.generation = volume.generation.max(generation))
     }
 
+    /// Durably raises [`Volume::mounts`].
+    ///
+    /// # Errors
+    /// Fails if the volume is missing or being replaced, or on an I/O error.
+    pub fn count_mount(&self, name: &str) -> Result<(), VolumeError> {
+        let next = |volume: &Volume| volume.mounts.map_or(1, |(count, _)| count.saturating_add(1));
+        self.update(name, |volume| volume.mounts = Some((next(volume), rand::random())))
+    }
+
     /// Durably raises [`Volume::sent_rounds`].
     ///
     /// # Errors

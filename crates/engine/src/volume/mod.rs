@@ -68,6 +68,9 @@ pub struct Volume {
     /// For an anonymous volume that outlives its container, the agent's note of what it belongs to. Unlike a label, no client sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attachment: Option<String>,
+    /// The number of calls of [`Volumes::count_mount`], and a random number from the last one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mounts: Option<(u64, u32)>,
     /// See [`Volume::sent_rounds`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     sent_rounds: Option<(u64, u64)>,
@@ -87,6 +90,7 @@ impl Volume {
             options: BTreeMap::new(),
             generation: 0,
             attachment: None,
+            mounts: None,
             sent_rounds: None,
             id: Some(hex::encode(rand::random::<[u8; ID_BYTES]>())),
         }

@@ -140,6 +140,7 @@ fn describe(state: &State, command: &Command) -> (String, Vec<Object>) {
                 }
                 VolumeChange::Promote { .. } => "volume promote",
                 VolumeChange::Remove { .. } => "volume rm",
+                VolumeChange::AcceptLoss { .. } => "volume forget",
                 _ => "volume update",
             };
             (action, owned(ObjectKind::Volume, name))

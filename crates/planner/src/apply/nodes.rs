@@ -143,6 +143,7 @@ fn forget_node(state: &mut State, id: NodeId) {
     state.generations.remove(&id);
     state.inventories.remove(&id);
     state.inventory_times.remove(&id);
+    state.lost_copies.remove(&id);
     state.standbys.remove(&id);
     state.cluster_backups.remove(&id);
     reconciliation::dismiss(state, id);

@@ -124,6 +124,11 @@ pub fn possibly_moved(state: &State) -> BTreeSet<(&ServiceKey, Cow<'_, str>)> {
     unwritten.filter(|(_, name)| !deployed_users(state, name).is_empty()).collect()
 }
 
+/// Whether a node has no volume of a name that is recorded there, not even a new one.
+fn is_absent(state: &State, name: &str, node: NodeId) -> bool {
+    inventory::is_missing(state, name, node) && inventory::reported(state, name, node).is_none()
+}
+
 /// The copies of a volume or a host path on the members of the cluster.
 #[must_use]
 pub fn of(state: &State, name: &str) -> Vec<VolumeCopy> {
@@ -157,6 +162,10 @@ pub fn of(state: &State, name: &str) -> Vec<VolumeCopy> {
     });
     for copy in copies.iter_mut().filter(|copy| copy.is_current() && !used.contains(&copy.node)) {
         copy.state = CopyState::Kept(unused(copy.node));
+    }
+    // A restored state has the records of anonymous volumes that were removed after its backup.
+    if volume.is_some_and(|volume| volume.anonymous().is_some()) {
+        copies.retain(|copy| copy.state != CopyState::Kept(KeptReason::Stranded) || !is_absent(state, name, copy.node));
     }
     for (node, reported) in inventory::copies(state, name) {
         let is_unwritten = has_files && reported.identity.generation == 0 && !reported.outdated;
@@ -228,7 +237,7 @@ fn is_precious(state: &State, name: &str, copy: &VolumeCopy) -> bool {
     !is_expendable
         && match copy.state {
             CopyState::Current(_) => {
-                let is_gone = inventory::is_missing(state, name, copy.node) && current_nodes(state, name).len() > 1;
+                let is_gone = is_absent(state, name, copy.node) && current_nodes(state, name).len() > 1;
                 !(is_gone || (is_empty && matches!(kind, Some(VolumeKind::Anonymous { .. }))))
             }
             CopyState::Kept(KeptReason::Unused | KeptReason::Stranded) => {
@@ -361,20 +370,6 @@ pub fn anonymous_left_by<'a>(state: &'a State, key: &ServiceKey) -> impl Iterato
         let is_left = anonymous::attachment(state, name).is_none() && !irreplaceable(state, name).is_empty();
         is_left.then_some((name.as_str(), path.as_str()))
     })
-}
-
-/// The copies that have vanished from their nodes, each with a running task that has got a new one. Replicas do not wait for theirs.
-pub fn vanished(state: &State) -> impl Iterator<Item = (&str, &Task)> {
-    let named = state.volumes.iter().filter(|(_, volume)| volume.kind == VolumeKind::Named);
-    let recorded = named.flat_map(|(name, volume)| volume.nodes().into_iter().map(move |node| (name.as_str(), node)));
-    recorded.filter(|(name, node)| state.is_up(*node) && inventory::is_missing(state, name, *node)).filter_map(
-        |(name, node)| {
-            inventory::reported(state, name, node)?;
-            spec(state, name).filter(|volume| !volume.start_empty)?;
-            let runs = |task: &&Task| task.node == node && task.is_active() && task.status.phase == Phase::Running;
-            Some((name, super::users(state, name).find(runs)?))
-        },
-    )
 }
 
 /// Data that a deployed service has continued without.

@@ -13,14 +13,14 @@ use stack_testkit::specs::{Service, key, service, stack, stack_name};
 
 use crate::groups::{deployed, finish_moves, mounting, number_of, shop};
 
-fn report(cluster: &mut Cluster, number: u64, inventory: Inventory) {
+pub fn report(cluster: &mut Cluster, number: u64, inventory: Inventory) {
     let generation = cluster.state.generations[&node(number)];
     let report = Report { node: node(number), generation, tasks: BTreeMap::new(), inventory: Some(inventory) };
     cluster.must(Command::Report { reports: vec![report] });
 }
 
 /// A host with one volume, whose id is the number of the host.
-fn holding(number: u64, name: &str, generation: u64) -> Inventory {
+pub fn holding(number: u64, name: &str, generation: u64) -> Inventory {
     let identity = VolumeIdentity { id: Some(number.to_string()), generation };
     Inventory { volumes: [(name.to_owned(), identity)].into(), ..Inventory::default() }
 }
@@ -63,6 +63,17 @@ fn a_copy_that_a_replica_has_left_is_kept_and_reported() {
     );
     assert_eq!(removal::loss(&cluster.state, node(first)).volumes, ["shop_x"]);
     assert_eq!(stack_planner::assignment(&cluster.state, node(first)).kept_volumes, Some(["shop_x".to_owned()].into()));
+
+    cluster.scale("shop/db", 0);
+    cluster.settle_over_time();
+    let recorded = cluster.state.volumes["shop_x"].nodes().into_iter().map(|node| VolumeChange::Remove { node });
+    for change in recorded {
+        cluster.must(Command::ChangeVolume { name: "shop_x".to_owned(), change });
+    }
+    assert_eq!(removal::loss(&cluster.state, node(first)).volumes, ["shop_x"], "only the other copies were removed");
+    cluster.scale("shop/db", 1);
+    cluster.settle_over_time();
+    assert_eq!(number_of(&cluster, "shop/db"), first);
 }
 
 #[test]

@@ -25,6 +25,7 @@ mod incremental;
 mod ingress;
 mod jobs;
 mod limits;
+mod losses;
 mod moves;
 mod networks;
 mod placement;

@@ -1,0 +1,155 @@
+//! Pure. Which copy of a volume a backup reads, and which copies a restore replaces.
+
+use std::collections::BTreeSet;
+
+use stack_api::ErrorCode;
+use stack_model::node::RECORDS_COPIES;
+use stack_model::{Node, NodeId, ServiceKey};
+use stack_planner::moves::{VolumeChange, node_name};
+use stack_planner::volumes::{self, Volume, copies, location};
+use stack_planner::{State, inventory, matches_constraints};
+
+use super::Failure;
+use super::nodes::find_node;
+use super::volumes::unknown;
+
+/// The effect of a restore on the copies of its volume.
+pub(super) struct RestorePlan<'a> {
+    state: &'a State,
+    name: &'a str,
+    pub(super) node: &'a Node,
+    /// The other nodes whose services continue with the restored copy.
+    left: Vec<&'a Node>,
+    /// Makes the restored copy the current one, unless it is that already.
+    pub(super) change: Option<VolumeChange>,
+}
+
+impl<'a> RestorePlan<'a> {
+    pub(super) fn new(state: &'a State, name: &'a str, node: Option<&str>) -> Result<Self, Failure> {
+        check_not_moving(state, name)?;
+        let (node, record) = (target(state, name, node)?, state.volumes.get(name));
+        let in_place = Self { state, name, node, left: Vec::new(), change: None };
+        let homes = homes(state, name);
+        let left: Vec<&Node> = homes.iter().copied().filter(|home| home.id != node.id).collect();
+        let (has_copy, slots) = (left.len() < homes.len(), replica_counts(state, name));
+        let is_only_global = !slots.is_empty() && slots.iter().all(Option::is_none) && record.is_none();
+        let is_per_host = homes.len() > 1 && slots.iter().any(|count| count.is_none_or(|count| count > 1));
+        let is_only_copy = left.is_empty() && record.is_some_and(|record| record.is_on(node.id));
+        if is_only_global || (has_copy && (is_per_host || is_only_copy)) {
+            return Ok(in_place);
+        }
+        if is_per_host && homes.iter().any(|home| state.is_up(home.id)) {
+            let hint = format!("no replica uses a copy on {}; specify one of them with `--node`", node.name);
+            return Err(several(name, &homes).with_hint(hint));
+        }
+        // Replicas may return to their copies. Until then those are kept and reported.
+        let count = record.map_or(0, |record| record.nodes().len()).max(copies::irreplaceable(state, name).len());
+        let keeps_others = count > 1 && state.controllers_support(RECORDS_COPIES);
+        Ok(Self { left, change: Some(VolumeChange::Settle { node: node.id, keeps_others }), ..in_place })
+    }
+
+    /// The nodes whose data the restore replaces.
+    pub(super) fn outdated(&self) -> Vec<String> {
+        let keeps_others = matches!(self.change, Some(VolumeChange::Settle { keeps_others: true, .. }));
+        self.left.iter().filter(|_| !keeps_others).map(|node| node.name.clone()).collect()
+    }
+
+    /// Rejects a restore that would stop working services, and leave their data where they cannot start.
+    pub(super) fn check_restart(&self, services: &BTreeSet<ServiceKey>) -> Result<(), Failure> {
+        let Self { state, name, node, .. } = *self;
+        let working = volumes::users(state, name).find(|task| task.status.ready && state.is_up(task.node));
+        let Some(key) = working.map(|task| &task.service) else { return Ok(()) };
+        let mut own = services.iter().filter_map(|key| state.services.get(key)).filter(|service| !service.is_sidecar());
+        let cause = if !own.any(|service| matches_constraints(node, &service.spec)) {
+            format!("the placement constraints of `{key}` exclude {}", node.name)
+        } else if self.change.is_none() {
+            return Ok(());
+        } else if let Some(other) = location::elsewhere(state, name, node.id).first() {
+            format!("`{key}` also needs volume `{other}`, which is not on {}", node.name)
+        } else {
+            return Ok(());
+        };
+        Err(Failure::new(ErrorCode::Conflict, format!("{cause}, so it would not start again"))
+            .with_hint("omit `--node`; `stack volume move` changes the host of a service's volumes"))
+    }
+
+    /// Fails if a move or a task has overtaken the restore while its data was sent.
+    pub(super) fn check_not_overtaken(&self, after: &State) -> Result<(), Failure> {
+        let Self { state, name, node, .. } = *self;
+        let (homes, now) = (copies::current_nodes(state, name), copies::current_nodes(after, name));
+        if check_not_moving(after, name).is_err() || now.difference(&homes).any(|other| *other != node.id) {
+            let message =
+                format!("volume `{name}` was moved during the restore, so its services may not get the restored data");
+            return Err(
+                Failure::new(ErrorCode::Conflict, message).with_hint("restore it again when the move has ended")
+            );
+        }
+        let generation = |state, node: NodeId| inventory::expected(state, name, node).generation;
+        let was_used = |home: &&&Node| generation(after, home.id) > generation(state, home.id).max(state.revision);
+        let Some(home) = self.left.iter().find(was_used) else { return Ok(()) };
+        let message = format!("a task has used volume `{name}` on {} during the restore, so it stays there", home.name);
+        let hint = format!(
+            "stop its services and jobs, and restore it again, or remove the restored copy: `stack volume rm {name} --node {}`",
+            node.name
+        );
+        Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
+    }
+}
+
+/// Of each service that mounts a volume. `None` for a global one.
+fn replica_counts(state: &State, name: &str) -> Vec<Option<u32>> {
+    copies::deployed_users(state, name).iter().map(|(_, user, _)| user.spec.mode.slots()).collect()
+}
+
+/// The nodes that a command without `--node` may mean. At 0 replicas, it is unknown how many of them will return to their copies.
+pub(super) fn candidates<'a>(state: &'a State, name: &str) -> Vec<&'a Node> {
+    let mut nodes = copies::current_nodes(state, name);
+    if replica_counts(state, name).iter().all(|count| *count == Some(0)) {
+        let recorded = state.volumes.get(name).map(Volume::nodes).unwrap_or_default();
+        nodes.extend(recorded.intersection(&copies::irreplaceable(state, name)));
+    }
+    nodes.iter().filter_map(|id| state.nodes.get(id)).collect()
+}
+
+pub(super) fn several(name: &str, nodes: &[&Node]) -> Failure {
+    let nodes: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+    let message = format!("volume `{name}` has different data on {}", nodes.join(" and "));
+    Failure::new(ErrorCode::Conflict, message).with_hint("specify one of them with `--node`")
+}
+
+/// The nodes with the data of a volume.
+fn homes<'a>(state: &'a State, name: &str) -> Vec<&'a Node> {
+    copies::current_nodes(state, name).iter().filter_map(|id| state.nodes.get(id)).collect()
+}
+
+/// A move copies the data that a restore would replace. One whose source is down is abandoned instead.
+fn check_not_moving(state: &State, name: &str) -> Result<(), Failure> {
+    let moving = state.volumes.get(name).and_then(Volume::moving).filter(|moving| state.is_up(moving.from));
+    let Some(moving) = moving else { return Ok(()) };
+    let (from, to) = (node_name(state, moving.from), node_name(state, moving.to));
+    Err(Failure::new(ErrorCode::Conflict, format!("volume `{name}` is moving to {to}"))
+        .with_hint(format!("wait for the end of the move, or cancel it: `stack volume move {name} --to {from}`")))
+}
+
+fn target<'a>(state: &'a State, name: &str, node: Option<&str>) -> Result<&'a Node, Failure> {
+    let node = match (node, candidates(state, name).as_slice()) {
+        (Some(node), _) => find_node(state, node)?,
+        (None, [node]) if !state.is_up(node.id) => {
+            let message = format!("volume `{name}` is on {}, which is down", node.name);
+            let hint = "`--node NODE` restores it on another host, and its task starts there";
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+        }
+        (None, [node]) => *node,
+        (None, []) if state.nodes.len() == 1 => state.nodes.values().next().ok_or_else(|| unknown(name))?,
+        // A relative mount has no copy before its first write.
+        (None, []) => location::of_users(state, name).and_then(|node| state.nodes.get(&node)).ok_or_else(|| {
+            Failure::new(ErrorCode::Conflict, format!("no host has volume `{name}`"))
+                .with_hint("specify a host with `--node`")
+        })?,
+        (None, nodes) => return Err(several(name, nodes)),
+    };
+    if !state.is_up(node.id) {
+        return Err(Failure::new(ErrorCode::Conflict, format!("{} is down", node.name)));
+    }
+    Ok(node)
+}
