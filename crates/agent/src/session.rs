@@ -1,6 +1,6 @@
 //! The node's session with the leader: register, heartbeat, watch the assignment, send reports.
 //!
-//! Six loops share the current leader's address. They make no decisions about tasks: they store assignments in the
+//! The loops share the current leader's address. They make no decisions about tasks: they store assignments in the
 //! ledger and send the latest report.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,6 +7,7 @@ mod commands;
 mod context;
 mod dev;
 mod failure;
+mod help;
 mod origin;
 mod output;
 mod progress;
@@ -17,7 +18,7 @@ mod ssh_agents;
 mod stack_files;
 mod temporary;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 
 use arguments::{Arguments, Command};
 use failure::{ExitCode, Failure};
@@ -26,7 +27,8 @@ use stack_model::FileKind;
 
 fn main() -> std::process::ExitCode {
     stack_program::use_builtin_nss();
-    let arguments = match Arguments::try_parse() {
+    let parsed = help::command().try_get_matches().and_then(|matches| Arguments::from_arg_matches(&matches));
+    let arguments = match parsed {
         Ok(arguments) => arguments,
         Err(error) => {
             let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
@@ -113,6 +115,8 @@ async fn execute(session: &Session, command: Command) -> Result<ExitCode, Failur
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
 
     #[test]

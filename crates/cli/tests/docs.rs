@@ -1,23 +1,81 @@
 //! Every YAML example of the docs is a stack file that `stack check` accepts without a warning. A block that needs other files is
-//! fenced as `yaml fragment`, and must at least be free of syntax errors and unknown keys.
+//! fenced as `yaml fragment`, and must at least be free of syntax errors and unknown keys. Every link has its target.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use stack_stackfile::Code;
 
 const FRAGMENT_ERRORS: [Code; 3] = [Code::Syntax, Code::UnknownKey, Code::WrongType];
 
+fn repository() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+/// The Markdown files below a directory, without those of builds and dependencies.
+fn pages(directory: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
+        let (path, name) = (entry.path(), entry.file_name().display().to_string());
+        if entry.file_type().unwrap().is_dir()
+            && !name.starts_with('.')
+            && !["target", "node_modules"].contains(&&*name)
+        {
+            found.extend(pages(&path));
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            found.push(path);
+        }
+    }
+    found
+}
+
+/// A page without its code blocks.
+fn prose(page: &Path) -> String {
+    fs::read_to_string(page).unwrap().split("```").step_by(2).collect()
+}
+
+/// Whether a heading has this anchor, by GitHub's rules.
+fn has_anchor(page: &Path, anchor: &str) -> bool {
+    prose(page).lines().filter(|line| line.starts_with('#')).any(|heading| {
+        let mut slug = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        slug.retain(|character| character.is_alphanumeric() || "-_".contains(character));
+        slug == anchor
+    })
+}
+
+#[test]
+fn no_link_is_broken() {
+    let mut broken = Vec::new();
+    for page in pages(&repository()) {
+        let text = prose(&page);
+        let links = text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
+        for link in links.filter(|link| !link.contains(':')) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            if !target.exists() || !(anchor.is_empty() || has_anchor(&target, anchor)) {
+                broken.push(format!("{}: {link}", page.display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{}", broken.join("\n"));
+}
+
+#[test]
+fn the_index_has_every_page() {
+    let docs = repository().join("docs");
+    let index = prose(&docs.join("README.md"));
+    for page in pages(&docs).iter().map(|page| page.strip_prefix(&docs).unwrap().display().to_string()) {
+        assert!(page == "README.md" || index.contains(&format!("]({page})")), "docs/README.md lacks {page}");
+    }
+}
+
 #[test]
 fn yaml_examples_pass_stack_check() {
-    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let docs = fs::read_dir(repository.join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    let pages = docs.filter(|path| path.extension().is_some_and(|extension| extension == "md"));
     let (mut checked, mut wrong) = (0, Vec::new());
-    for page in pages.chain([repository.join("README.md")]) {
+    for page in pages(&repository().join("docs")).into_iter().chain([repository().join("README.md")]) {
         for block in fs::read_to_string(&page).unwrap().split("```yaml").skip(1) {
             let (kind, example) = block.split_once("```").unwrap().0.split_once('\n').unwrap();
             let (is_accepted, diagnostics) = check(example);

@@ -50,7 +50,9 @@ fn output(command: &mut Command) -> String {
 /// The commands without subcommands below `parent`, from `--help`.
 fn leaves(stack: &Path, parent: &str) -> Vec<String> {
     let help = output(Command::new(stack).args(parent.split_whitespace()).arg("--help"));
-    let section = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    let sections = help.split("\n\n").filter_map(|section| section.split_once(":\n"));
+    let commands = sections.filter(|(heading, _)| heading.to_lowercase().ends_with("commands"));
+    let section = commands.flat_map(|(_, lines)| lines.lines());
     // A description that wraps is indented further.
     let names = section.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let children: Vec<&str> = names.filter(|name| !["", "help"].contains(name)).collect();

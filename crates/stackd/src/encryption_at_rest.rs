@@ -41,7 +41,7 @@ pub enum EncryptionError {
     Key { from: String, source: KeyError },
     #[error(
         "{} is encrypted with key {needed}, but `encryption_at_rest` provides {provided}. Nothing was changed: add the previous key \
-         as a second line. If it is lost, see \"Lost keys\" in docs/encryption-at-rest.md",
+         as a second line. If it is lost, see \"Lost keys\" in docs/secure/encryption-at-rest.md",
         directory.display()
     )]
     MissingKey { directory: PathBuf, needed: String, provided: String },

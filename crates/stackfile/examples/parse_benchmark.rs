@@ -1,5 +1,5 @@
 //! Time and memory for a large stack file, and for hostile ones: `cargo run --release -p stack-stackfile --example
-//! parse_benchmark`. Prints a table for docs/benchmarks.md.
+//! parse_benchmark`. Prints a table for docs/reference/benchmarks.md.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "it prints a table")]
 

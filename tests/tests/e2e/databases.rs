@@ -229,7 +229,7 @@ fn gateway(cluster: &NamespacedCluster) -> std::net::Ipv4Addr {
     std::net::Ipv4Addr::new(a, b, c, 1)
 }
 
-/// Follows the commands of "All hosts are lost" in docs/recovery.md.
+/// Follows the commands of "All hosts are lost" in docs/operate/recovery.md.
 #[test]
 fn a_site_returns_from_a_bucket_after_the_loss_of_all_hosts() {
     let archive = debian();

@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/tutorial.md`.
+//! Runs the commands of `docs/start/tutorial.md`.
 
 use std::os::unix::fs::symlink;
 use std::process::Command;
@@ -20,7 +20,7 @@ trap '[ ! -e cluster ] || stack dev down' EXIT
 #[test]
 fn the_tutorial_runs() {
     let repository = stack_testenv::repository();
-    let page = std::fs::read_to_string(repository.join("docs/tutorial.md")).expect("the tutorial");
+    let page = std::fs::read_to_string(repository.join("docs/start/tutorial.md")).expect("the tutorial");
     let blocks = page.split("```sh\n").skip(1).map(|rest| rest.split_once("```").expect("a closing fence").0);
     // Socket paths are limited in length.
     let directory = tempfile::Builder::new().prefix("stk").tempdir().expect("a temporary directory");

@@ -249,7 +249,7 @@ fn disable_fragmentation(socket: &UdpSocket, is_ipv6: bool) -> io::Result<()> {
 
 fn check_clone(address: SocketAddr) -> Finding {
     let text = format!("the host at {address} was cloned from this host's disk, and the cluster rejects it");
-    let remedy = "shut it down, or reset its identity: see docs/operations.md, \"Copied disks\"";
+    let remedy = "shut it down, or reset its identity: see docs/operate/hosts.md, \"Copied disks\"";
     Finding::of("identity", Verdict::Failure, text, remedy)
 }
 

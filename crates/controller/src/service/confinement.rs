@@ -160,7 +160,7 @@ impl Limits<'_> {
         let pattern = pattern.map_or_else(|| stack.to_string(), ToString::to_string);
         Err(Failure::new(ErrorCode::Forbidden, message).with_hint(format!(
             "an admin can grant each one: `stack user grant {} --stack '{pattern}' --allow EXCEPTION`. Many of them give root on \
-             the hosts: see docs/access.md",
+             the hosts: see docs/secure/access.md",
             principal.name
         )))
     }

@@ -46,7 +46,7 @@ fn only_one_host(context: &Context, node: NodeId, life: Option<&Life>) -> Result
     }
     let Some(life) = life else { return Ok(None) };
     context.control.speaks(node, life).map_err(|twin| {
-        let hint = "shut this host down, or reset its identity: see docs/operations.md, \"Copied disks\"";
+        let hint = "shut this host down, or reset its identity: see docs/operate/hosts.md, \"Copied disks\"";
         Failure::new(ErrorCode::Conflict, twin.to_string()).with_hint(hint)
     })
 }

@@ -142,7 +142,7 @@ impl Operator<'_> {
         self.refresh_nodes()
     }
 
-    /// "Removing hosts" of docs/operations.md. While a host is broken, it is that one.
+    /// "Removing hosts" of docs/operate/hosts.md. While a host is broken, it is that one.
     pub(super) fn replace_host(&mut self, choice: Host, force: bool, keeps_disk: bool) -> io::Result<()> {
         self.wait_for_second_client()?;
         let broken = self.faults.iter().next().map(|(name, (_, host))| (host.clone(), name.clone()));
@@ -175,7 +175,7 @@ impl Operator<'_> {
             return if is_broken { Ok(()) } else { self.activate_hosts() };
         }
         self.departed.insert(name, Departure { host, role, keeps_disk });
-        // docs/recovery.md asks for a new backup after a host has joined.
+        // docs/operate/recovery.md asks for a new backup after a host has joined.
         self.cluster_backup = None;
         if is_broken { Ok(()) } else { self.checkpoint(Scope::All).and_then(|()| self.rejoin()) }
     }
@@ -210,7 +210,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// "All controllers are lost" of docs/recovery.md. The workers find the new one at the old address.
+    /// "All controllers are lost" of docs/operate/recovery.md. The workers find the new one at the old address.
     pub(super) fn restore_cluster(&mut self) -> io::Result<()> {
         self.wait_for_second_client()?;
         self.refresh_nodes()?;
@@ -235,7 +235,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// "The quorum is lost" of docs/recovery.md.
+    /// "The quorum is lost" of docs/operate/recovery.md.
     pub(super) fn recover_quorum(&mut self) -> io::Result<()> {
         if !self.faults.is_empty() {
             return Ok(());

@@ -519,12 +519,12 @@ static LOGGING: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("driver", Text, Applied, "Log driver; see docs/logging.md"),
+        field("driver", Text, Applied, "Log driver; see docs/operate/logging.md"),
         field(
             "options",
             Entries(&Shape::Either(&[Shape::TextOrNumber, Null])),
             Applied,
-            "Log driver options; see docs/logging.md",
+            "Log driver options; see docs/operate/logging.md",
         ),
     ],
 };

@@ -14,7 +14,7 @@ use stack_stackfile::{Environment, Source, SourceFile, parse};
 #[global_allocator]
 static COUNTING: memory::Counting = memory::Counting;
 
-/// An optimised build takes under a second (docs/benchmarks.md); this allows for a debug build on a busy machine.
+/// An optimised build takes under a second (docs/reference/benchmarks.md); this allows for a debug build on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(20);
 /// The maximum peak allocation in bytes, excluding the input.
 const MAX_MEMORY: usize = 256 << 20;
