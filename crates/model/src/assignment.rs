@@ -36,10 +36,10 @@ pub struct AssignedTask {
     /// Whether the task should run now.
     pub desired: DesiredState,
     /// Pull the task's images, but do not start it yet. Sent only to nodes that support this
-    /// ([`crate::node::PREPARES`]).
+    /// ([`crate::node::PROTOCOL_0_2`]).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub held: bool,
-    /// The task's volume claim. Sent only to nodes that support claims ([`crate::node::REPORTS_VOLUMES`]).
+    /// The task's volume claim. Sent only to nodes that support claims ([`crate::node::PROTOCOL_0_3`]).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<VolumeClaim>,
     /// The task's addresses on each of its networks, by the network's full name.

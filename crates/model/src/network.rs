@@ -173,7 +173,7 @@ pub struct NetworkEndpoint {
     /// Whether it receives new connections.
     pub state: EndpointState,
     /// Additional DNS names of this task. Set only if all hosts on the network support it
-    /// ([`crate::node::TASK_NAMES`]).
+    /// ([`crate::node::PROTOCOL_0_2`]).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
 }

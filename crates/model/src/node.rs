@@ -70,68 +70,33 @@ pub enum Readiness {
     Down,
 }
 
-/// The first [`NodeDescription::protocol`] in which nodes prepare a task before its predecessor is stopped.
-pub const PREPARES: u32 = 1;
-/// The first protocol in which controllers can restart services.
-pub const RESTARTS: u32 = 2;
-/// The first protocol in which nodes support additional per-task DNS names.
-pub const TASK_NAMES: u32 = 3;
-/// The first protocol in which controllers can discard the data of volumes.
-pub const FORGETS_VOLUMES: u32 = 4;
-/// The first protocol in which nodes store copies of the cluster's images, and controllers track them.
-pub const KEEPS_IMAGES: u32 = 5;
-/// The first protocol in which nodes and controllers can move volumes.
-pub const MOVES_VOLUMES: u32 = 6;
-/// The first protocol in which hosts leave the cluster when they are removed.
-pub const LEAVES: u32 = 6;
-/// The first protocol in which hosts give operators access to their tasks.
-pub const OPENS_TASKS: u32 = 7;
-/// The first protocol in which controllers support jobs and keep stack history.
-pub const RUNS_JOBS: u32 = 7;
-/// The first protocol in which controllers can edit single services, pause nodes, and label secrets and configs.
-pub const EDITS: u32 = 7;
-/// The first protocol in which nodes store shipped files in the volumes of relative mounts.
-pub const SHIPS_FILES: u32 = 8;
-/// The first protocol in which nodes can change their role.
-pub const CHANGES_ROLES: u32 = 7;
-/// The first protocol in which controllers support address pools and service platforms, and bump the version on a no-op
-/// edit.
-pub const SWARM_OPTIONS: u32 = 8;
-/// The first protocol in which nodes report their volumes, check them before a start, and report their tasks after a
-/// restore.
-pub const REPORTS_VOLUMES: u32 = 9;
-/// The first protocol in which nodes encrypt, list and read backups, and run backup hooks.
-pub const READS_BACKUPS: u32 = 9;
-/// The first protocol in which controllers keep the images of a stack's history, and remove only the images that were
-/// requested.
-pub const KEEPS_HISTORY_IMAGES: u32 = 9;
-/// The first protocol in which nodes copy volumes by changed blocks, for moves and standby copies.
-pub const COPIES_BLOCKS: u32 = 9;
-/// The first protocol in which controllers record the outcomes of releases, keep the stable version of a service during a
-/// rollout, and run scheduled jobs.
-pub const RELEASES: u32 = 10;
-/// The first protocol in which hosts run the ingress proxy, and controllers obtain its certificates.
-pub const INGRESS: u32 = 11;
-/// The first protocol with users, roles, the audit log and CA rotation.
-pub const ACCESS: u32 = 12;
-/// The first protocol with generic resources, affinities, limits of tasks, and rebalancing.
-pub const PLACEMENT: u32 = 12;
-/// The first protocol with sidecars.
-pub const SIDECARS: u32 = 13;
-/// The first protocol in which an overlay network gets further subnets as it fills.
-pub const GROWING_SUBNETS: u32 = 13;
-/// The first protocol in which a snapshot has each task specification only once.
-pub const SHARED_SPECS: u32 = 13;
-/// The first protocol in which a restored cluster compares a reported copy of a volume with the other reported ones.
-pub const COMPARES_COPIES: u32 = 13;
-/// The first protocol in which the first write to a relative mount abandons a move of the task's other volumes.
-pub const ABANDONS_MOVES: u32 = 13;
-/// The first protocol with alerts, and in which hosts keep a history of their usage.
-pub const ALERTS: u32 = 14;
-/// The first protocol in which hosts report anonymous volumes and host paths, and the leader chooses the copies that a task mounts.
-pub const RECORDS_COPIES: u32 = 15;
+/// The [`NodeDescription::protocol`] of release 0.2.0; 0.1.0 has 0. It adds held tasks, restarts, jobs, history, edits of single
+/// services, the cluster's images, moves of volumes, access to tasks, and changes of roles.
+pub const PROTOCOL_0_2: u32 = 7;
+/// Release 0.3.0 adds relative mounts, inventories and claims of volumes, standby copies, backup hooks, outcomes of releases, the
+/// ingress, users, affinities, sidecars, growing subnets and alerts.
+pub const PROTOCOL_0_3: u32 = 14;
+/// In release 0.4.0, hosts report anonymous volumes and host paths, and the leader chooses the copies that a task mounts.
+pub const PROTOCOL_0_4: u32 = 15;
 /// The [`NodeDescription::protocol`] of this release.
-pub const PROTOCOL: u32 = 15;
+pub const PROTOCOL: u32 = PROTOCOL_0_4;
+
+/// Clients of the library may use the names that releases had for single features.
+macro_rules! deprecated_gates {
+    ($($name:ident = $version:literal,)*) => {$(
+        #[doc(hidden)]
+        #[deprecated(note = "use `PROTOCOL_0_2` or `PROTOCOL_0_3`")]
+        pub const $name: u32 = $version;
+    )*};
+}
+
+deprecated_gates! {
+    PREPARES = 1, RESTARTS = 2, TASK_NAMES = 3, FORGETS_VOLUMES = 4, KEEPS_IMAGES = 5, MOVES_VOLUMES = 6, LEAVES = 6,
+    OPENS_TASKS = 7, RUNS_JOBS = 7, EDITS = 7, SHIPS_FILES = 8, CHANGES_ROLES = 7, SWARM_OPTIONS = 8,
+    REPORTS_VOLUMES = 9, READS_BACKUPS = 9, KEEPS_HISTORY_IMAGES = 9, COPIES_BLOCKS = 9, RELEASES = 10, INGRESS = 11,
+    ACCESS = 12, PLACEMENT = 12, SIDECARS = 13, GROWING_SUBNETS = 13, SHARED_SPECS = 13, COMPARES_COPIES = 13,
+    ABANDONS_MOVES = 13, ALERTS = 14,
+}
 
 /// The properties that a node reports when it registers. Set by its agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -173,7 +138,7 @@ pub struct NodeDescription {
     /// Its keys for encrypted networks. `None` if it has not announced them yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<NodeEncryption>,
-    /// Recorded only once all controllers support [`PLACEMENT`].
+    /// Recorded only once all controllers support [`PROTOCOL_0_3`].
     #[serde(default, skip_serializing_if = "Capacity::is_empty")]
     pub capacity: Capacity,
 }

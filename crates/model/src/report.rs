@@ -153,7 +153,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Leaves out what controllers before [`crate::node::RECORDS_COPIES`] would drop, so that all reach the same state.
+    /// Leaves out what controllers before [`crate::node::PROTOCOL_0_4`] would drop, so that all reach the same state.
     pub fn omit_copy_details(&mut self) {
         self.tasks.values_mut().for_each(|status| status.host_paths.clear());
         if let Some(inventory) = &mut self.inventory {

@@ -24,7 +24,7 @@ use crate::ingress::IngressRoute;
 use crate::job::JobSchedule;
 use crate::lifecycle::Dependency;
 use crate::name::{ServiceName, StackName};
-use crate::node::{FORGETS_VOLUMES, MOVES_VOLUMES};
+use crate::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use crate::shipping::RelativeMount;
 use crate::task::Slot;
 use crate::time::Milliseconds;
@@ -533,16 +533,14 @@ impl VolumeSpec {
     /// The earliest [`crate::NodeDescription::protocol`] that supports the fields set on this volume.
     #[must_use]
     pub const fn protocol(&self) -> u32 {
-        if self.standby.is_some() {
-            crate::node::COPIES_BLOCKS
-        } else if let Some(backup) = &self.backup
-            && (backup.has_hooks() || backup.service.is_some() || !backup.recipients.is_empty())
-        {
-            crate::node::READS_BACKUPS
-        } else if self.per_replica || self.backup.is_some() {
-            MOVES_VOLUMES
-        } else if self.start_empty {
-            FORGETS_VOLUMES
+        let has_backup_options = match &self.backup {
+            Some(backup) => backup.has_hooks() || backup.service.is_some() || !backup.recipients.is_empty(),
+            None => false,
+        };
+        if self.standby.is_some() || has_backup_options {
+            PROTOCOL_0_3
+        } else if self.per_replica || self.backup.is_some() || self.start_empty {
+            PROTOCOL_0_2
         } else {
             0
         }

@@ -9,7 +9,7 @@ pub(crate) mod stamps;
 pub(crate) mod tasks;
 
 use serde::{Deserialize, Serialize};
-use stack_model::node::{MOVES_VOLUMES, REPORTS_VOLUMES};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_model::release::ReleaseKind;
 use stack_model::{Contents, Origin, ProposalId, RequestId, Slot, Task, TaskId, Timestamp};
 
@@ -177,7 +177,7 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
         }
         Command::DescribeNode { id, address, description } => {
             let revision = state.revision;
-            let cannot_report = description.protocol < REPORTS_VOLUMES && state.is_pending(id);
+            let cannot_report = description.protocol < PROTOCOL_0_3 && state.is_pending(id);
             if cannot_report {
                 reconciliation::dismiss(state, id);
             }
@@ -261,7 +261,7 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
         }
         Command::ForgetVolume { name } => {
             volumes::tracking::forget(state, &name)?;
-            if state.controllers_support(MOVES_VOLUMES) {
+            if state.controllers_support(PROTOCOL_0_2) {
                 lose_tasks_with(state, &name);
             }
             Ok(changed(state))

@@ -3,7 +3,7 @@
 //! A drain takes down a ready task only while all other replicas of its service are available. The rule reads only the state, so it
 //! holds across any number of drains, and for tasks that move with their volumes.
 
-use stack_model::node::RECORDS_COPIES;
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Availability, DesiredState, NodeId, Phase, ServiceKey, Slot, Task};
 
 use crate::moves::{Transfer, VolumeMove};
@@ -166,7 +166,7 @@ fn held_by_data(state: &State, service: &Service, task: &Task) -> Option<(Stage,
     let carriage =
         || carrying::carriage(state, &mut Scheduler::exhaustive(state), (key, service), task.slot, state.time);
     let will_move = match anchor.hold {
-        Hold::Unreported => state.supports(task.node, RECORDS_COPIES),
+        Hold::Unreported => state.supports(task.node, PROTOCOL_0_4),
         Hold::Volume | Hold::HostPath | Hold::Anonymous => is_moving || matches!(carriage(), Some(Carriage::Begin(_))),
     };
     Some(match (will_move, anchor.hold) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use stack_model::node::RUNS_JOBS;
+use stack_model::node::PROTOCOL_0_2;
 use stack_model::spec::{Image, ServiceSpec};
 use stack_model::{ContentId, FileKind, RequestId, ServiceName, StackName, StackSpec, Timestamp};
 
@@ -55,7 +55,7 @@ pub(crate) enum NewVersion {
 
 /// Records a new version of a stack. `before` is the previous stack, if it existed.
 pub(crate) fn note(state: &mut State, name: &StackName, before: Option<&Stack>, entry: &Entry, new: NewVersion) {
-    if !state.controllers_support(RUNS_JOBS) {
+    if !state.controllers_support(PROTOCOL_0_2) {
         return;
     }
     let mut versions = before.map(|stack| stack.versions.clone()).unwrap_or_default();

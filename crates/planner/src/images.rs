@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
-use stack_model::node::KEEPS_HISTORY_IMAGES;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Digest, ManifestSummary, NodeId, Reference, ServiceKey, Timestamp, shipping};
 
 use crate::rejected::Rejected;
@@ -272,7 +272,7 @@ pub fn user(state: &State, image: &Digest) -> Option<ServiceKey> {
         specs.flat_map(|spec| spec.container.image_digests()).any(|digest| is_it(Some(digest)))
     };
     state.services.iter().find(uses).map(|(key, _)| key.clone()).or_else(|| {
-        let is_kept = is_shipped(state, image) || state.controllers_support(KEEPS_HISTORY_IMAGES);
+        let is_kept = is_shipped(state, image) || state.controllers_support(PROTOCOL_0_3);
         is_kept.then(|| previous_user(state, &is_it))?
     })
 }
@@ -353,7 +353,7 @@ pub(crate) fn put(state: &mut State, new: NewManifest) -> Result<bool, Rejected>
 
 /// Resets a manifest's age when it loses a tag.
 fn touch(state: &mut State, digest: &Digest) {
-    let (now, is_known) = (state.time, state.controllers_support(KEEPS_HISTORY_IMAGES));
+    let (now, is_known) = (state.time, state.controllers_support(PROTOCOL_0_3));
     if is_known && let Some(stored) = state.images.manifests.get_mut(digest) {
         stored.changed_at = now;
     }
@@ -393,7 +393,7 @@ pub(crate) fn remove(state: &mut State, name: &str, target: &ImageTarget, sweep:
         return Err(Rejected::ImageInUse { image: target.in_repository(name), service });
     }
     let mut spared = Vec::new();
-    if state.controllers_support(KEEPS_HISTORY_IMAGES) {
+    if state.controllers_support(PROTOCOL_0_3) {
         let family = if goes { family(state, repository, &digest) } else { BTreeSet::new() };
         spared.extend(repository.manifests.iter().filter(|other| !family.contains(*other)).cloned());
     }
@@ -499,7 +499,7 @@ pub(crate) fn prune(state: &mut State, before: Timestamp, all: bool) -> bool {
         let Some(repository) = state.images.repositories.get(&name) else { continue };
         let kept: Vec<Digest> = repository.manifests.iter().filter(young).cloned().collect();
         // An index's children keep their old timestamps when the index loses its tag, so exempt them explicitly.
-        let spared = if state.controllers_support(KEEPS_HISTORY_IMAGES) { kept.as_slice() } else { &[] };
+        let spared = if state.controllers_support(PROTOCOL_0_3) { kept.as_slice() } else { &[] };
         drop_unneeded(state, &name, spared);
         if let Some(repository) = state.images.repositories.get_mut(&name) {
             repository.manifests.extend(kept);

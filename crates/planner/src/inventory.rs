@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::{AnonymousVolume, Inventory, MountCount, VolumeClaim, VolumeIdentity};
-use stack_model::node::{COMPARES_COPIES, RECORDS_COPIES, REPORTS_VOLUMES};
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::placeholders::Placeholders;
 use stack_model::spec::VolumeSpec;
 use stack_model::{NodeId, Report, ServiceKey, Slot, Task, TaskId};
@@ -44,7 +44,7 @@ impl ReportedCopy {
 /// Whether a node reports its volumes and checks claims.
 #[must_use]
 pub fn is_reporting(state: &State, node: NodeId) -> bool {
-    state.supports(node, REPORTS_VOLUMES)
+    state.supports(node, PROTOCOL_0_3)
 }
 
 /// Discards generations that come from another cluster.
@@ -79,7 +79,7 @@ pub fn expected(state: &State, name: &str, node: NodeId) -> VolumeIdentity {
 #[must_use]
 pub fn is_missing(state: &State, name: &str, node: NodeId) -> bool {
     let is_unlisted = volumes::is_host_path(name)
-        || (volumes::templates::is_unresolved(name) && state.controllers_support(RECORDS_COPIES));
+        || (volumes::templates::is_unresolved(name) && state.controllers_support(PROTOCOL_0_4));
     let Some(copies) = state.inventories.get(&node).filter(|_| !is_unlisted) else { return false };
     state.volumes.get(name).is_some_and(|home| home.is_on(node))
         && copies.get(name).is_none_or(|copy| !copy.identity.satisfies(&expected(state, name, node)))
@@ -101,7 +101,7 @@ pub fn holders(state: &State, name: &str) -> BTreeSet<NodeId> {
     let min = home.map(|home| home.expected(home.last())).unwrap_or_default();
     let usable = || copies(state, name).filter(|(_, copy)| !copy.outdated && copy.identity.satisfies(&min));
     // Copies that no task has claimed all have generation 0, also the empty one that a `docker run` leaves.
-    let compares_content = state.controllers_support(RECORDS_COPIES);
+    let compares_content = state.controllers_support(PROTOCOL_0_4);
     let rank = |copy: &ReportedCopy| (copy.identity.generation, compares_content && !copy.empty);
     let best = usable().map(|(_, copy)| rank(copy)).max();
     usable().filter(|(_, copy)| Some(rank(copy)) == best).map(|(node, _)| node).collect()
@@ -136,7 +136,7 @@ pub(crate) fn refresh(state: &mut State, name: &str, node: NodeId) {
 /// records existed.
 pub(crate) fn identify_unclaimed(state: &mut State, task: &Task, report: &Report) {
     let is_current = state.generations.get(&report.node) == Some(&report.generation);
-    if task.claim.is_some() || !is_current || !state.controllers_support(RECORDS_COPIES) {
+    if task.claim.is_some() || !is_current || !state.controllers_support(PROTOCOL_0_4) {
         return;
     }
     for name in volumes::local_volumes(&task.spec, task.slot) {
@@ -219,7 +219,7 @@ fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
         copies.insert(name.clone(), copy);
     }
     state.inventories.insert(node, copies);
-    if state.controllers_support(RECORDS_COPIES) {
+    if state.controllers_support(PROTOCOL_0_4) {
         state.inventory_times.insert(node, state.time);
         volumes::losses::record(state, node, &before, inventory);
     }
@@ -236,7 +236,7 @@ fn raise_claims(state: &mut State, node: NodeId, name: &str, identity: &VolumeId
         let expected = task.claim.as_ref().and_then(|claim| claim.expected.get(name));
         task.is_active() && expected.is_some_and(|expected| expected.generation < identity.generation)
     };
-    let behind = state.tasks_on(node).filter(|_| state.controllers_support(RECORDS_COPIES)).filter(is_behind);
+    let behind = state.tasks_on(node).filter(|_| state.controllers_support(PROTOCOL_0_4)).filter(is_behind);
     for id in behind.map(|task| task.id).collect::<Vec<_>>() {
         if let Some(claim) = state.tasks.get_mut(&id).and_then(|task| task.claim.as_mut()) {
             claim.expected.insert(name.to_owned(), identity.clone());
@@ -247,7 +247,7 @@ fn raise_claims(state: &mut State, node: NodeId, name: &str, identity: &VolumeId
 /// An anonymous volume that is new or empty when its task is planned is in no claim. Once it has files, the task must not start
 /// without it.
 fn claim_anonymous(state: &mut State, node: NodeId) {
-    if !state.controllers_support(RECORDS_COPIES) || !state.supports(node, RECORDS_COPIES) {
+    if !state.controllers_support(PROTOCOL_0_4) || !state.supports(node, PROTOCOL_0_4) {
         return;
     }
     for (name, copy) in &state.inventories.get(&node).cloned().unwrap_or_default() {
@@ -277,7 +277,7 @@ pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) 
         let is_elsewhere = home.last() != node && home.nodes().len() == 1;
         // The record of a service that is not in the backup has no identity, so its copy shows what to beat.
         let reported = reported(state, name, home.last());
-        let reported = reported.filter(|other| !other.outdated && state.controllers_support(COMPARES_COPIES));
+        let reported = reported.filter(|other| !other.outdated);
         let present = home.expected(home.last()).generation.max(reported.map_or(0, |other| other.identity.generation));
         is_elsewhere && !copy.outdated && copy.identity.generation > present
     };
@@ -323,7 +323,7 @@ fn exclusive_claim(
     let mut claim = VolumeClaim { generation: state.revision, confirmed: true, ..VolumeClaim::default() };
     for (volume, name) in exclusive {
         if tracking::recorded_node(state, key, service, volume, &name) == Some(node) {
-            if !(volumes::templates::is_unresolved(&name) && state.controllers_support(RECORDS_COPIES)) {
+            if !(volumes::templates::is_unresolved(&name) && state.controllers_support(PROTOCOL_0_4)) {
                 claim.expected.insert(name.to_string(), expected(state, &name, node));
             }
         } else {
@@ -400,7 +400,7 @@ pub(crate) fn of_volume<'a, T>(
 /// support inventories.
 pub(crate) fn kept(state: &State, node: NodeId) -> Option<BTreeSet<String>> {
     is_reporting(state, node).then(|| {
-        let (mut kept, keeps_stranded) = (BTreeSet::new(), state.controllers_support(RECORDS_COPIES));
+        let (mut kept, keeps_stranded) = (BTreeSet::new(), state.controllers_support(PROTOCOL_0_4));
         let reported = state.inventories.get(&node);
         let stable = state.services.iter().filter(|(_, service)| keeps_stranded && !service.removing);
         let stable: Vec<_> = stable.filter_map(|(key, service)| Some((key, service.as_stable()?))).collect();

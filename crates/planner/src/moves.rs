@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stack_model::node::{RECORDS_COPIES, REPORTS_VOLUMES};
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Availability, NodeId, Readiness, ServiceKey, Slot, TaskId, Timestamp};
 
 use crate::rejected::Rejected;
@@ -360,7 +360,7 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
                 home.expect_new(0);
                 inventory::refresh(state, name, node);
             }
-            if state.controllers_support(RECORDS_COPIES) && !keeps_others {
+            if state.controllers_support(PROTOCOL_0_4) && !keeps_others {
                 inventory::mark_outdated(state, name, replaced);
             }
             Ok(true)
@@ -428,7 +428,7 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
             // Until the host's next report, the copy would look like one that its service has left behind.
             let is_gone =
                 inventory::reported(state, name, node).is_some_and(|copy| copy.identity.generation <= generation);
-            if is_cleaned && is_gone && state.controllers_support(RECORDS_COPIES) {
+            if is_cleaned && is_gone && state.controllers_support(PROTOCOL_0_4) {
                 state.inventories.get_mut(&node).map(|copies| copies.remove(name));
             }
             Ok(is_cleaned)
@@ -438,7 +438,7 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
 
 /// Records that a user has removed one copy. The data of other nodes stays valid, unless a move or a promotion has replaced it.
 fn remove(state: &mut State, name: &str, node: NodeId) -> bool {
-    let records_copies = state.controllers_support(RECORDS_COPIES);
+    let records_copies = state.controllers_support(PROTOCOL_0_4);
     let was_reported = records_copies && inventory::reported(state, name, node).is_some();
     if was_reported && state.is_up(node) {
         // Otherwise the host's next report would look like a loss.
@@ -479,7 +479,7 @@ pub(crate) fn abandon(state: &mut State, name: &str, generation: u64, reason: &s
 }
 
 fn fail(state: &mut State, name: &str, reason: &str) {
-    let time = state.controllers_support(RECORDS_COPIES).then_some(state.time);
+    let time = state.controllers_support(PROTOCOL_0_4).then_some(state.time);
     let Some(home) = state.volumes.get_mut(name) else { return };
     if let Some(VolumeMove { to, generation, .. }) = home.set_moving(None) {
         home.mark(to, generation, CopyState::Outdated);
@@ -505,7 +505,7 @@ fn complete(state: &mut State, generation: u64) {
         return;
     }
     for name in together {
-        let has_identities = state.controllers_support(REPORTS_VOLUMES);
+        let has_identities = state.controllers_support(PROTOCOL_0_3);
         let Some(home) = state.volumes.get_mut(&name) else { continue };
         let Some(moving) = home.set_moving(None) else { continue };
         home.mark(moving.from, generation.saturating_sub(1), CopyState::Outdated);

@@ -1,6 +1,6 @@
 //! Pure. The document of an overlay network: all members, for its hosts.
 
-use stack_model::node::TASK_NAMES;
+use stack_model::node::PROTOCOL_0_2;
 use stack_model::{
     DesiredState, EndpointState, NetworkDocument, NetworkEndpoint, NetworkGuest, NetworkHost, NetworkService, NodeId,
     Placeholders, Readiness, ServiceKey, Task, TaskId,
@@ -50,7 +50,7 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
         };
         Some((*node, host))
     };
-    let knows = |node: &NodeId| state.nodes.get(node).is_none_or(|node| node.description.protocol >= TASK_NAMES);
+    let knows = |node: &NodeId| state.nodes.get(node).is_none_or(|node| node.description.protocol >= PROTOCOL_0_2);
     let has_task_names = network.hosts.keys().all(knows);
     let endpoint = |(id, number): (&TaskId, &u32)| {
         let task = state.tasks.get(id)?;

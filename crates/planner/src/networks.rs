@@ -16,7 +16,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv6Net};
 use serde::{Deserialize, Serialize};
-use stack_model::node::{EDITS, REPORTS_VOLUMES};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_model::spec::{
     NetworkAttachment, NetworkMode, NetworkSpec, PublishMode, PublishedPort, ServiceSpec, StackSpec,
 };
@@ -272,7 +272,7 @@ pub(crate) fn with_stack(state: &State, stack: &StackSpec) -> Result<SharedMap<S
         if let Some(present) = networks.get(&name)
             && present.stack.is_none()
             && present.spec.labels.get(NAMESPACE).is_some_and(|owner| owner == stack.name.as_str())
-            && state.controllers_support(EDITS)
+            && state.controllers_support(PROTOCOL_0_2)
             && let Some(present) = networks.get_mut(&name)
         {
             present.stack = Some(stack.name.clone());
@@ -336,7 +336,7 @@ fn put(
         // A network adopted from a host after a restore has its subnets, but not the spec that named them.
         let has_them = present.spec.subnets.is_empty()
             && spec.subnets.iter().all(|subnet| present.subnets.contains(&subnet.trunc()))
-            && state.controllers_support(REPORTS_VOLUMES);
+            && state.controllers_support(PROTOCOL_0_3);
         let same = (present.spec.subnets == spec.subnets || has_them) && families(&present.spec) == families(&spec);
         if same && spec.encrypted == Some(is_encrypted) {
             let mut changed = present.clone();

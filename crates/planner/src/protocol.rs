@@ -1,11 +1,7 @@
 //! Pure. Which controllers can read a command. A controller stops at a log entry that it cannot parse, so the store checks every
 //! proposal against the oldest controller.
 
-use stack_model::node::{
-    ACCESS, ALERTS, CHANGES_ROLES, COPIES_BLOCKS, EDITS, FORGETS_VOLUMES, INGRESS, KEEPS_IMAGES, MOVES_VOLUMES,
-    PLACEMENT, PREPARES, READS_BACKUPS, RECORDS_COPIES, RELEASES, REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES,
-    SIDECARS, SWARM_OPTIONS,
-};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Availability, Node, StackSpec};
 
 use crate::command::{Change, Command};
@@ -23,13 +19,13 @@ pub struct MinProtocol {
 /// Supported by every release.
 const ANY: MinProtocol = needs(0, "");
 
-pub const RELATIVE_MOUNTS: MinProtocol = needs(SHIPS_FILES, "relative mounts");
+pub const RELATIVE_MOUNTS: MinProtocol = needs(PROTOCOL_0_3, "relative mounts");
 
-pub const ROUTES: MinProtocol = needs(INGRESS, "the ingress");
-const REBALANCING: MinProtocol = needs(PLACEMENT, "rebalancing");
-const GENERIC_RESOURCES: MinProtocol = needs(PLACEMENT, "generic resources");
-const COPIES: MinProtocol = needs(RECORDS_COPIES, "anonymous volumes and storage groups");
-pub const USERS: MinProtocol = needs(ACCESS, "users, roles and CA rotation");
+pub const ROUTES: MinProtocol = needs(PROTOCOL_0_3, "the ingress");
+const REBALANCING: MinProtocol = needs(PROTOCOL_0_3, "rebalancing");
+const GENERIC_RESOURCES: MinProtocol = needs(PROTOCOL_0_3, "generic resources");
+const COPIES: MinProtocol = needs(PROTOCOL_0_4, "anonymous volumes and storage groups");
+pub const USERS: MinProtocol = needs(PROTOCOL_0_3, "users, roles and CA rotation");
 
 const fn needs(version: u32, feature: &'static str) -> MinProtocol {
     MinProtocol { version, feature }
@@ -62,52 +58,54 @@ impl Command {
             | Self::SetRegistryCredential { registry: _, credential: _ } => ANY,
             Self::PutStack { spec, expected_revision: _, contents: _ } => for_controllers(spec),
             Self::EditStack { spec, expected_revision: _, service: _, force: _ } => {
-                for_controllers(spec).max(needs(EDITS, "changing single services"))
+                for_controllers(spec).max(needs(PROTOCOL_0_2, "changing single services"))
             }
             Self::Release { spec, expected_revision: _, contents: _, services: _, options: _ } => {
-                for_controllers(spec).max(needs(RELEASES, "atomic deploys or deploys of single services"))
+                for_controllers(spec).max(needs(PROTOCOL_0_3, "atomic deploys or deploys of single services"))
             }
-            Self::Rollout { stack: _, action: _, release: _ } => needs(RELEASES, "controlling rollouts"),
-            Self::SetLock { stack: _, reason: _ } => needs(RELEASES, "locking stacks"),
+            Self::Rollout { stack: _, action: _, release: _ } => needs(PROTOCOL_0_3, "controlling rollouts"),
+            Self::SetLock { stack: _, reason: _ } => needs(PROTOCOL_0_3, "locking stacks"),
             Self::Rebalance { moves: _, node_timeout: _ } => REBALANCING,
-            Self::RunJob { service: _ } => needs(RELEASES, "scheduled jobs"),
+            Self::RunJob { service: _ } => needs(PROTOCOL_0_3, "scheduled jobs"),
             Self::AdmitOneOff { service: _, node: _, container: _ } => {
-                needs(RELEASES, "one-off containers on networks that are not attachable")
+                needs(PROTOCOL_0_3, "one-off containers on networks that are not attachable")
             }
-            Self::UpdateFile { kind: _, name: _, id: _, content: _ } => needs(RELEASES, "updating secrets and configs"),
-            Self::Restart { services: _, before: _ } => needs(RESTARTS, "restarting services"),
+            Self::UpdateFile { kind: _, name: _, id: _, content: _ } => {
+                needs(PROTOCOL_0_3, "updating secrets and configs")
+            }
+            Self::Restart { services: _, before: _ } => needs(PROTOCOL_0_2, "restarting services"),
             Self::SetStopped { services: _, stopped: _, temporary } => {
-                needs(if *temporary { RECORDS_COPIES } else { RUNS_JOBS }, "stopping and starting services")
+                needs(if *temporary { PROTOCOL_0_4 } else { PROTOCOL_0_2 }, "stopping and starting services")
             }
             Self::UpdateNode { id: _, availability, labels: _, expected_revision } => {
                 if *availability == Some(Availability::Pause) || expected_revision.is_some() {
-                    needs(EDITS, "pausing nodes or comparing their versions")
+                    needs(PROTOCOL_0_2, "pausing nodes or comparing their versions")
                 } else {
                     ANY
                 }
             }
-            Self::SetRole { id: _, raft_id: _ } => needs(CHANGES_ROLES, "changing roles"),
+            Self::SetRole { id: _, raft_id: _ } => needs(PROTOCOL_0_2, "changing roles"),
             Self::Report { reports } if reports.iter().any(|report| report.inventory.is_some()) => {
-                needs(REPORTS_VOLUMES, "volume inventories")
+                needs(PROTOCOL_0_3, "volume inventories")
             }
             Self::Report { reports: _ } => ANY,
-            Self::Reconcile { host: _ } => needs(REPORTS_VOLUMES, "reconciling hosts after a restore"),
-            Self::NoteClusterBackup { node: _, last: _ } => needs(READS_BACKUPS, "recording cluster backups"),
-            Self::ForgetVolume { name: _ } => needs(FORGETS_VOLUMES, "forgetting volumes"),
+            Self::Reconcile { host: _ } => needs(PROTOCOL_0_3, "reconciling hosts after a restore"),
+            Self::NoteClusterBackup { node: _, last: _ } => needs(PROTOCOL_0_3, "recording cluster backups"),
+            Self::ForgetVolume { name: _ } => needs(PROTOCOL_0_2, "forgetting volumes"),
             Self::ChangeVolume { name: _, change } => change.min_protocol(),
             Self::PutManifest { new: _ }
             | Self::RemoveManifest { repository: _, target: _, sweep: _ }
             | Self::PruneImages { before: _, all: _ }
             | Self::PlaceCopies { copies: _ }
             | Self::LendImages { node: _, images: _, until: _ }
-            | Self::ReportCopies { node: _, present: _ } => needs(KEEPS_IMAGES, "storing images in the cluster"),
-            Self::SetRegistryToken { name: _, token: _ } => needs(KEEPS_IMAGES, "registry tokens"),
-            Self::SetTrust { name: _, rule: _ } => needs(KEEPS_IMAGES, "verifying image signatures"),
+            | Self::ReportCopies { node: _, present: _ } => needs(PROTOCOL_0_2, "storing images in the cluster"),
+            Self::SetRegistryToken { name: _, token: _ } => needs(PROTOCOL_0_2, "registry tokens"),
+            Self::SetTrust { name: _, rule: _ } => needs(PROTOCOL_0_2, "verifying image signatures"),
             Self::ChangeIngress { change: _ } | Self::ChangeCertificate { change: _ } => ROUTES,
             Self::ChangeAccess { change: _ } | Self::Audit { entries: _ } => USERS,
-            Self::ChangeAlerts { change: _ } => needs(ALERTS, "alerts"),
+            Self::ChangeAlerts { change: _ } => needs(PROTOCOL_0_3, "alerts"),
             Self::LabelFile { kind: _, name: _, labels: _, expected_revision: _ } => {
-                needs(EDITS, "changing the labels of secrets and configs")
+                needs(PROTOCOL_0_2, "changing the labels of secrets and configs")
             }
             Self::Commit { plan } => highest(plan.changes.iter().map(Change::min_protocol)),
         }
@@ -116,7 +114,7 @@ impl Command {
 
 impl Change {
     fn min_protocol(&self) -> MinProtocol {
-        const HELD_TASKS: MinProtocol = needs(PREPARES, "pulling an image before the previous task stops");
+        const HELD_TASKS: MinProtocol = needs(PROTOCOL_0_2, "pulling an image before the previous task stops");
         match self {
             Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if !start.copies.is_empty() => COPIES,
             Self::MoveVolumes { .. } => COPIES,
@@ -125,13 +123,13 @@ impl Change {
             }
             Self::EndMove { .. } => REBALANCING,
             Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if start.surge => {
-                needs(RELEASES, "surge tasks")
+                needs(PROTOCOL_0_3, "surge tasks")
             }
-            Self::DecideRelease { .. } => needs(RELEASES, "releases"),
-            Self::FireSchedule { .. } | Self::EndRun { .. } => needs(RELEASES, "scheduled jobs"),
+            Self::DecideRelease { .. } => needs(PROTOCOL_0_3, "releases"),
+            Self::FireSchedule { .. } | Self::EndRun { .. } => needs(PROTOCOL_0_3, "scheduled jobs"),
             Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if start.held => HELD_TASKS,
             Self::LaunchTask { .. } => HELD_TASKS,
-            Self::StopWaitingForHosts { .. } => needs(REPORTS_VOLUMES, "reconciling hosts after a restore"),
+            Self::StopWaitingForHosts { .. } => needs(PROTOCOL_0_3, "reconciling hosts after a restore"),
             Self::StartTask { .. }
             | Self::ReplaceLostTask { .. }
             | Self::StopTask { .. }
@@ -151,20 +149,20 @@ impl VolumeChange {
     const fn min_protocol(&self) -> MinProtocol {
         match self {
             Self::BackUp(last) if last.succeeded.is_some() => {
-                needs(READS_BACKUPS, "recording the last successful backup")
+                needs(PROTOCOL_0_3, "recording the last successful backup")
             }
-            Self::BackUp(_) => needs(MOVES_VOLUMES, "volume backups"),
+            Self::BackUp(_) => needs(PROTOCOL_0_2, "volume backups"),
             Self::Settle { keeps_others: true, .. } | Self::AcceptLoss { .. } => COPIES,
             Self::Settle { .. }
             | Self::Remove { .. }
             | Self::Move { .. }
             | Self::Arrive { .. }
             | Self::Abandon { .. }
-            | Self::Clean { .. } => needs(MOVES_VOLUMES, "moving volumes between hosts"),
+            | Self::Clean { .. } => needs(PROTOCOL_0_2, "moving volumes between hosts"),
             Self::MoveGroup { .. } => COPIES,
-            Self::MoveWithPreCopy { .. } | Self::PreCopied { .. } => needs(COPIES_BLOCKS, "pre-copying volumes"),
+            Self::MoveWithPreCopy { .. } | Self::PreCopied { .. } => needs(PROTOCOL_0_3, "pre-copying volumes"),
             Self::Promote { .. } | Self::Promoted { .. } | Self::SetAside { .. } | Self::Standby { .. } => {
-                needs(COPIES_BLOCKS, "standby copies")
+                needs(PROTOCOL_0_3, "standby copies")
             }
         }
     }
@@ -172,15 +170,15 @@ impl VolumeChange {
 
 fn for_controllers(spec: &StackSpec) -> MinProtocol {
     let services = || spec.services.values();
-    let jobs = services().any(|service| service.mode.is_job()).then_some(needs(RUNS_JOBS, "jobs"));
+    let jobs = services().any(|service| service.mode.is_job()).then_some(needs(PROTOCOL_0_2, "jobs"));
     let has_platforms = services().any(|service| !service.placement.platforms.is_empty());
-    let platforms = has_platforms.then_some(needs(SWARM_OPTIONS, "placement by platform"));
+    let platforms = has_platforms.then_some(needs(PROTOCOL_0_3, "placement by platform"));
     let is_recent =
         services().any(|service| service.canary.is_some() || service.schedule.is_some() || service.refresh.is_some());
-    let releases = is_recent.then_some(needs(RELEASES, "canaries, schedules or timed pull policies"));
+    let releases = is_recent.then_some(needs(PROTOCOL_0_3, "canaries, schedules or timed pull policies"));
     let has_affinities = services()
         .any(|service| !(service.placement.affinity.is_empty() && service.placement.anti_affinity.is_empty()));
-    let affinities = has_affinities.then_some(needs(PLACEMENT, "affinities"));
+    let affinities = has_affinities.then_some(needs(PROTOCOL_0_3, "affinities"));
     highest([jobs, platforms, releases, affinities, Some(for_nodes(spec))].into_iter().flatten())
 }
 
@@ -197,7 +195,7 @@ pub fn for_nodes(spec: &StackSpec) -> MinProtocol {
             .map(|volume| needs(volume.protocol(), "these volume settings"))
             .chain(mounts)
             .chain(routes)
-            .chain(has_sidecars.then_some(needs(SIDECARS, "sidecars")))
+            .chain(has_sidecars.then_some(needs(PROTOCOL_0_3, "sidecars")))
             .chain(reserves.then_some(GENERIC_RESOURCES)),
     )
 }

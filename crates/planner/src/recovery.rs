@@ -4,7 +4,7 @@
 //! controllers can reach, even if they come back and write.
 
 use stack_model::audit::{AuditEntry, AuditKind};
-use stack_model::node::REPORTS_VOLUMES;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Milliseconds, NodeId, Timestamp};
 
 use crate::networks;
@@ -22,7 +22,7 @@ const REVISIONS_PER_MILLISECOND: u64 = 16;
 /// lose their vote. `survivor` is the continuing host with its new Raft id; `None` means the next host that is added.
 pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: Option<(NodeId, u64)>) {
     // Previous controllers on an older release must be able to rejoin.
-    let (backup, reconciles) = (state.revision, survivor.is_none() || state.controllers_support(REPORTS_VOLUMES));
+    let (backup, reconciles) = (state.revision, survivor.is_none() || state.controllers_support(PROTOCOL_0_3));
     state.time = state.time.max(now);
     state.revision = (state.revision + 1).max(now.0.saturating_mul(REVISIONS_PER_MILLISECOND));
     state.controllers = survivor.into_iter().map(|(node, raft_id)| (node, ControllerMember { raft_id })).collect();

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use stack_model::node::PREPARES;
+use stack_model::node::PROTOCOL_0_2;
 use stack_model::spec::{FailureAction, ServiceMode, UpdateOrder, UpdatePolicy};
 use stack_model::{
     Availability, DesiredState, Milliseconds, NodeId, Phase, Readiness, ServiceKey, Slot, Task, TaskId, Timestamp,
@@ -179,8 +179,8 @@ pub(crate) fn allows_two(service: &Service) -> bool {
 
 /// Whether all controllers and the node support held tasks, so that a successor is prepared before a task is stopped.
 pub(crate) fn prepares(state: &State, node: NodeId) -> bool {
-    state.nodes.get(&node).is_some_and(|node| node.description.protocol >= PREPARES)
-        && state.controllers_support(PREPARES)
+    state.nodes.get(&node).is_some_and(|node| node.description.protocol >= PROTOCOL_0_2)
+        && state.controllers_support(PROTOCOL_0_2)
 }
 
 /// Whether a task matches the service's spec. Compares content, so a reverted spec matches; a job reruns for each

@@ -10,7 +10,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use stack_model::capacity::GenericResource;
-use stack_model::node::SIDECARS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::{Constraint, PublishMode, PublishedPort, ServiceSpec, UpdateOrder, UpdatePolicy};
 use stack_model::{Availability, Node, Readiness, ServiceKey, ServiceName, Task, TaskSpec};
 
@@ -227,7 +227,7 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
         return Some(Unschedulable::Platform(format!("{}/{}", host.operating_system, host.architecture)));
     }
     let leaving = desired.instead_of.filter(|leaving| leaving.node == node.id);
-    if !task.sidecars.is_empty() && node.description.protocol < SIDECARS {
+    if !task.sidecars.is_empty() && node.description.protocol < PROTOCOL_0_3 {
         return Some(Unschedulable::Outdated("sidecars"));
     }
     let (left_cpu, left_memory) = leaving.map_or((0, 0), |leaving| reservations(&leaving.spec));

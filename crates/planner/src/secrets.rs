@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stack_model::node::EDITS;
+use stack_model::node::PROTOCOL_0_2;
 use stack_model::swarm::NAMESPACE;
 use stack_model::{Content, ContentId, Contents, FileKind, ServiceKey, ServiceSpec, StackName, StackSpec, TaskFile};
 
@@ -120,7 +120,7 @@ pub(crate) fn label(
 /// `docker stack deploy` creates a stack's files separately. Replace them with those that the stack now defines, unless
 /// another stack uses them.
 pub(crate) fn adopt(state: &mut State, stack: &StackName) {
-    let present = state.stacks.get(stack).filter(|_| state.controllers_support(EDITS));
+    let present = state.stacks.get(stack).filter(|_| state.controllers_support(PROTOCOL_0_2));
     let Some(spec) = present.map(|present| present.spec.clone()) else { return };
     for kind in KINDS {
         for (key, file) in spec.files(kind).iter().filter(|(_, file)| !file.external) {

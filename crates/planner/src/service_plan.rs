@@ -1,6 +1,6 @@
 //! Pure. Turns what one service needs into the changes of a plan, placing its new tasks.
 
-use stack_model::node::RELEASES;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{ServiceKey, Slot, Task, Timestamp};
 
 use crate::command::{Change, NewTask, Plan};
@@ -164,7 +164,7 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
                 Some(Blocker { is_failing: true, .. })
                     if drain::is_on_drained_node(self.state, task)
                         && rollout::can_overlap(self.state, self.key, version, task)
-                        && self.state.controllers_support(RELEASES) =>
+                        && self.state.controllers_support(PROTOCOL_0_3) =>
                 {
                     let start = placing.select(version).start(task.slot, &candidate.avoid);
                     let surge = start.map(|start| Change::StartTask { start: NewTask { surge: true, ..start } });

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
-use stack_model::node::RELEASES;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Phase, ServiceKey, ServiceSpec, Slot, Task, TaskSpec, Timestamp};
 
 use crate::drain::is_on_drained_node;
@@ -50,7 +50,7 @@ impl Service {
 /// Updates the derived fields of the services that an entry changed. It compares the states before and after the entry, so no
 /// command can miss one.
 pub(crate) fn track(before: &State, state: &mut State) {
-    if !state.controllers_support(RELEASES) {
+    if !state.controllers_support(PROTOCOL_0_3) {
         return;
     }
     for item in before.services.diff(&state.services.clone()) {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::{StandbyCopy, VolumeIdentity};
-use stack_model::node::COPIES_BLOCKS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::{StandbySpec, VolumeSpec};
 use stack_model::{Availability, Digest, Milliseconds, Node, NodeId, Readiness, Timestamp};
 
@@ -166,8 +166,8 @@ impl Group {
     /// # Errors
     /// Returns a human-readable reason if no host is suitable.
     pub fn target(&self, state: &State, now: Timestamp) -> Result<NodeId, &'static str> {
-        let knows = |node: &Node| node.description.protocol >= COPIES_BLOCKS;
-        if !state.controllers_support(COPIES_BLOCKS) || !state.nodes.get(&self.source).is_some_and(knows) {
+        let knows = |node: &Node| node.description.protocol >= PROTOCOL_0_3;
+        if !state.controllers_support(PROTOCOL_0_3) || !state.nodes.get(&self.source).is_some_and(knows) {
             return Err("its host or a controller runs an older release");
         }
         let services: Vec<_> = self.volumes.iter().flat_map(|name| volumes::services(state, name)).collect();

@@ -8,7 +8,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use stack_model::capacity::NamedResources;
 use stack_model::inventory::{StandbyCopy, VolumeClaim};
-use stack_model::node::SHARED_SPECS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{
     Content, ContentId, DesiredState, Draining, Node, NodeId, RegistryCredential, RequestId, ServiceKey, Slot,
     StackName, Task, TaskId, TaskSpec, TaskStatus, Timestamp,
@@ -286,7 +286,7 @@ impl StoredTask {
 
 /// The tasks, and the specifications that they share if all controllers can read that.
 fn stored_tasks(state: &State) -> (Vec<StoredTask>, Vec<Arc<TaskSpec>>) {
-    let is_shared = state.controllers_support(SHARED_SPECS);
+    let is_shared = state.controllers_support(PROTOCOL_0_3);
     let mut specs: Vec<Arc<TaskSpec>> = Vec::new();
     let mut of_service: BTreeMap<&ServiceKey, Vec<usize>> = BTreeMap::new();
     let mut tasks = Vec::with_capacity(state.tasks.len());

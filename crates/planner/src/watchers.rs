@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use imbl::ordmap::DiffItem;
 use stack_model::NodeId;
-use stack_model::node::ACCESS;
+use stack_model::node::PROTOCOL_0_3;
 
 use crate::state::State;
 
@@ -42,7 +42,12 @@ pub fn affected(before: &State, after: &State) -> Affected {
         }
     }
     let versions = |state: &State| {
-        (state.images.generation, state.ingress.generation, state.access.generation, state.controllers_support(ACCESS))
+        (
+            state.images.generation,
+            state.ingress.generation,
+            state.access.generation,
+            state.controllers_support(PROTOCOL_0_3),
+        )
     };
     let documents = versions(before) != versions(after) || !before.controllers.keys().eq(after.controllers.keys());
     Affected::Some { nodes, documents }

@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 use stack_backup::{Address, Bucket, ENCRYPTED, Lock, Place, PlaceError};
 use stack_controller::recovery::document;
 use stack_model::Timestamp;
-use stack_model::node::READS_BACKUPS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::schedule::{Schedule, stamp};
 use stack_planner::Command;
 use stack_planner::moves::LastBackup;
@@ -171,7 +171,7 @@ impl Daemon {
         let Some(controller) = self.controller().await else { return };
         let (store, last) = (controller.store(), LastBackup { due, problem, succeeded: None });
         let (state, node) = (store.state(), store.node());
-        if state.controllers_support(READS_BACKUPS)
+        if state.controllers_support(PROTOCOL_0_3)
             && state.cluster_backups.get(&node) != Some(&last)
             && let Err(error) = store.propose(&Command::NoteClusterBackup { node, last }).await
         {

@@ -12,7 +12,7 @@ use stack_api::views::{
     DeployResponse, ImageSource, NodeView, ResolvedImage, ServiceView, TaskView, VolumeView, Written,
 };
 use stack_api::{Client, ClientError, ErrorBody, ErrorCode};
-use stack_model::node::RELEASES;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Digest, Milliseconds, NodeRole, ServiceKey, ServiceName, StackSpec};
 
 use crate::arguments::DeployArguments;
@@ -172,7 +172,10 @@ fn restrict(files: &mut ParsedFiles, names: &BTreeSet<ServiceName>) {
 
 async fn supports_releases(client: &Client, timeout: Timeouts) -> Result<bool, Failure> {
     let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], timeout.quick()).await?;
-    Ok(nodes.iter().filter(|node| node.role == NodeRole::Controller).all(|node| node.description.protocol >= RELEASES))
+    Ok(nodes
+        .iter()
+        .filter(|node| node.role == NodeRole::Controller)
+        .all(|node| node.description.protocol >= PROTOCOL_0_3))
 }
 
 async fn send_release(client: &Client, request: ReleaseRequest, timeouts: Timeouts) -> Result<DeployResponse, Failure> {

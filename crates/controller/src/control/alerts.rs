@@ -9,7 +9,7 @@ use stack_alerts::message::Message;
 use stack_alerts::{Evaluator, Sender, rules};
 use stack_api::alerts::ResourceReport;
 use stack_model::alert::{AlertReceiver, DiskUsage};
-use stack_model::node::ALERTS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{NodeId, TaskId};
 use stack_planner::alerts::{AlertChange, Observations};
 use stack_planner::{Command, State};
@@ -91,7 +91,7 @@ impl Control {
         loop {
             tokio::time::sleep(pause).await;
             let (state, now) = (self.inner.store.state(), self.inner.store.time());
-            if !state.controllers_support(ALERTS) {
+            if !state.controllers_support(PROTOCOL_0_3) {
                 continue;
             }
             let observations = self.observe(&state, &mut silent_since);

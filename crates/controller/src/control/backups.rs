@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stack_api::volumes::SaveVolumeRequest;
 use stack_api::{ErrorBody, ErrorCode, routes};
-use stack_model::node::{MOVES_VOLUMES, READS_BACKUPS};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_model::schedule::Schedule;
 use stack_model::{Contents, Timestamp};
 use stack_planner::backups::{Scheduled, credentials, scheduled};
@@ -47,7 +47,7 @@ impl Control {
             let state = std::sync::Arc::clone(&states.borrow_and_update());
             let now = self.inner.store.time();
             let (found, next) =
-                if state.controllers_support(MOVES_VOLUMES) { due(&state, now) } else { (Vec::new(), None) };
+                if state.controllers_support(PROTOCOL_0_2) { due(&state, now) } else { (Vec::new(), None) };
             busy.retain(|_volume, task| !task.is_finished());
             for (volume, due) in found {
                 busy.entry(volume.clone()).or_insert_with(|| running.spawn(self.clone().back_up(volume, due)));
@@ -100,7 +100,7 @@ impl Control {
         if last.is_some_and(|last| last.due > due) {
             return;
         }
-        let is_kept = problem.is_some() && state.controllers_support(READS_BACKUPS);
+        let is_kept = problem.is_some() && state.controllers_support(PROTOCOL_0_3);
         let succeeded = last.and_then(LastBackup::last_success).filter(|_| is_kept);
         let change = VolumeChange::BackUp(LastBackup { due, problem, succeeded });
         if let Err(error) = self.inner.store.propose(&Command::ChangeVolume { name: volume.to_owned(), change }).await {
@@ -134,7 +134,7 @@ impl Control {
                 spec: found.spec.clone(),
                 key: credentials(&state, &found.stack.spec, found.spec, &Contents::new()),
                 task: found.hook_task(&state, node.id).filter(|_| found.spec.has_hooks()),
-                expected: (node.description.protocol >= READS_BACKUPS).then(|| found.home.expected(node.id)),
+                expected: (node.description.protocol >= PROTOCOL_0_3).then(|| found.home.expected(node.id)),
             };
             let path = (routes::HOST_VOLUME_SAVE.path, volume, "");
             let saved: Result<(), ErrorBody> = self.ask(node, http::Method::POST, path, &request).await;

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use stack_model::event::Event;
-use stack_model::node::ALERTS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_planner::events;
 use tokio::sync::watch;
 
@@ -102,7 +102,9 @@ impl Recent {
         let state = store.state();
         let _ = self.watch().wait_for(|seen| *seen >= state.revision).await;
         let peers = state.controllers.keys().filter(|node| **node != store.node() && state.is_up(**node));
-        for peer in peers.filter_map(|node| state.nodes.get(node)).filter(|node| node.description.protocol >= ALERTS) {
+        for peer in
+            peers.filter_map(|node| state.nodes.get(node)).filter(|node| node.description.protocol >= PROTOCOL_0_3)
+        {
             let (target, after) = ((peer.id, peer.address), self.loaded.to_string());
             let response =
                 store.mesh().post(target, PEER_EVENTS, http::HeaderMap::new(), after.into(), PEER_TIMEOUT).await;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stack_model::node::REPORTS_VOLUMES;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{NodeId, Readiness, Timestamp};
 use stack_planner::State;
 
@@ -72,7 +72,7 @@ impl Liveness {
 /// Whether a node's silence may be the restart of its daemon with which it rejoins a restored cluster. Its first report ends that.
 #[must_use]
 pub fn may_be_rejoining(state: &State, node: NodeId, now: Timestamp) -> bool {
-    let never_reports = state.nodes.get(&node).is_some_and(|node| node.description.protocol < REPORTS_VOLUMES);
+    let never_reports = state.nodes.get(&node).is_some_and(|node| node.description.protocol < PROTOCOL_0_3);
     state.awaits_hosts(now) && (state.is_pending(node) || never_reports)
 }
 

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use rand::Rng as _;
 use stack_api::alerts::ResourceReport;
 use stack_api::session::Life;
-use stack_model::node::KEEPS_IMAGES;
+use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Digest, NodeId, Readiness, Report, Timestamp};
 use stack_planner::access::{AccessChange, ca};
 use stack_planner::{Applied, Command, Ids, Planner};
@@ -393,7 +393,7 @@ impl Control {
             let is_restarting = hosts.iter().any(|(_, readiness, _)| *readiness == Readiness::Down);
             let look = (state.images.clone(), hosts, state.reconciliation.clone());
             let is_due = is_restarting || !begun.is_empty() || seen.as_ref() != Some(&look);
-            if is_due && state.controllers_support(KEEPS_IMAGES) {
+            if is_due && state.controllers_support(PROTOCOL_0_2) {
                 let deadline = |(copy, bytes): (_, u64)| {
                     let timeout = COPY_TIMEOUT + Duration::from_secs(bytes / MIN_COPY_BYTES_PER_SECOND);
                     let deadline = begun.get(&copy).copied().unwrap_or_else(|| Instant::now() + timeout);
@@ -425,7 +425,7 @@ impl Control {
         loop {
             tokio::time::sleep(PRUNE_INTERVAL).await;
             let state = self.inner.store.state();
-            if state.images.repositories.is_empty() || !state.controllers_support(KEEPS_IMAGES) {
+            if state.images.repositories.is_empty() || !state.controllers_support(PROTOCOL_0_2) {
                 continue;
             }
             let before = Timestamp(self.inner.store.time().0.saturating_sub(UNTAGGED_RETENTION));

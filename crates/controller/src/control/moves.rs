@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use stack_api::standby::{HostPromoteRequest, RoundMode, SetAsideRequest};
 use stack_api::volumes::{FetchVolumeRequest, OfferVolumeRequest};
 use stack_api::{ErrorBody, ErrorCode, routes};
-use stack_model::node::MOVES_VOLUMES;
+use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Milliseconds, Node, NodeId};
 use stack_planner::moves::{Transfer, VolumeChange, VolumeMove, VolumeStep, of_generation, steps};
 use stack_planner::standby::{self, Group, Promotion};
@@ -38,7 +38,7 @@ impl Control {
         let mut begun: Vec<(Named, AbortHandle)> = Vec::new();
         loop {
             let state = Arc::clone(&states.borrow_and_update());
-            let desired = if state.controllers_support(MOVES_VOLUMES) { steps(&state) } else { Vec::new() };
+            let desired = if state.controllers_support(PROTOCOL_0_2) { steps(&state) } else { Vec::new() };
             begun.retain(|(step, task)| {
                 let is_wanted = desired.contains(step);
                 if !is_wanted {

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use stack_api::ingress::{ProxyRequest, ProxyStatus, ProxyView};
 use stack_api::routes::{self, Route};
 use stack_model::Readiness;
-use stack_model::node::INGRESS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_planner::State;
 
 use crate::store::Store;
@@ -26,7 +26,7 @@ pub(crate) async fn ask_all<R: DeserializeOwned>(
     let nodes = state.nodes.values().filter(|node| node.readiness == Readiness::Ready);
     let responses = join_all(nodes.map(|node| async {
         let ask = async {
-            if node.description.protocol < INGRESS {
+            if node.description.protocol < PROTOCOL_0_3 {
                 return Err("it runs an older release, which has no ingress".to_owned());
             }
             let body = serde_json::to_vec(request).map_err(|error| error.to_string())?;

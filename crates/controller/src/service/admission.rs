@@ -3,9 +3,7 @@
 
 use stack_api::ErrorCode;
 use stack_model::access::ObjectKind;
-use stack_model::node::{
-    ACCESS, ALERTS, CHANGES_ROLES, INGRESS, RECORDS_COPIES, RELEASES, REPORTS_VOLUMES, SHARED_SPECS, SWARM_OPTIONS,
-};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::Protocol;
 use stack_model::{Availability, Contents, NodeRole, StackSpec};
 use stack_planner::access::{AccessChange, owners};
@@ -32,7 +30,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         Command::ChangeAccess { change } => access_change(state, change),
         // It would accept every certificate of an operator as an admin's, and could not follow a rotation.
         Command::AddNode { description, .. }
-            if description.protocol < ACCESS
+            if description.protocol < PROTOCOL_0_3
                 && (state.access.directory.is_restrictive() || state.access.ca.rotations > 0) =>
         {
             let message = "this host runs an older release, which does not support users, roles and CA rotation";
@@ -41,7 +39,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         Command::AddNode { role: NodeRole::Controller, description, .. } => new_controller(state, description.protocol),
         Command::SetRole { id, raft_id } => {
             let Some(node) = state.nodes.get(id) else { return Ok(()) };
-            if node.description.protocol < CHANGES_ROLES {
+            if node.description.protocol < PROTOCOL_0_2 {
                 let message = format!("{} runs an older release, which cannot change its role", node.name);
                 return Err(Failure::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` on it first"));
             }
@@ -187,19 +185,14 @@ pub(super) fn new_controller(state: &State, protocol: u32) -> Result<(), Failure
     let has_platforms = state.services.values().any(|service| !service.spec.placement.platforms.is_empty());
     let has_releases = state.stacks.values().flat_map(|stack| &stack.versions).any(|version| version.release.is_some());
     let has_workload = !state.stacks.is_empty() || !state.networks.is_empty() || state.last_vni > 0;
-    let message = if (protocol < REPORTS_VOLUMES && has_inventories)
-        || (protocol < RELEASES && has_releases)
-        || (protocol < ACCESS && !(state.access.is_untouched() && state.audit.is_empty()))
-        || (protocol < ALERTS && !state.alerts.is_untouched())
-        || (protocol < INGRESS && state.ingress.generation > 0)
-        || (protocol < RECORDS_COPIES && has_workload && state.controllers_support(RECORDS_COPIES))
-        || (protocol < SHARED_SPECS && has_workload && state.controllers_support(SHARED_SPECS))
-    {
-        "this host runs an older release than all controllers, and cannot read their log"
-    } else if protocol < SWARM_OPTIONS && (has_pools || has_platforms) {
-        "this host runs an older release, which cannot read the cluster's address pools or platforms"
-    } else {
+    let has_settings = !(state.access.is_untouched() && state.audit.is_empty() && state.alerts.is_untouched())
+        || state.ingress.generation > 0;
+    let lacks_gate = |gate: u32| protocol < gate && has_workload && state.controllers_support(gate);
+    let lacks_records =
+        protocol < PROTOCOL_0_3 && (has_inventories || has_releases || has_settings || has_pools || has_platforms);
+    if !(lacks_records || lacks_gate(PROTOCOL_0_3) || lacks_gate(PROTOCOL_0_4)) {
         return Ok(());
-    };
+    }
+    let message = "this host runs an older release than all controllers, and cannot read their log";
     Err(Failure::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` on it first"))
 }

@@ -11,7 +11,7 @@ use stack_api::routes::Route;
 use stack_model::StackName;
 use stack_model::access::ObjectKind;
 use stack_model::audit::{AuditEntry, AuditKind};
-use stack_model::node::ACCESS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_planner::access::owners;
 use stack_planner::{Command, protocol};
 use tokio::sync::{Notify, watch};
@@ -116,7 +116,7 @@ impl Auditor {
                 continue;
             }
             // While a controller runs an earlier release, there is only the log of each host.
-            if store.state().controllers_support(ACCESS)
+            if store.state().controllers_support(PROTOCOL_0_3)
                 && super::record(&store, &Command::Audit { entries }, None).await.is_err()
             {
                 tokio::time::sleep(RETRY_DELAY).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use stack_api::ErrorCode;
 use stack_model::Timestamp;
 use stack_model::access::{AuthenticationError, Directory, Principal, Proof, UserKind};
-use stack_model::node::ACCESS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_planner::Command;
 use stack_planner::access::AccessChange;
 
@@ -84,7 +84,7 @@ impl Context {
         else {
             return;
         };
-        if state.controllers_support(ACCESS) && self.store.is_in_touch() {
+        if state.controllers_support(PROTOCOL_0_3) && self.store.is_in_touch() {
             let (expires_at, key) = (certificate.expires_at(), key.clone());
             let command = Command::ChangeAccess {
                 change: AccessChange::AdoptCertificate { name: name.clone(), key, expires_at },

@@ -8,7 +8,7 @@ use stack_api::builds::{BuildContext, BuildImageRequest, BuildLine, KeptImageVie
 use stack_api::operation::JsonLines;
 use stack_api::routes::operations;
 use stack_model::access::ObjectKind;
-use stack_model::node::KEEPS_IMAGES;
+use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Digest, Milliseconds, NodeId, Reference, Timestamp};
 use stack_planner::access::owners;
 use stack_planner::{Command, State as Planned};
@@ -63,7 +63,7 @@ async fn lend(context: &Context, node: NodeId, build: &BuildImageRequest) -> Res
     let listed = named.iter().filter_map(|image| state.images.manifests.get(image));
     let listed = listed.flat_map(|index| index.summary.manifests.iter().cloned());
     let images: BTreeSet<Digest> = listed.chain(named.iter().cloned()).filter(lacks).collect();
-    if !images.is_empty() && state.controllers_support(KEEPS_IMAGES) {
+    if !images.is_empty() && state.controllers_support(PROTOCOL_0_2) {
         let until = Timestamp(context.store.time().0.saturating_add(Milliseconds::from(LEASE_DURATION).0));
         context.propose(Command::LendImages { node, images, until }).await?;
     }

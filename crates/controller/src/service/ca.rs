@@ -3,7 +3,7 @@
 use rand::Rng as _;
 use stack_api::access::{AccessRequest, AccessResponse, CaView};
 use stack_model::Readiness;
-use stack_model::node::ACCESS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_planner::access::ca::{self, NewCa, NodeCertificate};
 use stack_planner::access::{self, AccessChange};
 use stack_planner::{Command, Secret, State};
@@ -60,7 +60,7 @@ pub async fn rotate(context: &Context) -> Result<CaView, Failure> {
 pub async fn document(context: &Context, request: AccessRequest) -> Result<AccessResponse, Failure> {
     only_the_leader(context)?;
     let (state, node) = (context.read().await?, request.node);
-    if let Some(presented) = context.certificate().filter(|_| state.controllers_support(ACCESS)) {
+    if let Some(presented) = context.certificate().filter(|_| state.controllers_support(PROTOCOL_0_3)) {
         let certificate = NodeCertificate { key: presented.key.clone(), ca: presented.ca };
         if state.access.node_certificates.get(&node) != Some(&certificate) {
             context
@@ -71,7 +71,7 @@ pub async fn document(context: &Context, request: AccessRequest) -> Result<Acces
     // An earlier release as the next leader would send no updates, and the document would become stale.
     let has_changed = |state: &State| {
         (request.generation != Some(state.access.generation) || !state.controllers.keys().eq(&request.controllers))
-            && state.controllers_support(ACCESS)
+            && state.controllers_support(PROTOCOL_0_3)
     };
     Ok(AccessResponse {
         document: long_poll(context, (node, Scope::Cluster), has_changed).await?.map(|state| access::document(&state)),

@@ -6,7 +6,7 @@ use stack_api::ErrorCode;
 use stack_api::bodies::{RestartRequest, ScaleRequest, SetRegistryRequest};
 use stack_api::changes::{EditStackRequest, ServicesRequest};
 use stack_api::views::Written;
-use stack_model::node::RELEASES;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::release::ReleaseKind;
 use stack_model::{Contents, RegistryCredential, ServiceName, ServiceSpec, StackName, StackSpec, TaskId};
 use stack_planner::release::ReleaseOptions;
@@ -94,7 +94,7 @@ impl ServiceUpdate<'_> {
         let is_rerun = is_job(spec) && state.stacks.get(self.stack).is_some_and(|stack| is_job(&stack.spec));
         ReleaseOptions {
             kind: if self.is_rollback { ReleaseKind::Rollback } else { ReleaseKind::Edit },
-            force: force || (is_rerun && state.controllers_support(RELEASES)),
+            force: force || (is_rerun && state.controllers_support(PROTOCOL_0_3)),
             resume: true,
             batch: !self.is_rollback,
             run_jobs: true,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stack_api::routes;
-use stack_model::node::RELEASES;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::release::{ReleaseKind, ReleaseOutcome};
 use stack_model::{Contents, Milliseconds, ServiceKey, ServiceSpec, StackName, StackSpec, Timestamp};
 use stack_planner::release::ReleaseOptions;
@@ -23,7 +23,7 @@ pub(crate) async fn watch(layer: ServiceLayer) {
     loop {
         tokio::time::sleep(TICK).await;
         let (state, now) = (layer.store.state(), layer.store.time());
-        if !layer.store.is_leader() || !state.controllers_support(RELEASES) {
+        if !layer.store.is_leader() || !state.controllers_support(PROTOCOL_0_3) {
             continue;
         }
         next_checks.retain(|_, time| *time > now);

@@ -10,7 +10,7 @@ use stack_api::routes::operations;
 use stack_api::session::LeavingRequest;
 use stack_api::views::{CheckedView, ImageView, NodeView, PullLine, RemovedNodeView};
 use stack_api::{ErrorCode, routes};
-use stack_model::node::LEAVES;
+use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Node, NodeId, Readiness};
 use stack_planner::drain::{self, Stage, Unfinished};
 use stack_planner::removal::Loss;
@@ -94,7 +94,7 @@ pub async fn remove(context: &Context, text: String, query: RemoveNodeQuery) -> 
     let state = context.read().await?;
     let node = find_node(&state, &text)?;
     let removed = remove_node(context, node.id, query.force).await?;
-    if state.is_up(node.id) && node.description.protocol >= LEAVES {
+    if state.is_up(node.id) && node.description.protocol >= PROTOCOL_0_2 {
         let (path, target) = (routes::HOST_LEAVE.path, (node.id, node.address));
         let reported = context
             .store

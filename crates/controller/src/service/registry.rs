@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use stack_api::ErrorCode;
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion, RegistryRequest};
-use stack_model::node::ACCESS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Digest, shipping};
 use stack_planner::Command;
 use stack_planner::images::{self, ImageTarget, NewManifest, Repository};
@@ -101,7 +101,8 @@ pub async fn respond(context: &Context, request: RegistryRequest) -> Result<Regi
             context.propose(Command::PutManifest { new: Box::new(new) }).await?;
             let is_replicated = !wait || wait_for_replicas(context, &digest).await;
             // Nodes of earlier releases reject a response that they do not know.
-            let is_current = state.nodes.get(&request.node).is_some_and(|node| node.description.protocol >= ACCESS);
+            let is_current =
+                state.nodes.get(&request.node).is_some_and(|node| node.description.protocol >= PROTOCOL_0_3);
             if is_replicated || !is_current { RegistryAnswer::Done } else { RegistryAnswer::UnderReplicated }
         }
         RegistryQuestion::Certificate { request: signing } => {

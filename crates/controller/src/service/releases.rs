@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use stack_api::releases::{LockRequest, ReleaseView, RolloutRequest};
 use stack_api::views::Written;
-use stack_model::node::RELEASES;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Contents, ServiceName, StackName, StackSpec};
 use stack_planner::release::ReleaseOptions;
 use stack_planner::verdict::{Evaluation, evaluate};
@@ -20,7 +20,7 @@ pub(super) fn command(
     services: Option<BTreeSet<ServiceName>>,
     options: ReleaseOptions,
 ) -> Command {
-    let (spec, is_old) = (Box::new(spec), !state.controllers_support(RELEASES));
+    let (spec, is_old) = (Box::new(spec), !state.controllers_support(PROTOCOL_0_3));
     match (services, expected_revision) {
         (None, _) if is_old => Command::PutStack { spec, expected_revision, contents },
         (Some(services), Some(expected_revision)) if is_old && services.len() <= 1 => {

@@ -12,7 +12,7 @@ use stack_api::session::{
 use stack_api::views::{NetworkView, Written};
 use stack_api::{ErrorBody, ErrorCode};
 use stack_model::capacity::Capacity;
-use stack_model::node::{CHANGES_ROLES, PLACEMENT, RECORDS_COPIES};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{DesiredState, HostState, NodeDescription, NodeId, NodeRole, Report};
 use stack_planner::inventory::is_reporting;
 use stack_planner::networks::networks_of;
@@ -98,7 +98,7 @@ pub(super) async fn long_poll(
 
 /// Leaves out what an earlier controller would drop. Placement depends on the capacity, so all states must agree on it.
 pub(super) fn readable(state: &State, mut description: NodeDescription) -> NodeDescription {
-    if !state.controllers_support(PLACEMENT) {
+    if !state.controllers_support(PROTOCOL_0_3) {
         description.capacity = Capacity::default();
     }
     description
@@ -128,7 +128,7 @@ pub async fn heartbeat(context: &Context, body: HeartbeatRequest) -> Result<Hear
     let twin = only_one_host(context, body.node, body.life.as_ref())?;
     context.control.heard(body.node);
     let state = context.store.state();
-    let has_roles = state.nodes.get(&body.node).is_some_and(|node| node.description.protocol >= CHANGES_ROLES);
+    let has_roles = state.nodes.get(&body.node).is_some_and(|node| node.description.protocol >= PROTOCOL_0_2);
     Ok(HeartbeatResponse {
         seat: has_roles.then(|| roles::seat(&state, body.node)),
         controllers: views::controller_addresses(&state),
@@ -161,7 +161,7 @@ pub async fn reconcile(context: &Context, mut host: HostState) -> Result<Written
         return Err(Failure::new(ErrorCode::Forbidden, "the report is for another node"));
     }
     context.control.heard(node);
-    if !context.store.state().controllers_support(RECORDS_COPIES) {
+    if !context.store.state().controllers_support(PROTOCOL_0_4) {
         host.report.omit_copy_details();
     }
     // Finished tasks make up most of an assignment and would bloat the entry.
@@ -219,7 +219,7 @@ pub async fn all_networks(context: &Context, _: AllNetworksQuery) -> Result<Vec<
 pub async fn report(context: &Context, mut report: Report) -> Result<Written, Failure> {
     only_the_leader(context)?;
     report.inventory.take_if(|_| !is_reporting(&context.store.state(), report.node));
-    if !context.store.state().controllers_support(RECORDS_COPIES) {
+    if !context.store.state().controllers_support(PROTOCOL_0_4) {
         report.omit_copy_details();
     }
     context.control.heard(report.node);

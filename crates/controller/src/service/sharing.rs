@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use stack_api::session::{CopiesNews, CopiesRequest, CopiesResponse, ImagesAnswer, ImagesQuestion, ImagesRequest};
-use stack_model::node::{KEEPS_HISTORY_IMAGES, KEEPS_IMAGES};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_model::{Digest, NodeId, Phase, Readiness, Task};
 use stack_planner::{Command, images};
 
@@ -94,7 +94,7 @@ pub async fn copies(context: &Context, request: CopiesRequest) -> Result<CopiesR
     context.store.read_barrier().await?;
     let node = request.node;
     let state = context.store.state();
-    if state.controllers_support(KEEPS_IMAGES) && images::report_changes_state(&state, node, &request.present) {
+    if state.controllers_support(PROTOCOL_0_2) && images::report_changes_state(&state, node, &request.present) {
         let command = Command::ReportCopies { node, present: request.present.clone() };
         context.propose(command).await?;
     }
@@ -104,8 +104,7 @@ pub async fn copies(context: &Context, request: CopiesRequest) -> Result<CopiesR
         return Ok(CopiesResponse { news: None });
     };
     let mut copies = images::copies_of(&state, node);
-    let takes_differences =
-        state.nodes.get(&node).is_some_and(|node| node.description.protocol >= KEEPS_HISTORY_IMAGES);
+    let takes_differences = state.nodes.get(&node).is_some_and(|node| node.description.protocol >= PROTOCOL_0_3);
     let dropped = takes_differences
         .then(|| request.present.into_iter().filter(|manifest| copies.remove(manifest).is_none()).collect());
     let copies = copies.into_iter().map(|(digest, summary)| (digest, (*summary).clone())).collect();

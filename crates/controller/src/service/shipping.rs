@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use stack_api::shipping::{HostMountPreview, HostMountRequest, MountHost, MountPreview, MountRequest, TaskPath};
 use stack_api::{ErrorCode, routes};
-use stack_model::node::RECORDS_COPIES;
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::shipping::{RelativeMount, Shipment, ShippedFiles};
 use stack_model::spec::MountSource;
 use stack_model::{ContainerSpec, NodeId, Phase, Readiness, ServiceKey, StackName, StackSpec};
@@ -81,7 +81,7 @@ pub async fn preview(context: &Context, name: StackName, request: MountRequest) 
             .nodes
             .keys()
             .any(|node| inventory::reported(&state, &volume, *node).is_some_and(|copy| copy.identity.generation > 0));
-    let can_nest = !has_volume && state.nodes.keys().all(|node| state.supports(*node, RECORDS_COPIES));
+    let can_nest = !has_volume && state.nodes.keys().all(|node| state.supports(*node, PROTOCOL_0_4));
     Ok(MountPreview { stored: stored(&state, &name, &request), hosts: join_all(questions).await, can_nest })
 }
 

@@ -7,7 +7,7 @@ use stack_api::ErrorCode;
 use stack_api::bodies::{DeployRequest, StackQuery, StatusQuery};
 use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::views::{DeployResponse, PlanView, ServiceView, StackDetail, StackStatus, StackView, Written};
-use stack_model::node::RELEASES;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::{MountSource, ServiceSpec, StackSpec};
 use stack_model::{Contents, ServiceName, StackName};
 use stack_planner::protocol::MinProtocol;
@@ -159,7 +159,7 @@ pub async fn release(
     body: ReleaseRequest,
 ) -> Result<DeployResponse, Failure> {
     let state = context.read().await?;
-    admission::require_on_controllers(&state, MinProtocol { version: RELEASES, feature: "releases" })?;
+    admission::require_on_controllers(&state, MinProtocol { version: PROTOCOL_0_3, feature: "releases" })?;
     commit(context, &state, (name, deadline), body, true).await
 }
 

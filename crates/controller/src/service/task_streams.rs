@@ -17,7 +17,7 @@ use stack_api::tasks::{
 };
 use stack_api::{ErrorBody, ErrorCode};
 use stack_model::access::{Exception, ExceptionKind};
-use stack_model::node::OPENS_TASKS;
+use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Node, Task, TaskId};
 
 use super::confinement::Violation;
@@ -35,7 +35,7 @@ const MAX_COMMAND: usize = 4096;
 
 /// Rejects a host on a release that does not support task access.
 pub(super) fn opens_tasks(node: &Node) -> Result<(), Failure> {
-    if node.description.protocol >= OPENS_TASKS {
+    if node.description.protocol >= PROTOCOL_0_2 {
         return Ok(());
     }
     let message = format!("{} runs an older release, which does not support access to its tasks", node.name);

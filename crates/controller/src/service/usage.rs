@@ -7,7 +7,7 @@ use futures::future::join_all;
 use stack_api::routes;
 use stack_api::tasks::usage::{HostUsage, NodeUsage};
 use stack_model::Readiness;
-use stack_model::node::OPENS_TASKS;
+use stack_model::node::PROTOCOL_0_2;
 
 use super::{Context, Failure, hosts};
 
@@ -19,7 +19,7 @@ pub async fn all(context: &Context) -> Result<Vec<NodeUsage>, Failure> {
     // Without quorum, readiness is unknown, so query all hosts.
     let is_old = context.store.allows_stale_reads();
     let responses = state.nodes.values().map(async |node| {
-        let response = if node.description.protocol < OPENS_TASKS {
+        let response = if node.description.protocol < PROTOCOL_0_2 {
             Err("it runs an older release".to_owned())
         } else if !is_old && node.readiness != Readiness::Ready {
             Err("the node is down".to_owned())

@@ -13,7 +13,7 @@ use stack_api::usage_history::{
     HostHistory, HostHistoryRequest, NodeLoad, Resolution, ServiceUsage, UsageHistoryQuery, UsageHistoryView,
     UsagePoint,
 };
-use stack_model::node::ALERTS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Milliseconds, NameError, Node, Readiness, Timestamp};
 
 use super::nodes::find_node;
@@ -31,7 +31,7 @@ async fn ask<R: DeserializeOwned>(
     route: Route,
     body: Option<&(impl Serialize + Sync)>,
 ) -> Result<R, String> {
-    if node.description.protocol < ALERTS {
+    if node.description.protocol < PROTOCOL_0_3 {
         return Err("it runs an older release".to_owned());
     }
     // Without a quorum, readiness is unknown.

@@ -10,7 +10,7 @@ use stack_api::bodies::{CertificateRequest, CertificateResponse};
 use stack_api::token::AccessToken;
 use stack_api::views::Written;
 use stack_model::access::{Credential, Grant, ObjectKind, User, UserKind};
-use stack_model::node::ACCESS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Digest, Milliseconds, Reference, Timestamp};
 use stack_planner::access::{AccessChange, owners};
 use stack_planner::{Command, Rejected, protocol};
@@ -110,7 +110,7 @@ pub async fn add(context: &Context, name: String, body: AddUserRequest) -> Resul
 pub async fn export(context: &Context, body: CertificateRequest) -> Result<CertificateResponse, Failure> {
     let name = body.name.ok_or_else(|| Failure::new(ErrorCode::BadRequest, "the operator has no name"))?;
     tracing::info!(name, by = %context.actor, "issuing an operator certificate");
-    if !context.store.state().controllers_support(ACCESS) {
+    if !context.store.state().controllers_support(PROTOCOL_0_3) {
         return cluster::issue(context, &body.certificate_request, &Subject::Operator { name });
     }
     let directory = &context.read().await?.access.directory;

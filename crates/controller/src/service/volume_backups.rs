@@ -9,7 +9,7 @@ use stack_api::operation::{Binary, Json};
 use stack_api::routes::operations;
 use stack_api::volumes::{LastBackupView, VolumeNodeQuery};
 use stack_api::{ErrorCode, routes};
-use stack_model::node::READS_BACKUPS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::BackupSpec;
 use stack_model::{Contents, Node, StackSpec};
 use stack_planner::backups::{credentials, schedule_of};
@@ -48,7 +48,7 @@ async fn target(context: &Context, name: &str, node: Option<&str>) -> Result<(No
             Failure::new(ErrorCode::Conflict, message).with_hint("specify a copy of that directory with `--from`")
         })?,
     };
-    if node.description.protocol < READS_BACKUPS {
+    if node.description.protocol < PROTOCOL_0_3 {
         let message = format!("{} runs an older release, and cannot read backups", node.name);
         return Err(Failure::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` there, or use `--from`"));
     }
@@ -80,7 +80,7 @@ pub async fn read(
 
 pub async fn run(context: &Context, name: String) -> Result<LastBackupView, Failure> {
     let state = context.read().await?;
-    admission::require_on_controllers(&state, MinProtocol { version: READS_BACKUPS, feature: "on-demand backups" })?;
+    admission::require_on_controllers(&state, MinProtocol { version: PROTOCOL_0_3, feature: "on-demand backups" })?;
     schedule_of(&state, &name).ok_or_else(|| no_schedule(&name))?;
     let due = context.control.back_up_now(&name).await.map_err(Failure)?;
     Ok(LastBackupView { due, problem: None, succeeded: None })
@@ -110,7 +110,7 @@ pub(super) async fn check_targets(
             return None;
         }
         let name = stack.name.full_name(volume.name.as_ref(), key);
-        let node = host(context, state, &name, spec).filter(|node| node.description.protocol >= READS_BACKUPS)?;
+        let node = host(context, state, &name, spec).filter(|node| node.description.protocol >= PROTOCOL_0_3)?;
         let body = BackupTargetRequest { spec: spec.clone(), key: credentials(state, stack, spec, contents) };
         Some(async move {
             let route = (Method::POST, routes::HOST_BACKUP_CHECK.path);

@@ -11,7 +11,7 @@ use stack_api::volumes::{
     BackupQuery, HostVolumeView, MoveVolumeRequest, RestoreQuery, RestoredVolumeView, VolumeUserView,
 };
 use stack_api::{ErrorCode, routes};
-use stack_model::node::{COPIES_BLOCKS, MOVES_VOLUMES, READS_BACKUPS, RECORDS_COPIES};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Node, NodeId, Readiness, ServiceKey};
 use stack_planner::moves::{Transfer, VolumeChange};
 use stack_planner::protocol::MinProtocol;
@@ -71,9 +71,9 @@ pub async fn restore(
         return replace_data(context, &name, node, upload).await;
     }
     plan.check_restart(&services)?;
-    let required = MinProtocol { version: READS_BACKUPS, feature: "stopping services for a restore" };
+    let required = MinProtocol { version: PROTOCOL_0_3, feature: "stopping services for a restore" };
     admission::require_on_controllers(&state, required)?;
-    let (context, temporary) = (context.clone(), state.controllers_support(RECORDS_COPIES));
+    let (context, temporary) = (context.clone(), state.controllers_support(PROTOCOL_0_4));
     // If the client disconnects, the restore is cancelled. It is spawned so that the services are restarted nevertheless.
     let disconnected = CancellationToken::new();
     let _client = disconnected.clone().drop_guard();
@@ -142,7 +142,7 @@ async fn replace_data(
     let labels = spec.map(|spec| spec.labels.clone()).unwrap_or_default();
     let labels =
         serde_json::to_string(&labels).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
-    let keep = if node.description.protocol >= READS_BACKUPS { "&keep=true" } else { "" };
+    let keep = if node.description.protocol >= PROTOCOL_0_3 { "&keep=true" } else { "" };
     let host_query = format!("generation={}&labels={}{keep}", state.revision, routes::encode(&labels));
     let upload = Forwarded { query: Some(host_query), ..upload };
     let response = proxy::send(context, node, (routes::HOST_VOLUME_RESTORE, &[name]), upload).await?;
@@ -174,9 +174,9 @@ pub async fn begin_move(
     }
     let group = carrying::plan_move(&state, &name, to)?;
     let (source, target) = (find_node(&state, &group.from.to_string())?, find_node(&state, &group.to.to_string())?);
-    let pre_copies = [source, target].iter().all(|node| state.supports(node.id, COPIES_BLOCKS));
+    let pre_copies = [source, target].iter().all(|node| state.supports(node.id, PROTOCOL_0_3));
     let (volumes, to) = (group.volumes.clone(), group.to);
-    let change = match (state.controllers_support(RECORDS_COPIES), pre_copies) {
+    let change = match (state.controllers_support(PROTOCOL_0_4), pre_copies) {
         (true, true) => VolumeChange::MoveGroup { group, transfer: Transfer::PreCopy },
         (true, false) => VolumeChange::MoveGroup { group, transfer: Transfer::Archive },
         (false, true) => VolumeChange::MoveWithPreCopy { to },
@@ -202,7 +202,7 @@ async fn check_hosts(
 ) -> Result<(), Failure> {
     let rejected = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason }.into());
     for node in [source, target] {
-        if node.description.protocol < MOVES_VOLUMES {
+        if node.description.protocol < PROTOCOL_0_2 {
             return rejected(format!("{} runs an older release: upgrade `stackd` there first", node.name));
         }
     }
@@ -221,7 +221,7 @@ async fn check_hosts(
             user.container, source.name
         ));
     }
-    if target.description.protocol >= stack_model::node::SHIPS_FILES {
+    if target.description.protocol >= stack_model::node::PROTOCOL_0_3 {
         // A task may have run on that host before its first write to a relative mount.
         let path = routes::fill(routes::HOST_VOLUME_DISCARD.path, &[name]);
         hosts::call::<()>(context, target, (http::Method::POST, &path), super::shipping::HOST_TIMEOUT).await?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_api::ErrorCode;
-use stack_model::node::RECORDS_COPIES;
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Node, NodeId, ServiceKey};
 use stack_planner::moves::{VolumeChange, node_name};
 use stack_planner::volumes::{self, Volume, copies, location};
@@ -44,7 +44,7 @@ impl<'a> RestorePlan<'a> {
         }
         // Replicas may return to their copies. Until then those are kept and reported.
         let count = record.map_or(0, |record| record.nodes().len()).max(copies::irreplaceable(state, name).len());
-        let keeps_others = count > 1 && state.controllers_support(RECORDS_COPIES);
+        let keeps_others = count > 1 && state.controllers_support(PROTOCOL_0_4);
         Ok(Self { left, change: Some(VolumeChange::Settle { node: node.id, keeps_others }), ..in_place })
     }
 

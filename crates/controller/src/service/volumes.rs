@@ -11,7 +11,7 @@ use stack_api::volumes::{
 };
 use stack_api::{ErrorCode, routes};
 use stack_model::access::ObjectKind;
-use stack_model::node::{MOVES_VOLUMES, RECORDS_COPIES};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::{Node, NodeId, Readiness, ServiceKey, StackSpec, Task};
 use stack_planner::moves::{Transfer, VolumeChange, node_name};
 use stack_planner::volumes::{
@@ -407,11 +407,11 @@ pub async fn remove(
     let removed = join_all(removals).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     // The recorded copies come last, because a task would follow any other that is left.
     let is_unrecorded = |node: &&NodeId| !homes.contains(node) && inventory::reported(&state, &name, **node).is_some();
-    let unrecorded = state.nodes.keys().filter(is_unrecorded).filter(|_| state.controllers_support(RECORDS_COPIES));
+    let unrecorded = state.nodes.keys().filter(is_unrecorded).filter(|_| state.controllers_support(PROTOCOL_0_4));
     let nodes: Vec<NodeId> = unrecorded.chain(&homes).copied().filter(|node| is_meant(*node)).collect();
     // No data is left on these nodes, so a task may start elsewhere.
     for node in nodes {
-        let command = match state.controllers_support(MOVES_VOLUMES) {
+        let command = match state.controllers_support(PROTOCOL_0_2) {
             true => Command::ChangeVolume { name: name.clone(), change: VolumeChange::Remove { node } },
             false if homes.len() == 1 => Command::ForgetVolume { name: name.clone() },
             false => break,

@@ -4,7 +4,7 @@ use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 use stack_model::access::ObjectKind;
 use stack_model::audit::{AuditEntry, AuditKind};
-use stack_model::node::ACCESS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::release::ReleaseKind;
 use stack_model::{FileKind, NodeId, ServiceKey, StackName};
 
@@ -57,7 +57,7 @@ pub(crate) fn entries(state: &State, entry: &Entry, command: &Command) -> Vec<Au
         _ => None,
     };
     // An earlier release records nothing, and all controllers must compute the same state.
-    let Some(actor) = entry.by.as_deref().or(of_hosts).filter(|_| state.controllers_support(ACCESS)) else {
+    let Some(actor) = entry.by.as_deref().or(of_hosts).filter(|_| state.controllers_support(PROTOCOL_0_3)) else {
         return Vec::new();
     };
     let (action, objects) = describe(state, command);

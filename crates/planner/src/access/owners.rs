@@ -4,7 +4,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 use stack_model::access::ObjectKind;
-use stack_model::node::ACCESS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::VolumeSpec;
 use stack_model::{Reference, StackName, StackSpec};
 
@@ -116,8 +116,8 @@ pub(super) fn track(before: &State, state: &mut State) {
     let has_same_stacks = before.stacks.ptr_eq(&state.stacks);
     let has_same_nodes = before.nodes.ptr_eq(&state.nodes) && before.controllers.ptr_eq(&state.controllers);
     // An earlier release records nothing, and all controllers must compute the same state.
-    if !(has_same_stacks && has_same_nodes) && state.controllers_support(ACCESS) {
-        let is_first = !before.controllers_support(ACCESS);
+    if !(has_same_stacks && has_same_nodes) && state.controllers_support(PROTOCOL_0_3) {
+        let is_first = !before.controllers_support(PROTOCOL_0_3);
         let (old, stacks) = (if is_first { OrdMap::new() } else { before.stacks.clone() }, state.stacks.clone());
         let new = old.diff(&stacks).filter_map(|item| match item {
             DiffItem::Add(_, stack) => Some(stack),

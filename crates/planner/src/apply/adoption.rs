@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use stack_model::inventory::VolumeClaim;
-use stack_model::node::RECORDS_COPIES;
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{ServiceMode, ServiceSpec, StackSpec};
 use stack_model::{
     AssignedTask, DesiredState, HostState, NetworkService, NodeId, Phase, ServiceKey, Task, TaskId, TaskStatus,
@@ -52,7 +52,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
 /// A service that was removed since the backup is back. It must not start on the storage of its successor, also not after that has been
 /// deployed again, so it is stopped.
 fn stop_predecessors(state: &mut State, node: NodeId, were_active: &[TaskId]) {
-    let Some(found) = state.reconciliation.as_ref().filter(|_| state.controllers_support(RECORDS_COPIES)) else {
+    let Some(found) = state.reconciliation.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4)) else {
         return;
     };
     let pairs = volumes::writers::succeeded(state, node)
@@ -115,7 +115,7 @@ fn has_completed(state: &State, assigned: &AssignedTask, status: &TaskStatus) ->
         && (status.phase, status.exit_code) == (Phase::Complete, Some(0))
         && assigned.spec.container.sidecar.is_none()
         && !is_scheduled
-        && state.controllers_support(RECORDS_COPIES)
+        && state.controllers_support(PROTOCOL_0_4)
 }
 
 /// Updates known tasks from the host's state. A task that the host was told to stop never runs again.
@@ -326,7 +326,7 @@ pub(super) fn release(state: &mut State, is_meant: impl Fn(&Task) -> bool) -> bo
         let is_same = |service: &&Service| reconciliation::is_same_spec(&task.spec, &service.task_spec);
         (task.id, service.filter(is_same).map(|service| service.version))
     };
-    let completed: Vec<_> = completed.filter(|_| state.controllers_support(RECORDS_COPIES)).map(with_version).collect();
+    let completed: Vec<_> = completed.filter(|_| state.controllers_support(PROTOCOL_0_4)).map(with_version).collect();
     for (id, version) in &completed {
         state.clear_newer(*id);
         state.tasks.get_mut(id).into_iter().for_each(|task| task.spec_version = version.unwrap_or(0));

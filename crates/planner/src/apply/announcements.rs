@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
 use stack_model::inventory::VolumeClaim;
-use stack_model::node::{RECORDS_COPIES, REPORTS_VOLUMES};
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::{EndpointMode, PublishedPort};
 use stack_model::{DesiredState, Node, NodeEncryption, NodeId, Readiness, RequestId, Task, TaskSpec};
 
@@ -158,10 +158,10 @@ impl Changed {
     /// Marks the nodes whose assignments list other volumes.
     fn by_volumes(&mut self, before: &State, state: &State) {
         let differs = |protocol: u32| before.controllers_support(protocol) != state.controllers_support(protocol);
-        if differs(REPORTS_VOLUMES) || differs(RECORDS_COPIES) {
+        if differs(PROTOCOL_0_3) || differs(PROTOCOL_0_4) {
             self.nodes.extend(state.nodes.keys());
         }
-        if !state.controllers_support(REPORTS_VOLUMES) {
+        if !state.controllers_support(PROTOCOL_0_3) {
             return;
         }
         let mut concerned: BTreeSet<NodeId> = BTreeSet::new();

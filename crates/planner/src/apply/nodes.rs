@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::node::REPORTS_VOLUMES;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Availability, Node, NodeDescription, NodeId, NodeRole, Readiness, Stamp, TaskId};
 
 use super::tasks::lose;
@@ -37,7 +37,7 @@ pub(super) fn add_node(
         }
         forget_node(state, old.id);
     }
-    if description.protocol < REPORTS_VOLUMES {
+    if description.protocol < PROTOCOL_0_3 {
         reconciliation::dismiss(state, id);
     } else if !state.nodes.contains_key(&id)
         && let Some(reconciliation) = &mut state.reconciliation
@@ -126,7 +126,7 @@ fn replacement_for(state: &State, lost: &Node) -> Option<NodeId> {
     let is_heir =
         |node: &&Node| node.id != lost.id && node.description.hostname == lost.name && node.joined_at >= lost_at;
     let replacement_for = state.nodes.values().filter(is_heir).max_by_key(|node| node.joined_at)?;
-    state.controllers_support(REPORTS_VOLUMES).then_some(replacement_for.id)
+    state.controllers_support(PROTOCOL_0_3).then_some(replacement_for.id)
 }
 
 fn forget_node(state: &mut State, id: NodeId) {

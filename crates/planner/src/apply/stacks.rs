@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use stack_model::node::{RECORDS_COPIES, RELEASES};
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::release::{ReleaseKind, ReleaseOutcome};
 use stack_model::spec::{MountSource, NetworkAttachment, NetworkMode, ServiceMode, ServiceSpec, StackSpec, VolumeSpec};
 use stack_model::{Contents, RequestId, ServiceKey, ServiceName, StackName, Task, TaskSpec};
@@ -42,7 +42,7 @@ impl Deploy {
 }
 
 pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Applied, Rejected> {
-    let has_releases = state.controllers_support(RELEASES);
+    let has_releases = state.controllers_support(PROTOCOL_0_3);
     let present = state.stacks.get(&deploy.spec.name).filter(|stack| !stack.removing);
     let only_scales = has_releases && present.is_some_and(|stack| deploy.only_scales(&stack.spec));
     let Deploy { mut spec, expected_revision, contents, services: mut scope, options } = deploy;
@@ -147,7 +147,7 @@ pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Res
     let mut follows_restore = false;
     for (key, (service, task_spec)) in desired {
         let ran_newer =
-            state.controllers_support(RECORDS_COPIES) && reconciliation::check_replaceable(state, &key).is_err();
+            state.controllers_support(PROTOCOL_0_4) && reconciliation::check_replaceable(state, &key).is_err();
         let was_stopped = state.services.get(&key).is_some_and(|service| service.stopped);
         put_service(state, key.clone(), service, task_spec, (options.force, only_scales), request);
         // The version of the backup may not suit the data any more.
@@ -396,7 +396,7 @@ pub(super) fn scale(
             return Err(Rejected::NewerThanBackup { service: key.clone() });
         }
         // New replicas would have the version of the backup, beside the newer one or on its data.
-        if state.controllers_support(RECORDS_COPIES) {
+        if state.controllers_support(PROTOCOL_0_4) {
             reconciliation::check_replaceable(state, key)?;
         }
         let service = state

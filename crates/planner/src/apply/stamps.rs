@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
-use stack_model::node::{EDITS, SWARM_OPTIONS};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_model::{Node, ServiceKey, Stamp, Timestamp};
 
 use crate::state::{Service, ServiceRecord, State, UpdateState};
@@ -11,7 +11,7 @@ use crate::state::{Service, ServiceRecord, State, UpdateState};
 /// The stamp for the current entry. It is unknown while a controller runs an older release, because that controller
 /// would not record the same stamp.
 pub(crate) fn present(state: &State) -> Stamp {
-    if state.controllers_support(EDITS) {
+    if state.controllers_support(PROTOCOL_0_2) {
         Stamp { revision: state.revision, time: state.time }
     } else {
         Stamp::default()
@@ -21,7 +21,7 @@ pub(crate) fn present(state: &State) -> Stamp {
 /// Stamps a service after a no-op edit, because Docker clients treat a new `Version.Index` as confirmation of their
 /// update. Returns whether it did.
 pub(super) fn touch(state: &mut State, key: &ServiceKey) -> bool {
-    let (stamp, is_known) = (present(state), state.controllers_support(SWARM_OPTIONS));
+    let (stamp, is_known) = (present(state), state.controllers_support(PROTOCOL_0_3));
     let record = state.services.get_mut(key).and_then(|service| service.record.as_mut());
     let Some(record) = record.filter(|_| is_known) else { return false };
     record.stamp = stamp;

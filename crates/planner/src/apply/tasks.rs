@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use stack_model::node::{MOVES_VOLUMES, RELEASES};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_model::{
     Availability, DesiredState, Draining, NodeId, Phase, Readiness, Report, RequestId, Task, TaskId, TaskStatus,
 };
@@ -67,7 +67,7 @@ fn changes_status(task: &Task, status: &TaskStatus) -> bool {
 
 pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
     let now = state.time;
-    let with_paths = state.controllers_support(MOVES_VOLUMES);
+    let with_paths = state.controllers_support(PROTOCOL_0_2);
     let mut any = inventory::is_changed(state, report);
     if any {
         for name in inventory::take_report(state, report) {
@@ -311,7 +311,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         return false;
     }
     // A stale plan must not start a job that was skipped or whose run has ended.
-    if current.is_idle() && state.controllers_support(RELEASES) {
+    if current.is_idle() && state.controllers_support(PROTOCOL_0_3) {
         return false;
     }
     // Another leader's plan may have been committed first.

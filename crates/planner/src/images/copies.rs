@@ -52,7 +52,7 @@ pub fn unfinished(state: &State) -> impl Iterator<Item = ((Digest, NodeId), u64)
 
 /// Whether a host is eligible to store copies.
 fn takes(node: &stack_model::Node) -> bool {
-    node.availability != Availability::Drain && node.description.protocol >= stack_model::node::KEEPS_IMAGES
+    node.availability != Availability::Drain && node.description.protocol >= stack_model::node::PROTOCOL_0_2
 }
 
 /// The number of copies that an image can have now, at most `copies`.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
-use stack_model::node::RECORDS_COPIES;
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::NetworkSpec;
 use stack_model::swarm::NAMESPACE;
 use stack_model::{AssignedNetwork, StackName, Task};
@@ -77,7 +77,7 @@ pub(crate) fn join(
 
 /// The networks of the backup whose name or subnet a newer network has, which shows that they have been removed since.
 pub(crate) fn superseded(state: &State, name: &str, assigned: &AssignedNetwork) -> Vec<(String, Network)> {
-    let Some(found) = state.reconciliation.as_ref().filter(|_| state.controllers_support(RECORDS_COPIES)) else {
+    let Some(found) = state.reconciliation.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4)) else {
         return Vec::new();
     };
     let is_superseded = |(other_name, other): &(&String, &Network)| {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net};
-use stack_model::node::GROWING_SUBNETS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Node, NodeId, ServiceKey};
 
 use super::Network;
@@ -32,7 +32,7 @@ pub(crate) struct NetworkIndex {
     allocated: OrdMap<u32, u32>,
     /// The IPv4 routes of the hosts, with the number of hosts that have each.
     routes: OrdMap<Ipv4Net, u32>,
-    /// The nodes of releases before [`GROWING_SUBNETS`].
+    /// The nodes of releases before [`PROTOCOL_0_3`].
     pub(super) outdated_nodes: OrdSet<NodeId>,
 }
 
@@ -115,7 +115,7 @@ impl NetworkIndex {
                 }
             }
             if let Some((id, node)) = new {
-                self.outdated_nodes.extend((node.description.protocol < GROWING_SUBNETS).then_some(*id));
+                self.outdated_nodes.extend((node.description.protocol < PROTOCOL_0_3).then_some(*id));
                 ipv4(&node.description.routes).for_each(|route| *self.routes.entry(route).or_default() += 1);
             }
         }

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
 use stack_model::address_pools::AddressPools;
-use stack_model::node::GROWING_SUBNETS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Node, NodeId};
 
 use super::index::NetworkIndex;
@@ -44,7 +44,7 @@ fn chosen_pools(state: &State) -> Option<&AddressPools> {
 }
 
 fn all_hosts_grow(state: &State) -> bool {
-    state.controllers_support(GROWING_SUBNETS) && state.network_index().outdated_nodes.is_empty()
+    state.controllers_support(PROTOCOL_0_3) && state.network_index().outdated_nodes.is_empty()
 }
 
 /// A subnet for `addresses`, or else the largest smaller one that is left.
@@ -77,7 +77,7 @@ fn next(state: &State, network: &Network) -> Option<Ipv4Net> {
     let index = state.network_index();
     let is_possible = network.subnets.iter().any(is_ipv4)
         && !network.spec.subnets.iter().any(is_ipv4)
-        && state.controllers_support(GROWING_SUBNETS)
+        && state.controllers_support(PROTOCOL_0_3)
         && !index.outdated_nodes.iter().any(|node| network.hosts.contains_key(node));
     let subnet = allocate(state, is_possible.then_some(&index)?, network.capacity())?;
     // IPv6 addresses have the same offsets.
@@ -92,12 +92,12 @@ pub(crate) fn can_grow(state: &State, network: &Network) -> bool {
 
 /// A network must not grow for a host that could not join it afterwards.
 pub(crate) fn supports_growth(state: &State, node: NodeId) -> bool {
-    state.nodes.get(&node).is_some_and(|node| node.description.protocol >= GROWING_SUBNETS)
+    state.nodes.get(&node).is_some_and(|node| node.description.protocol >= PROTOCOL_0_3)
 }
 
 /// Whether a host can be on a network. Earlier releases know only the first subnet.
 pub(crate) fn is_joinable(network: &Network, node: &Node) -> bool {
-    network.added_subnets.is_empty() || node.description.protocol >= GROWING_SUBNETS
+    network.added_subnets.is_empty() || node.description.protocol >= PROTOCOL_0_3
 }
 
 /// Whether the network has `needed` free addresses beside its headroom.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::node::RECORDS_COPIES;
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Availability, Milliseconds, NodeId, Slot, Task, Timestamp};
 
 use super::groups::{self, Member};
@@ -95,7 +95,7 @@ pub(crate) fn outdated(state: &State, name: &str, moving: &VolumeMove) -> Option
         let generation = state.volumes.get(other).and_then(super::Volume::moving).map(|other| other.generation);
         is_named(other) && generation != Some(moving.generation) && !inventory::is_missing(state, other, moving.from)
     };
-    let is_checked = is_named(name) && !moving.copied && state.controllers_support(RECORDS_COPIES);
+    let is_checked = is_named(name) && !moving.copied && state.controllers_support(PROTOCOL_0_4);
     let load = is_checked.then(|| load(state, name, moving.from, Scope::All))?;
     if let Some(other) = load.volumes.iter().find(|other| is_left(other)) {
         return Some(format!("its tasks have begun to use `{other}`, which must move as well: run the move again"));
@@ -155,7 +155,7 @@ fn target(
                 .is_some_and(|copy| copy.identity.generation > 0 && !copy.outdated);
             let is_anonymous = record.is_some_and(|volume| volume.anonymous().is_some());
             (has_data && !is_leftover && !inventory::is_empty(state, name, *node))
-                || (is_anonymous && !state.supports(*node, RECORDS_COPIES))
+                || (is_anonymous && !state.supports(*node, PROTOCOL_0_4))
         };
         *node == from
             || load.volumes.iter().any(is_taken)
@@ -230,7 +230,7 @@ pub fn plan_move(state: &State, name: &str, to: Option<NodeId>) -> Result<GroupM
     }
     let has_anonymous =
         load.volumes.iter().any(|name| state.volumes.get(name).is_some_and(|found| found.anonymous().is_some()));
-    if has_anonymous && !state.supports(chosen, RECORDS_COPIES) {
+    if has_anonymous && !state.supports(chosen, PROTOCOL_0_4) {
         return stays(
             name,
             format!("{} runs an older release: upgrade `stackd` there first", node_name(state, chosen)),
@@ -298,7 +298,7 @@ pub(crate) fn carriage(
     {
         return Some(Carriage::Failed(at, failed.reason.clone()));
     }
-    if reconciliation::awaited_hosts(state).is_some() || !state.supports(lead.node, RECORDS_COPIES) {
+    if reconciliation::awaited_hosts(state).is_some() || !state.supports(lead.node, PROTOCOL_0_4) {
         return None;
     }
     let scope = if lead.hold == Hold::Anonymous { Scope::Anonymous } else { Scope::All };
@@ -310,7 +310,7 @@ pub(crate) fn carriage(
         let volumes = volumes.map(|own| own.name.to_string()).collect();
         load = Some(Load { volumes, slots: vec![(member, slot)] }).filter(|_| !is_apart)?;
     }
-    let to = target(state, scheduler, &load, lead.node, only).ok().filter(|to| state.supports(*to, RECORDS_COPIES))?;
+    let to = target(state, scheduler, &load, lead.node, only).ok().filter(|to| state.supports(*to, PROTOCOL_0_4))?;
     let planned = GroupMove { volumes: load.volumes, from: lead.node, to };
     moves::check(state, &lead.name, &planned).ok().map(|()| Carriage::Begin(planned))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::{VolumeClaim, VolumeIdentity};
-use stack_model::node::RECORDS_COPIES;
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::{NodeId, ServiceKey, ServiceName, Slot};
 
 use super::groups::{self, Member};
@@ -34,7 +34,7 @@ pub(crate) fn choose(state: &State, (key, service): Member<'_>, slot: Slot, node
     let reported = state.inventories.get(&node).unwrap_or(&none);
     let attached = anonymous::of_slot(state, key, &service.task_spec, slot);
     let has_storage = service.task_spec.with_sidecars().any(|spec| !spec.volumes.is_empty());
-    if (!has_storage && attached.is_empty() && reported.is_empty()) || !state.supports(node, RECORDS_COPIES) {
+    if (!has_storage && attached.is_empty() && reported.is_empty()) || !state.supports(node, PROTOCOL_0_4) {
         return all;
     }
     let is_grouped = !groups::peers(state, key, service).is_empty();

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use stack_model::inventory::overlap;
-use stack_model::node::RECORDS_COPIES;
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Availability, Node, NodeId, Readiness, ServiceKey, Slot, Task, TaskSpec};
 
 use super::groups::{self, Member};
@@ -152,7 +152,7 @@ fn unreported<'a>(
     let last = with_volumes.max_by_key(|task| (task.is_active(), task.revision));
     // A host of an earlier release never reports them. A volume that is not in an inventory since its task ended has been removed.
     let will_report = |task: &Task| {
-        state.supports(task.node, RECORDS_COPIES) && state.inventory_times.get(&task.node).copied() < task.ended_at
+        state.supports(task.node, PROTOCOL_0_4) && state.inventory_times.get(&task.node).copied() < task.ended_at
     };
     let last = last.filter(|task| state.is_up(task.node) && (task.holds_its_node() || will_report(task)));
     // The volumes of a sidecar that the service no longer has do not move.

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use stack_model::inventory::{VolumeClaim, is_data_path, is_system_path, overlap};
-use stack_model::node::RECORDS_COPIES;
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{MountSource, VolumeSpec};
 use stack_model::{ServiceKey, Slot, Task, TaskSpec};
 
@@ -166,7 +166,7 @@ pub(crate) fn host_paths(spec: &TaskSpec) -> impl Iterator<Item = Cow<'_, str>> 
 
 /// The task specs that a service may run, with those of its sidecars. After a failed release, the stable version keeps running.
 pub(crate) fn versions<'a>(state: &State, service: &'a Service) -> impl Iterator<Item = &'a TaskSpec> + use<'a> {
-    let stable = service.stable.as_ref().filter(|_| state.controllers_support(RECORDS_COPIES));
+    let stable = service.stable.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4));
     std::iter::once(&*service.task_spec)
         .chain(stable.map(|stable| &*stable.task_spec))
         .flat_map(TaskSpec::with_sidecars)
@@ -218,7 +218,7 @@ pub(crate) fn is_waiting(state: &State, task: &Task) -> bool {
         |claim: &VolumeClaim| claim.expected.keys().any(|name| inventory::is_missing(state, name, task.node));
     task.claim.as_ref().is_some_and(|claim| {
         task.status.container.is_none()
-            || (task.status.pid.is_none() && lacks_volume(claim) && state.controllers_support(RECORDS_COPIES))
+            || (task.status.pid.is_none() && lacks_volume(claim) && state.controllers_support(PROTOCOL_0_4))
     })
 }
 

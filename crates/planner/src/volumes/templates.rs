@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use stack_model::node::{MOVES_VOLUMES, RECORDS_COPIES};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::placeholders::Placeholders;
 use stack_model::spec::SLOT;
 use stack_model::{ServiceKey, TaskSpec};
@@ -22,8 +22,8 @@ pub(crate) fn resolve(state: &State, key: &ServiceKey, spec: &mut TaskSpec) {
         .flat_map(|spec| spec.volumes.values())
         .any(|volume| volume.name.as_deref().is_some_and(is_unresolved));
     if !has_any
-        || !state.controllers_support(RECORDS_COPIES)
-        || !state.nodes.keys().all(|node| state.supports(*node, MOVES_VOLUMES))
+        || !state.controllers_support(PROTOCOL_0_4)
+        || !state.nodes.keys().all(|node| state.supports(*node, PROTOCOL_0_2))
     {
         return;
     }

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use stack_model::node::{ABANDONS_MOVES, MOVES_VOLUMES, RECORDS_COPIES, REPORTS_VOLUMES};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::{MountSource, VolumeSpec};
 use stack_model::{NodeId, Phase, Readiness, ServiceKey, Slot, Task, TaskId, TaskSpec, TaskStatus};
 
@@ -71,7 +71,7 @@ pub(crate) fn note_status(state: &mut State, id: TaskId, before: &TaskStatus) {
 /// A move that began before the first write to a relative mount would leave that data behind, and the task with nowhere to run.
 fn abandon_moves_without(state: &mut State, task: &Task, written: &str) {
     let group = &sidecars::partner_task(state, task).unwrap_or(task).spec;
-    let is_bound = state.services.get(&task.service).is_some_and(is_alone) && state.controllers_support(ABANDONS_MOVES);
+    let is_bound = state.services.get(&task.service).is_some_and(is_alone) && state.controllers_support(PROTOCOL_0_3);
     let names = group.with_sidecars().flat_map(|spec| local_volumes(spec, task.slot)).filter(|_| is_bound);
     let moving = names.filter_map(|name| {
         let moving = state.volumes.get(name.as_ref())?.moving().filter(|moving| moving.from == task.node)?;
@@ -130,7 +130,7 @@ pub(crate) fn recorded_node(
     name: &str,
 ) -> Option<NodeId> {
     let volume = state.volumes.get(name)?;
-    let shared = if state.controllers_support(RECORDS_COPIES) { volume.first_node() } else { volume.last() };
+    let shared = if state.controllers_support(PROTOCOL_0_4) { volume.first_node() } else { volume.last() };
     // Services that are pinned to different nodes each have their own volume, as in Swarm.
     let is_pinned_apart = || {
         let service = sidecars::partner(state, key, &service.spec.container).map_or(service, |(_, partner)| partner);
@@ -140,7 +140,7 @@ pub(crate) fn recorded_node(
     let follows = || {
         spec.per_replica
             || volume.services().next().is_none()
-            || (state.controllers_support(REPORTS_VOLUMES) && !is_pinned_apart())
+            || (state.controllers_support(PROTOCOL_0_3) && !is_pinned_apart())
     };
     let own = volume.node_of_service(key).filter(|_| !spec.per_replica);
     own.or_else(|| follows().then_some(shared)).filter(|node| state.nodes.contains_key(node))
@@ -182,7 +182,7 @@ pub(crate) fn moved_together(state: &State, name: &str) -> BTreeSet<String> {
 /// Discards a volume's data, so that its tasks may start on other nodes with an empty one.
 pub(crate) fn forget(state: &mut State, name: &str) -> Result<(), Rejected> {
     // The volume's first task may have started on a host that was lost immediately afterwards.
-    let may_exist = state.controllers_support(MOVES_VOLUMES) && tasks(state, name).next().is_some();
+    let may_exist = state.controllers_support(PROTOCOL_0_2) && tasks(state, name).next().is_some();
     if !state.volumes.contains_key(name) && !may_exist && inventory::holders(state, name).is_empty() {
         return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });
     }

@@ -133,7 +133,7 @@ fn large_versions_are_kept_for_a_shorter_time() {
 #[test]
 fn no_history_is_kept_while_an_older_controller_is_a_member() {
     let mut cluster = Cluster::of_nodes(1);
-    let description = NodeDescription { protocol: 6, ..cluster.state.nodes[&node(1)].description.clone() };
+    let description = NodeDescription { protocol: 0, ..cluster.state.nodes[&node(1)].description.clone() };
     let address = cluster.state.nodes[&node(1)].address;
     cluster.must(Command::DescribeNode { id: node(1), address, description: description.clone() });
     cluster.deploy(stack("app", [("web", service("web:1"))]));

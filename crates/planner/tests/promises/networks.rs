@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use stack_model::node::TASK_NAMES;
 use stack_model::spec::{EndpointMode, NetworkAttachment, NetworkSpec};
 use stack_model::{
     Availability, DesiredState, Draining, EndpointState, NetworkDocument, NodeDescription, Readiness, StackSpec, Task,
@@ -71,7 +70,7 @@ fn a_templated_host_name_is_the_dns_name_of_its_task() {
     assert_eq!(all, BTreeSet::from(["kafka-1".to_owned(), "kafka-2".to_owned()]));
     // A host on an older release does not support per-task names.
     let older = cluster.state.nodes[&node(2)].clone();
-    let description = NodeDescription { protocol: TASK_NAMES - 1, ..older.description };
+    let description = NodeDescription { protocol: 0, ..older.description };
     cluster.must(Command::DescribeNode { id: node(2), address: older.address, description });
     let (all, after) = names(&cluster);
     assert!(all.is_empty() && after > before, "{all:?}");

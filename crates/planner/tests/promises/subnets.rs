@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_model::NodeDescription;
-use stack_model::node::GROWING_SUBNETS;
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_planner::{Command, State, assignment};
 use stack_testkit::cluster::{Cluster, GIB, node};
 use stack_testkit::specs::{service, stack, stack_name};
@@ -65,7 +65,7 @@ fn hosts_of_an_earlier_release_get_only_networks_of_one_subnet() {
     cluster.scale("grown/web", 70);
     cluster.settle_over_time();
     cluster.join(2, 1000, GIB);
-    set_protocol(&mut cluster, 2, GROWING_SUBNETS - 1);
+    set_protocol(&mut cluster, 2, PROTOCOL_0_2);
     cluster.scale("grown/web", 150);
     cluster.deploy(stack("new", [("web", service("web").replicas(2))]));
     cluster.settle_over_time();
@@ -77,8 +77,7 @@ fn hosts_of_an_earlier_release_get_only_networks_of_one_subnet() {
 #[test]
 fn a_snapshot_has_each_task_specification_once_when_all_controllers_can_read_that() {
     let mut cluster = deployed(2, stack("app", [("web", service("web").replicas(30))]));
-    for (protocol, is_shared) in [(stack_model::node::SHARED_SPECS, true), (stack_model::node::SHARED_SPECS - 1, false)]
-    {
+    for (protocol, is_shared) in [(PROTOCOL_0_3, true), (PROTOCOL_0_2, false)] {
         set_protocol(&mut cluster, 1, protocol);
         let stored = serde_json::to_value(&cluster.state).unwrap();
         assert!(stored["tasks"].as_array().unwrap().iter().all(|task| task.get("spec").is_none() == is_shared));

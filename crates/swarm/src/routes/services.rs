@@ -8,7 +8,7 @@ use base64::Engine as _;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use stack_model::node::SWARM_OPTIONS;
+use stack_model::node::PROTOCOL_0_3;
 use stack_model::{RegistryCredential, ServiceKey, StackName, StackSpec};
 use stack_planner::state::State as ClusterState;
 
@@ -113,7 +113,7 @@ pub async fn create(
 /// Drops the platforms if the cluster does not support them yet. Docker's CLI sends platforms with every registry
 /// image, so rejecting them would block all deploys during an upgrade.
 fn drop_unknown_platforms(state: &ClusterState, spec: &mut ServiceSpec) -> Option<&'static str> {
-    let placement = spec.task_template.placement.as_mut().filter(|_| !state.controllers_support(SWARM_OPTIONS))?;
+    let placement = spec.task_template.placement.as_mut().filter(|_| !state.controllers_support(PROTOCOL_0_3))?;
     let warning = "Placement.Platforms is ignored: upgrade `stackd` on all controllers first";
     (!std::mem::take(&mut placement.platforms).is_empty()).then_some(warning)
 }

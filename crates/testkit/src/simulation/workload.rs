@@ -208,7 +208,7 @@ impl World {
         let is_newer = stopped && stack_planner::reconciliation::check_replaceable(&self.state, &key).is_err();
         let is_sidecar = self.state.services.get(&key).is_some_and(stack_planner::Service::is_sidecar);
         let temporary =
-            self.state.revision.is_multiple_of(4) && self.state.controllers_support(stack_model::node::RECORDS_COPIES);
+            self.state.revision.is_multiple_of(4) && self.state.controllers_support(stack_model::node::PROTOCOL_0_4);
         let command = Command::SetStopped { services: [key].into(), stopped, temporary };
         if is_newer || is_sidecar { self.commit(command).map(drop) } else { self.must(command) }
     }
