@@ -6,8 +6,9 @@ use std::fs;
 use std::io::{self};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use stack_engine::memory::keep_in_memory;
 use stack_model::{AssignedTask, Assignment, Contents, DesiredState, TaskFile, TaskId};
 
@@ -48,7 +49,7 @@ impl Files {
     }
 
     fn known(&self) -> MutexGuard<'_, FilesState> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     /// Applies an assignment and its file contents. Removes the files of tasks that should no longer run; a container

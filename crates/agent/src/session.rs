@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stack_api::access::{AccessRequest, AccessResponse};
@@ -75,12 +76,12 @@ impl CloneAddress {
     /// The clone's address, if there is one.
     #[must_use]
     pub fn get(&self) -> Option<SocketAddr> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 
     /// Stores the leader's latest information.
     pub fn set(&self, address: Option<SocketAddr>) {
-        let before = std::mem::replace(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), address);
+        let before = std::mem::replace(&mut *self.0.lock(), address);
         if let (None, Some(address)) = (before, address) {
             tracing::warn!(%address, "another host was cloned from this host's disk, and the cluster rejects it");
         }
@@ -285,7 +286,7 @@ impl Session {
 
     /// This daemon's incarnation, unless the leader is too old to understand it.
     fn life(&self) -> Option<Life> {
-        let older = *self.older_leader.lock().unwrap_or_else(PoisonError::into_inner);
+        let older = *self.older_leader.lock();
         if older.is_some_and(|met| met.elapsed() < OLDER_LEADER) {
             return None;
         }
@@ -297,7 +298,7 @@ impl Session {
     fn is_of_older_leader(&self, error: &ClientError) -> bool {
         let is_older = error.refused().is_some_and(|body| body.code == ErrorCode::BadRequest);
         if is_older {
-            *self.older_leader.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+            *self.older_leader.lock() = Some(Instant::now());
         }
         is_older
     }
@@ -614,7 +615,7 @@ impl Session {
 
     /// Makes later requests use the node's current certificate and CA.
     pub fn reconnect(&self) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let address = known.current.take().map(|(address, _)| address);
         known.current = address.and_then(|address| Some((address, (self.config.connect)(address).ok()?)));
     }
@@ -632,7 +633,7 @@ impl Session {
         if controllers.is_empty() {
             return;
         }
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if known.controllers != controllers {
             known.controllers = controllers.to_vec();
             drop(known);
@@ -682,7 +683,7 @@ impl Session {
     }
 
     fn current(&self) -> Result<(SocketAddr, Client), ClientError> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if let Some(current) = &known.current {
             return Ok(current.clone());
         }
@@ -699,8 +700,7 @@ impl Session {
 
     /// Switches from the current controller to the next.
     fn turn_to_next(&self) {
-        let current =
-            self.known.lock().unwrap_or_else(PoisonError::into_inner).current.as_ref().map(|(address, _)| *address);
+        let current = self.known.lock().current.as_ref().map(|(address, _)| *address);
         if let Some(current) = current {
             self.turn_from(current, None);
         }
@@ -708,7 +708,7 @@ impl Session {
 
     /// Switches from a controller that failed to the one that it redirected to, or else to the next one.
     fn turn_from(&self, address: SocketAddr, hint: Option<SocketAddr>) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if known.current.as_ref().is_some_and(|(current, _)| *current != address) {
             return;
         }

@@ -2,13 +2,14 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde::Serialize;
@@ -297,7 +298,7 @@ impl Client {
     pub fn current_controllers(&self) -> Option<Vec<SocketAddr>> {
         let index = self.preferred.load(Ordering::Relaxed);
         let reached = self.targets.get(index)?.address?;
-        let present = self.present.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let present = self.present.lock().clone()?;
         present.contains(&reached).then_some(present)
     }
 
@@ -699,7 +700,7 @@ impl Client {
         let Some(message) = message else { return };
         let present: Vec<SocketAddr> = message.split(',').filter_map(|address| address.trim().parse().ok()).collect();
         if !present.is_empty() {
-            *self.present.lock().unwrap_or_else(PoisonError::into_inner) = Some(present);
+            *self.present.lock() = Some(present);
         }
     }
 }

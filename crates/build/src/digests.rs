@@ -6,9 +6,10 @@ use std::fmt::Write as _;
 use std::fs;
 use std::io::{self};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use nix::sys::stat::FileStat;
+use parking_lot::{Mutex, MutexGuard};
 use stack_images::pack::FileDigests;
 use stack_oci::Digest;
 
@@ -68,7 +69,7 @@ impl FileDigests for Digests {
 impl Digests {
     fn files(&self) -> MutexGuard<'_, HashMap<u64, CachedDigest>> {
         // Ignore poisoning: a panic cannot leave the value inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Loads the cache file. A missing or corrupt file yields an empty cache.

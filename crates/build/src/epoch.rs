@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, Read, Write};
-use std::sync::PoisonError;
 
 use stack_dockerfile::{BuildResult, Graph, Step};
 use stack_images::StepLayer;
@@ -41,7 +40,7 @@ pub async fn clamp(
             )
         });
         let Stored { hold, image, .. } = stored.await?;
-        job.held.lock().unwrap_or_else(PoisonError::into_inner).push(hold);
+        job.held.lock().push(hold);
         clamped.extend(images.step_layers(&image)?.pop().map(|new| (layer.blob, new)));
         parts.push(image);
     }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use stack_dockerfile::{Graph, Ignore, Mount, Node, NodeId, Step};
 use stack_engine::container::Resources;
 use stack_oci::Digest;
@@ -186,7 +187,7 @@ impl Job {
 
     fn steps(&self) -> MutexGuard<'_, Steps> {
         // Ignore poisoning: a panic cannot leave the value inconsistent.
-        self.steps.lock().unwrap_or_else(PoisonError::into_inner)
+        self.steps.lock()
     }
 
     /// Records a result for cache export.

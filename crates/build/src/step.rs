@@ -4,7 +4,7 @@
 //! a cache mount, or nothing at all, and dependent steps must still be rerun. Each run of a command therefore gets a
 //! new id.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use stack_dockerfile::{CopySource, Input, Mount, Node, Step};
 use stack_images::steps::{NewStep, bare_configuration};
@@ -238,7 +238,7 @@ fn source_inputs(step: &Step) -> Vec<Option<Input>> {
 async fn empty(job: &Job) -> Result<Digest, BuildError> {
     let make = |images: &ImageStore, pin: &str| compose(images, &[], pin, "FROM scratch");
     let Stored { hold, image, .. } = job.builder.cache.find_or_make(&key(&["empty"]), make).await?;
-    job.held.lock().unwrap_or_else(PoisonError::into_inner).push(hold);
+    job.held.lock().push(hold);
     Ok(image)
 }
 

@@ -2,8 +2,8 @@
 
 use std::fs::File;
 use std::io::Write;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bollard_buildkit_proto::moby::buildkit::secrets::v1::GetSecretRequest;
@@ -17,6 +17,7 @@ use bollard_buildkit_proto::moby::upload::v1::BytesMessage as UploadBytes;
 use bollard_buildkit_proto::moby::upload::v1::upload_client::UploadClient;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use stack_build::{Agent, BuildError, Builder, Client, Context, Texts, Wanted};
 use stack_images::Credentials;
 use stack_oci::Digest;
@@ -58,7 +59,7 @@ impl Remote {
 
     /// The Dockerfile, if the client has sent it.
     pub fn dockerfile(&self) -> Option<Texts> {
-        self.texts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.texts.lock().clone()
     }
 
     /// Reports an internal build phase (one that is not a Dockerfile step) to the client, with its transfer progress.
@@ -243,7 +244,7 @@ impl Client for Remote {
     fn texts(&self) -> BoxFuture<'_, Result<Texts, BuildError>> {
         Box::pin(async {
             let texts = self.read_texts().await?;
-            *self.texts.lock().unwrap_or_else(PoisonError::into_inner) = Some(texts.clone());
+            *self.texts.lock() = Some(texts.clone());
             Ok(texts)
         })
     }

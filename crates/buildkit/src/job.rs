@@ -1,10 +1,11 @@
 //! Builds requested by clients. `Solve` opens a job; `Status` and the bridge calls look it up by reference.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bollard_buildkit_proto::moby::buildkit::v1::StatusResponse;
+use parking_lot::{Mutex, MutexGuard};
 use stack_build::CacheOptions;
 use tokio::sync::Notify;
 use tonic::Status;
@@ -20,7 +21,7 @@ const QUEUE_CAPACITY: usize = 256;
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Ignore poisoning: a panic cannot leave the value inconsistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// The options that a client sends when it opens a job.

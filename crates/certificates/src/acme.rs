@@ -1,7 +1,7 @@
 //! An ACME account and its orders (RFC 8555), with renewal information (RFC 9773). Each step of an order can be repeated.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use instant_acme::{
     Account, AuthorizationStatus, BodyWrapper, BytesResponse, CertificateIdentifier, ChallengeStatus, ChallengeType,
     Error, HttpClient, Identifier, NewAccount, NewOrder, OrderStatus,
 };
+use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use stack_model::ingress::AcmeSettings;
@@ -96,8 +97,7 @@ impl Transport {
             let until = || httpdate::parse_http_date(text).ok()?.duration_since(SystemTime::now()).ok();
             text.parse().map(Duration::from_secs).ok().or_else(until)
         });
-        *self.retry_after.lock().unwrap_or_else(PoisonError::into_inner) =
-            delay.map(|delay| delay.min(MAX_RETRY_AFTER));
+        *self.retry_after.lock() = delay.map(|delay| delay.min(MAX_RETRY_AFTER));
         Ok(response.map(|body| Limited::new(body, MAX_RESPONSE_BYTES)).into())
     }
 
@@ -113,7 +113,7 @@ impl Transport {
             Error::Json(_) => AcmeError::unavailable("the CA's response is not ACME"),
             error => AcmeError::unavailable(format!("cannot reach the CA: {}", stack_faults::full_text(&error))),
         };
-        AcmeError { retry_after: *self.retry_after.lock().unwrap_or_else(PoisonError::into_inner), ..error }
+        AcmeError { retry_after: *self.retry_after.lock(), ..error }
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, header};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use stack_api::access::CallerView;
 use stack_api::routes::{self, decode, encode};
@@ -51,10 +51,6 @@ pub(crate) struct Published {
     clients: Mutex<BTreeMap<Digest, Client>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn new_secret() -> String {
     hex::encode(rand::random::<[u8; 32]>())
 }
@@ -95,18 +91,18 @@ impl Local {
         };
         let key = headers.get(KEY_HEADER).and_then(|key| key.to_str().ok()).or_else(offered)?;
         Some(session_digest(cookie(headers, &self.cookie)?, key))
-            .filter(|session| lock(&self.sessions).contains(session))
+            .filter(|session| self.sessions.lock().contains(session))
     }
 
     /// Returns the cookie and the key of a new session.
     fn redeem(&self, token: &str) -> Result<(String, String), Rejection> {
-        let mut expected = lock(&self.token);
+        let mut expected = self.token.lock();
         if *expected != Digest::of(token.as_bytes()) {
             return Err(signed_out("this link was used already, or belongs to an earlier run of `stack console`"));
         }
         let (next, cookie, key) = (new_secret(), new_secret(), new_secret());
         *expected = Digest::of(next.as_bytes());
-        let mut sessions = lock(&self.sessions);
+        let mut sessions = self.sessions.lock();
         sessions.truncate(MAX_SESSIONS - 1);
         sessions.push_front(session_digest(&cookie, &key));
         (self.announce)(&next);
@@ -120,7 +116,7 @@ impl Published {
     }
 
     fn client(&self, token: &str) -> Result<Client, Rejection> {
-        let (digest, mut clients) = (Digest::of(token.as_bytes()), lock(&self.clients));
+        let (digest, mut clients) = (Digest::of(token.as_bytes()), self.clients.lock());
         if let Some(client) = clients.get(&digest) {
             return Ok(client.clone());
         }
@@ -221,7 +217,7 @@ pub(crate) async fn sign_out(
     if let Access::Local(local) = &*console.access
         && let Some(session) = local.session_of(&headers)
     {
-        lock(&local.sessions).retain(|other| *other != session);
+        local.sessions.lock().retain(|other| *other != session);
     }
     (console.access.set_cookie(""), Json(()))
 }

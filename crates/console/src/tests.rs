@@ -1,8 +1,9 @@
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{Request, Response};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use stack_api::token::AccessToken;
 use stack_api::{Client, Endpoint};
@@ -22,7 +23,7 @@ fn local() -> (Console, Arc<Mutex<Vec<String>>>) {
     let tokens = Arc::<Mutex<Vec<String>>>::default();
     let (announced, client) =
         (Arc::clone(&tokens), Client::new(Endpoint::Socket("/nonexistent".into()), None).unwrap());
-    (Console::local(&client, 7000, assets(), move |token| announced.lock().unwrap().push(token.to_owned())), tokens)
+    (Console::local(&client, 7000, assets(), move |token| announced.lock().push(token.to_owned())), tokens)
 }
 
 async fn send(console: &Console, line: &str, headers: &[(&str, &str)], body: Option<Value>) -> Response<Body> {
@@ -50,11 +51,11 @@ async fn sign_in(console: &Console, token: &str) -> Option<(String, String)> {
 #[tokio::test]
 async fn a_token_works_once_and_a_session_needs_its_cookie_and_its_key() {
     let (console, tokens) = local();
-    let first = tokens.lock().unwrap()[0].clone();
+    let first = tokens.lock()[0].clone();
     assert_eq!(sign_in(&console, "guess").await, None);
     let (cookie, key) = sign_in(&console, &first).await.unwrap();
     assert_eq!(sign_in(&console, &first).await, None);
-    let second = tokens.lock().unwrap()[1].clone();
+    let second = tokens.lock()[1].clone();
     let (_, other_key) = sign_in(&console, &second).await.unwrap();
     let (cookie, key) = (("cookie", cookie.as_str()), ("x-console-key", key.as_str()));
     for headers in [&[HOST][..], &[HOST, cookie], &[HOST, key], &[HOST, cookie, ("x-console-key", &other_key)]] {
@@ -68,7 +69,7 @@ async fn a_token_works_once_and_a_session_needs_its_cookie_and_its_key() {
 #[tokio::test]
 async fn other_host_names_sites_and_routes_are_rejected() {
     let (console, tokens) = local();
-    let token = tokens.lock().unwrap()[0].clone();
+    let token = tokens.lock()[0].clone();
     let (cookie, key) = sign_in(&console, &token).await.unwrap();
     for (line, more, expected) in [
         ("POST /v1/scale", &[HOST, ("origin", "http://127.0.0.1:7000")][..], 503),

@@ -3,9 +3,10 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::Rng as _;
 use stack_model::address_pools::AddressPools;
 use stack_model::{NodeDescription, NodeId, NodeRole};
@@ -168,7 +169,7 @@ impl Controller {
     /// Transfers leadership, stops, and releases the disk. Idempotent.
     pub async fn shutdown(&self) {
         self.stop.cancel();
-        let control = self.control.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let control = self.control.lock().take();
         let Some(control) = control else { return };
         if let Err(error) = control.await {
             tracing::error!(%error, "the leader's background tasks did not shut down cleanly");

@@ -5,10 +5,11 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 use reqwest::dns::{Name, Resolve, Resolving};
 use stack_api::client::{CONNECTION_WINDOW, STREAM_WINDOW};
 use stack_api::{ErrorBody, REQUEST_ID_HEADER, routes};
@@ -66,7 +67,7 @@ struct Resolver(Arc<Addresses>);
 
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let found = self.0.0.read().unwrap_or_else(PoisonError::into_inner).get(name.as_str()).copied();
+        let found = self.0.0.read().get(name.as_str()).copied();
         Box::pin(async move {
             match found {
                 Some(address) => Ok(Box::new(std::iter::once(address)) as Box<dyn Iterator<Item = SocketAddr> + Send>),
@@ -151,9 +152,9 @@ impl Mesh {
         path_and_query: &str,
     ) -> reqwest::RequestBuilder {
         let name = routes::node_server_name(node);
-        let known = self.addresses.0.read().unwrap_or_else(PoisonError::into_inner).get(&name).copied();
+        let known = self.addresses.0.read().get(&name).copied();
         if known != Some(address) {
-            self.addresses.0.write().unwrap_or_else(PoisonError::into_inner).insert(name.clone(), address);
+            self.addresses.0.write().insert(name.clone(), address);
         }
         connections.request(method, format!("https://{name}:{}{path_and_query}", address.port()))
     }

@@ -40,6 +40,7 @@ use events::subject_of;
 pub use image_files::{ImageFiles, ImageFilesError};
 use index::Index;
 pub use networking::ConnectError;
+use parking_lot::{Mutex, MutexGuard};
 pub use paths::ContainerPaths;
 pub use subsystems::{Emitter, Execs, Files, Isolation, LogForwarding, Networking, Streams, VolumeData};
 use subsystems::{ImageMounts, Supervisor};
@@ -49,7 +50,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::watch;
@@ -193,7 +194,7 @@ fn now() -> u64 {
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Every change is a single assignment, so a panic cannot leave the value inconsistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl Slot {

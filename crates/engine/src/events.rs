@@ -1,9 +1,10 @@
 //! Events of containers, images, volumes and networks: one ordered bus with a history.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::broadcast;
 
@@ -119,7 +120,7 @@ impl Events {
     /// Publishes an event.
     pub fn emit(&self, what: EventData) {
         // Hold the lock while sending, so that the history has the same order as the stream.
-        let mut history = self.bus.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.bus.history.lock();
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let last = history.back().map_or(0, |event| event.time);
         let time = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX).max(last);
@@ -142,7 +143,7 @@ impl Events {
     /// between them.
     #[must_use]
     pub fn since(&self, since: u64) -> (Vec<Event>, broadcast::Receiver<Event>) {
-        let history = self.bus.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let history = self.bus.history.lock();
         let past = history.iter().filter(|event| event.time >= since).cloned().collect();
         (past, self.bus.sender.subscribe())
     }

@@ -6,10 +6,11 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use parking_lot::{Mutex, MutexGuard};
 use stack_oci::Digest;
 use tokio::sync::watch;
 
@@ -50,7 +51,7 @@ pub(crate) struct InFlightBlob {
 impl InFlightBlobs {
     fn lock(&self) -> MutexGuard<'_, Entries> {
         // Ignore poisoning: a panic cannot leave the map inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Registers that a pull of `image` is waiting for `blob`.

@@ -10,8 +10,9 @@ use std::fs;
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
 
 use super::compression::decoder;
@@ -322,7 +323,7 @@ impl LayerStore {
 
     fn discarded(&self) -> MutexGuard<'_, Vec<PathBuf>> {
         // Ignore poisoning: a panic cannot leave the list inconsistent.
-        self.discarded.lock().unwrap_or_else(PoisonError::into_inner)
+        self.discarded.lock()
     }
 
     /// Claims the discarded layers, which the caller must pass to [`LayerStore::free`]. Each layer is claimed once, so

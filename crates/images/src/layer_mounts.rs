@@ -4,7 +4,9 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
+
+use parking_lot::Mutex;
 
 use super::erofs::mount::{is_mounted, is_supported, mount_image, unmount, unmount_below};
 use super::layer::IMAGE;
@@ -62,7 +64,7 @@ impl Mounts {
         if !image.exists() || is_mounted(root)? {
             return Ok(());
         }
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.lock();
         if !is_mounted(root)? {
             *used = true;
             mount_image(&image, root, self.label.get().map(String::as_str))?;
@@ -73,14 +75,14 @@ impl Mounts {
 
     /// Unmounts the layer stored in `home`.
     pub fn end(&self, home: &Path) -> io::Result<()> {
-        let _turn = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.used.lock();
         let root = home.join("root");
         if fs::symlink_metadata(&root).is_ok() && is_mounted(&root)? { unmount(&root) } else { Ok(()) }
     }
 
     /// Unmounts all layers.
     pub fn end_all(&self) {
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.lock();
         if std::mem::take(&mut *used)
             && let Err(error) = unmount_below(&self.layers)
         {

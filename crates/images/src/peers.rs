@@ -2,12 +2,13 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use parking_lot::Mutex;
 use stack_oci::Digest;
 
 use super::arrivals::InFlightBlob;
@@ -172,7 +173,7 @@ impl<'a> Sources<'a> {
     /// Keeps a stored blob available to peers.
     pub fn keep(&self, arrival: Arc<InFlightBlob>) {
         arrival.complete();
-        self.received.lock().unwrap_or_else(PoisonError::into_inner).push(arrival);
+        self.received.lock().push(arrival);
     }
 
     /// Streams exactly `size` bytes of a layer from peers, falling back to the registry. The receiver verifies the
@@ -313,16 +314,16 @@ async fn receive(
 impl ImageStore {
     /// Enables fetching task images from peers.
     pub fn share_with(&self, peers: Arc<dyn Peers>) {
-        *self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner) = Some(peers);
+        *self.inner.peers.lock() = Some(peers);
     }
 
     /// Disables peer transfers after this host leaves its cluster.
     pub fn stop_sharing(&self) {
-        *self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.inner.peers.lock() = None;
     }
 
     pub(super) fn peers(&self) -> Option<Arc<dyn Peers>> {
-        self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.inner.peers.lock().clone()
     }
 
     /// Fetches a blob from peers only and stores it without unpacking. Pin or lease it first. `bytes` is its size, if

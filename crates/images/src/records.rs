@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
@@ -183,7 +184,7 @@ struct RecordCache {
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Ignore poisoning: a panic cannot leave the value inconsistent.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl RecordStore {
@@ -220,18 +221,18 @@ impl RecordStore {
 
     fn try_with<T>(&self, work: impl Fn(&Database) -> Result<T, RecordError>) -> Result<T, RecordError> {
         // Ignore poisoning: the database stays consistent if a caller panics.
-        let opened = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let opened = self.database.read();
         let opened = if opened.is_some() {
             opened
         } else {
             drop(opened);
-            let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
+            let mut database = self.database.write();
             if database.is_none() {
                 *database = Some(Database::open(&self.path).map_err(failed("open"))?);
                 tracing::info!(path = %self.path.display(), "reopened the image records");
             }
             drop(database);
-            self.database.read().unwrap_or_else(PoisonError::into_inner)
+            self.database.read()
         };
         // Another caller may have failed in the meantime. The next attempt reopens the database.
         let Some(database) = opened.as_ref() else {
@@ -241,7 +242,7 @@ impl RecordStore {
         drop(opened);
         if matches!(outcome, Err(RecordError::Database { .. })) {
             // Dropping the database releases its file lock.
-            *self.database.write().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.database.write() = None;
         }
         outcome
     }

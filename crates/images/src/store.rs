@@ -4,9 +4,10 @@ use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use oci_spec::image::ImageConfiguration;
+use parking_lot::Mutex;
 
 use super::arrivals::InFlightBlobs;
 use super::events::familiar;
@@ -538,7 +539,7 @@ pub(super) struct LayerLocks {
 impl LayerLocks {
     pub(super) fn of(&self, diff_id: &Digest) -> Arc<tokio::sync::Mutex<()>> {
         // Ignore poisoning: a panic cannot leave the map inconsistent.
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = locks.get(diff_id).and_then(Weak::upgrade).unwrap_or_default();
         locks.insert(diff_id.clone(), Arc::downgrade(&lock));

@@ -5,7 +5,8 @@ mod cipher;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{PoisonError, RwLock};
+
+use parking_lot::RwLock;
 
 pub use self::cipher::{DecryptError, Key, KeyError, KeyId, Keyring, key_of};
 
@@ -13,7 +14,7 @@ static ATTACHED: RwLock<Vec<(PathBuf, Keyring)>> = RwLock::new(Vec::new());
 
 /// Uses `keyring` for all paths below `directory`, until the process ends or another keyring replaces it.
 pub fn attach(directory: &Path, keyring: Keyring) {
-    let mut attached = ATTACHED.write().unwrap_or_else(PoisonError::into_inner);
+    let mut attached = ATTACHED.write();
     attached.retain(|(other, _)| other != directory);
     attached.push((directory.to_owned(), keyring));
 }
@@ -21,7 +22,7 @@ pub fn attach(directory: &Path, keyring: Keyring) {
 /// The keyring for a path. Outside of attached directories it is empty: it encrypts nothing, and rejects encrypted data.
 #[must_use]
 pub fn of(path: &Path) -> Keyring {
-    let attached = ATTACHED.read().unwrap_or_else(PoisonError::into_inner);
+    let attached = ATTACHED.read();
     let found = attached.iter().find(|(directory, _)| path.starts_with(directory));
     found.map(|(_, keyring)| keyring.clone()).unwrap_or_default()
 }

@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -108,7 +109,7 @@ impl Drop for Relay {
 impl LoopbackRelays {
     /// Starts, updates and stops relays. Returns the listening ports of the relays that have backends, and any errors.
     pub fn arrange(&self, desired: BTreeMap<At, Backends>) -> (BTreeMap<At, u16>, Vec<(At, io::Error)>) {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         running.retain(|at, _| desired.contains_key(at));
         let (mut ports, mut failures) = (BTreeMap::new(), Vec::new());
         for (at, backends) in desired {
@@ -143,14 +144,14 @@ impl LoopbackRelays {
 
     /// The listening ports of the relays that have backends.
     pub fn ports(&self) -> BTreeMap<At, u16> {
-        let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let running = self.running.lock();
         let served = running.iter().filter(|(_, relay)| !relay.backends.borrow().ready.is_empty());
         served.map(|(at, relay)| (*at, relay.port)).collect()
     }
 
     /// Stops all relays.
     pub fn end(&self) {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.running.lock().clear();
     }
 }
 

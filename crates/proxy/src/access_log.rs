@@ -5,7 +5,6 @@ use std::io::{self, Write as _};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -13,12 +12,13 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Uri, Version, header};
 use nix::fcntl::{OFlag, openat, renameat};
 use nix::sys::stat::Mode;
+use parking_lot::Mutex;
 use serde::Serialize;
 use stack_proxy::protocol::LOG_FILES;
 
 use crate::headers::Origin;
 use crate::table::Route;
-use crate::{NOBODY, lock, milliseconds};
+use crate::{NOBODY, milliseconds};
 
 const MAX_FILE_BYTES: u64 = 32 << 20;
 /// The buffer of each worker. If the disk is too slow, lines are dropped.
@@ -126,8 +126,8 @@ impl AccessLog {
 
     pub fn flush(&self) {
         for buffer in &self.buffers {
-            let lines = std::mem::take(&mut *lock(buffer));
-            if !lines.is_empty() && lock(&self.file).append(&lines).is_err() {
+            let lines = std::mem::take(&mut *buffer.lock());
+            if !lines.is_empty() && self.file.lock().append(&lines).is_err() {
                 self.dropped.fetch_add(lines.iter().filter(|byte| **byte == b'\n').count() as u64, Relaxed);
             }
         }

@@ -1,16 +1,16 @@
 //! Basic authentication against bcrypt hashes.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use base64::Engine as _;
 use http::{HeaderValue, StatusCode};
+use parking_lot::Mutex;
 use ring::hmac;
 use tokio::sync::Semaphore;
 
 use crate::handler::Rejection;
-use crate::lock;
 
 const UNAUTHORIZED: Rejection = Rejection(StatusCode::UNAUTHORIZED, "a user name and a password are required");
 const BUSY: Rejection = Rejection(StatusCode::TOO_MANY_REQUESTS, "too many logins at once");
@@ -43,7 +43,7 @@ impl Users {
     /// Returns the user's name.
     pub async fn authenticate(&self, header: Option<&HeaderValue>) -> Result<String, Rejection> {
         let (user, password) = header.and_then(credentials).ok_or(UNAUTHORIZED)?;
-        let cached = lock(&self.verified).get(&user).copied();
+        let cached = self.verified.lock().get(&user).copied();
         if CACHE_KEY.as_ref().zip(cached).is_some_and(|(key, tag)| hmac::verify(key, &password, tag.as_ref()).is_ok()) {
             return Ok(user);
         }
@@ -58,7 +58,7 @@ impl Users {
         if !tokio::task::spawn_blocking(verify).await.unwrap_or(false) || !self.hashes.contains_key(&user) {
             return Err(UNAUTHORIZED);
         }
-        lock(&self.verified).extend(tag.map(|tag| (user.clone(), tag)));
+        self.verified.lock().extend(tag.map(|tag| (user.clone(), tag)));
         Ok(user)
     }
 }

@@ -3,20 +3,21 @@
 use std::io::{self, IoSlice};
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use http::HeaderValue;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
-use crate::{Error, Shared, handler, lock, milliseconds, now, tls};
+use crate::{Error, Shared, handler, milliseconds, now, tls};
 
 const MAX_CONNECTIONS: usize = 50_000;
 /// The maximum size of a request line with its headers, in bytes.
@@ -49,7 +50,7 @@ impl Client {
     pub fn begin_request(&self, is_http2: bool) -> Vec<u8> {
         self.active_requests.fetch_add(1, Relaxed);
         self.is_http2.store(is_http2, Relaxed);
-        std::mem::take(&mut lock(&self.raw_head))
+        std::mem::take(&mut self.raw_head.lock())
     }
 
     pub fn end_request(&self, now: u64) {
@@ -196,7 +197,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Recorder<S> {
         let start = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
         if self.client.active_requests.load(Relaxed) == 0 && !self.client.is_http2.load(Relaxed) {
-            let mut head = lock(&self.client.raw_head);
+            let mut head = self.client.raw_head.lock();
             if head.len() <= MAX_HEAD_BYTES as usize {
                 head.extend_from_slice(&buffer.filled()[start..]);
             }

@@ -2,10 +2,11 @@
 
 use std::io::{self, BufRead as _, Read as _, Write as _};
 use std::os::fd::AsRawFd as _;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use stack_proxy::protocol::{MAX_LINE, Request, Response, Status, Update};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 use crate::sockets::Sockets;
 use crate::table::Table;
 use crate::upstream::Upstreams;
-use crate::{Error, Shared, connection, lock, metrics};
+use crate::{Error, Shared, connection, metrics};
 
 const TICK: Duration = Duration::from_millis(500);
 /// How long a stopped proxy serves its open connections, such as WebSockets.
@@ -53,7 +54,7 @@ pub fn serve(
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let maintain = || {
-            lock(&control).upstreams.sweep();
+            control.lock().upstreams.sweep();
             shared.log.flush();
         };
         loop {
@@ -89,7 +90,7 @@ async fn respond(stream: UnixStream, control: Arc<Mutex<Control>>) -> io::Result
             return Ok(());
         }
         let response = match serde_json::from_slice(&line) {
-            Ok(request) => lock(&control).handle(request, stream.get_ref()),
+            Ok(request) => control.lock().handle(request, stream.get_ref()),
             // The error's text could quote a key.
             Err(error) => Err(format!("stack-proxy cannot read column {} of the request", error.column()).into()),
         };

@@ -2,16 +2,17 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use hyper::client::conn::{http1, http2};
+use parking_lot::Mutex;
 use stack_proxy::protocol::Backends;
 
 use crate::body::RequestBody;
-use crate::{lock, now};
+use crate::now;
 
 /// How long an idle connection is reused, in milliseconds. It must be shorter than the keep-alive timeouts of servers: 2 s in
 /// Gunicorn, 5 s in Node.js.
@@ -227,7 +228,7 @@ impl Upstreams {
         let now = now();
         for upstream in self.by_name.values() {
             for pool in upstream.members.load().all.iter().flat_map(|backend| &backend.pools) {
-                lock(pool).http1.retain(|(_, since)| now < since + MAX_IDLE_MS);
+                pool.lock().http1.retain(|(_, since)| now < since + MAX_IDLE_MS);
             }
         }
     }

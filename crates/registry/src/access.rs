@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderValue;
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, HOST};
 use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
+use parking_lot::Mutex;
 use stack_oci::reference::is_repository;
 use stack_oci::{Digest, Hasher};
 
@@ -17,7 +18,7 @@ use crate::catalogue::{Access, Login};
 use crate::error::Rejection;
 use crate::listener::PeerAddress;
 use crate::login::{ANONYMOUS_TOKEN, Authorization, claimed, pause, token};
-use crate::registry::{Inner, Parameters, lock};
+use crate::registry::{Inner, Parameters};
 
 /// How long the result of a login check by the cluster is cached.
 const CACHE_TTL: Duration = Duration::from_secs(5);
@@ -74,11 +75,11 @@ impl Logins {
     }
 
     fn cached(&self, key: &Digest) -> Option<Option<Access>> {
-        lock(&self.answers).get(key).filter(|(at, _)| at.elapsed() < CACHE_TTL).map(|(_, access)| *access)
+        self.answers.lock().get(key).filter(|(at, _)| at.elapsed() < CACHE_TTL).map(|(_, access)| *access)
     }
 
     fn remember(&self, key: Digest, access: Option<Access>) {
-        let mut responses = lock(&self.answers);
+        let mut responses = self.answers.lock();
         if responses.len() >= MAX_ENTRIES {
             responses.retain(|_, (at, _)| at.elapsed() < CACHE_TTL);
         }
@@ -89,7 +90,7 @@ impl Logins {
 
     /// Updates an address's failure count with `change`. Returns the count and the address's lock.
     fn source(&self, mut address: IpAddr, change: impl FnOnce(u32) -> u32) -> (u32, Arc<tokio::sync::Mutex<()>>) {
-        let mut sources = lock(&self.sources);
+        let mut sources = self.sources.lock();
         if sources.len() >= MAX_ENTRIES && !sources.contains_key(&address) {
             sources.retain(|_, source| source.last.elapsed() < FAILURE_TTL || Arc::strong_count(&source.turn) > 1);
             if sources.len() >= MAX_ENTRIES {
@@ -225,8 +226,8 @@ mod tests {
             logins.source(Ipv4Addr::from(number + 1).into(), |failures| failures + 1);
             logins.remember(Digest::of(&number.to_le_bytes()), None);
         }
-        assert!(lock(&logins.sources).len() <= MAX_ENTRIES + 1);
-        assert_eq!(lock(&logins.answers).len(), MAX_ENTRIES);
+        assert!(logins.sources.lock().len() <= MAX_ENTRIES + 1);
+        assert_eq!(logins.answers.lock().len(), MAX_ENTRIES);
         // Addresses that do not fit are throttled together.
         assert!(logins.source(Ipv4Addr::new(192, 0, 2, 1).into(), |failures| failures).0 > 1000);
     }

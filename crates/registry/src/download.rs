@@ -6,10 +6,11 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _};
+use parking_lot::Mutex;
 use stack_faults::full_text;
 use stack_images::stream::{ChannelReader, channel};
 use stack_images::{ImageStore, PullError, Reference};
@@ -17,7 +18,6 @@ use stack_oci::Digest;
 use tokio::sync::{Semaphore, watch};
 
 use crate::error::Rejection;
-use crate::registry::lock;
 
 /// Maximum number of concurrent downloads. Further ones are queued.
 const MAX_CONCURRENT: usize = 16;
@@ -66,7 +66,7 @@ impl Downloads {
         size: u64,
         done: D,
     ) -> Result<Option<Download>, Rejection> {
-        let mut present = lock(&self.present);
+        let mut present = self.present.lock();
         if let Some(download) = present.get(digest) {
             return Ok(Some(download.clone()));
         }
@@ -102,7 +102,7 @@ impl Downloads {
             }
             let is_done = end == State::Done;
             // New clients either find the stored blob or start another download.
-            lock(&downloads.present).remove(&digest);
+            downloads.present.lock().remove(&digest);
             sender.send_replace(end);
             if is_done {
                 done.await;

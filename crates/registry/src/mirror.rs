@@ -6,9 +6,10 @@
 //! all its content is stored. For an index, only the requested manifests are added.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use stack_faults::full_text;
 use stack_images::{PullError, RecordError, Reference};
 use stack_oci::document::MANIFEST_LIMIT;
@@ -17,7 +18,7 @@ use stack_oci::{Digest, ManifestSummary};
 use crate::catalogue::{Found, Target};
 use crate::download::Downloads;
 use crate::error::Rejection;
-use crate::registry::{Inner, lock};
+use crate::registry::Inner;
 use crate::upstream::{Source, places};
 
 /// Name prefix of mirror pins.
@@ -71,7 +72,7 @@ fn refused(error: &PullError) -> Rejection {
 
 impl Mirror {
     fn turn(&self, question: String) -> Arc<tokio::sync::Mutex<()>> {
-        let mut turns = lock(&self.turns);
+        let mut turns = self.turns.lock();
         turns.retain(|_, turn| turn.strong_count() > 0);
         let turn = turns.get(&question).and_then(Weak::upgrade).unwrap_or_default();
         turns.insert(question, Arc::downgrade(&turn));
@@ -80,11 +81,11 @@ impl Mirror {
 
     /// The source and size of a blob.
     pub(crate) fn blob(&self, digest: &Digest) -> Option<(Source, u64)> {
-        lock(&self.blobs).get(digest).cloned()
+        self.blobs.lock().get(digest).cloned()
     }
 
     fn manifest(&self, name: &str, digest: &Digest) -> Option<Found> {
-        let mut repositories = lock(&self.repositories);
+        let mut repositories = self.repositories.lock();
         let stored = repositories.get_mut(name)?.manifests.get_mut(digest)?;
         stored.used = true;
         Some(Found { digest: digest.clone(), summary: stored.summary.clone() })
@@ -92,7 +93,7 @@ impl Mirror {
 
     /// A cached tag and whether it is still fresh.
     fn tag(&self, name: &str, tag: &str) -> Option<(Digest, bool)> {
-        let mut repositories = lock(&self.repositories);
+        let mut repositories = self.repositories.lock();
         let tag = repositories.get_mut(name)?.tags.get_mut(tag)?;
         tag.used = true;
         Some((tag.digest.clone(), tag.checked.is_some_and(|checked| checked.elapsed() < TAG_TTL)))
@@ -100,13 +101,13 @@ impl Mirror {
 
     fn note_tag(&self, name: &str, tag: &str, digest: &Digest, checked: Option<Instant>) {
         let tag = (tag.to_owned(), Tag { digest: digest.clone(), checked, used: checked.is_some() });
-        lock(&self.repositories).entry(name.to_owned()).or_default().tags.extend([tag]);
+        self.repositories.lock().entry(name.to_owned()).or_default().tags.extend([tag]);
     }
 
     fn note_manifest(&self, source: &Source, found: &Found, used: bool) {
         let content = found.summary.blobs.iter().map(|(digest, size)| (digest.clone(), (source.clone(), *size)));
-        lock(&self.blobs).extend(content);
-        let mut repositories = lock(&self.repositories);
+        self.blobs.lock().extend(content);
+        let mut repositories = self.repositories.lock();
         let manifests = &mut repositories.entry(source.name()).or_default().manifests;
         manifests.entry(found.digest.clone()).or_insert_with(|| Stored {
             summary: found.summary.clone(),
@@ -117,7 +118,7 @@ impl Mirror {
 
     /// A repository's pending catalogue updates: complete manifests first, then the indexes that list them.
     fn pending_updates(&self, name: &str, is_here: impl Fn(&Digest) -> bool) -> Vec<(Found, BTreeSet<String>)> {
-        let repositories = lock(&self.repositories);
+        let repositories = self.repositories.lock();
         let Some(Repository { tags, manifests }) = repositories.get(name) else { return Vec::new() };
         let is_complete =
             |stored: &Stored| stored.summary.manifests.is_empty() && stored.summary.blobs.keys().all(&is_here);
@@ -145,7 +146,7 @@ impl Mirror {
     }
 
     fn mark_published(&self, name: &str, found: &Found, tags: BTreeSet<String>) {
-        let mut repositories = lock(&self.repositories);
+        let mut repositories = self.repositories.lock();
         let stored = repositories.get_mut(name).and_then(|found_in| found_in.manifests.get_mut(&found.digest));
         if let Some(stored) = stored {
             stored.published = Some((found.summary.manifests.clone(), tags));
@@ -331,7 +332,7 @@ impl Inner {
             if age < RENEW_INTERVAL {
                 continue;
             }
-            let mut repositories = lock(&self.mirror.repositories);
+            let mut repositories = self.mirror.repositories.lock();
             let is_used = if let Some((name, digest)) = name.rsplit_once('@') {
                 let manifests = repositories.get_mut(name).map(|found| &mut found.manifests);
                 let found =
@@ -350,8 +351,8 @@ impl Inner {
         }
         self.store.unpin(&over)?;
         if !over.is_empty() {
-            lock(&self.mirror.repositories).clear();
-            lock(&self.mirror.blobs).clear();
+            self.mirror.repositories.lock().clear();
+            self.mirror.blobs.lock().clear();
             self.read_mirror()?;
         }
         Ok(!over.is_empty())

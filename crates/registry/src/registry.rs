@@ -1,7 +1,7 @@
 //! A host's registry: shared state, router and periodic cleanup.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::Router;
@@ -13,6 +13,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
+use parking_lot::{Mutex, MutexGuard};
 use stack_images::UPLOAD_PIN;
 use stack_images::content::{ContentError, Uploads};
 use stack_images::{ImageStore, RecordError};
@@ -78,7 +79,7 @@ pub(crate) type Parameters = BTreeMap<String, String>;
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Ignore poisoning: values are only ever replaced whole.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 fn now() -> u64 {

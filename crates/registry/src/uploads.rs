@@ -2,7 +2,7 @@
 //! at a time. A new request cancels the previous one, whose client is usually gone.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -12,6 +12,7 @@ use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt as _;
+use parking_lot::Mutex;
 use stack_images::content::Upload;
 use stack_oci::{Digest, Hasher};
 use tokio::sync::OwnedMutexGuard;
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::blobs::{BlobLocation, described, text, value};
 use crate::error::Rejection;
 use crate::ranges::chunk;
-use crate::registry::{Inner, Parameters, lock};
+use crate::registry::{Inner, Parameters};
 use crate::route;
 
 /// Number of bytes buffered before each write.
@@ -50,7 +51,7 @@ struct Turn {
 impl Sessions {
     async fn turn(&self, id: &str) -> Turn {
         let (known, ended) = {
-            let mut sessions = lock(&self.0);
+            let mut sessions = self.0.lock();
             let session = sessions.entry(id.to_owned()).or_default();
             session.writer.cancel();
             session.writer = CancellationToken::new();
@@ -60,7 +61,7 @@ impl Sessions {
     }
 
     pub(crate) fn forget(&self, id: &str) {
-        if let Some(session) = lock(&self.0).remove(id) {
+        if let Some(session) = self.0.lock().remove(id) {
             session.writer.cancel();
         }
     }

@@ -1,9 +1,9 @@
 //! The background tasks of a cluster member. They end with the membership, while the engine and local sockets keep
 //! running.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -16,7 +16,7 @@ pub struct MemberTasks {
 impl MemberTasks {
     /// Cancelled when the current membership or the daemon ends.
     pub fn token(&self) -> CancellationToken {
-        self.stop.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.stop.lock().clone()
     }
 
     /// Spawns a member task, which must exit when [`Self::token`] is cancelled.
@@ -33,6 +33,6 @@ impl MemberTasks {
 
     /// Prepares for the next membership.
     pub fn reset(&self) {
-        *self.stop.lock().unwrap_or_else(PoisonError::into_inner) = CancellationToken::new();
+        *self.stop.lock() = CancellationToken::new();
     }
 }

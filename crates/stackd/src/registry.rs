@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -12,6 +12,7 @@ use axum::middleware::from_fn_with_state;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
+use parking_lot::RwLock;
 use stack_agent::Loaded;
 use stack_agent::images::copies::{content, pin_name};
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion};
@@ -341,7 +342,7 @@ pub async fn listen(
         };
         let current = Arc::new(RwLock::new(first));
         let shown = Arc::clone(&current);
-        let tls = Tls { config: Arc::new(move || Arc::clone(&shown.read().unwrap_or_else(PoisonError::into_inner))) };
+        let tls = Tls { config: Arc::new(move || Arc::clone(&shown.read())) };
         let gate = Gate { credentials: Arc::clone(&credentials), loaded: loaded.clone() };
         let router = registry.router().layer(from_fn_with_state(gate, registry_access::on_registry_port));
         let renewal = async {
@@ -355,7 +356,7 @@ pub async fn listen(
                         certified(&credentials, &loaded).await
                     }
                 };
-                *current.write().unwrap_or_else(PoisonError::into_inner) = next;
+                *current.write() = next;
             }
         };
         tokio::select! {

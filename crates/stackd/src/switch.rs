@@ -1,10 +1,11 @@
 //! A listener whose routes change when the host joins a cluster.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Request;
 use axum::response::Response;
+use parking_lot::RwLock;
 use stack_routing::any;
 use tower::ServiceExt;
 
@@ -15,7 +16,7 @@ pub struct Switch(Arc<RwLock<Router>>);
 impl Switch {
     /// Replaces the routes.
     pub fn set(&self, router: Router) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = router;
+        *self.0.write() = router;
     }
 
     /// A router that dispatches each request to the current routes.
@@ -31,7 +32,7 @@ impl Switch {
 
     /// Handles a request with the current routes.
     pub async fn respond(&self, request: Request) -> Response {
-        let router = self.0.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let router = self.0.read().clone();
         match router.oneshot(request).await {
             Ok(response) => response,
             Err(never) => match never {},

@@ -2,8 +2,8 @@
 //! [`Behaviour`], which the owner of the clock simulates.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use stack_agent::{Host, HostNetworks, Observed, ObservedContainer, ObservedState, Step, StepFailure};
 use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::spec::{MountSource, PublishMode};
@@ -464,7 +464,7 @@ pub struct SharedFakeHost(Mutex<FakeHost>);
 
 impl SharedFakeHost {
     pub fn lock(&self) -> MutexGuard<'_, FakeHost> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

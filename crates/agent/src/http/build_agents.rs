@@ -3,13 +3,14 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
+use parking_lot::Mutex;
 use stack_api::ErrorCode;
 use stack_api::builds::{AgentAnswer, AgentMessage, BuildLine};
 use stack_build::{Agent, Agents};
@@ -31,14 +32,14 @@ pub struct Waiting(Arc<Mutex<HashMap<String, oneshot::Sender<Vec<u8>>>>>);
 
 impl Waiting {
     fn take(&self, id: &str) -> Option<oneshot::Sender<Vec<u8>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(id)
+        self.0.lock().remove(id)
     }
 
     /// Registers a message, and returns its id.
     fn add(&self, response: oneshot::Sender<Vec<u8>>) -> String {
         // The id is unguessable, so only this build's client can respond.
         let id = format!("{:032x}", rand::random::<u128>());
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id.clone(), response);
+        self.0.lock().insert(id.clone(), response);
         id
     }
 }

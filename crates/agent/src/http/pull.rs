@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
+use parking_lot::Mutex;
 use stack_api::views::PullLine;
 use stack_api::{ErrorBody, JSON_LINES};
 use stack_engine::Engine;
@@ -66,7 +66,7 @@ pub fn pull(
     let (sender, mut receiver) = mpsc::channel(4);
     tokio::spawn(async move {
         let transfer = Mutex::new(Transfer::default());
-        let hear = |news| transfer.lock().unwrap_or_else(PoisonError::into_inner).hear(news);
+        let hear = |news| transfer.lock().hear(news);
         let pull = engine.images().pull(&reference, credentials.as_ref(), &hear);
         let mut pull = std::pin::pin!(pull);
         let mut look = tokio::time::interval(PROGRESS_INTERVAL);
@@ -75,7 +75,7 @@ pub fn pull(
                 outcome = &mut pull => break outcome,
                 () = sender.closed() => return,
                 _ = look.tick() => {
-                    let line = transfer.lock().unwrap_or_else(PoisonError::into_inner).line();
+                    let line = transfer.lock().line();
                     // A slow reader misses some progress lines.
                     let _ = sender.try_send(written(&line));
                 }

@@ -2,7 +2,7 @@
 //! and keeps copies.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use stack_api::ClientError;
@@ -34,7 +34,7 @@ pub struct Loaded {
     images: ImageStore,
     sharing: Sharing,
     /// The names already reported to the cluster.
-    told: Arc<std::sync::Mutex<BTreeMap<String, Reported>>>,
+    told: Arc<parking_lot::Mutex<BTreeMap<String, Reported>>>,
     /// Serializes the reports.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
@@ -110,7 +110,7 @@ impl Loaded {
     /// the image was just loaded. After a build, `built` holds the image digest and the digest of the build's inputs.
     async fn register(&self, fresh: Fresh, built: Option<(&Digest, &Digest)>) -> Result<(), String> {
         let _turn = self.turn.lock().await;
-        let mut reported = self.told.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut reported = self.told.lock().clone();
         // Report the image again, since its name may have been reported meanwhile without the build identity.
         reported.retain(|_, reported| built.is_none_or(|(image, _)| reported.manifest != *image));
         let images = self.images.clone();
@@ -134,7 +134,7 @@ impl Loaded {
             match answer {
                 Ok(RegistryAnswer::Done) => {
                     let reported = Reported { manifest: digest, at };
-                    self.told.lock().unwrap_or_else(PoisonError::into_inner).insert(name, reported);
+                    self.told.lock().insert(name, reported);
                 }
                 Ok(other) => return Err(format!("unexpected response from the leader: {other:?}")),
                 Err(error) => return Err(full_text(&error)),

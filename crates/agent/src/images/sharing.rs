@@ -4,11 +4,12 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use stack_api::routes;
 use stack_api::session::{ImagesAnswer, ImagesQuestion};
 use stack_api::{ClientError, ErrorCode};
@@ -83,13 +84,13 @@ impl Sharing {
 
     /// Allows another host to fetch a volume's data once, for a limited time.
     pub(crate) fn offer(&self, volume: &str, to: NodeId, generation: u64) {
-        let mut offers = self.0.offers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offers = self.0.offers.lock();
         offers.insert(volume.to_owned(), (to, generation, Instant::now() + OFFER_TTL));
     }
 
     /// Whether a host may fetch a volume's data now. Consumes the offer.
     pub(crate) fn take_offer(&self, volume: &str, asker: NodeId, generation: u64) -> bool {
-        let mut offers = self.0.offers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offers = self.0.offers.lock();
         let is_meant = |(to, offered, until): &(NodeId, u64, Instant)| {
             *to == asker && *offered == generation && *until > Instant::now()
         };
@@ -122,7 +123,7 @@ impl Sharing {
     }
 
     async fn ask(&self, question: ImagesQuestion) -> Option<ImagesAnswer> {
-        let silent_until = *self.0.silent_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let silent_until = *self.0.silent_until.lock();
         if silent_until.is_some_and(|until| until > Instant::now()) {
             return None;
         }
@@ -143,7 +144,7 @@ impl Sharing {
                     .is_some_and(|body| matches!(body.code, ErrorCode::NotFound | ErrorCode::BadRequest));
                 if is_older {
                     let until = Instant::now() + LEADER_BACKOFF;
-                    *self.0.silent_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(until);
+                    *self.0.silent_until.lock() = Some(until);
                 }
                 None
             }
@@ -160,14 +161,14 @@ impl Sharing {
             return Err("this host does not share images (`share_images`)".to_owned());
         }
         let (key, now) = ((asker, desired.clone()), Instant::now());
-        let known = self.0.permitted.lock().unwrap_or_else(PoisonError::into_inner).get(&key).copied();
+        let known = self.0.permitted.lock().get(&key).copied();
         if let Some((_, belongs)) = known.filter(|(until, _)| *until > now) {
             return Ok(belongs);
         }
         let Wanted { image, blob } = desired.clone();
         match self.ask(ImagesQuestion::Permission { image, blob, asker }).await {
             Some(ImagesAnswer::Permitted { belongs }) => {
-                let mut permitted = self.0.permitted.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut permitted = self.0.permitted.lock();
                 permitted.retain(|_, (until, _)| *until > now);
                 permitted.insert(key, (now + PERMISSION_TTL, belongs));
                 Ok(belongs)

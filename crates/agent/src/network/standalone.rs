@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use stack_model::{AttachmentRequests, AttachmentResponse, Wish};
 use stack_network::{GrantError, NetworkEndpoint, OverlayAccess, OverlayGrant};
 use tokio::sync::watch;
@@ -79,13 +80,13 @@ impl Guests {
 
     /// Records the leader's response to the request with this sequence number.
     pub(crate) fn hear(&self, sequence: u64, guests: BTreeMap<String, BTreeMap<String, AttachmentResponse>>) {
-        *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.problem.lock() = None;
         self.answered.send_replace(Granted { sequence, guests });
     }
 
     /// Records a failed request to the leader.
     pub(crate) fn fail(&self, reason: String) {
-        *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
+        *self.problem.lock() = Some(reason);
     }
 
     fn change(&self, change: impl FnOnce(&mut AttachmentRequests)) -> u64 {
@@ -125,7 +126,7 @@ impl Guests {
         let received =
             tokio::time::timeout(self.timeout, answered.wait_for(|answered| answered.sequence >= sequence)).await;
         let Ok(Ok(answered)) = received.map(|received| received.map(|answered| answered.clone())) else {
-            let problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let problem = self.problem.lock().clone();
             let why = problem.unwrap_or_else(|| "no controller has responded yet".to_owned());
             return Err(GrantError::new(format!("could not get an address from the cluster: {why}")));
         };

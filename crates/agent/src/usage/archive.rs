@@ -9,9 +9,9 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use stack_api::usage_history::Resolution::{HalfHour, Minute};
 use stack_api::usage_history::{HostHistory, HostHistoryRequest, Resolution, UsageTotals};
 use stack_model::{ServiceKey, Timestamp};
@@ -80,7 +80,7 @@ impl Archive {
     }
 
     fn pending(&self) -> MutexGuard<'_, Pending> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     /// Adds the usage of the time `elapsed` before `now`. All of it counts for the minute in which that time began.

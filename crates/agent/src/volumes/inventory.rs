@@ -1,9 +1,9 @@
 //! The volumes of this host, for its reports and for the claims of its tasks.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use stack_engine::Engine;
 use stack_engine::container::ContainerState;
@@ -114,7 +114,7 @@ impl InventoryCache {
     }
 
     async fn cached(&self, volumes: &Volumes) -> Inventory {
-        let (version, cached) = (volumes.version(), self.0.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        let (version, cached) = (volumes.version(), self.0.lock().clone());
         match cached {
             Some((known, at, inventory)) if known == version && at.elapsed() < MAX_AGE => inventory,
             previous => {
@@ -122,8 +122,7 @@ impl InventoryCache {
                 let Ok(inventory) = tokio::task::spawn_blocking(move || read(&volumes)).await else {
                     return previous.map(|(_, _, previous)| previous).unwrap_or_default();
                 };
-                *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
-                    Some((version, Instant::now(), inventory.clone()));
+                *self.0.lock() = Some((version, Instant::now(), inventory.clone()));
                 inventory
             }
         }
@@ -140,7 +139,7 @@ pub(crate) async fn set_stale_aside(engine: &Engine, assigned: &AssignedTask) ->
             |name: &&String| engine.volumes().inspect(name).is_ok_and(|found| claim.rejects(name, &identity(&found)));
         // Another task may set the same copy aside, and create the new one, between the check and the rename.
         static RENAMING: Mutex<()> = Mutex::new(());
-        let _renaming = RENAMING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _renaming = RENAMING.lock();
         let renamed: Result<(), VolumeDataError> =
             names.iter().filter(is_stale).try_for_each(|name| engine.volume_data().set_volume_aside(name));
         renamed.map_err(|error| StepFailure::retryable(&error))

@@ -14,9 +14,9 @@ mod wire;
 
 use std::io::Write as _;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use stack_dockerfile::GitSource;
 use stack_images::ImageStore;
 use stack_images::registry::FetchError;
@@ -83,7 +83,7 @@ impl<'a> Access<'a> {
     }
 
     fn note(&self, text: String) {
-        let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut notes = self.notes.lock();
         if !notes.contains(&text) {
             notes.push(text);
         }
@@ -91,7 +91,7 @@ impl<'a> Access<'a> {
 
     /// Returns the collected user-facing messages, even if the fetch failed.
     pub fn notes(self) -> String {
-        let notes = self.notes.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let notes = self.notes.into_inner();
         notes.into_iter().map(|note| note + "\n").collect()
     }
 }

@@ -2,10 +2,11 @@
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use russh::client::{self, AuthResult, Handle, Msg};
 use russh::keys::PublicKeyOrCertificate;
 use russh::keys::agent::AgentIdentity;
@@ -109,7 +110,7 @@ impl client::Handler for HostKeyVerifier {
         let (server, list) = (self.server.clone(), self.list.clone());
         match check_host_key(&self.known, &server, text.split(' ').nth(1).unwrap_or_default()) {
             HostKeyStatus::Known => {}
-            HostKeyStatus::New => *self.new.lock().unwrap_or_else(PoisonError::into_inner) = Some(shown),
+            HostKeyStatus::New => *self.new.lock() = Some(shown),
             HostKeyStatus::Other => return Err(SshError::Changed { server, key: shown, list }),
             HostKeyStatus::Revoked => return Err(SshError::Revoked { server, key: shown, list }),
         }
@@ -159,7 +160,7 @@ impl SshServer {
         let stream = stream.map_err(|error| SshError::Unreachable(server.clone(), error))?;
         let session = client::connect_stream(Arc::new(client::Config::default()), stream, checked);
         let mut session = timeout(CONNECT_TIMEOUT, session).await.map_err(|_| silent(CONNECT_TIMEOUT))??;
-        let key = new.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let key = new.lock().take();
         if let Some(key) = key {
             let list = access.known_hosts.display();
             access.note(format!("warning: {list} has no entry for {server}. Its host key is {key}"));

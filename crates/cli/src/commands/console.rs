@@ -3,8 +3,9 @@
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use stack_api::access::CallerView;
 use stack_api::routes;
 use stack_console::{Assets, Console};
@@ -82,7 +83,7 @@ async fn serve_locally(
     let announced = Arc::clone(&redirect);
     let announce = move |token: &str| {
         let url = format!("http://{address}/#token={token}");
-        let mut redirect = announced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut redirect = announced.lock();
         if redirect.is_some() {
             output::progress("a browser has signed in. The URL for another one:");
         }
@@ -90,7 +91,7 @@ async fn serve_locally(
         *redirect = Some(if opens && redirect.is_none() { open_browser(&url) } else { None });
     };
     let served = serve(Console::local(&session.client()?, address.port(), assets, announce), listener).await;
-    redirect.lock().unwrap_or_else(PoisonError::into_inner).take();
+    redirect.lock().take();
     served
 }
 

@@ -1,8 +1,9 @@
 //! `stack port-forward`: forwards local ports to a task.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use stack_api::client::Conversation;
 use stack_api::tasks::frames::PIECE;
 use stack_api::tasks::{Ended, ForwardRequest, Frame};
@@ -26,7 +27,7 @@ struct Target {
 
 impl Target {
     fn task(&self) -> String {
-        self.task.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.task.lock().clone()
     }
 
     async fn connect(&self, port: u16) -> Result<Conversation, Failure> {
@@ -45,7 +46,7 @@ impl Target {
         if next == task {
             return Err(error.into());
         }
-        self.task.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&next);
+        self.task.lock().clone_from(&next);
         Ok(connect(&next).await?)
     }
 }

@@ -1,8 +1,9 @@
 //! Progress of transfers to several hosts, on one line of the terminal.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::output;
 
@@ -40,8 +41,7 @@ impl Transfers {
     }
 
     fn change(&self, host: &str, change: impl FnOnce(&mut Transfer)) {
-        // Each update is a single assignment, so a poisoned lock still holds valid state.
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         change(state.hosts.entry(host.to_owned()).or_default());
         if state.shown.is_none_or(|shown| shown.elapsed() >= PAUSE) {
             state.shown = Some(Instant::now());

@@ -1,8 +1,9 @@
 //! Uploads of backups.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::StreamExt as _;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stack_api::routes::Route;
@@ -54,7 +55,7 @@ pub async fn upload<A: DeserializeOwned>(
     let content = futures::stream::poll_fn(move |context| {
         let next = std::task::ready!(content.poll_next_unpin(context));
         let note = |end| {
-            noted.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(end);
+            noted.lock().get_or_insert(end);
         };
         match &next {
             Some(Ok(chunk)) => transfers.add(&shown, chunk.len(), bytes),
@@ -64,7 +65,7 @@ pub async fn upload<A: DeserializeOwned>(
         next.into()
     });
     let uploaded = client.upload(route, values, query, reqwest::Body::wrap_stream(content)).await;
-    let end = end.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let end = end.lock().take();
     match (uploaded, end) {
         (_, Some(Err(cause))) => {
             Err(UploadError::Incomplete(Failure::new(ExitCode::Failed, format!("{name}: {cause}"))))

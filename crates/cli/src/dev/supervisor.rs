@@ -7,13 +7,14 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 
 use super::cgroups::wait_until;
 use super::plan::{Cluster, Host};
@@ -77,11 +78,6 @@ pub fn supervise(cluster: &Cluster, host: &Host) -> Result<(), SupervisorError> 
     Ok(())
 }
 
-fn lock(daemon: &Mutex<Daemon>) -> MutexGuard<'_, Daemon> {
-    // The pid is set in a single assignment, so a poisoned lock still holds valid state.
-    daemon.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn daemon_log(host: &Host) -> PathBuf {
     host.log_directory().join("stackd.log")
 }
@@ -101,7 +97,7 @@ fn reap(daemon: &Mutex<Daemon>, starts: &Receiver<()>, file: &Path, log: &Path) 
     loop {
         match waitpid(None, None) {
             Ok(status @ (WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, _, _))) => {
-                let mut daemon = lock(daemon);
+                let mut daemon = daemon.lock();
                 if daemon.pid == Some(pid.as_raw()) {
                     daemon.pid = None;
                     note_end(log, status);
@@ -140,10 +136,10 @@ fn respond(stream: &UnixStream, cluster: &Cluster, host: &Host, daemon: &Mutex<D
 fn start(cluster: &Cluster, host: &Host, daemon: &Mutex<Daemon>) -> io::Result<i32> {
     // A killed daemon appears dead before its last thread exits, but still holds its locks and ports. Wait until it has
     // been reaped.
-    if !wait_until(|| lock(daemon).pid.is_none() || Identity::read(&daemon_file(host)).is_some()) {
+    if !wait_until(|| daemon.lock().pid.is_none() || Identity::read(&daemon_file(host)).is_some()) {
         return Err(io::Error::other("the previous stackd did not exit"));
     }
-    let mut daemon = lock(daemon);
+    let mut daemon = daemon.lock();
     if let Some(pid) = daemon.pid {
         return Ok(pid);
     }

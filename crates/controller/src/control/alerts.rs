@@ -2,7 +2,7 @@
 //! nothing else.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stack_alerts::message::Message;
@@ -58,7 +58,7 @@ fn oom_kills(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTre
 impl Control {
     /// Records a node's report. Only counts while this controller is the leader.
     pub(crate) fn note_resources(&self, report: ResourceReport) {
-        self.inner.resources.lock().unwrap_or_else(PoisonError::into_inner).insert(report.node, report);
+        self.inner.resources.lock().insert(report.node, report);
     }
 
     async fn change_alerts(&self, change: AlertChange) -> bool {
@@ -76,7 +76,7 @@ impl Control {
         let silent =
             silent_since.iter().filter(|(node, since)| known.contains(node) || since.elapsed() >= SILENCE_TIMEOUT);
         let silent_controllers: BTreeSet<NodeId> = silent.map(|(node, _)| *node).collect();
-        let reported = self.inner.resources.lock().unwrap_or_else(PoisonError::into_inner);
+        let reported = self.inner.resources.lock();
         Observations {
             full_disks: full_disks(state, &reported),
             oom_kills: oom_kills(state, &reported),
@@ -85,7 +85,7 @@ impl Control {
     }
 
     pub(super) async fn evaluate_alerts(self) {
-        self.inner.resources.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.inner.resources.lock().clear();
         let (mut evaluator, mut silent_since) = (Evaluator::default(), BTreeMap::new());
         let (mut pause, mut last) = (EVALUATION_INTERVAL, None::<(u64, Instant)>);
         loop {

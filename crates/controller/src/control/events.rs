@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use stack_model::event::Event;
 use stack_model::node::PROTOCOL_0_3;
 use stack_planner::events;
@@ -62,7 +62,7 @@ impl Recent {
     }
 
     fn ring(&self) -> MutexGuard<'_, Ring> {
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ring.lock()
     }
 
     /// Records events for every state change. Never returns.
@@ -134,7 +134,7 @@ impl Recent {
 
     /// Writes the events that the files lack.
     pub(super) fn save(&self) {
-        let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut saved = self.saved.lock();
         let ring = self.ring();
         let (oldest, end) = (ring.dropped, ring.end());
         if end == *saved {

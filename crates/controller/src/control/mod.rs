@@ -17,9 +17,10 @@ pub(crate) mod wakeups;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::Rng as _;
 use stack_api::alerts::ResourceReport;
 use stack_api::session::Life;
@@ -146,7 +147,7 @@ impl Control {
     /// Records a node's heartbeat. Only counts while this controller is the leader.
     pub fn heard(&self, node: NodeId) {
         self.inner.metrics.heartbeats.inc();
-        self.inner.heard.lock().unwrap_or_else(PoisonError::into_inner).insert(node);
+        self.inner.heard.lock().insert(node);
     }
 
     /// Records a host's claim to a node. Returns the address of a recently rejected clone, if any.
@@ -154,12 +155,12 @@ impl Control {
     /// # Errors
     /// Fails if another host represents the node.
     pub fn speaks(&self, node: NodeId, life: &Life) -> Result<Option<SocketAddr>, ClonedHost> {
-        self.inner.lives.lock().unwrap_or_else(PoisonError::into_inner).speaks(node, life, Instant::now())
+        self.inner.lives.lock().speaks(node, life, Instant::now())
     }
 
     /// The hosts that have or are receiving image blobs, as reported to this controller.
     pub fn sources(&self) -> MutexGuard<'_, Sources> {
-        self.inner.sources.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.sources.lock()
     }
 
     /// Submits a node's report, and returns once it is applied.
@@ -376,7 +377,7 @@ impl Control {
     }
 
     fn take_heard(&self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut *self.inner.heard.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.inner.heard.lock())
     }
 
     /// Chooses hosts for copies of the cluster's images.

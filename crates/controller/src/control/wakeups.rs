@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use stack_model::NodeId;
 use stack_planner::State;
 use stack_planner::watchers::{Affected, affected};
@@ -85,6 +85,6 @@ impl Wakeups {
     }
 
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, watch::Sender<()>>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nodes.lock()
     }
 }

@@ -1,6 +1,6 @@
 //! Access control. Every rejection is logged with its reason and the caller's address, and controllers audit it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::Router;
@@ -8,6 +8,7 @@ use axum::extract::{FromRequestParts as _, Query, RawPathParams, Request, State}
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
+use parking_lot::Mutex;
 use rand::Rng as _;
 use stack_api::routes::{self, Route};
 use stack_api::{CONTROLLERS_HEADER, ErrorCode, RENEW_HEADER, REQUEST_ID_HEADER};
@@ -67,7 +68,7 @@ impl Guard {
     /// Calls `use_it` for a join over the network.
     fn throttle<T>(&self, client: &Client, use_it: impl FnOnce(&mut Throttle, std::net::IpAddr) -> T) -> Option<T> {
         let connection = client.connection.as_ref().filter(|_| self.route.name == routes::JOIN.name)?;
-        Some(use_it(&mut self.failed_joins.lock().unwrap_or_else(PoisonError::into_inner), connection.address.ip()))
+        Some(use_it(&mut self.failed_joins.lock(), connection.address.ip()))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Stale reads. Without quorum, a client that opts in gets the last known state, marked as stale and with the names of
 //! the unreachable controllers.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Router;
@@ -11,6 +11,7 @@ use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use stack_api::routes;
 use stack_api::stale_read::{OLD_STATE_HEADER, StaleRead};
 use tower::ServiceExt as _;
@@ -52,7 +53,7 @@ impl Old {
 
     /// The unreachable controllers, or `None` if there is quorum.
     async fn missing(&self) -> Option<Vec<String>> {
-        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let last = self.last.lock().clone();
         if let Some(last) = last.filter(|last| last.at.elapsed() < NO_QUORUM_CACHE_TIME) {
             return Some(last.missing);
         }
@@ -60,8 +61,7 @@ impl Old {
             return None;
         }
         let missing = missing(&self.store).await;
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(Minority { at: Instant::now(), missing: missing.clone() });
+        *self.last.lock() = Some(Minority { at: Instant::now(), missing: missing.clone() });
         Some(missing)
     }
 }

@@ -4,8 +4,9 @@ use std::fmt;
 use std::io::{self};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, RwLock};
 use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -149,7 +150,7 @@ struct Current(RwLock<Arc<CertifiedKey>>);
 
 impl Current {
     fn get(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.read())
     }
 }
 
@@ -267,7 +268,7 @@ impl Credentials {
     /// Its users and controllers apply even if it cannot be stored: a full disk must not delay a revocation.
     pub fn accept(&self, state_directory: &Path, document: Arc<AccessDocument>) -> Result<(), CredentialsError> {
         {
-            let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+            let _changing = self.changing.lock();
             if self.trust.borrow().document() != Some(&document) {
                 self.trust.send_replace(Arc::new(Trust::new(&document.ca_certificates, Some(Arc::clone(&document)))?));
             }
@@ -283,7 +284,7 @@ impl Credentials {
     /// The current identity.
     #[must_use]
     pub fn identity(&self) -> Arc<NodeIdentity> {
-        Arc::clone(&self.identity.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.identity.read())
     }
 
     /// Changes this host's identity on disk and in memory; new connections present the new certificate. Concurrent
@@ -296,7 +297,7 @@ impl Credentials {
         state_directory: &Path,
         change: impl FnOnce(&mut NodeIdentity),
     ) -> Result<(), CredentialsError> {
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _changing = self.changing.lock();
         let mut identity = (*self.identity()).clone();
         change(&mut identity);
         let key = certified(&identity)?;
@@ -309,8 +310,8 @@ impl Credentials {
         if let Some(trust) = trust {
             self.trust.send_replace(Arc::new(trust));
         }
-        *self.current.0.write().unwrap_or_else(PoisonError::into_inner) = key;
-        *self.identity.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(identity);
+        *self.current.0.write() = key;
+        *self.identity.write() = Arc::new(identity);
         if is_renewed {
             self.renewals.send_replace(());
         }

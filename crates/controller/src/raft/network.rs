@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stack_api::{ErrorBody, ErrorCode};
@@ -119,7 +120,7 @@ impl Network {
     }
 
     fn contact<T>(&self, target: RaftId, look: impl FnOnce(&mut Contact) -> T) -> T {
-        look(self.contacts.lock().unwrap_or_else(PoisonError::into_inner).entry(target).or_default())
+        look(self.contacts.lock().entry(target).or_default())
     }
 }
 

@@ -3,9 +3,10 @@
 //! Auditing never blocks an operation for long: without a quorum, entries wait in a bounded queue.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use stack_api::access::AuditQuery;
 use stack_api::routes::Route;
 use stack_model::StackName;
@@ -90,7 +91,7 @@ pub(crate) struct Auditor(Arc<Inner>);
 
 impl Auditor {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.queue.lock()
     }
 
     fn record(&self, entry: AuditEntry) {

@@ -1,8 +1,9 @@
 //! Rejects images that lack the signatures that the cluster's rules require.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use stack_api::ErrorCode;
 use stack_api::views::ResolvedImage;
 use stack_model::signature::{self, Signature};
@@ -66,7 +67,7 @@ pub(super) async fn check(context: &Context, state: &State, resolved: &[Resolved
         let name = super::images::stored_name(state, &named);
         let rules = trust::rules_for(state, &named.name());
         let is_known = |key: &str| {
-            let verified = context.verified.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let verified = context.verified.0.lock();
             verified.contains(&(digest.clone(), key.to_owned()))
         };
         if rules.is_empty() || rules.iter().any(|(_, rule)| is_known(&rule.key)) {
@@ -94,7 +95,7 @@ pub(super) async fn check(context: &Context, state: &State, resolved: &[Resolved
                 count => format!("its {count} signatures are by other keys or for other images"),
             }));
         };
-        let mut verified = context.verified.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut verified = context.verified.0.lock();
         if verified.len() >= MAX_CACHED {
             verified.clear();
         }

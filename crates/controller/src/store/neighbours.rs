@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::extract::{Request, State as Shared};
@@ -13,6 +13,7 @@ use http::{HeaderMap, HeaderValue};
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::type_config::alias::WatchReceiverOf;
+use parking_lot::{Mutex, MutexGuard};
 use stack_model::{NodeId, Timestamp};
 use stack_planner::State;
 use tokio::sync::watch;
@@ -88,7 +89,7 @@ impl Neighbours {
     }
 
     fn known(&self) -> MutexGuard<'_, Neighbour> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     fn stated(&self, node: NodeId) -> Option<SocketAddr> {

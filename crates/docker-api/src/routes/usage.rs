@@ -2,7 +2,7 @@
 
 use std::io::{self, Write as _};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -13,6 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 use bollard_stubs::models::{ChangeType, FilesystemChange};
 use bytes::Bytes;
 use futures::StreamExt as _;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use stack_engine::Difference;
 use stack_engine::container::{Container, ContainerId, ContainerState};
@@ -233,13 +234,13 @@ pub async fn changes(State(daemon): State<Daemon>, Name(name): Name) -> Result<R
     let changes = Arc::new(Mutex::new(Some(ChangesWriter { writer, begun: Some(begun) })));
     let work = async move {
         let shared = Arc::clone(&changes);
-        let tell = move |path: &Path, difference| match &mut *shared.lock().unwrap_or_else(PoisonError::into_inner) {
+        let tell = move |path: &Path, difference| match &mut *shared.lock() {
             Some(changes) => changes.write(path, difference),
             None => Err(io::ErrorKind::BrokenPipe.into()),
         };
         let found = daemon.engine.files().differences(&container.id, tell).await;
         found.ok_or(ApiError::NoSuchContainer { name })?.map_err(ApiError::Changes)?;
-        let whole = changes.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let whole = changes.lock().take();
         // Finish the list only if it was started.
         match whole.filter(|changes| changes.begun.is_none()) {
             Some(changes) => tokio::task::spawn_blocking(|| changes.finish())

@@ -3,9 +3,9 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use bytes::{Buf, Bytes, BytesMut};
+use parking_lot::Mutex;
 use stack_shim::log_record::Stream;
 use stack_shim::protocol::{Request, Response};
 use stack_shim::stream::{HEADER, MAX_PACKET, Packet, header, read_header};
@@ -167,9 +167,9 @@ struct Waiter {
 }
 
 impl Waiting {
-    fn locked(&self) -> std::sync::MutexGuard<'_, Vec<Waiter>> {
+    fn locked(&self) -> parking_lot::MutexGuard<'_, Vec<Waiter>> {
         // Every change is a single operation, so a panic cannot leave the list inconsistent.
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+        self.all.lock()
     }
 
     /// Attaches to a process that has not started yet.

@@ -9,8 +9,9 @@ use std::fs::{self};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use stack_faults::full_text;
 use stack_shim::launch::{
     BUNDLE_FILE, Cgroups, Confinement, ConfinementMoment, LAUNCH_FILE, Launch, OciRuntime, Process, RUNTIME_VERSION,
@@ -59,7 +60,7 @@ pub(crate) struct Networking {
 
 impl Networking {
     pub fn access(&self) -> Option<Arc<dyn OverlayAccess>> {
-        self.access.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.access.lock().clone()
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Supervisor;
 use super::pause::Pause;
-use super::{RemoveOptions, Slot, locked, now, report};
+use super::{RemoveOptions, Slot, now, report};
 use crate::cgroup;
 use crate::container::{
     ContainerId, ContainerState, OpenError, Record, RecordedState, Resources, Shim, is_absent, is_resource_exhaustion,
@@ -158,9 +158,9 @@ impl Supervisor<'_> {
             self.complete_change(&record).await;
             let pause = cgroup::is_frozen(&record.cgroups).then(|| Pause::by(0));
             let slot = Arc::new(Slot::new(record, state));
-            locked(&slot.data).pause = pause;
+            slot.data.lock().pause = pause;
             let id = slot.record().id.clone();
-            locked(&self.engine.inner.containers).insert(id.clone(), slot.record().name(), Arc::clone(&slot));
+            self.engine.inner.containers.lock().insert(id.clone(), slot.record().name(), Arc::clone(&slot));
             self.engine.log_forwarding().start(&slot);
             self.supervise(slot, shim, None, pid, started_at);
             self.engine.execs().adopt(&id).await;
@@ -193,7 +193,7 @@ impl Supervisor<'_> {
             let id = record.id.clone();
             let ended = matches!(state, ContainerState::Exited(_));
             let slot = Arc::new(Slot::new(record, state));
-            locked(&self.engine.inner.containers).insert(id.clone(), slot.record().name(), Arc::clone(&slot));
+            self.engine.inner.containers.lock().insert(id.clone(), slot.record().name(), Arc::clone(&slot));
             if ended {
                 // The container's last log output may not have been forwarded yet.
                 self.engine.log_forwarding().start(&slot);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Data, Engine, Slot, locked};
+use super::{Data, Engine, Slot};
 use crate::cgroup;
 use crate::container::{
     ChangeError, ContainerId, ContainerState, EventKind, ExitStatus, NetworkMode, Record, RecordedState, RenameError,
@@ -37,7 +37,7 @@ impl Engine {
             return Ok(false);
         }
         self.save(&record).await.map_err(|source| ChangeError::Record { id: id.clone(), source })?;
-        locked(&slot.data).record = Arc::new(record);
+        slot.data.lock().record = Arc::new(record);
         Ok(true)
     }
 
@@ -50,26 +50,26 @@ impl Engine {
         let _turn = slot.turn.lock().await;
         let (before, record) = {
             // Hold the lock across the check and the change, so that only one container gets the name.
-            let mut containers = locked(&self.inner.containers);
+            let mut containers = self.inner.containers.lock();
             if let Some(other) = containers.named(name) {
                 return Err(RenameError::Taken { name: name.to_owned(), other: other.clone() });
             }
             let mut record = (*slot.record()).clone();
             let before = record.name();
             record.config.name = Some(name.to_owned());
-            locked(&slot.data).record = Arc::new(record.clone());
+            slot.data.lock().record = Arc::new(record.clone());
             containers.rename(id, name);
             (before, record)
         };
         if let Err(source) = self.save(&record).await {
             let mut back = record;
-            locked(&self.inner.containers).rename(id, &before);
+            self.inner.containers.lock().rename(id, &before);
             back.config.name = Some(before);
-            locked(&slot.data).record = Arc::new(back);
+            slot.data.lock().record = Arc::new(back);
             return Err(RenameError::Record { id: id.clone(), source });
         }
         crash_point!("rename.recorded");
-        self.networking().update_standalone_names(id, &locked(&slot.data).record.clone());
+        self.networking().update_standalone_names(id, &slot.data.lock().record.clone());
         if let Err(error) = self.networks().rename(id.as_str(), name) {
             tracing::warn!(container = %id, error = stack_faults::full_text(&error), "its network records still use its previous name");
         }
@@ -117,7 +117,7 @@ impl Engine {
         }
         record.config.asked = change.asked.or(record.config.asked);
         self.save(&record).await.map_err(|source| ChangeError::Record { id: id.clone(), source })?;
-        locked(&slot.data).record = Arc::new(record);
+        slot.data.lock().record = Arc::new(record);
         crash_point!("update.recorded");
         self.emitter().emit(id, EventKind::Updated);
         Ok(())
@@ -162,7 +162,7 @@ impl Engine {
 
     /// Records a manual stop, so that the restart policy does not restart the container.
     pub(super) async fn mark_stopped(&self, slot: &Slot) {
-        if let Some(pending) = locked(&slot.data).pending.take() {
+        if let Some(pending) = slot.data.lock().pending.take() {
             pending.abort();
         }
         let record = slot.record();
@@ -170,7 +170,7 @@ impl Engine {
             return;
         }
         let record = Record { stopped: true, ..(*record).clone() };
-        locked(&slot.data).record = Arc::new(record.clone());
+        slot.data.lock().record = Arc::new(record.clone());
         if let Err(error) = self.save(&record).await {
             tracing::warn!(container = %record.id, error = stack_faults::full_text(&error), "could not record the manual stop");
         }
@@ -184,7 +184,7 @@ impl Engine {
             return;
         }
         let ran = status.started_at.map_or(0, |started| status.finished_at.saturating_sub(started));
-        let mut data = locked(&slot.data);
+        let mut data = slot.data.lock();
         let pause = next_backoff(data.last_backoff, Duration::from_millis(ran));
         data.last_backoff = Some(pause);
         self.start_later(slot, &mut data, pause);
@@ -223,7 +223,7 @@ impl Engine {
             };
             if starts {
                 tracing::info!(container = %record.id, "restarted by its policy");
-                self.start_later(slot, &mut locked(&slot.data), Duration::ZERO);
+                self.start_later(slot, &mut slot.data.lock(), Duration::ZERO);
             }
         }
     }

@@ -1,13 +1,12 @@
 //! Locks for file copies to and from containers. A writable overlay can only be mounted once, so a start or removal
 //! waits for copies, up to a timeout.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use tokio_util::sync::CancellationToken;
-
-use super::locked;
 
 /// How long a start waits for copies before cancelling them.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +37,7 @@ impl Copies {
 
     /// The token that aborts the running copies.
     pub fn cancelled(&self) -> CancellationToken {
-        locked(&self.cancel).clone()
+        self.cancel.lock().clone()
     }
 
     /// Waits for all copies to finish, cancelling them after the timeout. No new copy starts until the guard is
@@ -50,7 +49,7 @@ impl Copies {
         }
         self.cancelled().cancel();
         let alone = alone.await;
-        *locked(&self.cancel) = CancellationToken::new();
+        *self.cancel.lock() = CancellationToken::new();
         alone
     }
 }

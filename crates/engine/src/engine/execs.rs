@@ -3,9 +3,10 @@
 use std::io;
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use stack_shim::accounts;
 use stack_shim::protocol::{ExitRecord, Request, Response, State};
 use tokio::process::Child;
@@ -13,7 +14,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::Execs;
-use super::locked;
 use crate::container::exec::{self, ExecConfig, ExecId, ExecState};
 use crate::container::{
     Attach, Attachment, ContainerId, ContainerState, EventKind, Exec, ExecError, Shim, TerminalSize, attach,
@@ -52,13 +52,13 @@ impl ExecSlot {
     }
 
     fn end(&self, code: Option<i32>) {
-        *locked(&self.ended_at) = Some(Instant::now());
+        *self.ended_at.lock() = Some(Instant::now());
         self.state.send_replace(ExecState::Ended { code });
     }
 
     /// Whether the exec has expired. One that never started expires with its container.
     fn is_forgotten(&self, has_container: bool) -> bool {
-        match *locked(&self.ended_at) {
+        match *self.ended_at.lock() {
             Some(at) => at.elapsed() > RETENTION,
             None => !has_container,
         }
@@ -71,7 +71,7 @@ impl Execs<'_> {
     pub(super) async fn check_awake(self, slot: &super::Slot) -> Result<(), ExecError> {
         let (id, deadline) = (slot.record().id.clone(), Instant::now() + HOLD_TIMEOUT);
         loop {
-            let readers = locked(&slot.data).pause.as_ref().map(|pause| pause.readers);
+            let readers = slot.data.lock().pause.as_ref().map(|pause| pause.readers);
             match readers {
                 None => return Ok(()),
                 Some(1..) if Instant::now() <= deadline => tokio::time::sleep(HOLD_POLL_INTERVAL).await,
@@ -81,7 +81,7 @@ impl Execs<'_> {
     }
 
     fn exec_slot(self, id: &ExecId) -> Result<Arc<ExecSlot>, ExecError> {
-        locked(&self.engine.inner.execs).get(id).cloned().ok_or_else(|| ExecError::NoSuchExec { id: id.clone() })
+        self.engine.inner.execs.lock().get(id).cloned().ok_or_else(|| ExecError::NoSuchExec { id: id.clone() })
     }
 
     fn exec_directory(self, slot: &ExecSlot) -> PathBuf {
@@ -124,7 +124,7 @@ impl Execs<'_> {
         tokio::task::spawn_blocking(work).await.map_err(failed)??;
         crash_point!("exec.recorded");
         self.remove_expired().await;
-        locked(&self.engine.inner.execs).insert(id.clone(), exec);
+        self.engine.inner.execs.lock().insert(id.clone(), exec);
         self.engine
             .emitter()
             .emit(container, EventKind::ExecCreated { exec: id.clone(), command: config.arguments.join(" ") });
@@ -134,7 +134,7 @@ impl Execs<'_> {
     /// Removes expired execs from memory and disk.
     async fn remove_expired(self) {
         let mut forgotten = Vec::new();
-        locked(&self.engine.inner.execs).retain(|_, exec| {
+        self.engine.inner.execs.lock().retain(|_, exec| {
             let is_forgotten = exec.is_forgotten(self.engine.slot(&exec.container).is_some());
             if is_forgotten {
                 forgotten.push(self.exec_directory(exec));
@@ -288,7 +288,7 @@ impl Execs<'_> {
     pub(super) async fn adopt(self, container: &ContainerId) {
         for (id, config, ended) in exec::recorded(&self.engine.inner.launcher.run_directory(container)) {
             let exec = Arc::new(ExecSlot::new(id.clone(), container.clone(), config, ExecState::Created));
-            locked(&self.engine.inner.execs).insert(id, Arc::clone(&exec));
+            self.engine.inner.execs.lock().insert(id, Arc::clone(&exec));
             if let Some(record) = ended {
                 exec.end(Some(record.code));
                 continue;
@@ -320,13 +320,13 @@ impl Execs<'_> {
     /// Looks up an exec. It stays available for a few minutes after it exits.
     #[must_use]
     pub fn inspect(self, id: &ExecId) -> Option<Exec> {
-        locked(&self.engine.inner.execs).get(id).map(|exec| exec.view())
+        self.engine.inner.execs.lock().get(id).map(|exec| exec.view())
     }
 
     /// A container's execs that have not exited.
     #[must_use]
     pub fn of_container(self, container: &ContainerId) -> Vec<Exec> {
-        let all = locked(&self.engine.inner.execs);
+        let all = self.engine.inner.execs.lock();
         let of_it = all.values().filter(|exec| exec.container == *container).map(|exec| exec.view());
         of_it.filter(|exec| !matches!(exec.state, ExecState::Ended { .. })).collect()
     }
@@ -416,7 +416,7 @@ mod tests {
         assert!(exec.is_forgotten(false));
         exec.end(Some(3));
         assert!(!exec.is_forgotten(false), "whoever started it still asks how it ended");
-        *exec.ended_at.lock().unwrap() = Instant::now().checked_sub(RETENTION + Duration::from_secs(1));
+        *exec.ended_at.lock() = Instant::now().checked_sub(RETENTION + Duration::from_secs(1));
         assert!(exec.is_forgotten(true));
     }
 }

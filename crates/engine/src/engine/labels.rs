@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::Isolation;
+use super::Slot;
 use super::index::Index;
-use super::{Slot, locked};
 use crate::container::{ContainerConfig, ContainerId, NamespaceMode, Record, StartError};
 use crate::selinux::{Selinux, SelinuxError, SelinuxLabels};
 
@@ -41,11 +41,11 @@ impl<'a> Isolation<'a> {
         if !self.selinux().is_labelling() || (record.selinux.is_some() && peers(&record.config).next().is_none()) {
             return Ok(());
         }
-        let containers = locked(&self.engine.inner.containers);
+        let containers = self.engine.inner.containers.lock();
         record.selinux = self
             .labels_among(&containers, record)
             .map_err(|source| StartError::Selinux { id: record.id.clone(), source })?;
-        locked(&slot.data).record = Arc::new(record.clone());
+        slot.data.lock().record = Arc::new(record.clone());
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::LogForwarding;
-use super::{Slot, locked};
+use super::Slot;
 use crate::container::{ContainerId, Record, StartError, arguments, environment};
 use crate::logs::delivery::{self, Delivery};
 use crate::logs::message::{Encoder, Sender};
@@ -93,7 +93,7 @@ impl LogForwarding<'_> {
 
     /// Log forwarding problems of all containers.
     pub(super) fn warnings(self) -> Vec<String> {
-        let slots: Vec<Arc<Slot>> = locked(&self.engine.inner.containers).values().cloned().collect();
+        let slots: Vec<Arc<Slot>> = self.engine.inner.containers.lock().values().cloned().collect();
         let all = slots.iter().flat_map(|slot| {
             let record = slot.record();
             let name = record.config.name.clone().unwrap_or_else(|| record.id.to_string());

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::Networking;
-use super::locked;
 use crate::container::{
     ContainerConfig, ContainerId, ContainerState, NetworkMode, RecordError, Shim, effective_endpoint, name_client,
     overlay_names,
@@ -121,7 +120,7 @@ impl Networking<'_> {
             crash_point!("connect.joined");
             self.engine.emitter().network(&endpoint.name, endpoint.between_hosts, id, true);
         }
-        locked(&slot.data).record = Arc::new(record);
+        slot.data.lock().record = Arc::new(record);
         Ok(())
     }
 
@@ -192,7 +191,7 @@ impl Networking<'_> {
             return Err(not_connected());
         }
         self.engine.save(&record).await.map_err(|source| ConnectError::Record { id: id.clone(), source })?;
-        locked(&slot.data).record = Arc::new(record.clone());
+        slot.data.lock().record = Arc::new(record.clone());
         crash_point!("disconnect.recorded");
         let Some(netns) = self.namespace(id, &slot.current())? else { return Ok(()) };
         let launcher = &self.engine.inner.launcher;
@@ -263,19 +262,19 @@ impl Networking<'_> {
 
     /// Enables overlay networks for containers, once this host has joined a cluster.
     pub fn apply_overlay(self, overlay: Arc<dyn OverlayAccess>) {
-        *locked(&self.engine.inner.launcher.networking.access) = Some(overlay);
+        *self.engine.inner.launcher.networking.access.lock() = Some(overlay);
     }
 
     /// Called when this host leaves its cluster: drops its overlay networks and image peers.
     pub fn leave_cluster(self) {
-        *locked(&self.engine.inner.launcher.networking.access) = None;
+        *self.engine.inner.launcher.networking.access.lock() = None;
         self.engine.images().stop_sharing();
     }
 
     /// The running standalone containers on overlay networks, each with its names and those networks.
     #[must_use]
     pub fn standalone_containers(self) -> Vec<(String, Vec<String>, Vec<NetworkEndpoint>)> {
-        let slots: Vec<Arc<super::Slot>> = locked(&self.engine.inner.containers).values().cloned().collect();
+        let slots: Vec<Arc<super::Slot>> = self.engine.inner.containers.lock().values().cloned().collect();
         let mut guests = Vec::new();
         for slot in slots {
             let record = slot.record();

@@ -5,10 +5,12 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 
-use super::{ContainersConfig, Engine, EngineConfig, Inner, locked};
+use parking_lot::Mutex;
+
+use super::{ContainersConfig, Engine, EngineConfig, Inner};
 use crate::apparmor::AppArmor;
 use crate::cgroup;
 use crate::container::{Confining, ImageRoots, Launcher, Networking, OpenError, Records, Roots, ShimProgram};
@@ -119,7 +121,7 @@ impl Engine {
         let engine = Self { inner: Arc::new(inner) };
         engine.supervisor().clear_unfinished(loaded.unfinished).await;
         let damaged = engine.supervisor().end_damaged(loaded.damaged).await;
-        locked(&engine.inner.warnings).extend(damaged);
+        engine.inner.warnings.lock().extend(damaged);
         engine.supervisor().adopt(loaded.records, config.shim_timeout).await?;
         Ok(engine)
     }

@@ -22,7 +22,7 @@ impl Files<'_> {
     /// A container's volumes, including those of its image.
     #[must_use]
     pub fn volumes_of(self, id: &ContainerId) -> Vec<crate::container::ContainerVolume> {
-        let record = super::locked(&self.engine.inner.containers).get(id).map(|slot| slot.record());
+        let record = self.engine.inner.containers.lock().get(id).map(|slot| slot.record());
         record.map(|record| crate::container::volumes(id, &record.config, &record.image)).unwrap_or_default()
     }
 

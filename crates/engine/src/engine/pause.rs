@@ -5,7 +5,7 @@ use std::io;
 use stack_faults::crash_point;
 use tokio_util::sync::CancellationToken;
 
-use super::{Engine, Slot, locked};
+use super::{Engine, Slot};
 use crate::cgroup;
 use crate::container::{ContainerId, ContainerState, EventKind, PauseError};
 
@@ -39,7 +39,7 @@ impl Slot {
 
     /// Writes to the freezer, and waits for the kernel.
     pub(super) async fn set_frozen(&self, frozen: bool) -> Result<(), PauseError> {
-        if let Some(prober) = &locked(&self.data).prober {
+        if let Some(prober) = &self.data.lock().prober {
             prober.note_pause();
         }
         let record = self.record();
@@ -60,11 +60,11 @@ impl Engine {
         let slot = self.slot(id).ok_or_else(|| PauseError::Missing { id: id.clone() })?;
         let _turn = slot.turn.lock().await;
         slot.check_running()?;
-        if locked(&slot.data).pause.is_some() {
+        if slot.data.lock().pause.is_some() {
             return Err(PauseError::Paused { id: id.clone() });
         }
         slot.set_frozen(true).await?;
-        locked(&slot.data).pause = Some(Pause::by(0));
+        slot.data.lock().pause = Some(Pause::by(0));
         self.emitter().emit(id, EventKind::Paused);
         Ok(())
     }
@@ -83,11 +83,11 @@ impl Engine {
     /// The caller has the container's turn.
     pub(super) async fn end_pause(&self, slot: &Slot) -> Result<(), PauseError> {
         let id = slot.record().id.clone();
-        let ended = locked(&slot.data).pause.as_ref().map(|pause| pause.ended.clone());
+        let ended = slot.data.lock().pause.as_ref().map(|pause| pause.ended.clone());
         ended.ok_or_else(|| PauseError::NotPaused { id: id.clone() })?.cancel();
         let thawed = slot.set_frozen(false).await;
         // What stays frozen is left to `docker unpause`.
-        locked(&slot.data).pause = thawed.is_err().then(|| Pause::by(0));
+        slot.data.lock().pause = thawed.is_err().then(|| Pause::by(0));
         thawed?;
         self.volume_data().remove_pause_marker(&id);
         self.emitter().emit(&id, EventKind::Unpaused);
@@ -96,7 +96,7 @@ impl Engine {
 
     /// Resumes a container that is being stopped, since frozen processes do not handle signals.
     pub(super) fn thaw(&self, slot: &Slot) {
-        if locked(&slot.data).pause.take().is_none() {
+        if slot.data.lock().pause.take().is_none() {
             return;
         }
         let record = slot.record();

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::pause::Pause;
-use super::{Slot, VolumeData, locked};
+use super::{Slot, VolumeData};
 use crate::cgroup;
 use crate::container::{ContainerId, EventKind, PauseDeadline, PauseError};
 
@@ -89,12 +89,12 @@ impl VolumeData<'_> {
         if slot.check_running().is_err() {
             return Ok(None);
         }
-        if let Some(pause) = locked(&slot.data).pause.as_ref().filter(|pause| pause.readers == 0) {
+        if let Some(pause) = slot.data.lock().pause.as_ref().filter(|pause| pause.readers == 0) {
             return Ok(Some(Hold { ended: pause.ended.clone(), own: None }));
         }
         let deadline = self.freeze_with_deadline(&slot, limit).await?;
         let (pause_ended, is_first) = {
-            let mut data = locked(&slot.data);
+            let mut data = slot.data.lock();
             let pause = data.pause.get_or_insert_with(|| Pause::by(0));
             pause.readers += 1;
             (pause.ended.clone(), pause.readers == 1)
@@ -137,7 +137,7 @@ impl VolumeData<'_> {
             slot.set_frozen(true).await.map(|()| deadline)
         };
         let frozen = frozen.await;
-        if frozen.is_err() && locked(&slot.data).pause.is_none() {
+        if frozen.is_err() && slot.data.lock().pause.is_none() {
             self.remove_pause_marker(&record.id);
         }
         frozen
@@ -146,7 +146,7 @@ impl VolumeData<'_> {
     /// The last reader resumes the container. `ended` identifies the pause, which another one may have followed.
     async fn remove_reader(self, slot: &Slot, ended: &CancellationToken) {
         let Some(_turn) = ended.run_until_cancelled(slot.turn.lock()).await else { return };
-        match &mut locked(&slot.data).pause {
+        match &mut slot.data.lock().pause {
             Some(_) if ended.is_cancelled() => return,
             Some(pause) if pause.readers > 1 => {
                 pause.readers -= 1;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::stop::DEFAULT_GRACE_PERIOD;
-use super::{Engine, Slot, locked};
+use super::{Engine, Slot};
 use stack_faults::full_text;
 
 use crate::container::ContainerState;
@@ -15,9 +15,9 @@ impl Engine {
     /// manual stop, so restart policies still apply at the next boot. Nothing is restarted from here on.
     pub async fn end_with_host(&self, longest: Duration) {
         self.inner.ending.store(true, Ordering::SeqCst);
-        let slots: Vec<Arc<Slot>> = locked(&self.inner.containers).values().cloned().collect();
+        let slots: Vec<Arc<Slot>> = self.inner.containers.lock().values().cloned().collect();
         let ends = slots.iter().map(|slot| async move {
-            if let Some(pending) = locked(&slot.data).pending.take() {
+            if let Some(pending) = slot.data.lock().pending.take() {
                 pending.abort();
             }
             // Let a start in progress finish first.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use stack_shim::protocol::{Request, Response};
 
-use super::{Engine, Slot, locked};
+use super::{Engine, Slot};
 use crate::cgroup;
 use crate::container::{ContainerId, ContainerState, EventKind, KillError, RestartPolicy, Shim, StopError};
 use stack_faults::crash_point;
@@ -161,7 +161,7 @@ impl Engine {
 /// Whether a restart is scheduled, or the program just exited and the restart policy has not been applied yet.
 fn may_restart(slot: &Slot) -> bool {
     let has_policy = slot.record().config.restart != RestartPolicy::No;
-    (has_policy && matches!(slot.current(), ContainerState::Running { .. })) || locked(&slot.data).pending.is_some()
+    (has_policy && matches!(slot.current(), ContainerState::Running { .. })) || slot.data.lock().pending.is_some()
 }
 
 pub(super) async fn ended_within(slot: &Slot, span: Duration) -> bool {

@@ -8,7 +8,7 @@ use stack_shim::protocol::Request;
 use super::Supervisor;
 use super::events::subject_of;
 use super::health_store::HealthFile;
-use super::{Deletion, RemoveOptions, Slot, locked, now, report};
+use super::{Deletion, RemoveOptions, Slot, now, report};
 use crate::cgroup;
 use crate::container::{
     ContainerState, EventKind, ExitStatus, HealthState, Prober, Record, RecordedState, RemoveError, Shim,
@@ -39,7 +39,7 @@ impl Supervisor<'_> {
             move |state: HealthState| {
                 let Some(slot) = slot.upgrade() else { return };
                 let subject = subject_of(&slot.record());
-                let mut data = locked(&slot.data);
+                let mut data = slot.data.lock();
                 // Ignore a probe that the container's exit interrupted.
                 if data.prober.is_none() {
                     return;
@@ -56,7 +56,7 @@ impl Supervisor<'_> {
         let prober =
             Prober::start(self.engine.inner.launcher.clone(), record, pid, running_for, initial.clone(), reporter);
         {
-            let mut data = locked(&slot.data);
+            let mut data = slot.data.lock();
             data.health = prober.is_some().then_some(initial);
             data.prober = prober;
         }
@@ -92,7 +92,7 @@ impl Supervisor<'_> {
             self.engine.inner.metrics.out_of_memory.inc();
         }
         {
-            let mut data = locked(&slot.data);
+            let mut data = slot.data.lock();
             data.prober = None;
             data.health = None;
             data.pause = None;
@@ -134,7 +134,7 @@ impl Supervisor<'_> {
     pub(super) async fn record_end(self, slot: &Slot, status: ExitStatus) {
         let record = Record { state: RecordedState::Exited(status.clone()), ..(*slot.record()).clone() };
         let id = record.id.clone();
-        locked(&slot.data).record = Arc::new(record.clone());
+        slot.data.lock().record = Arc::new(record.clone());
         for volume in crate::container::volumes(&id, &record.config, &record.image) {
             self.engine.volumes().note_use(&volume.name);
         }

@@ -2,8 +2,9 @@
 //! while the data is being replaced or moved.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 /// The claims on all volumes of a host.
@@ -40,7 +41,7 @@ pub struct ExclusiveClaim {
 impl Claims {
     fn all(&self) -> MutexGuard<'_, HashMap<String, Claimed>> {
         // Each change completes before anything can panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns `None` if the volume has an exclusive claim.

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::{RECORD, Volume, VolumeError, Volumes};
 
@@ -20,10 +21,6 @@ pub(super) struct Tracking {
     standbys: tokio::sync::Notify,
 }
 
-fn lock(names: &Mutex<BTreeSet<String>>) -> MutexGuard<'_, BTreeSet<String>> {
-    names.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Volumes {
     /// Incremented after each change to a volume's record.
     #[must_use]
@@ -32,7 +29,7 @@ impl Volumes {
     }
 
     pub(super) fn note_change(&self, name: &str) {
-        lock(&self.tracking.removed).remove(name);
+        self.tracking.removed.lock().remove(name);
         self.tracking.version.fetch_add(1, Ordering::Release);
     }
 
@@ -49,18 +46,18 @@ impl Volumes {
 
     /// Sets the volumes to retain even if no container uses them.
     pub fn keep(&self, names: &BTreeSet<String>) {
-        lock(&self.tracking.kept).clone_from(names);
+        self.tracking.kept.lock().clone_from(names);
     }
 
     /// See [`Volumes::keep`].
     #[must_use]
     pub fn is_kept(&self, name: &str) -> bool {
-        lock(&self.tracking.kept).contains(name)
+        self.tracking.kept.lock().contains(name)
     }
 
     /// Records that a user deliberately removed a volume.
     pub(super) fn note_removal(&self, name: &str) {
-        let mut removed = lock(&self.tracking.removed);
+        let mut removed = self.tracking.removed.lock();
         if removed.len() >= MAX_REMOVED {
             removed.clear();
         }
@@ -71,7 +68,7 @@ impl Volumes {
     /// The volumes that users have removed since the daemon started, unless recreated.
     #[must_use]
     pub fn removed(&self) -> BTreeSet<String> {
-        lock(&self.tracking.removed).clone()
+        self.tracking.removed.lock().clone()
     }
 
     /// Durably raises [`Volume::generation`].
@@ -118,7 +115,7 @@ impl Volumes {
     fn update(&self, name: &str, change: impl FnOnce(&mut Volume)) -> Result<(), VolumeError> {
         // Two tasks that share the volume must not undo each other's changes.
         static WRITING: Mutex<()> = Mutex::new(());
-        let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = WRITING.lock();
         let _not_replaced = self.claim_read(name).ok_or_else(|| VolumeError::Busy { name: name.to_owned() })?;
         let before = self.inspect(name)?;
         let mut volume = before.clone();

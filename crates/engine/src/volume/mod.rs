@@ -6,9 +6,10 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 mod claims;
@@ -296,7 +297,7 @@ impl Volumes {
                 Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::ENOTEMPTY)) => {
                     // Or a concurrent call has won, and the cluster may already know the id of its volume.
                     static REPAIRING: Mutex<()> = Mutex::new(());
-                    let _repairing = REPAIRING.lock().unwrap_or_else(PoisonError::into_inner);
+                    let _repairing = REPAIRING.lock();
                     if record.exists() && data.is_dir() {
                         return Ok(false);
                     }

@@ -5,9 +5,9 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use nix::mount::{MntFlags, mount, umount2};
+use parking_lot::Mutex;
 
 use super::options::MountSource;
 use stack_faults::crash_point;
@@ -22,7 +22,7 @@ pub struct Mounts {
 impl Mounts {
     /// Adds a container as a user, and mounts the volume at `data` if needed.
     pub fn take(&self, volume: &str, container: &str, source: &MountSource, data: &Path) -> io::Result<()> {
-        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users = self.users.lock();
         if !is_mounted(data)? {
             let kind = (!source.kind.is_empty()).then_some(source.kind.as_str());
             let text = (!source.data.is_empty()).then_some(source.data.as_str());
@@ -45,7 +45,7 @@ impl Mounts {
 
     /// Releases a container's volumes and unmounts the unused ones. Continues past failures.
     pub fn leave(&self, container: &str, data: impl Fn(&str) -> PathBuf) -> Vec<String> {
-        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users = self.users.lock();
         let mut failures = Vec::new();
         users.retain(|volume, containers| {
             containers.remove(container);
@@ -65,7 +65,7 @@ impl Mounts {
 
     /// Unmounts unused volumes under `root`, which a previous process may have left.
     pub fn sweep(&self, root: &Path) -> Vec<String> {
-        let users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let users = self.users.lock();
         let mounted = match mountpoints() {
             Ok(mounted) => mounted,
             Err(error) => return vec![format!("could not read this host's mounts: {error}")],

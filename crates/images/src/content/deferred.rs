@@ -7,7 +7,8 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 const MARKER: &str = "unsynced";
 
@@ -47,7 +48,7 @@ impl Deferred {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // Ignore poisoning: a panic cannot leave the state inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Whether a previous process exited with unsynced content.

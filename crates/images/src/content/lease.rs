@@ -2,8 +2,9 @@
 //! downloads have no owner.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use stack_oci::Digest;
 
 /// The set of active leases. Cheap to clone; clones share the same state.
@@ -35,7 +36,7 @@ impl Leases {
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Digest, usize>> {
         // Ignore poisoning: a panic cannot leave a count inconsistent.
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock()
     }
 }
 

@@ -1,9 +1,9 @@
 //! Tracks unreachable mirrors, so that a pull waits for the timeout once instead of once per manifest and layer.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::session::lock;
+use parking_lot::Mutex;
 
 const BACKOFF: Duration = Duration::from_secs(60);
 
@@ -13,14 +13,14 @@ pub(super) struct MirrorBackoff(Arc<Mutex<Option<Instant>>>);
 
 impl MirrorBackoff {
     pub(super) fn is_active(&self) -> bool {
-        lock(&self.0).is_some_and(|since| since.elapsed() < BACKOFF)
+        self.0.lock().is_some_and(|since| since.elapsed() < BACKOFF)
     }
 
     pub(super) fn start(&self) {
-        *lock(&self.0) = Some(Instant::now());
+        *self.0.lock() = Some(Instant::now());
     }
 
     pub(super) fn reset(&self) {
-        *lock(&self.0) = None;
+        *self.0.lock() = None;
     }
 }

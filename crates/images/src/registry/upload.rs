@@ -9,7 +9,7 @@ use reqwest::{Method, Response, StatusCode, Url};
 use tokio_util::io::ReaderStream;
 
 use super::error::PullError;
-use super::session::{Endpoint, Failure, MAX_BACKOFF, MakeBody, Session, host_and_port, is_plain_allowed, lock};
+use super::session::{Endpoint, Failure, MAX_BACKOFF, MakeBody, Session, host_and_port, is_plain_allowed};
 use stack_oci::Digest;
 
 /// Read chunk size in bytes.
@@ -200,7 +200,7 @@ impl Session<'_> {
         what: &str,
     ) -> Result<Response, Failure> {
         let endpoint = self.registry().map_err(Failure::Final)?;
-        let bases = lock(&endpoint.bases).clone();
+        let bases = endpoint.bases.lock().clone();
         let bad =
             |problem: String| Failure::Final(PullError::BadRedirect { registry: endpoint.shown.clone(), problem });
         if bases.iter().any(|base| base.origin() == url.origin()) {

@@ -9,7 +9,9 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// The first project id to allocate. Lower ids are left to administrators and other container engines.
 const FIRST_PROJECT_ID: u32 = 1_000_000;
@@ -139,7 +141,7 @@ impl ProjectQuotas {
 
     fn taken(&self) -> MutexGuard<'_, BTreeSet<u32>> {
         // Ignore poisoning: a panic cannot leave the set inconsistent.
-        self.inner.taken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.taken.lock()
     }
 
     fn failed(&self, action: &'static str) -> impl FnOnce(io::Error) -> SizeLimitError + use<> {

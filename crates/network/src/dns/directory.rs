@@ -1,8 +1,9 @@
 //! The published names: an immutable snapshot that is replaced as a whole.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use super::client::Client;
@@ -75,7 +76,7 @@ impl Directory {
     }
 
     fn change(&self, layer: Layer, change: impl FnOnce(&HashMap<String, Arc<Zone>>) -> HashMap<String, Arc<Zone>>) {
-        let mut published = self.published.write().unwrap_or_else(PoisonError::into_inner);
+        let mut published = self.published.write();
         let mut after = Published::clone(&published);
         let zones = &mut after.layers[layer as usize];
         *zones = change(zones);
@@ -99,6 +100,6 @@ impl Directory {
     /// The currently published names.
     pub(crate) fn snapshot(&self) -> Arc<Published> {
         // The snapshot is replaced in a single assignment, so a panic cannot leave it inconsistent.
-        Arc::clone(&self.published.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.published.read())
     }
 }

@@ -4,11 +4,12 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use hickory_proto::op::ResponseCode;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
 
 use super::cache::{Cache, Key};
@@ -99,12 +100,12 @@ impl Forwarder {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Each change is a single insertion or removal, so a panic cannot leave the state inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The route to the host's nameservers. Reloads resolv.conf if it changed.
     pub fn host_route(&self) -> Route {
-        let mut host = self.host.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut host = self.host.lock();
         let now = Instant::now();
         if host.looked_at.is_none_or(|then| now.saturating_duration_since(then) >= FILE_INTERVAL) {
             host.looked_at = Some(now);

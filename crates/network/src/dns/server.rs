@@ -7,12 +7,13 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::DNSClass;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -156,7 +157,7 @@ impl NameServers {
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Served>> {
         // Each change is a single insertion or removal, so a panic cannot leave the map inconsistent.
-        self.served.lock().unwrap_or_else(PoisonError::into_inner)
+        self.served.lock()
     }
 
     /// Serves a container at 127.0.0.11:53 in its network namespace, whose loopback interface must be up. Replaces any
@@ -234,7 +235,7 @@ impl NameServers {
         let served = self.lock();
         let Some(served) = served.get(id) else { return false };
         let asker = ClientRoute::new(client, &served.container.netns);
-        *served.container.asker.write().unwrap_or_else(PoisonError::into_inner) = asker;
+        *served.container.asker.write() = asker;
         true
     }
 
@@ -273,7 +274,7 @@ impl Container {
             }
         };
         self.metrics.queries.inc();
-        let asker = Arc::clone(&self.asker.read().unwrap_or_else(PoisonError::into_inner));
+        let asker = Arc::clone(&self.asker.read());
         let reply = match self.find(&asker.client, &asked) {
             LookupResult::Records(data) => Reply::found(&asked, data, self.time_to_live),
             LookupResult::NoSuchName => Reply::absent(),

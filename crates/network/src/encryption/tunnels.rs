@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use stack_tunnel::PublicKey;
 use stack_tunnel::protocol::{PeerState, Settings};
 
@@ -121,7 +121,7 @@ impl Tunnels {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Slot, Vec<PeerState>>> {
         // Every change is a single insertion or removal.
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers.lock()
     }
 
     /// Reconciles the tunnels; `None` removes them all. Idempotent; returns whether anything changed.

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use stack_netlink::nftables::Table;
 
 use super::difference::Step;
@@ -216,7 +217,7 @@ impl Tables {
         networks: Vec<String>,
     ) -> Arc<Table> {
         // The cache is insert-only, so a panic cannot leave it inconsistent.
-        let mut built = self.built.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut built = self.built.lock();
         let is_of = |(had, had_lost): &(_, _)| Arc::ptr_eq(had, desired) && Arc::ptr_eq(had_lost, lost);
         if !built.of.as_ref().is_some_and(is_of) {
             built.tables.clear();

@@ -7,10 +7,11 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use parking_lot::{Mutex, MutexGuard};
 use stack_netlink::Rtnetlink;
 use stack_netlink::nftables::Table;
 
@@ -120,7 +121,7 @@ impl Overlay {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         // Every change is a single assignment or insertion, so a panic cannot leave the state inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Registers all containers with overlay interfaces that predate this process. Call it once, before setting the

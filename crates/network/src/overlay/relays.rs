@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6, TcpListener};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::socket::sockopt::{self, Ip6tOriginalDst, OriginalDst};
@@ -16,6 +16,7 @@ use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockProtocol, SockType, SockaddrStorage, bind, getsockopt, listen, setsockopt,
     socket,
 };
+use parking_lot::Mutex;
 use ppp::v2;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
@@ -80,7 +81,7 @@ impl Relays {
 
     /// Starts, updates and stops relays. Returns the networks with each relayed port redirected to its relay.
     pub fn arrange(&self, overlays: Overlays, failures: &mut Vec<OverlayFailure>) -> Overlays {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         let mut arranged = overlays;
         let mut desired = BTreeSet::new();
         for network in arranged.networks.values_mut() {

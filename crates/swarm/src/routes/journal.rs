@@ -1,10 +1,11 @@
 //! Recent events in the `swarm` scope, generated once for all clients.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use parking_lot::Mutex;
 use stack_docker_api::ClusterEvents;
 use stack_planner::State;
 use tokio::sync::broadcast;
@@ -53,7 +54,7 @@ impl Journal {
         if messages.is_empty() {
             return;
         }
-        let mut past = self.past.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut past = self.past.lock();
         past.extend(messages.iter().cloned());
         let surplus = past.len().saturating_sub(KEPT);
         past.drain(..surplus);
@@ -63,7 +64,7 @@ impl Journal {
 
     /// The events since a time in nanoseconds, and a receiver for all later ones, without a gap.
     pub fn since(&self, time: u64) -> ClusterEvents {
-        let past = self.past.lock().unwrap_or_else(PoisonError::into_inner);
+        let past = self.past.lock();
         (past.iter().filter(|message| message.time() >= time).cloned().collect(), self.coming.subscribe())
     }
 }

@@ -2,9 +2,10 @@
 //! still use.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use stack_model::{DesiredState, FileKind, StackName};
 use stack_planner::State;
 
@@ -26,7 +27,7 @@ pub struct Departed(Arc<Mutex<HashMap<String, Instant>>>);
 impl Departed {
     /// Records that a service of this stack is being removed.
     pub fn note(&self, state: &State, stack: &StackName) {
-        let mut ids = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ids = self.0.lock();
         ids.retain(|_, since| since.elapsed() < RETENTION);
         let own = state.networks.iter().filter(|(_, network)| network.stack.as_ref() == Some(stack));
         ids.extend(own.map(|(name, _)| (overlay_id(name), Instant::now())));
@@ -34,7 +35,7 @@ impl Departed {
 
     /// Whether a missing network was recorded here. Returns true only once.
     pub fn take(&self, id: &str) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(id).is_some()
+        self.0.lock().remove(id).is_some()
     }
 }
 

@@ -1,10 +1,11 @@
 //! A response cache. Most clients repeat the same request every few seconds, and little changes in between.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::http::{Uri, header};
 use axum::response::{IntoResponse as _, Response};
+use parking_lot::Mutex;
 use serde::Serialize;
 use stack_model::ServiceKey;
 use stack_planner::{Service, State};
@@ -31,7 +32,7 @@ impl ResponseCache {
         address: Uri,
         documents: impl Fn(&'a ServiceKey, &'a Service) -> Vec<T>,
     ) -> Result<Response, ApiError> {
-        let kept = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = || self.0.lock();
         let previous = kept().iter().find(|(of, _)| *of == address).map(|(_, listing)| Arc::clone(listing));
         let listing = match previous {
             Some(previous) if previous.is_of(state) => previous,

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use stack_engine::container::{Container, ContainerId, ContainerMountSource, ContainerState};
 use stack_model::inventory::{is_data_path, is_local_file_system, is_system_path};
 
@@ -48,16 +48,11 @@ impl HostPaths {
             let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
             paths.map(|path| (path.clone(), is_local(&mountinfo, path))).collect()
         };
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(container.id.clone())
-            .or_insert_with(look_up)
-            .clone()
+        self.0.lock().entry(container.id.clone()).or_insert_with(look_up).clone()
     }
 
     pub(crate) fn forget(&self, container: &ContainerId) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(container);
+        self.0.lock().remove(container);
     }
 }
 

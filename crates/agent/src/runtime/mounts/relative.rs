@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use stack_api::error::full_text;
 use stack_engine::container::{Container, ContainerConfig, ContainerId, ContainerMountSource, ContainerState};
 use stack_engine::{Engine, ImageFiles};
@@ -87,7 +88,7 @@ impl RelativeVolumes {
     }
 
     fn known(&self) -> MutexGuard<'_, VolumesState> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     async fn lock(&self, volume: &str) -> io::Result<Locked> {

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufReader, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::{Extension, Json};
 use futures::StreamExt as _;
+use parking_lot::{Mutex, MutexGuard};
 use stack_api::ErrorCode;
 use stack_api::error::full_text;
 use stack_api::standby::{ChangesQuery, OfferRoundRequest, OfferedVolume, RoundMode, RoundOffer};
@@ -138,7 +139,7 @@ impl Sender {
     }
 
     fn rounds(&self) -> MutexGuard<'_, Rounds> {
-        self.rounds.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rounds.lock()
     }
 
     fn volumes(

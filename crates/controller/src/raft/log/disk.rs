@@ -5,7 +5,9 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// Numbered files in one directory. File content is durable only after `sync` returns, and creation or removal only
 /// after `sync_directory`.
@@ -52,7 +54,7 @@ impl HostDisk {
     }
 
     fn file(&self, number: u64) -> io::Result<Arc<File>> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         if let Some(file) = open.get(&number) {
             return Ok(Arc::clone(file));
         }
@@ -77,7 +79,7 @@ impl Disk for HostDisk {
 
     fn create(&self, number: u64) -> io::Result<()> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(self.path(number))?;
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).insert(number, Arc::new(file));
+        self.open.lock().insert(number, Arc::new(file));
         Ok(())
     }
 
@@ -102,7 +104,7 @@ impl Disk for HostDisk {
     }
 
     fn remove(&self, number: u64) -> io::Result<()> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
+        self.open.lock().remove(&number);
         std::fs::remove_file(self.path(number))
     }
 }

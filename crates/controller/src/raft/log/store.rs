@@ -6,12 +6,13 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use parking_lot::{Mutex, MutexGuard};
 use stack_keyring::{Keyring, key_of};
 use tokio::sync::{oneshot, watch};
 
@@ -57,7 +58,7 @@ struct Inner {
 
 impl<D> Shared<D> {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 
@@ -129,7 +130,7 @@ impl<D: Disk> LogStore<D> {
                 drop(lock);
             })
             .map_err(|source| OpenLogError::Disk { action: "start the writer".to_owned(), source })?;
-        *shared.writer.lock().unwrap_or_else(PoisonError::into_inner) = Some(writer);
+        *shared.writer.lock() = Some(writer);
         Ok(Self { shared })
     }
 
@@ -163,7 +164,7 @@ impl<D: Disk> LogStore<D> {
     pub async fn close(&self) {
         // If the writer has already exited, there is nothing left to write.
         let _ = self.shared.lock().work.send(Work::Close);
-        let writer = self.shared.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let writer = self.shared.writer.lock().take();
         if let Some(writer) = writer {
             let joined = tokio::task::spawn_blocking(move || writer.join()).await;
             if !matches!(joined, Ok(Ok(()))) {

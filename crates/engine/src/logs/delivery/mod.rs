@@ -8,9 +8,10 @@ mod tls;
 use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use stack_shim::log_record::{HEAD, TAIL};
 use tokio::sync::watch;
@@ -49,12 +50,12 @@ struct StatusData {
 
 impl Status {
     fn change(&self, change: impl FnOnce(&mut StatusData)) {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.0.lock());
     }
 
     /// Human-readable problems. Empty if all is well.
     pub fn problems(&self) -> Vec<String> {
-        let reported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let reported = self.0.lock();
         let mut all: Vec<String> = reported.problem.iter().cloned().collect();
         if reported.lost.files > 0 {
             all.push(format!(

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Mutex;
 
 use openraft::EntryPayload;
 use openraft::impls::leader_id_adv::LeaderId;
+use parking_lot::Mutex;
 use proptest::prelude::*;
 
 use super::*;
@@ -61,7 +61,7 @@ struct SimulatedDisk(Mutex<Simulated>);
 
 impl SimulatedDisk {
     fn change<T>(&self, change: impl FnOnce(&mut Simulated) -> io::Result<T>) -> io::Result<T> {
-        let mut simulated = self.0.lock().unwrap();
+        let mut simulated = self.0.lock();
         if let Some(left) = &mut simulated.operations_left {
             if *left == 0 {
                 return Err(io::Error::other("the host has crashed"));
@@ -73,7 +73,7 @@ impl SimulatedDisk {
 
     /// The disk's content after a crash. `keep` decides which unsynced changes survive.
     fn crash(&self, mut keep: impl FnMut() -> bool) -> Self {
-        let mut simulated = self.0.lock().unwrap();
+        let mut simulated = self.0.lock();
         let mut files = std::mem::take(&mut simulated.files);
         files.retain(|_, file| file.name_is_durable || keep());
         for (number, file) in std::mem::take(&mut simulated.removed) {
@@ -92,7 +92,7 @@ impl SimulatedDisk {
 
 impl Disk for SimulatedDisk {
     fn list(&self) -> io::Result<Vec<u64>> {
-        Ok(self.0.lock().unwrap().files.keys().copied().collect())
+        Ok(self.0.lock().files.keys().copied().collect())
     }
 
     fn create(&self, number: u64) -> io::Result<()> {
@@ -106,14 +106,14 @@ impl Disk for SimulatedDisk {
     }
 
     fn read(&self, number: u64) -> io::Result<Vec<u8>> {
-        let length = self.0.lock().unwrap().files.get(&number).ok_or(io::ErrorKind::NotFound)?.length;
+        let length = self.0.lock().files.get(&number).ok_or(io::ErrorKind::NotFound)?.length;
         let mut buffer = vec![0; length];
         self.read_at(number, 0, &mut buffer)?;
         Ok(buffer)
     }
 
     fn read_at(&self, number: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let simulated = self.0.lock().unwrap();
+        let simulated = self.0.lock();
         let file = simulated.files.get(&number).ok_or(io::ErrorKind::NotFound)?;
         let offset = usize::try_from(offset).unwrap();
         if offset + buffer.len() > file.length {
@@ -272,7 +272,7 @@ proptest! {
         survival in proptest::collection::vec(any::<bool>(), 1..64),
     ) {
         let disk = Arc::new(SimulatedDisk::default());
-        disk.0.lock().unwrap().operations_left = Some(crash_after);
+        disk.0.lock().operations_left = Some(crash_after);
         let (states, acknowledged) = run(&disk, &actions, 4096);
         let mut survival = survival.into_iter().cycle();
         let mut after = Arc::new(disk.crash(|| survival.next().unwrap()));
@@ -302,7 +302,7 @@ proptest! {
         survival in proptest::collection::vec(any::<bool>(), 1..64),
     ) {
         let disk = Arc::new(SimulatedDisk::default());
-        disk.0.lock().unwrap().operations_left = Some(crash_after);
+        disk.0.lock().operations_left = Some(crash_after);
         run(&disk, &first, 4096);
         let mut survival = survival.into_iter().cycle();
         let disk = Arc::new(disk.crash(|| survival.next().unwrap()));
@@ -338,7 +338,7 @@ fn a_crash_while_segments_are_removed_leaves_no_gap() {
         journal.write(&[Record::Purge(log_id(1, 18))]).unwrap();
         journal.sync().unwrap();
         assert!(disk.list().unwrap().len() > 3);
-        disk.0.lock().unwrap().operations_left = Some(crash_after);
+        disk.0.lock().operations_left = Some(crash_after);
         let _ = journal.remove_through(18);
         let mut survival = survival.into_iter().cycle();
         let after = Arc::new(disk.crash(|| survival.next().unwrap()));
