@@ -66,7 +66,7 @@ impl Files {
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
             let keeps = entry.file_name().to_str().is_some_and(|name| names.contains(name));
             if !keeps && let Err(error) = fs::remove_dir_all(entry.path()) {
-                tracing::warn!(%error, path = %entry.path().display(), "could not remove the files of a finished task");
+                tracing::warn!(error = stack_faults::full_text(&error), path = %entry.path().display(), "could not remove the files of a finished task");
             }
         }
     }
@@ -82,7 +82,7 @@ impl Files {
     pub(crate) fn remove(&self, task: TaskId) {
         match fs::remove_dir_all(self.root.join(task.to_string())) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(%error, %task, "could not remove the files of a removed container");
+                tracing::warn!(error = stack_faults::full_text(&error), %task, "could not remove the files of a removed container");
             }
             _ => {}
         }

@@ -347,7 +347,10 @@ impl Session {
                         return;
                     }
                     if failures == FAILURES_BEFORE_WARNING {
-                        tracing::warn!(%error, "no controller accepts this node's heartbeats; its tasks keep running");
+                        tracing::warn!(
+                            error = stack_faults::full_text(&error),
+                            "no controller accepts this node's heartbeats; its tasks keep running"
+                        );
                     }
                     // Try another controller before the next regular tick.
                     interval.reset_after(pause.min(every));
@@ -376,7 +379,10 @@ impl Session {
             };
             if response.reconcile {
                 if let Err(error) = self.reconcile().await {
-                    tracing::warn!(%error, "the restored cluster did not accept this host's state; its tasks keep running");
+                    tracing::warn!(
+                        error = stack_faults::full_text(&error),
+                        "the restored cluster did not accept this host's state; its tasks keep running"
+                    );
                     pause.wait().await;
                 }
                 continue;
@@ -412,12 +418,12 @@ impl Session {
                 Err(error @ LedgerError::Stale { .. }) => {
                     // This controller is lagging, or leads a group that a recovery has superseded. Another may be more
                     // current.
-                    tracing::warn!(%error);
+                    tracing::warn!(error = stack_faults::full_text(&error));
                     pause.wait().await;
                     self.turn_to_next();
                 }
                 Err(error) => {
-                    tracing::error!(%error, "the assignment is not for this host");
+                    tracing::error!(error = stack_faults::full_text(&error), "the assignment is not for this host");
                     pause.wait().await;
                 }
             }

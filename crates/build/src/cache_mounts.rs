@@ -41,7 +41,7 @@ impl Drop for Used {
         // Measuring a large directory is slow, so do it in the background.
         std::thread::spawn(move || {
             if let Err(error) = note(&path, id) {
-                tracing::warn!(%error, "could not record the size of a cache mount");
+                tracing::warn!(error = stack_faults::full_text(&error), "could not record the size of a cache mount");
             }
         });
     }

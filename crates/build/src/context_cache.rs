@@ -27,7 +27,7 @@ pub fn digests(kept: &Path) -> Digests {
 pub fn take(kept: &Path, to: &Path) {
     match fs::rename(kept, to) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, "cannot reuse the files of a previous build");
+            tracing::warn!(error = stack_faults::full_text(&error), "cannot reuse the files of a previous build");
         }
         _ => {}
     }
@@ -41,7 +41,10 @@ pub fn put(from: &Path, kept: &Path, digests: Option<&Digests>) {
         // Eviction is based on when the build ended.
         let _ = fs::File::open(kept).and_then(|directory| directory.set_modified(SystemTime::now()));
         if let Some(Err(error)) = digests.map(|digests| digests.write(&kept.with_extension(DIGESTS))) {
-            tracing::warn!(%error, "could not save file digests; the next build will read all files again");
+            tracing::warn!(
+                error = stack_faults::full_text(&error),
+                "could not save file digests; the next build will read all files again"
+            );
         }
         // Trim in the background, because some disks take minutes to remove 100,000 files.
         let parent = parent.to_owned();
@@ -56,7 +59,7 @@ pub fn trim(parent: &Path) {
     all.sort();
     for (_, path) in all.iter().take(all.len().saturating_sub(MAX_CONTEXTS)) {
         if let Err(error) = remove(path) {
-            tracing::warn!(%error, "could not remove the files of an old build");
+            tracing::warn!(error = stack_faults::full_text(&error), "could not remove the files of an old build");
         }
         let _ = fs::remove_file(path.with_extension(DIGESTS));
     }
@@ -79,7 +82,7 @@ pub fn remove_leftovers(parent: &Path) {
     for path in paths(parent).filter(|path| path.extension().is_some()).filter(is_left) {
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         if let Err(error) = removed {
-            tracing::warn!(%error, "could not remove the files of an old build");
+            tracing::warn!(error = stack_faults::full_text(&error), "could not remove the files of an old build");
         }
     }
 }

@@ -309,23 +309,23 @@ impl Builder {
                 std::fs::set_permissions(&self.directory, std::os::unix::fs::PermissionsExt::from_mode(0o700))
             };
             if let Err(error) = private() {
-                tracing::warn!(%error, "could not create the build directory");
+                tracing::warn!(error = stack_faults::full_text(&error), "could not create the build directory");
             }
             context_cache::remove_leftovers(&self.kept());
             context_cache::remove_leftovers(&self.cache.mounts);
             context_cache::trim(&self.kept());
             if let Err(error) = secrets::remove_leftovers(&self.secrets()) {
-                tracing::warn!(%error, "could not remove old build secrets");
+                tracing::warn!(error = stack_faults::full_text(&error), "could not remove old build secrets");
             }
             match std::fs::remove_dir_all(self.contexts()) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(%error, "could not remove old build contexts");
+                    tracing::warn!(error = stack_faults::full_text(&error), "could not remove old build contexts");
                 }
                 _ => {}
             }
             // Recreate the contexts directory now, so that an idle host always has the same directory layout.
             if let Err(error) = std::fs::create_dir_all(self.contexts()) {
-                tracing::warn!(%error, "could not create the build context directory");
+                tracing::warn!(error = stack_faults::full_text(&error), "could not create the build context directory");
             }
         };
         self.cleaned.get_or_init(clean).await;
@@ -433,8 +433,11 @@ impl Builder {
     /// The host's address on the default `RUN` network. Creates the network if needed.
     pub async fn host_gateway(&self) -> Option<String> {
         let network = self.engine.networks().create_network(run::NETWORK).await;
-        let network =
-            network.inspect_err(|error| tracing::warn!(%error, "`host-gateway` is unavailable for builds")).ok()?;
+        let network = network
+            .inspect_err(|error| {
+                tracing::warn!(error = stack_faults::full_text(&error), "`host-gateway` is unavailable for builds")
+            })
+            .ok()?;
         network.pools().next().map(|pool| pool.gateway.to_string())
     }
 

@@ -159,7 +159,9 @@ impl Received {
         match tokio::task::spawn_blocking(work).await {
             Ok(Ok(0)) | Err(_) => {}
             Ok(Ok(bytes)) => tracing::info!(bytes, "removed unused build files"),
-            Ok(Err(error)) => tracing::warn!(%error, "could not remove unused build files"),
+            Ok(Err(error)) => {
+                tracing::warn!(error = stack_faults::full_text(&error), "could not remove unused build files")
+            }
         }
     }
 }

@@ -104,7 +104,7 @@ impl Drop for Private {
     fn drop(&mut self) {
         self.agents.clear();
         if let Err(error) = remove(&self.path, self.is_mounted) {
-            tracing::warn!(%error, path = %self.path.display(), "could not remove the secrets of a build step");
+            tracing::warn!(error = stack_faults::full_text(&error), path = %self.path.display(), "could not remove the secrets of a build step");
         }
     }
 }

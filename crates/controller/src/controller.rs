@@ -71,7 +71,10 @@ fn stay_certified(store: &Store, credentials: &Credentials, state_directory: &Pa
         }
         Ok(false) => {}
         Err(error) => {
-            tracing::error!(%error, "the node's certificate is no longer valid, and issuing a new one failed")
+            tracing::error!(
+                error = stack_api::error::full_text(&error),
+                "the node's certificate is no longer valid, and issuing a new one failed"
+            )
         }
     }
 }
@@ -172,7 +175,10 @@ impl Controller {
         let control = self.control.lock().take();
         let Some(control) = control else { return };
         if let Err(error) = control.await {
-            tracing::error!(%error, "the leader's background tasks did not shut down cleanly");
+            tracing::error!(
+                error = stack_api::error::full_text(&error),
+                "the leader's background tasks did not shut down cleanly"
+            );
         }
         self.store.hand_over().await;
         self.store.shutdown().await;

@@ -53,7 +53,7 @@ pub async fn recover_alone(
     let renewed = NodeIdentity { raft_id: Some(raft_id), controllers: vec![address], ..identity.clone() };
     renewed.save(state_directory)?;
     if let Err(error) = std::fs::remove_dir_all(store::directory_of(state_directory, previous)) {
-        tracing::warn!(%error, "could not remove the previous raft log");
+        tracing::warn!(error = stack_api::error::full_text(&error), "could not remove the previous raft log");
     }
     Ok(renewed)
 }
@@ -150,7 +150,7 @@ pub async fn join_again(
     if let Some(raft_id) = previous.raft_id.filter(|raft_id| identity.raft_id != Some(*raft_id))
         && let Err(error) = std::fs::remove_dir_all(store::directory_of(state_directory, raft_id))
     {
-        tracing::warn!(%error, "could not remove the previous raft log");
+        tracing::warn!(error = stack_api::error::full_text(&error), "could not remove the previous raft log");
     }
     Ok(Some(identity))
 }

@@ -86,7 +86,7 @@ impl Mounts {
         if std::mem::take(&mut *used)
             && let Err(error) = unmount_below(&self.layers)
         {
-            tracing::warn!(%error, "could not unmount image layers");
+            tracing::warn!(error = stack_faults::full_text(&error), "could not unmount image layers");
         }
     }
 }

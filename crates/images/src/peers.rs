@@ -210,7 +210,7 @@ impl<'a> Sources<'a> {
                     // The receiver failed and reports its own error.
                     Ok(false) => return (senders, Err(PullError::Interrupted)),
                     Err(error) => {
-                        tracing::info!(%error, host = peer.id, %digest, done, size, "a peer stopped sending a layer; resuming from another source");
+                        tracing::info!(error = stack_faults::full_text(&error), host = peer.id, %digest, done, size, "a peer stopped sending a layer; resuming from another source");
                     }
                 }
                 tried.push(peer);
@@ -357,7 +357,7 @@ impl ImageStore {
                     return Ok(());
                 }
                 (Err(error), _) => {
-                    tracing::info!(%error, host = peer.id, digest = %requested.blob, "could not copy a blob from a peer")
+                    tracing::info!(error = stack_faults::full_text(&error), host = peer.id, digest = %requested.blob, "could not copy a blob from a peer")
                 }
                 (Ok(_), Err(StoreFailure::WrongDigest { .. })) => {
                     report_corrupt(peers.as_ref(), &requested, vec![peer.clone()]);

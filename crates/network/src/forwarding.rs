@@ -87,7 +87,10 @@ impl Networks {
                 }
                 let _ = self.closed.set(found.closed);
             }
-            Err(error) => tracing::warn!(%error, "could not determine whether IP forwarding was already enabled"),
+            Err(error) => tracing::warn!(
+                error = stack_faults::full_text(&error),
+                "could not determine whether IP forwarding was already enabled"
+            ),
         }
     }
 }

@@ -96,7 +96,7 @@ async fn accept(stop: &CancellationToken, listener: &TcpListener) -> Option<(Tcp
         match stop.run_until_cancelled(listener.accept()).await? {
             Ok(connection) => return Some(connection),
             Err(error) => {
-                tracing::warn!(%error, "the registry cannot accept a connection");
+                tracing::warn!(error = stack_faults::full_text(&error), "the registry cannot accept a connection");
                 stop.run_until_cancelled(tokio::time::sleep(Duration::from_millis(100))).await?;
             }
         }
@@ -111,7 +111,7 @@ async fn tls_handshake(stream: TcpStream, address: SocketAddr, acceptor: &TlsAcc
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => Some(stream),
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-            tracing::info!(%address, reason = %error, "refused: the TLS handshake with the registry failed");
+            tracing::info!(%address, reason = stack_faults::full_text(&error), "refused: the TLS handshake with the registry failed");
             None
         }
         Ok(Err(error)) => {

@@ -317,7 +317,9 @@ impl Inner {
             match published {
                 Ok(()) => self.mirror.mark_published(name, &found, tags),
                 // Publishing is retried when the next blob or tag is stored.
-                Err(error) => tracing::warn!(name, %error, "could not publish a mirrored image to the cluster"),
+                Err(error) => {
+                    tracing::warn!(name, error = full_text(&error), "could not publish a mirrored image to the cluster")
+                }
             }
         }
     }

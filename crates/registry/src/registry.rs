@@ -131,10 +131,10 @@ impl Registry {
     /// Runs one cleanup pass.
     pub async fn tidy(&self) {
         if let Err(error) = self.inner.expire_uploads().await {
-            tracing::warn!(%error, "could not remove expired uploads");
+            tracing::warn!(error = stack_faults::full_text(&error), "could not remove expired uploads");
         }
         if let Err(error) = self.inner.release_pins().await {
-            tracing::warn!(%error, "could not release expired registry pins");
+            tracing::warn!(error = stack_faults::full_text(&error), "could not release expired registry pins");
         }
     }
 }

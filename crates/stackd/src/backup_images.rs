@@ -104,7 +104,11 @@ impl ClusterImages {
             match self.loaded.sharing().read_from((node.id, node.address), &requested, 0).await {
                 Ok(stream) => return Ok(stream),
                 Err(error) => {
-                    tracing::warn!(%error, node = node.name, "could not fetch an image from a host for a backup")
+                    tracing::warn!(
+                        error = stack_faults::full_text(&error),
+                        node = node.name,
+                        "could not fetch an image from a host for a backup"
+                    )
                 }
             }
         }

@@ -9,7 +9,9 @@ pub fn offer(link: &Path, socket: &Path) {
     match make(link, socket) {
         Ok(true) => tracing::info!(link = %link.display(), "the Docker API is also available at this path"),
         Ok(false) => tracing::info!(link = %link.display(), "another socket exists at this path; leaving it in place"),
-        Err(error) => tracing::warn!(link = %link.display(), %error, "could not create the link to the Docker API"),
+        Err(error) => {
+            tracing::warn!(link = %link.display(), error = stack_faults::full_text(&error), "could not create the link to the Docker API")
+        }
     }
 }
 

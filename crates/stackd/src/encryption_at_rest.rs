@@ -208,7 +208,7 @@ fn convert_file(path: &Path, keyring: &Keyring) -> Result<(), EncryptionError> {
             Ok(Some(converted)) => stack_durable::write(path, stack_durable::PRIVATE, &converted),
             // Its owner knows how to continue without a corrupt file.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                tracing::warn!(path = %path.display(), %error, "could not convert a corrupt file");
+                tracing::warn!(path = %path.display(), error = stack_faults::full_text(&error), "could not convert a corrupt file");
                 Ok(())
             }
             Err(error) => Err(error),

@@ -14,7 +14,7 @@ pub fn read(directory: &Path) -> String {
     let id = new_id(rand::random());
     let written = write(&path, &id);
     if let Err(error) = written {
-        tracing::warn!(path = %path.display(), %error, "could not save the engine id; it will change on the next start");
+        tracing::warn!(path = %path.display(), error = stack_faults::full_text(&error), "could not save the engine id; it will change on the next start");
     }
     id
 }

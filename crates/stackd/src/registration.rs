@@ -43,7 +43,7 @@ impl Daemon {
             .ok_or("cannot determine the address at which other hosts reach this one: set `advertise`")?;
         let (life, kept) = incarnation::begin(&self.configuration.state_directory, address);
         if let Err(error) = kept {
-            tracing::warn!(%error, "could not save the incarnation id of this daemon");
+            tracing::warn!(error = stack_faults::full_text(&error), "could not save the incarnation id of this daemon");
         }
         Ok(life)
     }

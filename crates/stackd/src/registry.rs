@@ -278,7 +278,7 @@ impl Catalogue for ClusterCatalogue {
                 match self.loaded.sharing().read_from(host, &requested, start).await {
                     Ok(stream) => return Ok(limited(stream, end.saturating_sub(start))),
                     Err(error) => {
-                        tracing::warn!(%error, node = %host.0, %digest, "could not fetch registry content from a host");
+                        tracing::warn!(error = stack_faults::full_text(&error), node = %host.0, %digest, "could not fetch registry content from a host");
                         passed.push(host.0);
                     }
                 }

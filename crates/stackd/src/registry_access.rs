@@ -68,7 +68,7 @@ pub async fn on_registry_port(State(gate): State<Gate>, request: Request, next: 
     let directory = trust.document().map_or(&no_users, |document| &document.directory);
     match (directory.authenticate(&proof, stack_api::clock::now()), token) {
         (Err(error), _) => {
-            tracing::warn!(reason = %error, "refused: a client of the registry");
+            tracing::warn!(reason = stack_faults::full_text(&error), "refused: a client of the registry");
             reject(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", &error.to_string())
         }
         // A registry with anonymous pulls makes clients exchange their login for a bearer token.

@@ -62,7 +62,10 @@ impl Daemon {
     /// Deletes the Raft log of a demoted controller, because it contains all cluster secrets.
     fn drop_replicated_state(&self) {
         if let Err(error) = remove_leftovers(&self.configuration.state_directory) {
-            tracing::warn!(%error, "could not remove the Raft log of this demoted controller");
+            tracing::warn!(
+                error = stack_faults::full_text(&error),
+                "could not remove the Raft log of this demoted controller"
+            );
         }
     }
 }

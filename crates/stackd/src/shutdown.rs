@@ -30,7 +30,10 @@ pub async fn is_under_way() -> bool {
         // Ignore the exit code, which is nonzero for every state except `running`.
         Ok(Ok(output)) => output.stdout.trim_ascii() == b"stopping",
         Ok(Err(error)) => {
-            tracing::warn!(%error, "could not ask systemd whether the host is shutting down");
+            tracing::warn!(
+                error = stack_faults::full_text(&error),
+                "could not ask systemd whether the host is shutting down"
+            );
             false
         }
         Err(_) => {

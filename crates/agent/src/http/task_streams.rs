@@ -166,7 +166,7 @@ async fn end(engine: &Engine, process: &Process) {
         Process::OneOff(id) => {
             tracing::info!(container = %id, "the client of a container disconnected; stopping the container");
             if let Err(error) = engine.stop(id, None).await {
-                tracing::warn!(container = %id, %error, "could not stop a container");
+                tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not stop a container");
             }
         }
         Process::Container(_) => {}
@@ -182,7 +182,7 @@ async fn carry_input(engine: &Engine, process: &Process, incoming: &mut Incoming
             Ok(None) => return Left::Gone,
             Err(error) => {
                 if let ReadFrameError::Frame(error) = error {
-                    tracing::warn!(%error, "a client violated the protocol");
+                    tracing::warn!(error = stack_faults::full_text(&error), "a client violated the protocol");
                 }
                 return Left::Gone;
             }

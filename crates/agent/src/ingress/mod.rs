@@ -152,7 +152,10 @@ impl Ingress {
                     self.document.send_replace(Arc::clone(&document));
                     let save = move || stack_keyring::write(&file, serde_json::to_vec(&document)?);
                     if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
-                        tracing::warn!(%error, "could not store the routes; after a reboot they need a controller");
+                        tracing::warn!(
+                            error = full_text(&error),
+                            "could not store the routes; after a reboot they need a controller"
+                        );
                     }
                 }
                 Err(error) => {

@@ -223,7 +223,10 @@ impl KeyRing {
         let saved = tokio::task::spawn_blocking(move || save(&directory, &kept)).await;
         let saved = saved.map_err(io::Error::other).and_then(|saved| saved);
         if let Err(error) = &saved {
-            tracing::warn!(%error, "could not save a new network encryption key; retrying");
+            tracing::warn!(
+                error = stack_faults::full_text(&error),
+                "could not save a new network encryption key; retrying"
+            );
         }
         saved.is_ok()
     }

@@ -236,7 +236,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LedgerError> {
             Ok(document) => Ok(Some(document)),
             Err(error) => {
                 let aside = path.with_extension("json.damaged");
-                tracing::error!(path = %path.display(), aside = %aside.display(), %error, "an agent state file is corrupt; continuing without it");
+                tracing::error!(path = %path.display(), aside = %aside.display(), error = stack_faults::full_text(&error), "an agent state file is corrupt; continuing without it");
                 std::fs::rename(path, &aside).map_err(|source| LedgerError::File {
                     action: "set aside",
                     path: path.to_owned(),

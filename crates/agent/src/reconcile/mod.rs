@@ -130,7 +130,7 @@ impl<H: Host> Reconciler<H> {
             Ok(ended) => ended,
             // Steps are only cancelled at shutdown, and their panics are caught as outcomes.
             Err(error) => {
-                tracing::error!(%error, "a step terminated unexpectedly");
+                tracing::error!(error = stack_faults::full_text(&error), "a step terminated unexpectedly");
                 return;
             }
         };

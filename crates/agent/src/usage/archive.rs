@@ -112,7 +112,7 @@ impl Archive {
         let services = std::mem::take(&mut pending.services);
         let written = services.iter().try_for_each(|(service, totals)| self.merge(service, pending.minute, totals));
         if let Some(error) = written.as_ref().err().filter(|_| !pending.is_failing) {
-            tracing::warn!(%error, "could not store the usage history");
+            tracing::warn!(error = stack_faults::full_text(&error), "could not store the usage history");
         }
         pending.is_failing = written.is_err();
     }

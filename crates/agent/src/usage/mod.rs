@@ -107,7 +107,7 @@ impl Usage {
     pub fn remove_history(state_directory: &Path) {
         let removed = fs::remove_dir_all(state_directory.join(ARCHIVE_DIRECTORY));
         if let Some(error) = removed.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
-            tracing::warn!(%error, "could not remove the usage history");
+            tracing::warn!(error = stack_faults::full_text(&error), "could not remove the usage history");
         }
     }
 
@@ -128,7 +128,7 @@ impl Usage {
             let (usage, requests) = (self.clone(), ingress.take_request_counts().await);
             // Sampling reads several files per container.
             if let Err(error) = tokio::task::spawn_blocking(move || usage.take_sample(requests)).await {
-                tracing::warn!(%error, "could not sample the tasks' usage");
+                tracing::warn!(error = stack_faults::full_text(&error), "could not sample the tasks' usage");
             }
         }
         let _ = tokio::task::spawn_blocking(move || self.archive.flush()).await;

@@ -139,7 +139,11 @@ impl Saver {
         let pruned = match place.remove_old((&prefix, &suffix), keep).await {
             // The access key may deliberately lack delete permission, to protect the backups from an intruder.
             Err(PlaceError::Bucket(error)) if error.is_access_denied() => {
-                tracing::warn!(volume = name, %error, "cannot delete old backups: a lifecycle rule on the bucket must remove them");
+                tracing::warn!(
+                    volume = name,
+                    error = stack_faults::full_text(&error),
+                    "cannot delete old backups: a lifecycle rule on the bucket must remove them"
+                );
                 Pruned::default()
             }
             pruned => pruned.map_err(failed)?,

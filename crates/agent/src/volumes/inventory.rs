@@ -54,7 +54,9 @@ pub(crate) fn store_attachments(volumes: &Volumes, attachments: impl IntoIterato
         match volumes.attach(&volume, attachment) {
             // An exited container outlives a volume that has moved.
             Ok(()) | Err(VolumeError::Missing { .. } | VolumeError::Busy { .. }) => {}
-            Err(error) => tracing::warn!(volume, %error, "cannot record an anonymous volume"),
+            Err(error) => {
+                tracing::warn!(volume, error = stack_faults::full_text(&error), "cannot record an anonymous volume")
+            }
         }
     }
 }

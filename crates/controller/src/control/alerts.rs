@@ -107,7 +107,9 @@ impl Control {
             last = Some((state.revision, started));
             let findings = tokio::task::spawn_blocking(move || rules::find(&state, now)).await;
             pause = (started.elapsed() * PAUSE_FACTOR).clamp(EVALUATION_INTERVAL, IDLE_EVALUATION_INTERVAL / 4);
-            let Ok(findings) = findings.inspect_err(|error| tracing::error!(%error, "the alert rules failed")) else {
+            let Ok(findings) = findings.inspect_err(|error| {
+                tracing::error!(error = stack_api::error::full_text(&error), "the alert rules failed")
+            }) else {
                 continue;
             };
             if let Some(change) = evaluator.evaluate(&alerts, findings, now) {

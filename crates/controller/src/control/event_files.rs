@@ -49,7 +49,9 @@ pub(super) fn load(directory: &Path) -> Segment {
         match stack_keyring::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Segment>(&bytes)?)) {
             Ok(segment) if segment.first == all.end() => all.events.extend(segment.events),
             Ok(segment) => all = segment,
-            Err(error) => tracing::warn!(path = %path.display(), %error, "could not read stored events"),
+            Err(error) => {
+                tracing::warn!(path = %path.display(), error = stack_api::error::full_text(&error), "could not read stored events")
+            }
         }
     }
     all

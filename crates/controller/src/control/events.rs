@@ -145,7 +145,9 @@ impl Recent {
         drop(ring);
         match event_files::save(&self.directory, Segment { first, events }, oldest) {
             Ok(()) => *saved = end,
-            Err(error) => tracing::warn!(%error, "could not store the recent events"),
+            Err(error) => {
+                tracing::warn!(error = stack_api::error::full_text(&error), "could not store the recent events")
+            }
         }
     }
 

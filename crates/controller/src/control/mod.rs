@@ -283,7 +283,10 @@ impl Control {
                     plan
                 }
                 Err(error) => {
-                    tracing::error!(%error, "the planner failed; retrying when the state changes");
+                    tracing::error!(
+                        error = stack_api::error::full_text(&error),
+                        "the planner failed; retrying when the state changes"
+                    );
                     if states.changed().await.is_err() {
                         return;
                     }

@@ -124,7 +124,7 @@ pub async fn serve_tls(
                 Ok(identified) => {
                     identified.map_or((Peer::Anonymous, None), |(peer, certificate)| (peer, Some(certificate)))
                 }
-                Err(error) => return tracing::warn!(%address, reason = %error, "refused: the certificate is not valid"),
+                Err(error) => return tracing::warn!(%address, reason = stack_api::error::full_text(&error), "refused: the certificate is not valid"),
             };
             let is_stranger = matches!(peer, Peer::Anonymous | Peer::Ended(_));
             let (authenticated, close) = (CancellationToken::new(), stop.child_token());
@@ -184,7 +184,7 @@ async fn accept<T, F: Future<Output = io::Result<T>>>(stop: &CancellationToken, 
         match accepted {
             Ok(connection) => return Some(connection),
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
+                tracing::warn!(error = stack_api::error::full_text(&error), "cannot accept a connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -203,7 +203,7 @@ async fn tls_handshake(
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => return Some(stream),
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-            tracing::warn!(%address, reason = %error, "refused: the TLS handshake failed");
+            tracing::warn!(%address, reason = stack_api::error::full_text(&error), "refused: the TLS handshake failed");
         }
         Ok(Err(error)) => tracing::debug!(%address, %error, "a TLS handshake was aborted"),
         Err(_elapsed) => tracing::debug!(%address, "a TLS handshake timed out"),

@@ -217,7 +217,7 @@ impl Credentials {
         let path = state_directory.join(DOCUMENT_FILE);
         let document = match std::fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-                tracing::error!(path = %path.display(), %error, "the file is corrupt: no user is admitted until a leader sends it");
+                tracing::error!(path = %path.display(), error = stack_api::error::full_text(&error), "the file is corrupt: no user is admitted until a leader sends it");
                 let directory = Directory { rejects_legacy: true, ..Directory::default() };
                 Some(AccessDocument { directory, ..AccessDocument::default() })
             }),

@@ -138,7 +138,11 @@ impl Candidate {
     /// Deletes the pending identity once the host is a member.
     pub fn forget(state_directory: &Path) {
         if let Err(error) = std::fs::remove_file(state_directory.join(Self::FILE)) {
-            tracing::warn!(%error, file = Self::FILE, "could not remove the temporary key used for joining");
+            tracing::warn!(
+                error = stack_api::error::full_text(&error),
+                file = Self::FILE,
+                "could not remove the temporary key used for joining"
+            );
         }
     }
 }

@@ -120,7 +120,10 @@ pub async fn keep_renewed(credentials: Arc<Credentials>, state_directory: PathBu
                 Duration::from_secs(u64::try_from(due - now).unwrap_or(0).min(3600)).max(pause)
             }
             Err(error) => {
-                tracing::error!(%error, "the node's certificate cannot be read, so it is not renewed");
+                tracing::error!(
+                    error = stack_api::error::full_text(&error),
+                    "the node's certificate cannot be read, so it is not renewed"
+                );
                 return;
             }
         };
@@ -136,7 +139,10 @@ pub async fn keep_renewed(credentials: Arc<Credentials>, state_directory: PathBu
                     Duration::ZERO
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "could not renew the node's certificate: retrying");
+                    tracing::warn!(
+                        error = stack_api::error::full_text(&error),
+                        "could not renew the node's certificate: retrying"
+                    );
                     (pause * 2).clamp(Duration::from_secs(1), MAX_BACKOFF)
                 }
             },

@@ -354,7 +354,11 @@ async fn resolve(
             registry_of(reference)
         ))),
         (Err(error), Some(otherwise)) => {
-            tracing::warn!(reference, reason = %error, "the registry is unreachable: using the known digest of the image");
+            tracing::warn!(
+                reference,
+                reason = stack_api::error::full_text(&error),
+                "the registry is unreachable: using the known digest of the image"
+            );
             let known = match otherwise {
                 Fallback::Deployed(digest) => response(digest, ImageSource::Deployed),
                 Fallback::Hosts(digest) => on_hosts(digest),

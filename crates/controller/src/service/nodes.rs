@@ -102,7 +102,11 @@ pub async fn remove(context: &Context, text: String, query: RemoveNodeQuery) -> 
             .post(target, path, with_request_id(&context.request_id), "".into(), NOTIFY_TIMEOUT)
             .await;
         if let Err(error) = reported {
-            tracing::warn!(node = node.name, %error, "could not notify the removed host");
+            tracing::warn!(
+                node = node.name,
+                error = stack_api::error::full_text(&error),
+                "could not notify the removed host"
+            );
         }
     }
     Ok(removed)

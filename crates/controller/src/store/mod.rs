@@ -230,7 +230,10 @@ async fn keep_log_small(raft: Raft, log: LogStore, max_bytes: u64, look: Duratio
             Ok(size) if size <= max_bytes => continue,
             Ok(_large) => {}
             Err(error) => {
-                tracing::warn!(%error, "could not determine the size of the Raft log");
+                tracing::warn!(
+                    error = stack_api::error::full_text(&error),
+                    "could not determine the size of the Raft log"
+                );
                 continue;
             }
         }
@@ -310,7 +313,9 @@ async fn watch_latencies(
             let text = now_needed.to_string();
             match tokio::fs::write(&path, text).await {
                 Ok(()) => written = now_needed,
-                Err(error) => tracing::warn!(%error, "could not save the timeout multiplier"),
+                Err(error) => {
+                    tracing::warn!(error = stack_api::error::full_text(&error), "could not save the timeout multiplier")
+                }
             }
         }
         if now_needed > factor && written >= now_needed {
@@ -367,7 +372,7 @@ impl Store {
     /// Stops Raft and releases the disk.
     pub async fn shutdown(&self) {
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::error!(%error, "Raft did not shut down cleanly");
+            tracing::error!(error = stack_api::error::full_text(&error), "Raft did not shut down cleanly");
         }
         self.inner.log.close().await;
     }

@@ -70,7 +70,7 @@ impl Daemon {
             if source.starts == 0
                 && let Err(error) = self.engine.files().stat_path(&source.id, "/").await
             {
-                tracing::warn!(container = %source.id, %error, "cannot populate the volumes of a data container");
+                tracing::warn!(container = %source.id, error = stack_faults::full_text(&error), "cannot populate the volumes of a data container");
             }
         }
     }

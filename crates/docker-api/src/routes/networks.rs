@@ -45,7 +45,7 @@ impl Daemon {
             return Vec::new();
         }
         self.cluster.networks().await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "could not list the overlay networks");
+            tracing::warn!(error = stack_faults::full_text(&error), "could not list the overlay networks");
             Vec::new()
         })
     }

@@ -225,13 +225,13 @@ impl Supervisor<'_> {
                 match cgroup::freeze(&record.cgroups, false).and_then(|()| std::fs::remove_file(&held)) {
                     Ok(()) => tracing::info!(container = %id, "resumed a container that was paused for a reader"),
                     Err(error) => {
-                        tracing::warn!(container = %id, %error, "the container is still paused after an interrupted copy")
+                        tracing::warn!(container = %id, error = full_text(&error), "the container is still paused after an interrupted copy")
                     }
                 }
             }
         };
         if let Err(error) = tokio::task::spawn_blocking(work).await {
-            tracing::warn!(%error, "could not complete an interrupted change");
+            tracing::warn!(error = full_text(&error), "could not complete an interrupted change");
         }
     }
 }

@@ -105,7 +105,9 @@ impl Engine {
                 self.volume_data().remove_pause_marker(&record.id);
                 self.emitter().emit(&record.id, EventKind::Unpaused);
             }
-            Err(error) => tracing::warn!(container = %record.id, %error, "could not resume a paused container"),
+            Err(error) => {
+                tracing::warn!(container = %record.id, error = stack_faults::full_text(&error), "could not resume a paused container")
+            }
         }
     }
 }

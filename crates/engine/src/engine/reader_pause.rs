@@ -166,7 +166,7 @@ impl VolumeData<'_> {
     pub(super) fn remove_pause_marker(self, id: &ContainerId) {
         match std::fs::remove_file(self.engine.inner.launcher.reader_pause_file(id)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(container = %id, %error, "could not remove its pause marker");
+                tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not remove its pause marker");
             }
             _ => {}
         }

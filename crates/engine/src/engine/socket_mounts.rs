@@ -31,7 +31,7 @@ impl Engine {
                 let renewed = std::thread::scope(|scope| scope.spawn(|| renew(pid, path, mount, *mapped)).join());
                 if let Err(error) = renewed.unwrap_or_else(|_| Err(io::Error::other("its thread panicked"))) {
                     let (container, socket) = (&container.name, path.display());
-                    tracing::warn!(container, %socket, %error, "could not remount the Docker socket of a container: restart the container");
+                    tracing::warn!(container, %socket, error = stack_faults::full_text(&error), "could not remount the Docker socket of a container: restart the container");
                 }
             }
         }

@@ -151,7 +151,7 @@ impl Uploads {
             match fs::remove_file(entry.path()) {
                 Ok(()) => expired.extend(entry.file_name().into_string()),
                 Err(error) => {
-                    tracing::warn!(path = %entry.path().display(), %error, "could not remove an expired upload")
+                    tracing::warn!(path = %entry.path().display(), error = stack_faults::full_text(&error), "could not remove an expired upload")
                 }
             }
         }

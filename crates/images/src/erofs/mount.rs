@@ -143,7 +143,10 @@ pub(crate) fn is_supported(directory: &Path) -> bool {
     match try_it() {
         Ok(()) => true,
         Err(error) => {
-            tracing::info!(%error, "storing layers as directories because this host cannot mount EROFS images");
+            tracing::info!(
+                error = stack_faults::full_text(&error),
+                "storing layers as directories because this host cannot mount EROFS images"
+            );
             false
         }
     }

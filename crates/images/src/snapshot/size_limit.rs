@@ -127,7 +127,11 @@ impl Drop for NewProject {
         if !self.is_kept
             && let Err(error) = self.quotas.release(self.number)
         {
-            tracing::warn!(project = self.number, %error, "could not release a project quota");
+            tracing::warn!(
+                project = self.number,
+                error = stack_faults::full_text(&error),
+                "could not release a project quota"
+            );
         }
     }
 }

@@ -120,7 +120,7 @@ fn start(host: &File, program: &Path, path: &Path, interface: &str) -> io::Resul
     std::thread::Builder::new().name("tunnel".to_owned()).spawn(move || match child.wait() {
         Ok(status) if status.success() => {}
         Ok(status) => tracing::warn!("tunnel process exited with {status}"),
-        Err(error) => tracing::warn!(%error, "could not wait for a tunnel process"),
+        Err(error) => tracing::warn!(error = stack_faults::full_text(&error), "could not wait for a tunnel process"),
     })?;
     Ok(())
 }

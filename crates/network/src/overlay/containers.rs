@@ -321,7 +321,11 @@ impl Overlay {
         let made = self.make_endpoint(id, netns, network, endpoint).await;
         if let Err(source) = made {
             if let Err(error) = self.detach_endpoint(id, name).await {
-                tracing::warn!(%error, id, "could not clean up after a failed overlay network attach");
+                tracing::warn!(
+                    error = stack_faults::full_text(&error),
+                    id,
+                    "could not clean up after a failed overlay network attach"
+                );
             }
             return Err(rejected(source));
         }

@@ -111,7 +111,11 @@ pub(crate) fn release(engine: &Engine, volumes: &[ContainerVolume], used: &BTree
         }
         match engine.remove_volume(name) {
             Ok(()) | Err(VolumeError::Missing { .. } | VolumeError::InUse { .. }) => {}
-            Err(error) => tracing::warn!(volume = name, %error, "cannot remove an anonymous volume"),
+            Err(error) => tracing::warn!(
+                volume = name,
+                error = stack_faults::full_text(&error),
+                "cannot remove an anonymous volume"
+            ),
         }
     }
 }

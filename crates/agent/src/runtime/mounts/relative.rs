@@ -264,7 +264,7 @@ impl RelativeVolumes {
             let is_written = files.is_written()?;
             // The generation tells the controllers that this copy has data, also when they know no task of it.
             if is_written && let Err(error) = volumes.raise_generation(&name, generation) {
-                tracing::warn!(volume = name, %error, "cannot record the first write to a volume");
+                tracing::warn!(volume = name, error = full_text(&error), "cannot record the first write to a volume");
             }
             Ok(is_written)
         });
@@ -278,7 +278,7 @@ impl RelativeVolumes {
     pub(crate) async fn scan_all(&self, container: &Container) {
         for backing in layout::read(&container.config) {
             if let Err(error) = self.scan(&backing).await {
-                tracing::warn!(volume = backing.volume, %error, "cannot scan a volume");
+                tracing::warn!(volume = backing.volume, error = full_text(&error), "cannot scan a volume");
             }
         }
     }
@@ -291,7 +291,11 @@ impl RelativeVolumes {
             let scanned = self.known().scanned_exits.insert(container.id.clone(), container.starts);
             for backing @ Backing { volume, .. } in backings.iter().filter(|_| scanned != Some(container.starts)) {
                 if let Err(error) = self.scan(backing).await {
-                    tracing::warn!(volume, %error, "cannot scan a volume; assuming that it was written to");
+                    tracing::warn!(
+                        volume,
+                        error = full_text(&error),
+                        "cannot scan a volume; assuming that it was written to"
+                    );
                     self.known().written.insert(volume.clone());
                 }
             }
@@ -311,11 +315,11 @@ impl RelativeVolumes {
             let users = if has_any { newest_users(&self.engine.list()) } else { BTreeMap::new() };
             for (volume, (_, backing)) in users {
                 if let Err(error) = self.follow(&backing).await {
-                    tracing::warn!(volume, %error, "cannot update the files of a relative mount");
+                    tracing::warn!(volume, error = full_text(&error), "cannot update the files of a relative mount");
                 }
                 let begun = Instant::now();
                 if let Err(error) = self.scan(&backing).await {
-                    tracing::warn!(volume, %error, "cannot scan a volume");
+                    tracing::warn!(volume, error = full_text(&error), "cannot scan a volume");
                 }
                 scanning += begun.elapsed();
             }
@@ -388,7 +392,7 @@ impl RelativeVolumes {
         self.scan_all(container).await;
         for Backing { volume, .. } in layout::read(&container.config) {
             if let Err(error) = self.discard_unwritten(&volume, false).await {
-                tracing::warn!(volume, %error, "cannot remove the unused files of a relative mount");
+                tracing::warn!(volume, error = full_text(&error), "cannot remove the unused files of a relative mount");
             }
             // Drop the volume's cached record and digests, which can be large.
             let mut known = self.known();

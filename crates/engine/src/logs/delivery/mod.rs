@@ -137,7 +137,7 @@ impl Delivery {
         let loaded = match file.load() {
             Ok(loaded) => loaded,
             Err(error) => {
-                tracing::warn!(container = %self.id, %error, "could not read its log cursor; resending the whole log");
+                tracing::warn!(container = %self.id, error = stack_faults::full_text(&error), "could not read its log cursor; resending the whole log");
                 None
             }
         };
@@ -410,7 +410,7 @@ impl Sender {
             Ok(()) => self.saved = self.cursor.clone(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                tracing::warn!(container = %self.delivery.id, %error, "could not save its log cursor");
+                tracing::warn!(container = %self.delivery.id, error = stack_faults::full_text(&error), "could not save its log cursor");
             }
         }
         self.saved_at = Instant::now();
