@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use stack_images::{CommitError, ImageStore, Pin, Step};
 use stack_oci::Digest;
 
@@ -90,7 +90,7 @@ pub struct Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        let mut used = locked(&self.shared.used);
+        let mut used = self.shared.used.lock();
         if let Some(count) = used.get_mut(&self.pin) {
             *count -= 1;
             if *count == 0 {
@@ -98,11 +98,6 @@ impl Drop for Hold {
             }
         }
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Ignore poisoning: a panic cannot leave the value inconsistent.
-    mutex.lock()
 }
 
 fn since_epoch() -> Duration {
@@ -117,12 +112,12 @@ impl Cache {
 
     fn generation(&self, id: &str) -> u64 {
         let on_disk = cache_mounts::generations(&self.mounts, id).into_iter().map(|(generation, _)| generation);
-        on_disk.chain(locked(&self.shared.generations).get(id).copied()).max().unwrap_or_default()
+        on_disk.chain(self.shared.generations.lock().get(id).copied()).max().unwrap_or_default()
     }
 
     /// Acquires the directory of a cache mount. `initial` is the digest of its initial owner, mode and files.
     pub fn mount(&self, id: &str, initial: &Digest) -> Used {
-        let mut used = locked(&self.shared.used);
+        let mut used = self.shared.used.lock();
         let key = cache_mounts::key(id, self.generation(id), initial);
         let hold = self.hold(&mut used, format!("{}{key}", cache_mounts::PREFIX));
         Used { path: self.mounts.join(key), id: id.to_owned(), _hold: hold }
@@ -130,9 +125,9 @@ impl Cache {
 
     /// Resets a cache mount, so that later steps get new directories. Running steps keep theirs. Blocking.
     pub fn reset_mount(&self, id: &str) -> std::io::Result<()> {
-        let used = locked(&self.shared.used);
+        let used = self.shared.used.lock();
         let next = self.generation(id) + 1;
-        locked(&self.shared.generations).insert(id.to_owned(), next);
+        self.shared.generations.lock().insert(id.to_owned(), next);
         let mut unused = cache_mounts::generations(&self.mounts, id);
         unused.retain(|(_, key)| !used.contains_key(&format!("{}{key}", cache_mounts::PREFIX)));
         drop(used);
@@ -143,7 +138,7 @@ impl Cache {
     /// Waits until no other build is running the step with this key.
     pub async fn turn(&self, key: &Digest) -> tokio::sync::OwnedMutexGuard<()> {
         let lock = {
-            let mut keys = locked(&self.shared.keys);
+            let mut keys = self.shared.keys.lock();
             keys.retain(|_, lock| lock.strong_count() > 0);
             let lock = keys.get(key).and_then(Weak::upgrade).unwrap_or_default();
             keys.insert(key.clone(), Arc::downgrade(&lock));
@@ -161,7 +156,7 @@ impl Cache {
     pub fn name(&self, key: &Digest, id: &Digest) -> Hold {
         // The timestamp makes the newest result for a key sort last.
         let name = format!("{PREFIX}{}/{:020}/{}", key.hex(), since_epoch().as_nanos(), id.hex());
-        self.hold(&mut locked(&self.shared.used), name)
+        self.hold(&mut self.shared.used.lock(), name)
     }
 
     /// The newest result for a key.
@@ -171,7 +166,7 @@ impl Cache {
     }
 
     fn lookup(&self, key: &Digest) -> Result<Option<Stored>, BuildError> {
-        let mut used = locked(&self.shared.used);
+        let mut used = self.shared.used.lock();
         let Some((name, Pin { step: Some(step), at, .. })) =
             self.images.last_step(&format!("{PREFIX}{}/", key.hex()))?
         else {
@@ -218,7 +213,7 @@ impl Cache {
     }
 
     pub fn list(&self) -> Result<Vec<Cached>, BuildError> {
-        Ok(self.listed(&locked(&self.shared.used))?)
+        Ok(self.listed(&self.shared.used.lock())?)
     }
 
     fn listed(&self, used: &HashMap<String, usize>) -> Result<Vec<Cached>, stack_images::RecordError> {
@@ -240,7 +235,7 @@ impl Cache {
     pub async fn prune(&self, keep: u64, before: Option<u64>, filter: CacheFilter) -> Result<Pruned, BuildError> {
         let cache = self.clone();
         let remove = move || {
-            let used = locked(&cache.shared.used);
+            let used = cache.shared.used.lock();
             let all = cache.listed(&used)?;
             let mut left: u64 = all.iter().map(|step| step.bytes).sum();
             let mut pruned = Pruned::default();

@@ -68,7 +68,6 @@ impl FileDigests for Digests {
 
 impl Digests {
     fn files(&self) -> MutexGuard<'_, HashMap<u64, CachedDigest>> {
-        // Ignore poisoning: a panic cannot leave the value inconsistent.
         self.0.lock()
     }
 

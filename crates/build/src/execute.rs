@@ -186,7 +186,6 @@ impl Job {
     }
 
     fn steps(&self) -> MutexGuard<'_, Steps> {
-        // Ignore poisoning: a panic cannot leave the value inconsistent.
         self.steps.lock()
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bollard_buildkit_proto::moby::buildkit::v1::StatusResponse;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use stack_build::CacheOptions;
 use tokio::sync::Notify;
 use tonic::Status;
@@ -18,11 +18,6 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const RETENTION: Duration = Duration::from_secs(10);
 /// Maximum number of messages queued for the client.
 const QUEUE_CAPACITY: usize = 256;
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Ignore poisoning: a panic cannot leave the value inconsistent.
-    mutex.lock()
-}
 
 /// The options that a client sends when it opens a job.
 #[derive(Debug, Default)]
@@ -63,7 +58,7 @@ impl Job {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             {
-                let mut messages = locked(&self.messages);
+                let mut messages = self.messages.lock();
                 if messages.waiting.len() < QUEUE_CAPACITY || !messages.has_reader {
                     if messages.waiting.len() >= QUEUE_CAPACITY {
                         messages.waiting.pop_front();
@@ -83,7 +78,7 @@ impl Job {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             {
-                let mut messages = locked(&self.messages);
+                let mut messages = self.messages.lock();
                 messages.has_reader = true;
                 if let Some(message) = messages.waiting.pop_front() {
                     self.changed.notify_waiters();
@@ -99,30 +94,30 @@ impl Job {
 
     /// Records that the client has stopped reading messages.
     pub fn reader_closed(&self) {
-        locked(&self.messages).has_reader = false;
+        self.messages.lock().has_reader = false;
         self.changed.notify_waiters();
     }
 
     fn end(&self) {
-        locked(&self.results).clear();
-        locked(&self.messages).is_ended = true;
+        self.results.lock().clear();
+        self.messages.lock().is_ended = true;
         self.changed.notify_waiters();
     }
 
     /// Stores a result and returns the id that the client uses to refer to it.
     pub fn keep(&self, built: Outcome) -> String {
         let id = format!("{:032x}", rand::random::<u128>());
-        locked(&self.results).insert(id.clone(), Arc::new(built));
+        self.results.lock().insert(id.clone(), Arc::new(built));
         id
     }
 
     pub fn result(&self, id: &str) -> Option<Arc<Outcome>> {
-        locked(&self.results).get(id).cloned()
+        self.results.lock().get(id).cloned()
     }
 
     /// Records the outcome of a client-driven build: result references or an error.
     pub fn give(&self, returned: Result<Vec<String>, Status>) {
-        *locked(&self.returned) = Some(returned);
+        *self.returned.lock() = Some(returned);
         self.changed.notify_waiters();
     }
 
@@ -131,7 +126,7 @@ impl Job {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
-            if let Some(returned) = locked(&self.returned).take() {
+            if let Some(returned) = self.returned.lock().take() {
                 return returned;
             }
             changed.await;
@@ -162,7 +157,7 @@ impl Drop for Running {
         let (open, reference) = (Arc::clone(&self.open), std::mem::take(&mut self.reference));
         let forget = async move {
             tokio::time::sleep(RETENTION).await;
-            locked(&open.jobs).remove(&reference);
+            open.jobs.lock().remove(&reference);
         };
         // Without a runtime the daemon is shutting down.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
@@ -175,7 +170,7 @@ impl Jobs {
     /// Opens a job.
     pub fn open(&self, reference: &str, session: &str, options: JobOptions) -> Result<Running, Status> {
         let job = Arc::new(Job { session: session.to_owned(), options, ..Job::default() });
-        let mut jobs = locked(&self.0.jobs);
+        let mut jobs = self.0.jobs.lock();
         if jobs.contains_key(reference) {
             return Err(Status::already_exists(format!("build `{reference}` already exists")));
         }
@@ -191,7 +186,7 @@ impl Jobs {
             loop {
                 let mut opened = std::pin::pin!(self.0.opened.notified());
                 opened.as_mut().enable();
-                if let Some(found) = locked(&self.0.jobs).get(reference).cloned() {
+                if let Some(found) = self.0.jobs.lock().get(reference).cloned() {
                     return found;
                 }
                 opened.await;

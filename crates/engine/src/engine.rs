@@ -40,7 +40,7 @@ use events::subject_of;
 pub use image_files::{ImageFiles, ImageFilesError};
 use index::Index;
 pub use networking::ConnectError;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 pub use paths::ContainerPaths;
 pub use subsystems::{Emitter, Execs, Files, Isolation, LogForwarding, Networking, Streams, VolumeData};
 use subsystems::{ImageMounts, Supervisor};
@@ -192,11 +192,6 @@ fn now() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Every change is a single assignment, so a panic cannot leave the value inconsistent.
-    mutex.lock()
-}
-
 impl Slot {
     fn new(record: Record, state: ContainerState) -> Self {
         let data = Data {
@@ -224,7 +219,7 @@ impl Slot {
     }
 
     fn record(&self) -> Arc<Record> {
-        Arc::clone(&locked(&self.data).record)
+        Arc::clone(&self.data.lock().record)
     }
 
     fn current(&self) -> ContainerState {
@@ -251,7 +246,7 @@ impl Engine {
     /// Warnings from opening the engine, and current log forwarding problems.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let mut all = locked(&self.inner.warnings).clone();
+        let mut all = self.inner.warnings.lock().clone();
         all.extend(self.log_forwarding().warnings());
         all.extend(self.inner.launcher.confining.apparmor.warning());
         all.extend(self.inner.launcher.confining.selinux.warning());
@@ -345,7 +340,7 @@ impl Engine {
     }
 
     fn slot(&self, id: &ContainerId) -> Option<Arc<Slot>> {
-        locked(&self.inner.containers).get(id).cloned()
+        self.inner.containers.lock().get(id).cloned()
     }
 
     /// Creates a container's record and root file system without starting it. Generates an id if none is given.
@@ -405,7 +400,7 @@ impl Engine {
         let slot = Arc::new(Slot::new(record.clone(), ContainerState::Created));
         let _turn = slot.turn.lock().await;
         {
-            let mut containers = locked(&self.inner.containers);
+            let mut containers = self.inner.containers.lock();
             if containers.get(&id).is_some() {
                 return Err(CreateError::Exists { id });
             }
@@ -418,7 +413,7 @@ impl Engine {
                 .isolation()
                 .labels_among(&containers, &record)
                 .map_err(|source| CreateError::Selinux { id: id.clone(), source })?;
-            locked(&slot.data).record = Arc::new(record.clone());
+            slot.data.lock().record = Arc::new(record.clone());
             containers.insert(id.clone(), record.name(), Arc::clone(&slot));
         }
         // The record is written last, so a directory left by a crash is cleaned up on the next load.
@@ -434,7 +429,7 @@ impl Engine {
         }
         .await;
         if let Err(error) = made {
-            locked(&self.inner.containers).remove(&id);
+            self.inner.containers.lock().remove(&id);
             if let Err(left) = self.inner.roots.remove(id.as_str()).await {
                 tracing::warn!(container = %id, error = stack_faults::full_text(&left), "could not remove its snapshot");
             }
@@ -443,7 +438,7 @@ impl Engine {
             }
             return Err(error);
         }
-        locked(&slot.data).record = Arc::new(record);
+        slot.data.lock().record = Arc::new(record);
         self.emitter().emit(&id, EventKind::Created);
         crash_point!("create.made");
         Ok(id)
@@ -497,7 +492,7 @@ impl Engine {
         let began = std::time::Instant::now();
         let slot = self.slot(id).ok_or_else(|| StartError::Missing { id: id.clone() })?;
         let _turn = slot.turn.lock().await;
-        if again && locked(&slot.data).pending.is_none() {
+        if again && slot.data.lock().pending.is_none() {
             // A concurrent stop, kill or start came first.
             return Ok(());
         }
@@ -515,9 +510,9 @@ impl Engine {
         record.restarts = if again { record.restarts.saturating_add(1) } else { 0 };
         record.stopped = false;
         record.state = RecordedState::Started;
-        locked(&slot.data).restarted_after = last_exit.filter(|_| again);
+        slot.data.lock().restarted_after = last_exit.filter(|_| again);
         slot.set(ContainerState::Starting);
-        if let Some(pending) = locked(&slot.data).pending.take() {
+        if let Some(pending) = slot.data.lock().pending.take() {
             pending.abort();
         }
         let mut notes = Vec::new();
@@ -525,14 +520,14 @@ impl Engine {
         crash_point!("start.decided");
         let alone = slot.copies.end(copies::TIMEOUT).await;
         let launched = self.launch(&slot, &mut record, &mut notes).await;
-        locked(&slot.data).notes = notes;
+        slot.data.lock().notes = notes;
         match launched {
             Ok((launched, shim)) => {
                 self.inner.metrics.starts.inc();
                 self.inner.metrics.start_seconds.observe(began.elapsed().as_secs_f64());
                 let Launched { pid, started_at, child } = launched;
                 // Set the health first: a running container without a status would appear to have no health check.
-                locked(&slot.data).health = Prober::is_wanted(&slot.record()).then(HealthState::starting_now);
+                slot.data.lock().health = Prober::is_wanted(&slot.record()).then(HealthState::starting_now);
                 slot.set(ContainerState::Running { pid, started_at: started_at / 1_000_000 });
                 drop(alone);
                 // Connect the clients that attached during the start.
@@ -592,7 +587,7 @@ impl Engine {
         crash_point!("start.prepared");
         self.save(record).await.map_err(|source| StartError::Record { id: id.clone(), source })?;
         crash_point!("start.recorded");
-        locked(&slot.data).record = Arc::new(record.clone());
+        slot.data.lock().record = Arc::new(record.clone());
         phases.done("record");
         let launched = self.inner.launcher.execute(record, prepared, &slot.waiting, notes, &mut phases).await?;
         tracing::debug!(container = %id, microseconds = %phases, "started");
@@ -629,10 +624,10 @@ impl Engine {
         if matches!(slot.current(), ContainerState::Running { .. } | ContainerState::Starting) {
             return Err(RemoveError::Running { name: slot.record().name() });
         }
-        if !options.force && locked(&slot.data).pending.is_some() {
+        if !options.force && slot.data.lock().pending.is_some() {
             return Err(RemoveError::Restarting { name: slot.record().name() });
         }
-        if let Some(pending) = locked(&slot.data).pending.take() {
+        if let Some(pending) = slot.data.lock().pending.take() {
             pending.abort();
         }
         if self.slot(id).is_none() {
@@ -641,7 +636,7 @@ impl Engine {
         slot.set(ContainerState::Removing);
         let keeps_volumes = !options.volumes;
         let record = Record { state: RecordedState::Removing, keeps_volumes, ..(*slot.record()).clone() };
-        locked(&slot.data).record = Arc::new(record.clone());
+        slot.data.lock().record = Arc::new(record.clone());
         let mut failures = Vec::new();
         if let Err(error) = self.inner.launcher.records.mark_removing(id, keeps_volumes) {
             failures.push(stack_faults::full_text(&error));
@@ -685,7 +680,7 @@ impl Engine {
         if !failures.is_empty() {
             return Err(RemoveError::Left { id: id.clone(), failures });
         }
-        locked(&self.inner.containers).remove(id);
+        self.inner.containers.lock().remove(id);
         drop(alone);
         slot.waiting.dismiss();
         self.emitter().emit_for(id, EventKind::Removed, subject_of(&record));
@@ -696,7 +691,7 @@ impl Engine {
     }
 
     fn view(&self, slot: &Slot) -> Container {
-        let data = locked(&slot.data);
+        let data = slot.data.lock();
         // Report the container as restarting from its exit until it runs again, so that a polling client never sees it
         // as stopped.
         let (state, restarting) = match (slot.current(), &data.restarted_after) {
@@ -743,7 +738,7 @@ impl Engine {
     /// All containers, sorted by id.
     #[must_use]
     pub fn list(&self) -> Vec<Container> {
-        let slots: Vec<Arc<Slot>> = locked(&self.inner.containers).values().cloned().collect();
+        let slots: Vec<Arc<Slot>> = self.inner.containers.lock().values().cloned().collect();
         slots.iter().map(|slot| self.view(slot)).collect()
     }
 
@@ -757,7 +752,7 @@ impl Engine {
     /// ambiguous. The cost does not depend on the number of containers.
     #[must_use]
     pub fn meant_by(&self, text: &str) -> Vec<Container> {
-        let slots: Vec<Arc<Slot>> = locked(&self.inner.containers).meant_by(text).into_iter().cloned().collect();
+        let slots: Vec<Arc<Slot>> = self.inner.containers.lock().meant_by(text).into_iter().cloned().collect();
         slots.iter().map(|slot| self.view(slot)).collect()
     }
 
@@ -825,7 +820,7 @@ impl Engine {
     #[must_use]
     pub fn volume_users(&self) -> HashMap<String, Vec<String>> {
         let mut users: HashMap<String, Vec<String>> = HashMap::new();
-        for slot in locked(&self.inner.containers).values() {
+        for slot in self.inner.containers.lock().values() {
             let record = slot.record();
             for volume in crate::container::volumes(&record.id, &record.config, &record.image) {
                 users.entry(volume.name).or_default().push(record.id.to_string());
@@ -865,7 +860,7 @@ impl Engine {
                         .iter()
                         .any(|volume| volume.name == name))
         };
-        let containers = locked(&self.inner.containers);
+        let containers = self.inner.containers.lock();
         let records = containers.values().map(|slot| slot.record());
         records.filter(|record| is_user(record)).map(|record| record.id.to_string()).collect()
     }

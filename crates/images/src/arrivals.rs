@@ -50,7 +50,6 @@ pub(crate) struct InFlightBlob {
 
 impl InFlightBlobs {
     fn lock(&self) -> MutexGuard<'_, Entries> {
-        // Ignore poisoning: a panic cannot leave the map inconsistent.
         self.0.lock()
     }
 

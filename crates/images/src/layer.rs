@@ -322,7 +322,6 @@ impl LayerStore {
     }
 
     fn discarded(&self) -> MutexGuard<'_, Vec<PathBuf>> {
-        // Ignore poisoning: a panic cannot leave the list inconsistent.
         self.discarded.lock()
     }
 

@@ -182,11 +182,6 @@ struct RecordCache {
     unwritten: BTreeMap<String, Pin>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Ignore poisoning: a panic cannot leave the value inconsistent.
-    mutex.lock()
-}
-
 impl RecordStore {
     /// Opens or creates the database.
     ///
@@ -220,7 +215,6 @@ impl RecordStore {
     }
 
     fn try_with<T>(&self, work: impl Fn(&Database) -> Result<T, RecordError>) -> Result<T, RecordError> {
-        // Ignore poisoning: the database stays consistent if a caller panics.
         let opened = self.database.read();
         let opened = if opened.is_some() {
             opened
@@ -252,15 +246,15 @@ impl RecordStore {
     /// # Errors
     /// Fails if the database cannot be read or a record is corrupt.
     pub fn all(&self) -> Result<Arc<Records>, RecordError> {
-        if let Some(known) = &locked(&self.memory).known {
+        if let Some(known) = &self.memory.lock().known {
             return Ok(Arc::clone(known));
         }
-        let _changing = locked(&self.changing);
-        if let Some(known) = &locked(&self.memory).known {
+        let _changing = self.changing.lock();
+        if let Some(known) = &self.memory.lock().known {
             return Ok(Arc::clone(known));
         }
         let mut records = self.with(read)?;
-        let mut memory = locked(&self.memory);
+        let mut memory = self.memory.lock();
         records.pins.extend(memory.unwritten.clone());
         let records = Arc::new(records);
         memory.known = Some(Arc::clone(&records));
@@ -295,7 +289,7 @@ impl RecordStore {
             records.pins.extend(added.map(|(name, pin)| (name.to_owned(), pin.clone())));
         };
         for name in removed.iter().map(String::as_str).chain(added.map(|(name, _)| name)) {
-            locked(&self.memory).unwritten.remove(name);
+            self.memory.lock().unwritten.remove(name);
         }
         self.change(|transaction| change_pins(transaction, added, removed), apply)
     }
@@ -306,7 +300,7 @@ impl RecordStore {
     /// Fails if the other records cannot be read.
     pub fn pin_later(&self, name: &str, pin: Pin) -> Result<(), RecordError> {
         self.all()?;
-        let mut memory = locked(&self.memory);
+        let mut memory = self.memory.lock();
         memory.unwritten.insert(name.to_owned(), pin.clone());
         if let Some(known) = &mut memory.known {
             Arc::make_mut(known).pins.insert(name.to_owned(), pin);
@@ -316,7 +310,7 @@ impl RecordStore {
 
     /// Persists pending in-memory changes.
     pub fn settle(&self) -> Result<(), RecordError> {
-        if locked(&self.memory).unwritten.is_empty() {
+        if self.memory.lock().unwritten.is_empty() {
             return Ok(());
         }
         self.change(|_| Ok(()), |_| ())
@@ -328,8 +322,8 @@ impl RecordStore {
         write: impl Fn(&WriteTransaction) -> Result<(), RecordError>,
         apply: impl FnOnce(&mut Records),
     ) -> Result<(), RecordError> {
-        let _changing = locked(&self.changing);
-        let waiting = locked(&self.memory).unwritten.clone();
+        let _changing = self.changing.lock();
+        let waiting = self.memory.lock().unwritten.clone();
         // Content must be durable before its record is written.
         self.deferred.settle().map_err(RecordError::Sync)?;
         let written = self.with(|database| {
@@ -340,7 +334,7 @@ impl RecordStore {
             write(&transaction)?;
             transaction.commit().map_err(failed("write"))
         });
-        let mut memory = locked(&self.memory);
+        let mut memory = self.memory.lock();
         if written.is_ok() {
             memory.unwritten.retain(|name, pin| waiting.get(name) != Some(pin));
             if let Some(known) = &mut memory.known {

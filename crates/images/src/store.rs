@@ -538,7 +538,6 @@ pub(super) struct LayerLocks {
 
 impl LayerLocks {
     pub(super) fn of(&self, diff_id: &Digest) -> Arc<tokio::sync::Mutex<()>> {
-        // Ignore poisoning: a panic cannot leave the map inconsistent.
         let mut locks = self.locks.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = locks.get(diff_id).and_then(Weak::upgrade).unwrap_or_default();

@@ -176,7 +176,6 @@ impl Networks {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        // Every change is a single assignment or insertion, so a panic cannot leave the state inconsistent.
         self.state.lock()
     }
 

@@ -116,7 +116,7 @@ impl AccessLog {
             backend: entry.backend,
             user_agent: entry.user_agent.as_ref().and_then(|value| value.to_str().ok()).map(truncated),
         };
-        let mut buffer = lock(&self.buffers[worker]);
+        let mut buffer = self.buffers[worker].lock();
         if buffer.len() < MAX_BUFFER_BYTES && serde_json::to_writer(&mut *buffer, &line).is_ok() {
             buffer.push(b'\n');
         } else {

@@ -54,7 +54,7 @@ pub struct Lease {
 
 impl Lease {
     pub fn idle_http1(&self, now: u64) -> Option<http1::SendRequest<RequestBody>> {
-        let pool = &mut lock(&self.backend.pools[self.worker]).http1;
+        let pool = &mut self.backend.pools[self.worker].lock().http1;
         // A connection that is not ready is closed, or its task has not seen the end of the last response yet.
         let fresh = pool.iter().enumerate().rev().take_while(|(_, (_, since))| now < since + MAX_IDLE_MS);
         let (index, _) = fresh.take(32).find(|(_, (sender, _))| sender.is_ready())?;
@@ -62,18 +62,18 @@ impl Lease {
     }
 
     pub fn http2(&self) -> Option<http2::SendRequest<RequestBody>> {
-        lock(&self.backend.pools[self.worker]).http2.clone().filter(|sender| !sender.is_closed())
+        self.backend.pools[self.worker].lock().http2.clone().filter(|sender| !sender.is_closed())
     }
 
     pub fn set_http2(&self, sender: Option<http2::SendRequest<RequestBody>>) {
-        lock(&self.backend.pools[self.worker]).http2 = sender;
+        self.backend.pools[self.worker].lock().http2 = sender;
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
         if let Some(sender) = self.connection.take().filter(|sender| !sender.is_closed()) {
-            lock(&self.backend.pools[self.worker]).http1.push((sender, now()));
+            self.backend.pools[self.worker].lock().http1.push((sender, now()));
         }
         self.backend.requests.fetch_sub(1, SeqCst);
     }

@@ -13,7 +13,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use stack_images::UPLOAD_PIN;
 use stack_images::content::{ContentError, Uploads};
 use stack_images::{ImageStore, RecordError};
@@ -76,11 +76,6 @@ pub(crate) struct Inner {
 
 /// URL query parameters.
 pub(crate) type Parameters = BTreeMap<String, String>;
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Ignore poisoning: values are only ever replaced whole.
-    mutex.lock()
-}
 
 fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |passed| passed.as_secs())
@@ -231,7 +226,7 @@ impl Inner {
 
     /// Changes pins and dependent state under the pin lock.
     pub(crate) fn change_pins<T>(&self, change: impl FnOnce() -> Result<T, RecordError>) -> Result<T, RecordError> {
-        let _changing = lock(&self.pinning);
+        let _changing = self.pinning.lock();
         change()
     }
 
@@ -239,13 +234,13 @@ impl Inner {
     fn read_pins(&self) -> Result<(), RecordError> {
         let pins = self.store.pins()?;
         let of_uploads = pins.into_iter().filter(|(name, _)| name.starts_with(UPLOAD_PIN));
-        *lock(&self.pushed) = of_uploads.flat_map(|(_, pin)| pin.blobs).collect();
+        *self.pushed.lock() = of_uploads.flat_map(|(_, pin)| pin.blobs).collect();
         Ok(())
     }
 
     /// Whether a blob was pushed to this host and is either new or still waiting for its manifest.
     pub(crate) fn is_pushed(&self, digest: &Digest) -> bool {
-        lock(&self.pushed).contains(digest)
+        self.pushed.lock().contains(digest)
     }
 
     /// Durably pins blobs on this host until the cluster has replicated them. `name` is the digest that the pin is
@@ -253,7 +248,7 @@ impl Inner {
     pub(crate) fn keep(&self, name: &Digest, blobs: BTreeSet<Digest>) -> Result<(), RecordError> {
         self.change_pins(|| {
             self.store.pin(&format!("{UPLOAD_PIN}{name}"), blobs.clone())?;
-            lock(&self.pushed).extend(blobs);
+            self.pushed.lock().extend(blobs);
             Ok(())
         })
     }
@@ -353,7 +348,7 @@ impl Inner {
 
     /// Records that a repository exists, even if the cluster stores nothing in it.
     pub(crate) fn note_name(&self, repository: &str) {
-        let mut names = lock(&self.names);
+        let mut names = self.names.lock();
         if names.len() >= MAX_NAMES {
             names.pop_first();
         }
@@ -361,6 +356,6 @@ impl Inner {
     }
 
     pub(crate) fn is_noted(&self, repository: &str) -> bool {
-        lock(&self.names).contains(repository)
+        self.names.lock().contains(repository)
     }
 }

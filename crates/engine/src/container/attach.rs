@@ -168,7 +168,6 @@ struct Waiter {
 
 impl Waiting {
     fn locked(&self) -> parking_lot::MutexGuard<'_, Vec<Waiter>> {
-        // Every change is a single operation, so a panic cannot leave the list inconsistent.
         self.all.lock()
     }
 

@@ -47,7 +47,6 @@ impl Deferred {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Ignore poisoning: a panic cannot leave the state inconsistent.
         self.state.lock()
     }
 

@@ -35,7 +35,6 @@ impl Leases {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Digest, usize>> {
-        // Ignore poisoning: a panic cannot leave a count inconsistent.
         self.counts.lock()
     }
 }

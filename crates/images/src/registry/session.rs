@@ -496,7 +496,7 @@ impl<'a> Session<'a> {
         body: Option<MakeBody<'_>>,
         what: &str,
     ) -> Result<Response, Failure> {
-        let bases = lock(&endpoint.bases).clone();
+        let bases = endpoint.bases.lock().clone();
         let mut last = None;
         for base in &bases {
             let about = if self.repository.is_empty() { String::new() } else { format!("{}/", self.repository) };
@@ -511,7 +511,7 @@ impl<'a> Session<'a> {
                     last = Some(Failure::Transient(error, pause));
                 }
                 response => {
-                    *lock(&endpoint.bases) = vec![base.clone()];
+                    *endpoint.bases.lock() = vec![base.clone()];
                     return response;
                 }
             }
@@ -530,7 +530,7 @@ impl<'a> Session<'a> {
     ) -> Result<Response, Failure> {
         let mut authorized = false;
         loop {
-            let authorization = lock(&endpoint.authorization).clone();
+            let authorization = endpoint.authorization.lock().clone();
             let response = self.follow(endpoint, method, url.clone(), headers, body, authorization).await?;
             if response.status() == StatusCode::UNAUTHORIZED && !authorized {
                 // No credentials were sent yet, or the token expired.
@@ -539,7 +539,7 @@ impl<'a> Session<'a> {
                 if let Some(challenge) = challenge
                     && let Some(value) = self.authorize(endpoint, &challenge, what).await?
                 {
-                    *lock(&endpoint.authorization) = Some(value);
+                    *endpoint.authorization.lock() = Some(value);
                     authorized = true;
                     continue;
                 }
@@ -750,11 +750,6 @@ impl Endpoint {
     fn has_credentials(&self) -> bool {
         self.credentials.is_some() || self.helper.is_some()
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> parking_lot::MutexGuard<'_, T> {
-    // Ignore poisoning: values are only ever replaced whole.
-    mutex.lock()
 }
 
 fn manifest_types() -> String {

@@ -144,7 +144,6 @@ impl ProjectQuotas {
     }
 
     fn taken(&self) -> MutexGuard<'_, BTreeSet<u32>> {
-        // Ignore poisoning: a panic cannot leave the set inconsistent.
         self.inner.taken.lock()
     }
 

@@ -99,7 +99,6 @@ impl Directory {
 
     /// The currently published names.
     pub(crate) fn snapshot(&self) -> Arc<Published> {
-        // The snapshot is replaced in a single assignment, so a panic cannot leave it inconsistent.
         Arc::clone(&self.published.read())
     }
 }

@@ -99,7 +99,6 @@ impl Forwarder {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Each change is a single insertion or removal, so a panic cannot leave the state inconsistent.
         self.state.lock()
     }
 

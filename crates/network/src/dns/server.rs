@@ -156,7 +156,6 @@ impl NameServers {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Served>> {
-        // Each change is a single insertion or removal, so a panic cannot leave the map inconsistent.
         self.served.lock()
     }
 

@@ -216,7 +216,6 @@ impl Tables {
         lost: &Arc<ReleasedAddresses>,
         networks: Vec<String>,
     ) -> Arc<Table> {
-        // The cache is insert-only, so a panic cannot leave it inconsistent.
         let mut built = self.built.lock();
         let is_of = |(had, had_lost): &(_, _)| Arc::ptr_eq(had, desired) && Arc::ptr_eq(had_lost, lost);
         if !built.of.as_ref().is_some_and(is_of) {

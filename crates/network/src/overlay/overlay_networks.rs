@@ -120,7 +120,6 @@ impl Overlay {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        // Every change is a single assignment or insertion, so a panic cannot leave the state inconsistent.
         self.state.lock()
     }
 
