@@ -5,7 +5,10 @@ use std::fs;
 use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
-use crate::storage::{deploy, follow, host_of, must, other_worker, shell, wait_for_volume};
+use crate::standby::{now, wait_for_standby};
+use crate::storage::{
+    deploy, follow, host_of, must, other_worker, project, shell, wait_for_readiness, wait_for_volume,
+};
 
 const WORKERS: [&str; 2] = ["node2", "node3"];
 const ON_WORKERS: &str = "constraints: [node.role == worker]";
@@ -154,5 +157,21 @@ fn the_first_task_waits_for_its_vanished_anonymous_volume() {
     assert!(!state.join("volumes").join(name).exists());
     must(&cluster, &["volume", "forget", name]);
     cluster.wait_ready("shop/db", 1);
+    cluster.down();
+}
+
+#[test]
+fn a_promotion_names_the_kept_copy_that_it_sets_aside() {
+    let cluster = cluster(3, 1, &[]);
+    deploy_on_each_worker(&cluster, &replicas());
+    let file = project(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", "rows: {x-stack-standby: {every: 1s}}"))
+        .unwrap();
+    must(&cluster, &["deploy", &file, "--stable", "0s"]);
+    let standby = wait_for_standby(&cluster, "shop_rows", now());
+    cluster.dev(&["kill", other_worker(&standby)]);
+    wait_for_readiness(&cluster, other_worker(&standby), "down");
+    let output = must(&cluster, &["volume", "promote", "shop_rows"]);
+    assert!(output.contains(&format!("DATA WARNING: the kept copy of shop_rows on {standby} becomes")), "{output}");
     cluster.down();
 }

@@ -461,3 +461,50 @@ fn the_removal_of_a_host_says_how_to_save_the_volume_of_a_global_service() {
     assert!(must(&cluster, &["node", "rm", "--force", "node2"]).contains("the only copy of volume shop_rows"));
     cluster.down();
 }
+
+#[test]
+fn a_mount_or_an_image_that_hides_any_kind_of_storage_is_warned_about() {
+    let cluster = cluster(2, 1, &[]);
+    fs::create_dir(cluster.scratch().join("image")).unwrap();
+    let _ = cluster.file("image/Dockerfile", "FROM busybox:test\nVOLUME /named/inner\n");
+    let path = cluster.scratch().join("files").display().to_string();
+    let mounts = format!("'rows:/named', /anonymous, '{path}:/path'");
+    deploy(&cluster, &[("db", &format!("volumes: [{mounts}]"))]);
+    shell(&cluster, "shop/db", "touch /named/row /anonymous/row /path/row");
+    wait_for_volume(&cluster, |volume| volume["anonymous"]["path"] == "/anonymous");
+    let keys = format!("image: own, build: ./image, volumes: [{mounts}, /anonymous/inner, /path/inner]");
+    let output = deploy(&cluster, &[("db", &keys)]);
+    for warning in
+        ["`VOLUME` at /named/inner, which hides", "mount at /anonymous/inner hides", "mount at /path/inner hides"]
+    {
+        assert_eq!(output.matches(warning).count(), 1, "{warning}: {output}");
+    }
+    let output = deploy(&cluster, &[("db", "volumes: ['rows:/named']")]);
+    assert!(output.contains(&format!("no longer mounts its data at /path. Its files stay in {path}")), "{output}");
+    cluster.down();
+}
+
+#[test]
+fn read_only_replicas_of_a_written_relative_mount_are_reported_and_get_no_copy() {
+    let cluster = cluster(3, 1, &[]);
+    fs::create_dir(cluster.scratch().join("data")).unwrap();
+    let _ = cluster.file("data/rows", "shipped");
+    deploy(&cluster, &[("db", "volumes: ['./data:/data']")]);
+    shell(&cluster, "shop/db", "echo written >/data/rows");
+    let before = wait_for_volume(&cluster, |volume| volume["bound"].as_object().is_some_and(|bound| !bound.is_empty()));
+    let output = deploy(&cluster, &[("db", "volumes: ['./data:/data:ro'], deploy: {replicas: 3}")]);
+    assert!(output.contains("has its own data in ./data"), "{output}");
+    assert!(must(&cluster, &["status"]).contains("have separate copies of volume shop_data"));
+    assert_eq!(wait_for_volume(&cluster, |_| true)["nodes"], before["nodes"]);
+    cluster.down();
+}
+
+#[test]
+fn a_service_that_leaves_a_volume_to_another_is_warned() {
+    let cluster = cluster(2, 1, &[]);
+    let reader = ("reader", "volumes: ['rows:/data:ro']");
+    deploy(&cluster, &[("db", "volumes: ['rows:/data']"), reader]);
+    let output = deploy(&cluster, &[("db", "volumes: ['renamed:/data']"), reader]);
+    assert!(output.contains("`db` gets volume shop_renamed at /data. Its data stays in volume shop_rows"), "{output}");
+    cluster.down();
+}

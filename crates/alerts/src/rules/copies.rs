@@ -24,9 +24,10 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
             let hint = if is_host_path(name) {
                 "merge the files on one host, and give these services the same placement constraint".to_owned()
             } else if split.sides[0].0 == split.sides[1].0 {
-                "its replicas write to a relative mount: mount it with `:ro`, give those writes a volume of their own, or keep the \
-                 replicas on one host (`stack explain E0909`)"
-                    .to_owned()
+                format!(
+                    "a relative mount of its replicas has been written to: keep them on one host (`stack explain E0909`), or \
+                     mount it with `:ro`, stop the service, and discard those writes with `stack volume rm {name}`"
+                )
             } else {
                 format!(
                     "stop the services of one host, save what they wrote (`stack volume backup {name} FILE --node NODE`), remove that \

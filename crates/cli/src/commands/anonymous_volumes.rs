@@ -2,18 +2,30 @@
 //! tasks before and after.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 use stack_api::Client;
 use stack_api::bodies::StatusQuery;
 use stack_api::routes;
-use stack_api::views::{ServiceView, StackStatus, TaskView, VolumeView};
+use stack_api::views::{ServiceView, StackDetail, StackStatus, TaskView, VolumeView};
 use stack_model::ServiceKey;
 use stack_model::inventory::AnonymousMount;
+use stack_model::spec::{Mount, MountSource};
 
 use crate::output;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Pure. The target of the storage within which an image has a `VOLUME`. `anonymous` has the paths of the earlier anonymous volumes.
+fn hidden_by_image<'a>(mounts: &'a [Mount], anonymous: impl Iterator<Item = &'a str>, path: &str) -> Option<&'a str> {
+    let path = Path::new(path);
+    let has_data =
+        |mount: &&Mount| matches!(mount.source, MountSource::Bind { .. } | MountSource::Volume { name: Some(_), .. });
+    let mut targets = mounts.iter().filter(has_data).map(|mount| mount.target.as_str()).chain(anonymous);
+    let is_in_stack_file = mounts.iter().any(|mount| Path::new(&mount.target) == path);
+    targets.find(|outer| !is_in_stack_file && path.starts_with(outer) && path != Path::new(outer))
+}
 
 /// The tasks of a stack at one moment. They only serve for notes, so an error leaves none.
 #[derive(Default)]
@@ -47,12 +59,26 @@ impl AnonymousVolumes {
     pub(super) async fn report_changes(self, client: &Client, stack: &str) {
         let after = Self::of(client, stack).await;
         let known = self.paths();
-        for (service, path) in after.paths().difference(&known) {
+        let paths = after.paths();
+        let detail: Option<StackDetail> =
+            if paths.is_subset(&known) { None } else { client.invoke(routes::STACK, &[stack], TIMEOUT).await.ok() };
+        for (service, path) in paths.difference(&known) {
             let view = after.services.iter().find(|view| view.key == **service);
             if let Some(owner) = view.and_then(|view| view.pre_start_of.as_ref()) {
                 output::data_warning(&format!(
                     "{service} has its own anonymous volume at {}, so {owner} does not see what the step writes there. To \
                      share it, mount a named volume",
+                    path.escape_debug()
+                ));
+                continue;
+            }
+            let spec = detail.as_ref().and_then(|detail| detail.spec.services.get(&service.service));
+            let anonymous = known.iter().filter(|(other, _)| other == service).map(|(_, path)| path.as_str());
+            if let Some(outer) = spec.and_then(|spec| hidden_by_image(&spec.container.mounts, anonymous, path)) {
+                output::data_warning(&format!(
+                    "the image of {service} has a `VOLUME` at {}, which hides that part of the mount at {outer}. New files \
+                     there go to an anonymous volume, which is not backed up. Mount your storage at exactly that path; \
+                     `subpath` selects a directory of a volume",
                     path.escape_debug()
                 ));
                 continue;

@@ -42,9 +42,21 @@ fn loss(promoted: &PromotedView) -> String {
 /// Promotes a standby copy, and returns once its tasks have started with it.
 pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Result<ExitCode, Failure> {
     let (request, before) = (PromoteRequest { node }, Snapshot::take(client, name).await?);
+    let copies: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
     let promoted: PromotedView =
         client.call(routes::PROMOTE_VOLUME, &[name], None::<&()>, Some(&request), QUICK).await?;
     output::progress(&loss(&promoted));
+    let is_displaced = |volume: &&VolumeView| {
+        promoted.volumes.contains(&volume.name)
+            && volume.copies.iter().any(|copy| copy.node == promoted.node && copy.stranded)
+    };
+    for VolumeView { name, .. } in copies.iter().filter(is_displaced) {
+        output::data_warning(&format!(
+            "the kept copy of {name} on {} becomes {name}.superseded-TIME, which `stack volume prune` deletes. `stack volume \
+             backup` saves it",
+            promoted.node
+        ));
+    }
     loop {
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
         let Some(volume) =

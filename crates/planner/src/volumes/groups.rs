@@ -130,11 +130,11 @@ fn sharing<'a>(state: &'a State, stack: &'a StackName) -> Vec<(Member<'a>, Membe
     pairs.flat_map(|(one, other)| links(state, one.1, other.1).map(move |storage| (one, other, storage))).collect()
 }
 
-/// Shipped files that replicas of a service write to. No deploy could warn of that, because most such mounts are only read.
+/// Shipped files that replicas of a service write to, or did before `:ro`. No deploy could warn of that, because most such mounts are only read.
 fn written_by_replicas<'a>(state: &'a State, stack: &'a StackName) -> Vec<(Member<'a>, Member<'a>, Access<'a>)> {
     let replicated = state.services_of(stack).filter(|(_, service)| is_deployed(service) && !is_alone(service));
     let written = |member: Member<'a>| {
-        let is_written = move |access: &Access<'_>| access.writes && is_shipped(&member.1.task_spec, &access.name);
+        let is_written = move |access: &Access<'_>| is_shipped(&member.1.task_spec, &access.name);
         shared(state, member.1).filter(is_written).map(move |access| (member, member, access))
     };
     replicated.flat_map(written).collect()

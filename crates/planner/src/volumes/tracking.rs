@@ -10,7 +10,7 @@ use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::{MountSource, VolumeSpec};
 use stack_model::{NodeId, Phase, Readiness, ServiceKey, Slot, Task, TaskId, TaskSpec, TaskStatus};
 
-use super::mounts::{has, is_alone, is_unwritten, local_volumes, tasks};
+use super::mounts::{has, is_alone, is_shipped, is_unwritten, local_volumes, tasks};
 use super::record::{Volume, VolumeKind};
 use crate::rejected::Rejected;
 use crate::state::{Service, State};
@@ -24,10 +24,19 @@ pub(crate) fn note(state: &mut State, task: &Task, with_paths: bool) {
         _ => None,
     });
     for name in local_volumes(&task.spec, task.slot).chain(paths) {
-        if !is_unwritten(state, &task.spec, &name) {
+        if !is_unwritten(state, &task.spec, &name) && !reads_shipped_files(state, task, &name) {
             note_volume(state, task, &name);
         }
     }
+}
+
+/// Whether a task gets only the shipped files of a read-only relative mount. Its host may mount those without a volume.
+fn reads_shipped_files(state: &State, task: &Task, name: &str) -> bool {
+    let read_only = task.spec.container.relative_mounts.iter().filter(|(_, mount)| !mount.writable);
+    read_only.filter_map(|(key, _)| task.spec.volumes.get(key)).any(|volume| volume.name.as_deref() == Some(name))
+        && is_shipped(&task.spec, name)
+        && state.volumes.get(name).is_none_or(|volume| !volume.is_on(task.node))
+        && state.controllers_support(PROTOCOL_0_4)
 }
 
 /// Records what is new in a task's status: first writes to relative mounts, and the file systems of host paths.

@@ -41,7 +41,8 @@ fn a_loss_is_reported_until_it_is_accepted() {
             report(&mut cluster, 1, after.clone());
             report(&mut cluster, 1, copy(id, 7, 2));
             assert_eq!(losses(&cluster), [id == 1], "{after:?}");
-            assert_eq!(removal::loss(&cluster.state, node(1)).volumes, [NAME], "the new data guards its host");
+            let guarded = removal::loss(&cluster.state, node(1));
+            assert_eq!([guarded.volumes, guarded.global_volumes].concat(), [NAME], "the new data guards its host");
             change(&mut cluster, VolumeChange::AcceptLoss { node: node(1) });
             assert!(losses(&cluster).is_empty() && !inventory::is_missing(&cluster.state, NAME, node(1)));
         }

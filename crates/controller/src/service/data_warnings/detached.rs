@@ -9,6 +9,7 @@ use stack_planner::moves::node_name;
 use stack_planner::volumes::copies;
 use stack_planner::{Stack, State, matches_constraints};
 
+use super::hidden;
 use super::mounted::{Data, Mounted, carry_over_anonymous, mounted};
 use super::predecessors::{anonymous_of_other_stacks, of_former_name, of_removed_stack};
 
@@ -42,7 +43,8 @@ pub(super) fn warnings(
             anonymous(state, &stack.spec, spec),
             host_paths(state, &stack.spec, &after),
             changed_host_paths(state, &stack.spec, spec),
-            hidden(state, (&stack.spec, &before), (spec, &after)),
+            hidden::named(state, (&stack.spec, &before), (spec, &after)),
+            hidden::unnamed(state, &stack.spec, spec),
             left_by_global(state, &stack.spec, spec, &after),
             no_longer_global(state, &stack.spec, spec, &after),
         ]
@@ -113,43 +115,6 @@ pub(super) fn warnings(
         ));
     }
     warnings
-}
-
-/// Volumes that stay mounted, of which a service no longer sees a part.
-fn hidden(
-    state: &State,
-    (old_spec, before): (&StackSpec, &[Mounted<'_>]),
-    (spec, after): (&StackSpec, &[Mounted<'_>]),
-) -> Vec<String> {
-    let has_data = |one: &Mounted<'_>| {
-        [one.name.clone(), format!("{}.1", one.name)].iter().any(|name| !copies::irreplaceable(state, name).is_empty())
-    };
-    let warning = |old: &Mounted<'_>| {
-        let (service, name, own) = (old.service, &old.name, || after.iter().filter(|new| new.service == old.service));
-        let (former, mounts) =
-            (&old_spec.services.get(service)?.container.mounts, &spec.services.get(service)?.container.mounts);
-        let kept = own().filter(|new| new.name == old.name).min_by_key(|new| new.target != old.target)?;
-        let covers = |new: &&Mount| {
-            let is_inner = new.target.strip_prefix(old.target).is_some_and(|rest| rest.starts_with('/'));
-            let is_new = former.iter().all(|one| one.target != new.target);
-            (if kept.target == old.target { is_inner && is_new } else { new.target == old.target })
-                && !own().any(|one| one.target == new.target && has_data(one))
-        };
-        let text = if kept.subpath == old.subpath || kept.target != old.target {
-            let target = &mounts.iter().find(covers)?.target;
-            format!(
-                "the new mount at {target} hides whatever `{service}` has written there. That stays in volume {name}"
-            )
-        } else {
-            let place = old.subpath.map(|subpath| format!("{subpath} of ")).unwrap_or_default();
-            format!(
-                "`{service}` mounts another directory at {}. What it wrote there stays in {place}volume {name}",
-                old.target
-            )
-        };
-        has_data(old).then_some(text)
-    };
-    before.iter().filter_map(warning).collect()
 }
 
 /// Volumes on hosts that the constraints of a global service no longer allow. No data holds or follows such a service.
@@ -232,21 +197,24 @@ fn host_paths(state: &State, old: &StackSpec, after: &[Mounted<'_>]) -> Vec<Stri
     after.iter().filter_map(warning).collect()
 }
 
-/// Writable host paths whose place another path takes.
+/// Writable host paths whose place another path, an anonymous volume or a tmpfs takes, or none.
 fn changed_host_paths(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<String> {
     let mounts =
         old.services.iter().flat_map(|(name, old)| old.container.mounts.iter().map(move |mount| (name, mount)));
     let warnings = mounts.filter(|(_, mount)| !mount.read_only).filter_map(|(name, old)| {
-        let new = spec.services.get(name)?.container.mounts.iter().find(|new| new.target == old.target)?;
-        let (MountSource::Bind { path: from, .. }, MountSource::Bind { path: to, .. }) = (&old.source, &new.source) else {
-            return None;
+        let MountSource::Bind { path: from, .. } = &old.source else { return None };
+        let mounts = &spec.services.get(name)?.container.mounts;
+        let is_around = |mount: &Mount| matches!(&mount.source, MountSource::Bind { path, .. } if Path::new(from).starts_with(path));
+        let (change, remedy) = match mounts.iter().find(|new| new.target == old.target).map(|new| &new.source) {
+            Some(MountSource::Bind { path, .. }) if Path::new(from) != Path::new(path) => {
+                (format!("gets {path}"), ". To carry them over, stop the service and copy them")
+            }
+            Some(MountSource::Bind { .. } | MountSource::Volume { name: Some(_), .. }) => return None,
+            None if mounts.iter().any(is_around) => return None,
+            Some(_) | None => ("no longer mounts its data".to_owned(), ""),
         };
-        let node = *copies::irreplaceable(state, from).first().filter(|_| Path::new(from) != Path::new(to))?;
-        Some(format!(
-            "`{name}` gets {to} at {}. Its files stay in {from} on {}. To carry them over, stop the service and copy them",
-            old.target,
-            node_name(state, node)
-        ))
+        let node = node_name(state, *copies::irreplaceable(state, from).first()?);
+        Some(format!("`{name}` {change} at {}. Its files stay in {from} on {node}{remedy}", old.target))
     });
     warnings.collect()
 }
@@ -274,6 +242,8 @@ fn anonymous(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<String> {
                 Some(new) => Data { state, names: BTreeSet::new() }.carry_over(spec, volume, new),
                 None => carry_over_anonymous(volume),
             };
+            let of_replicas = copies::anonymous_of(state, &key).filter(|(_, other)| *other == path);
+            let volume = of_replicas.map(|(volume, _)| volume).collect::<Vec<_>>().join(", ");
             warnings.push(format!(
                 "`{name}` no longer mounts its anonymous volume at {path}. The data stays in volume {volume}. {remedy}"
             ));

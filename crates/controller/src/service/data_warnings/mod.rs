@@ -1,6 +1,7 @@
 //! Warnings about data that a new version of a stack leaves behind, or that its tasks will not share.
 
 mod detached;
+mod hidden;
 mod mounted;
 mod predecessors;
 mod schedules;

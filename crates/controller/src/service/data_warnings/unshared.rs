@@ -53,7 +53,7 @@ pub(super) fn relative_mounts(state: &State, old: Option<&StackSpec>, spec: &Sta
         };
         let own = service.container.relative_mounts.iter().filter(|(key, _)| !is_shared(key));
         for (key, mount) in own.filter(|_| was_spread || is_spread(service)) {
-            if mount.is_for_data() || mount.writable && state.volumes.contains_key(&spec.name.full_name(None, key)) {
+            if mount.is_for_data() || state.volumes.contains_key(&spec.name.full_name(None, key)) {
                 let source = &mount.source;
                 warnings.push(format!(
                     "each host with a replica of `{name}` has its own data in {source} (`stack explain E0909`)"
