@@ -34,8 +34,14 @@ pub struct ReportedCopy {
 }
 
 impl ReportedCopy {
-    fn new(state: &State, inventory: &Inventory, name: &str, identity: &VolumeIdentity) -> Self {
-        let (anonymous, empty) = (inventory.anonymous.get(name).cloned(), inventory.empty.contains(name));
+    fn new(state: &State, (node, inventory): (NodeId, &Inventory), name: &str, identity: &VolumeIdentity) -> Self {
+        let (mut anonymous, empty) = (inventory.anonymous.get(name).cloned(), inventory.empty.contains(name));
+        // A host that has joined again is a new node, and so has a new slot of each global service.
+        if let Some(Slot::Node(former)) = anonymous.as_mut().map(|volume| &mut volume.mount.slot)
+            && !state.nodes.contains_key(former)
+        {
+            *former = node;
+        }
         let mounts = inventory.mounts.get(name).copied();
         Self { identity: normalized(state, identity), outdated: false, anonymous, empty, mounts }
     }
@@ -174,8 +180,10 @@ pub(crate) fn is_changed(state: &State, report: &Report) -> bool {
     let Some(inventory) = current(state, report) else { return false };
     let Some(known) = state.inventories.get(&report.node) else { return true };
     let is_recorded = |name: &String| state.volumes.get(name).is_some_and(|home| home.is_on(report.node));
-    let reported =
-        inventory.volumes.iter().map(|(name, identity)| (name, ReportedCopy::new(state, inventory, name, identity)));
+    let reported = inventory
+        .volumes
+        .iter()
+        .map(|(name, identity)| (name, ReportedCopy::new(state, (report.node, inventory), name, identity)));
     state.standbys.get(&report.node).map_or(!inventory.standbys.is_empty(), |known| *known != inventory.standbys)
         || !reported.eq(known.iter().map(|(name, copy)| (name, ReportedCopy { outdated: false, ..copy.clone() })))
         || inventory.removed.iter().any(|name| !inventory.volumes.contains_key(name) && is_recorded(name))
@@ -192,7 +200,9 @@ pub(crate) fn take_report(state: &mut State, report: &Report) -> Vec<String> {
     // report the removal.
     let vanished = before.keys().filter(|name| !inventory.volumes.contains_key(*name));
     let was_blank = |name: &String| before.get(name).is_some_and(|copy| copy.empty && copy.anonymous.is_some());
-    let unused = vanished.filter(|name| was_blank(name) || volumes::services(state, name).next().is_none());
+    let is_lost = |name: &String| volumes::losses::has(state, name, report.node);
+    let unused =
+        vanished.filter(|name| was_blank(name) || (volumes::services(state, name).next().is_none() && !is_lost(name)));
     let is_recorded = |name: &&String| {
         !inventory.volumes.contains_key(*name) && state.volumes.get(*name).is_some_and(|home| home.is_on(report.node))
     };
@@ -203,7 +213,7 @@ fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
     let before = state.inventories.get(&node).cloned().unwrap_or_default();
     let mut copies = OrdMap::new();
     for (name, identity) in &inventory.volumes {
-        let mut copy = ReportedCopy::new(state, inventory, name, identity);
+        let mut copy = ReportedCopy::new(state, (node, inventory), name, identity);
         let volume = state.volumes.get(name);
         let is_left_by_move =
             volume.and_then(|volume| volume.outdated_on(node)).is_some_and(|until| copy.identity.generation <= until);
@@ -414,8 +424,8 @@ pub(crate) fn kept(state: &State, node: NodeId) -> Option<BTreeSet<String>> {
             let unrecorded =
                 copies.filter(|(name, copy)| !copy.outdated && (keeps_stranded || !has_record(state, name)));
             kept.extend(unrecorded.map(|(name, _)| name.clone()));
-            let templates = volumes::templates::unresolved(&service.task_spec).filter(|_| !service.removing);
-            for template in templates.filter(|_| keeps_stranded) {
+            let templates = volumes::templates::unresolved(service, &service.task_spec).filter(|_| !service.removing);
+            for (template, _) in templates.filter(|_| keeps_stranded) {
                 let names = reported.into_iter().flat_map(OrdMap::keys);
                 kept.extend(names.filter(|name| Placeholders::matches(template, name)).cloned());
             }

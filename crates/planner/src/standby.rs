@@ -212,7 +212,10 @@ impl Group {
 pub fn status(state: &State, now: Timestamp) -> BTreeMap<String, Option<String>> {
     let unusable = |name: &str| match state.volumes.get(name).map_or(0, |home| home.nodes().len()) {
         1 => "its host has left the cluster",
-        _ => "its replicas have different data on several hosts: use `x-stack-per-replica`",
+        _ => {
+            "its replicas have different data on several hosts: use `x-stack-per-replica`, or remove the \
+              copies of former replicas"
+        }
     };
     let mut status: BTreeMap<_, _> =
         wanted(state).into_keys().map(|name| (name.to_owned(), Some(unusable(name).to_owned()))).collect();

@@ -163,7 +163,9 @@ fn the_first_task_waits_for_its_vanished_anonymous_volume() {
 #[test]
 fn a_promotion_names_the_kept_copy_that_it_sets_aside() {
     let cluster = cluster(3, 1, &[]);
-    deploy_on_each_worker(&cluster, &replicas());
+    deploy_on_each_worker(&cluster, &format!("replicas: 2, placement: {{{ON_WORKERS}}}"));
+    must(&cluster, &["node", "drain", "node3", "--wait"]);
+    must(&cluster, &["node", "activate", "node3"]);
     let file = project(&cluster, &[("db", "volumes: ['rows:/data']")]);
     fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", "rows: {x-stack-standby: {every: 1s}}"))
         .unwrap();
@@ -172,6 +174,36 @@ fn a_promotion_names_the_kept_copy_that_it_sets_aside() {
     cluster.dev(&["kill", other_worker(&standby)]);
     wait_for_readiness(&cluster, other_worker(&standby), "down");
     let output = must(&cluster, &["volume", "promote", "shop_rows"]);
-    assert!(output.contains(&format!("DATA WARNING: the kept copy of shop_rows on {standby} becomes")), "{output}");
+    assert!(
+        output.contains(&format!("DATA WARNING: the kept copy of shop_rows on {standby} is discarded")),
+        "{output}"
+    );
+    cluster.down();
+}
+
+#[test]
+fn volumes_with_placeholders_are_guarded_and_named_by_their_real_names() {
+    let cluster = cluster(3, 1, &[]);
+    let deploy_as = |prefix: &str| {
+        let keys = |key: &str, policy: String| format!("volumes: ['{key}:/data'], deploy: {{{policy}}}");
+        let file = project(&cluster, &[("db", &keys("rows", replicas())), ("cache", &keys("renamed", global()))]);
+        let volumes = "rows: {name: 'X-{{.Task.Slot}}'}, renamed: {name: 'X-{{.Node.Hostname}}'}".replace('X', prefix);
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}, renamed: {}", &volumes)).unwrap();
+        must(&cluster, &["deploy", &file, "--stable", "0s"])
+    };
+    deploy_as("old");
+    let output = deploy_as("new");
+    for part in ["volume old-1, old-2.", "likewise for the other replicas", "volume old-node2, old-node3."] {
+        assert!(output.contains(part), "{part}: {output}");
+    }
+    let output = text(&cluster.stack(&["volume", "move", "new-node2", "--to", "node3"]));
+    assert!(output.contains("`shop/cache` mounts it only on node2"), "{output}");
+    cluster.dev(&["kill", "node2"]);
+    fs::remove_dir_all(cluster.host_directory("node2").join("state/volumes/new-node2")).unwrap();
+    cluster.dev(&["restart", "node2"]);
+    cluster.wait("problem", || {
+        let status = text(&cluster.stack(&["status"]));
+        status.contains("node2 has lost its copy of volume new-node2").then_some(()).ok_or(status)
+    });
     cluster.down();
 }

@@ -31,11 +31,17 @@ fn deploy(cluster: &NamespacedCluster, stack: &str, version: &str, volume: &str)
 
 /// Backs the cluster up, makes the changes, and restores the backup on a new first host.
 fn restore_after(cluster: &NamespacedCluster, changes: impl FnOnce()) {
+    restore_on_first_host(cluster, || {
+        changes();
+        rebuild(cluster, "node1");
+    });
+}
+
+fn restore_on_first_host(cluster: &NamespacedCluster, prepare: impl FnOnce()) {
     let (backup, passphrase) = (cluster.scratch().join("cluster.age"), cluster.file("passphrase", "a long passphrase"));
     let backup = backup.to_str().unwrap();
     must(cluster, &["cluster", "backup", backup, "--passphrase-file", &passphrase, "--images"]);
-    changes();
-    rebuild(cluster, "node1");
+    prepare();
     let output =
         crate::commands::on(cluster, "node1", &["cluster", "restore", backup, "--passphrase-file", &passphrase]);
     assert!(output.status.success() && text(&output).contains("removed since are back"), "{}", text(&output));
@@ -154,5 +160,19 @@ fn a_renamed_project_keeps_running_on_the_subnet_that_both_files_name() {
     deploy_text(&cluster, &with_subnet("store", "two"));
     assert_eq!(shell(&cluster, "store/db", "cat /data/starts"), "two");
     assert!(cluster.tasks("shop/db").iter().all(|task| task["ready"] != true));
+    cluster.down();
+}
+
+#[test]
+fn a_global_service_keeps_its_anonymous_volume_on_the_restoring_host_and_starts_on_a_new_disk() {
+    let cluster = cluster(1, 1, &[]);
+    crate::storage::deploy(&cluster, &[("db", "volumes: [/data], deploy: {mode: global}")]);
+    shell(&cluster, "shop/db", "touch /data/rows");
+    crate::storage::wait_for_volume(&cluster, |_| true);
+    let leave = || drop(crate::commands::on(&cluster, "node1", &["cluster", "leave", "--force"]));
+    restore_on_first_host(&cluster, leave);
+    assert_eq!(shell(&cluster, "shop/db", "ls /data"), "rows");
+    restore_after(&cluster, || ());
+    assert_eq!(shell(&cluster, "shop/db", "ls /data"), "");
     cluster.down();
 }

@@ -157,7 +157,7 @@ impl EngineHost {
         docker_socket::give(&mut config, self.engine.run_directory());
         self.relative.configure(assigned, &mut config).await?;
         inventory::create_claimed(self.engine.volumes(), assigned)?;
-        inventory::count_mounts(self.engine.volumes(), assigned).await?;
+        inventory::count_mounts(self.engine.volumes(), assigned, |name| filled(name, task, assigned, place)).await?;
         anonymous::inherit(&self.engine, &id, assigned.claim.as_ref(), &mut config)?;
         let created = self.engine.create(Some(id), config).await;
         created.map_err(|error| StepFailure { may_heal: error.is_retryable(), message: full_text(&error) })?;

@@ -10,6 +10,7 @@ use stack_engine::container::ContainerState;
 use stack_engine::volume::{Volume, VolumeDataError, VolumeError, Volumes};
 use stack_model::AssignedTask;
 use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, MountCount, VolumeIdentity};
+use stack_model::spec::VolumeSpec;
 
 use crate::reconcile::host::StepFailure;
 use crate::reconcile::report::missing_volume;
@@ -177,11 +178,20 @@ pub(crate) async fn claim(volumes: &Volumes, assigned: &AssignedTask) -> Result<
     tokio::task::spawn_blocking(work).await.map_err(|error| StepFailure::retryable(&error))?
 }
 
-/// Marks the named volumes of a task that raises no generation, so that the controllers notice a disk snapshot from before it.
-pub(crate) async fn count_mounts(volumes: &Volumes, assigned: &AssignedTask) -> Result<(), StepFailure> {
-    let local = assigned.spec.volumes.values().filter(|volume| volume.is_local() && !volume.start_empty);
-    let names: Vec<String> = local.filter_map(|volume| volume.name_for(assigned.slot)).map(Into::into).collect();
-    if names.is_empty() || assigned.claim.as_ref().is_some_and(|claim| claim.generation > 0) {
+/// Marks the named volumes whose generation a task does not raise, so that the controllers notice a disk snapshot from before it.
+/// `fill` expands placeholders.
+pub(crate) async fn count_mounts(
+    volumes: &Volumes,
+    assigned: &AssignedTask,
+    fill: impl Fn(&str) -> String,
+) -> Result<(), StepFailure> {
+    let raises_generation = assigned.claim.as_ref().is_some_and(|claim| claim.generation > 0);
+    let unraised = |volume: &VolumeSpec| {
+        let name = volume.name_for(assigned.slot).filter(|_| volume.is_local() && !volume.start_empty)?;
+        Some(fill(&name)).filter(|filled| !raises_generation || *filled != name)
+    };
+    let names: Vec<String> = assigned.spec.volumes.values().filter_map(unraised).collect();
+    if names.is_empty() {
         return Ok(());
     }
     let volumes = volumes.clone();

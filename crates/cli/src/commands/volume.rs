@@ -85,7 +85,12 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
             output::progress(&format!("volume {name} continues with the data that {node} has now"));
         }
         VolumeCommand::Forget { name, node: None } => {
-            let _: Written = session.client()?.invoke(routes::FORGET_VOLUME, &[&name], QUICK).await?;
+            let client = session.client()?;
+            let before: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
+            let _: Written = client.invoke(routes::FORGET_VOLUME, &[&name], QUICK).await?;
+            if let Some(volume) = before.iter().find(|volume| volume.name == name && !volume.nodes.is_empty()) {
+                volume_standby::warn_of_displaced(volume, |_| true);
+            }
             output::progress(&match name.starts_with('/') {
                 true => format!("forgot a host of {name}; its files stay there"),
                 false => format!("discarded the data of volume {name}: its tasks can now start on other hosts"),

@@ -39,6 +39,17 @@ fn loss(promoted: &PromotedView) -> String {
     }
 }
 
+/// Names the kept copies that lose their protection from a prune. `volume` is from before the command.
+pub fn warn_of_displaced(volume: &VolumeView, is_displaced: impl Fn(&str) -> bool) {
+    for copy in volume.copies.iter().filter(|copy| copy.stranded && is_displaced(&copy.node)) {
+        let (name, node) = (&volume.name, &copy.node);
+        output::data_warning(&format!(
+            "the kept copy of {name} on {node} is discarded, too. Once a task needs its place, it is {name}.superseded-TIME, which \
+             `stack volume prune` deletes. `stack volume backup` saves it"
+        ));
+    }
+}
+
 /// Promotes a standby copy, and returns once its tasks have started with it.
 pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Result<ExitCode, Failure> {
     let (request, before) = (PromoteRequest { node }, Snapshot::take(client, name).await?);
@@ -46,16 +57,8 @@ pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Resul
     let promoted: PromotedView =
         client.call(routes::PROMOTE_VOLUME, &[name], None::<&()>, Some(&request), QUICK).await?;
     output::progress(&loss(&promoted));
-    let is_displaced = |volume: &&VolumeView| {
-        promoted.volumes.contains(&volume.name)
-            && volume.copies.iter().any(|copy| copy.node == promoted.node && copy.stranded)
-    };
-    for VolumeView { name, .. } in copies.iter().filter(is_displaced) {
-        output::data_warning(&format!(
-            "the kept copy of {name} on {} becomes {name}.superseded-TIME, which `stack volume prune` deletes. `stack volume \
-             backup` saves it",
-            promoted.node
-        ));
+    for volume in copies.iter().filter(|volume| promoted.volumes.contains(&volume.name)) {
+        warn_of_displaced(volume, |node| node == promoted.node);
     }
     loop {
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;

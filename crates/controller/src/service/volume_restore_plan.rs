@@ -6,7 +6,7 @@ use stack_api::ErrorCode;
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Node, NodeId, ServiceKey};
 use stack_planner::moves::{VolumeChange, node_name};
-use stack_planner::volumes::{self, Volume, copies, location};
+use stack_planner::volumes::{self, Volume, copies, location, templates};
 use stack_planner::{State, inventory, matches_constraints};
 
 use super::Failure;
@@ -31,6 +31,12 @@ impl<'a> RestorePlan<'a> {
         let in_place = Self { state, name, node, left: Vec::new(), change: None };
         let homes = homes(state, name);
         let left: Vec<&Node> = homes.iter().copied().filter(|home| home.id != node.id).collect();
+        if let Some(reason) = left.iter().find_map(|home| templates::obstacle(state, name, home.id)) {
+            let message = format!("volume `{name}` cannot be restored on {}: {reason}", node.name);
+            return Err(
+                Failure::new(ErrorCode::Conflict, message).with_hint("restore it by the name that it has on that host")
+            );
+        }
         let (has_copy, slots) = (left.len() < homes.len(), replica_counts(state, name));
         let is_only_global = !slots.is_empty() && slots.iter().all(Option::is_none) && record.is_none();
         let is_per_host = homes.len() > 1 && slots.iter().any(|count| count.is_none_or(|count| count > 1));

@@ -202,6 +202,9 @@ pub fn plan_move(state: &State, name: &str, to: Option<NodeId>) -> Result<GroupM
     }
     let from = only_node(state, name, &copies::current_nodes(state, name))?;
     let load = load(state, name, from, Scope::All);
+    if let Some(reason) = super::templates::obstacle(state, name, from) {
+        return stays(name, reason);
+    }
     if let Some(other) = load.volumes.iter().find(|name| super::templates::is_unresolved(name)) {
         return stays(
             name,

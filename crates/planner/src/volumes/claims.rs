@@ -9,7 +9,7 @@ use stack_model::{NodeId, ServiceKey, ServiceName, Slot};
 
 use super::groups::{self, Member};
 use super::mounts::{is_alone, is_shipped};
-use super::{SUPERSEDED, anonymous};
+use super::{SUPERSEDED, anonymous, losses};
 use crate::state::State;
 use crate::{inventory, sidecars};
 
@@ -67,7 +67,11 @@ pub(crate) fn choose(state: &State, (key, service): Member<'_>, slot: Slot, node
         }
         for volume in attached.iter().filter(|volume| volume.node == node && volume.mount.service == *key) {
             chosen.anonymous.insert(volume.mount.path.clone(), volume.name.to_owned());
-            if !inventory::is_empty(state, volume.name, node) {
+            // The data of a global service ends with the disk of a host that was rebuilt.
+            let is_known = matches!(slot, Slot::Replica(_))
+                || reported.contains_key(volume.name)
+                || losses::has(state, volume.name, node);
+            if is_known && !inventory::is_empty(state, volume.name, node) {
                 chosen.expected.insert(volume.name.to_owned(), inventory::expected(state, volume.name, node));
             }
         }

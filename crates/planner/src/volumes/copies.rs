@@ -8,7 +8,7 @@ use stack_model::{NodeId, Phase, ServiceKey, ServiceName, Slot, StackName, Task}
 
 use super::mounts::{accesses, host_paths, is_host_path, is_shipped, is_unwritten, services, spec, versions};
 use super::record::{CopyState, KeptReason, Usage, Volume, VolumeCopy, VolumeKind};
-use super::{anonymous, is_alone};
+use super::{anonymous, is_alone, templates};
 use crate::state::{Service, State};
 use crate::{inventory, standby};
 
@@ -143,6 +143,9 @@ pub fn of(state: &State, name: &str) -> Vec<VolumeCopy> {
     {
         used.clone_from(&authoritative);
     }
+    used.extend(
+        authoritative.iter().filter(|node| users.is_empty() && templates::user_on(state, name, **node).is_some()),
+    );
     // Another volume has taken the place of an anonymous one.
     let is_overtaken = volume.is_some_and(|volume| match &volume.kind {
         VolumeKind::Anonymous { mount, revision: Some(_) } => {
@@ -205,7 +208,7 @@ pub fn current_nodes(state: &State, name: &str) -> BTreeSet<NodeId> {
 #[must_use]
 pub fn names(state: &State) -> BTreeSet<&str> {
     let mut names: BTreeSet<&str> = state.volumes.keys().map(String::as_str).collect();
-    names.retain(|name| !super::templates::is_unresolved(name) || !deployed_users(state, name).is_empty());
+    names.retain(|name| !templates::is_unresolved(name) || !deployed_users(state, name).is_empty());
     let mut unclaimed = imbl::OrdMap::new();
     for (name, copy) in state.inventories.values().flatten() {
         if copy.identity.generation > 0 || is_set_aside(name) || (copy.anonymous.is_some() && !copy.empty) {
@@ -226,7 +229,9 @@ fn is_precious(state: &State, name: &str, copy: &VolumeCopy) -> bool {
     let kind = state.volumes.get(name).map(|volume| &volume.kind);
     let is_expendable = match kind {
         // The data of a global service belongs to its host.
-        Some(VolumeKind::Anonymous { mount, .. }) => matches!(mount.slot, Slot::Node(_)),
+        Some(VolumeKind::Anonymous { mount, .. }) => {
+            matches!(mount.slot, Slot::Node(_)) && copy.state != CopyState::Kept(KeptReason::Stranded)
+        }
         _ if is_host_path(name) => {
             kind != Some(&VolumeKind::HostPath { is_local: true })
                 || !deployed_users(state, name).iter().any(|(_, service, _)| is_alone(service))
@@ -297,18 +302,19 @@ pub fn former_standbys(state: &State) -> impl Iterator<Item = FormerStandby<'_>>
     })
 }
 
-/// The volumes with files that belong to a node and not to the cluster, and whether a global service needs each of them.
+/// The volumes with files that belong to a node and not to the cluster, and whether a deployed service needs each of them.
 pub fn of_host(state: &State, node: NodeId) -> impl Iterator<Item = (&str, bool)> {
     let (names, reported) = (names(state), state.inventories.get(&node).into_iter().flatten());
     let with_files = reported.filter(move |(name, _)| !inventory::is_empty(state, name, node));
     with_files.filter_map(move |(name, copy)| {
-        if let Some(anonymous) = &copy.anonymous {
-            return matches!(anonymous.mount.slot, Slot::Node(_)).then_some((name.as_str(), false));
-        }
         let (users, spec) = (deployed_users(state, name), spec(state, name));
+        if let Some(anonymous) = &copy.anonymous {
+            return matches!(anonymous.mount.slot, Slot::Node(_)).then_some((name.as_str(), !users.is_empty()));
+        }
         let has_files = users.iter().any(|(_, service, _)| versions(state, service).any(|spec| is_shipped(spec, name)));
         let is_data = !has_files && spec.is_none_or(|volume| volume.is_local() && !volume.start_empty);
-        (is_data && !names.contains(name.as_str())).then_some((name.as_str(), !users.is_empty()))
+        let is_needed = || !users.is_empty() || templates::user_on(state, name, node).is_some();
+        (is_data && !names.contains(name.as_str())).then(|| (name.as_str(), is_needed()))
     })
 }
 

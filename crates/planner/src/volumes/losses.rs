@@ -8,6 +8,7 @@ use stack_model::{NodeId, ServiceKey, Timestamp};
 
 use super::copies::deployed_users;
 use super::mounts::{is_alone, is_shipped, is_waiting, spec, tasks, versions};
+use super::templates;
 use crate::inventory::{self, ReportedCopy};
 use crate::state::State;
 
@@ -38,7 +39,9 @@ impl LostCopy {
 fn user<'a>(state: &'a State, name: &'a str, node: NodeId) -> Option<&'a ServiceKey> {
     let is_current = state.volumes.get(name).is_some_and(|volume| volume.is_on(node));
     let mut users = deployed_users(state, name).into_iter();
-    let (key, ..) = users.find(|(_, service, _)| is_current || service.spec.mode.slots().is_none())?;
+    let Some((key, ..)) = users.find(|(_, service, _)| is_current || service.spec.mode.slots().is_none()) else {
+        return templates::user_on(state, name, node);
+    };
     spec(state, name).is_none_or(|volume| volume.is_local() && !volume.start_empty).then_some(key)
 }
 
@@ -51,7 +54,7 @@ fn is_unguarded(state: &State, name: &str, node: NodeId, copy: &ReportedCopy) ->
         let is_written = copy.identity.generation > 0 || !versions(state, service).any(|spec| is_shipped(spec, name));
         is_written && (service.spec.mode.slots().is_none() || !(is_alone(service) || is_per_replica))
     });
-    !copy.empty && !is_replaced && starts_anyway
+    !copy.empty && !is_replaced && (starts_anyway || templates::user_on(state, name, node).is_some())
 }
 
 /// Compares the inventory that was just stored with the node's previous one.
@@ -68,6 +71,11 @@ pub(crate) fn record(state: &mut State, node: NodeId, before: &OrdMap<String, Re
         new.chain(known).filter(|(name, _)| !inventory.removed.contains(name) && user(state, name, node).is_some());
     let all = all.collect();
     store(state, node, all);
+}
+
+/// Whether the loss of a node's copy is recorded.
+pub(crate) fn has(state: &State, name: &str, node: NodeId) -> bool {
+    state.lost_copies.get(&node).is_some_and(|lost| lost.contains_key(name))
 }
 
 fn store(state: &mut State, node: NodeId, lost: OrdMap<String, LostCopy>) {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::{AnonymousMount, VolumeIdentity};
-use stack_model::{NodeId, ServiceKey, Timestamp};
+use stack_model::{NodeId, ServiceKey, Slot, Timestamp};
 
 use super::stored::StoredVolume;
 use crate::moves::{FailedMove, LastBackup, Transfer, VolumeMove};
@@ -294,6 +294,11 @@ impl Volume {
     /// Transfers a host's copy to its replacement.
     pub(crate) fn replace_node(&mut self, old: NodeId, new: NodeId) {
         self.copies_mut().filter(|copy| copy.node == old && copy.is_mountable()).for_each(|copy| copy.node = new);
+        if let VolumeKind::Anonymous { mount, .. } = &mut self.kind
+            && mount.slot == Slot::Node(old)
+        {
+            mount.slot = Slot::Node(new);
+        }
         self.tidy();
     }
 

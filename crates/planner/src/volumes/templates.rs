@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::placeholders::Placeholders;
-use stack_model::spec::SLOT;
-use stack_model::{ServiceKey, TaskSpec};
+use stack_model::spec::{SLOT, VolumeSpec};
+use stack_model::{NodeId, ServiceKey, Slot, TaskId, TaskSpec};
 
 use super::mounts::versions;
-use crate::state::State;
+use crate::moves::node_name;
+use crate::state::{Service, State};
 
 /// Whether only a host can tell the name of the volume. The record of such a name holds a task, but matches no inventory.
 pub(crate) fn is_unresolved(name: &str) -> bool {
@@ -37,17 +38,55 @@ pub(crate) fn resolve(state: &State, key: &ServiceKey, spec: &mut TaskSpec) {
     }
 }
 
-/// The names of a task's volumes that only its host can fill in.
-pub(crate) fn unresolved(spec: &TaskSpec) -> impl Iterator<Item = &str> {
-    spec.volumes.values().filter_map(|volume| {
+/// The volumes of a service whose names only a host can fill in. The slot of a global service is its node.
+pub(crate) fn unresolved<'a>(
+    service: &Service,
+    spec: &'a TaskSpec,
+) -> impl Iterator<Item = (&'a str, &'a VolumeSpec)> + use<'a> {
+    let is_global = service.spec.mode.slots().is_none();
+    spec.volumes.values().filter_map(move |volume| {
         let name = volume.name.as_deref().filter(|name| is_unresolved(name))?;
-        (!volume.per_replica || is_unresolved(&name.replace(SLOT, ""))).then_some(name)
+        (is_global || !volume.per_replica || is_unresolved(&name.replace(SLOT, ""))).then_some((name, volume))
     })
 }
 
 /// Whether a host may have given this name to the volume of a deployed service.
 #[must_use]
 pub fn may_be_mounted(state: &State, name: &str) -> bool {
-    let mut names = state.services.values().flat_map(|service| versions(state, service)).flat_map(unresolved);
-    names.any(|template| Placeholders::matches(template, name))
+    state.services.values().any(|service| {
+        let mut templates = versions(state, service).flat_map(|spec| unresolved(service, spec));
+        templates.any(|(template, _)| Placeholders::matches(template, name))
+    })
+}
+
+/// A deployed service whose tasks on this node keep data in a volume, by a placeholder of the node. A name with the id of a task is
+/// never mounted again.
+#[must_use]
+pub fn user_on<'a>(state: &'a State, name: &str, node: NodeId) -> Option<&'a ServiceKey> {
+    let host = state.nodes.get(&node)?;
+    let expands = |key: &ServiceKey, service: &Service, template: &str| {
+        let numbers =
+            name.split(|character: char| !character.is_ascii_digit()).filter_map(|digits| digits.parse().ok());
+        let (task, labels) = (TaskId::from_bits(0), &service.spec.container.labels);
+        numbers.map(Slot::Replica).chain([Slot::Node(node)]).any(|slot| {
+            let fill = |node_name| Placeholders { task, service: key, labels, slot, node, node_name }.fill(template);
+            (slot == Slot::Node(node) || service.spec.mode.slots().is_some())
+                && (fill(&host.name) == name || fill(&host.description.hostname) == name)
+        })
+    };
+    let mounts = |(key, service): &(&ServiceKey, &Service)| {
+        let mut templates = versions(state, service).flat_map(|spec| unresolved(service, spec));
+        templates.any(|(template, volume)| volume.is_local() && !volume.start_empty && expands(key, service, template))
+    };
+    state.services.iter().filter(|(_, service)| !service.removing).find(mounts).map(|(key, _)| key)
+}
+
+/// Why the data of a volume would be out of its service's reach on another node than its own.
+#[must_use]
+pub fn obstacle(state: &State, name: &str, from: NodeId) -> Option<String> {
+    let key = user_on(state, name, from)?;
+    Some(format!(
+        "`{key}` mounts it only on {}, because its name has a placeholder of the node",
+        node_name(state, from)
+    ))
 }

@@ -67,7 +67,8 @@ pub(super) fn warnings(
             (&task.service.stack, &task.service.service) == (&spec.name, old.service)
                 && !task.spec.volumes.contains_key(old.key)
         };
-        let Some(volume) = data.of(&old.name).filter(|_| !state.newer_tasks().any(has_left)) else { continue };
+        let volume = data.expansions(old).pop_first().or_else(|| data.of(&old.name));
+        let Some(volume) = volume.filter(|_| !state.newer_tasks().any(has_left)) else { continue };
         // What a failed release has put into its volume is older than what the stable version has written since.
         let is_stable = stable.iter().any(|one| one.name == old.name);
         let is_free = |new: &&Mounted<'_>| {

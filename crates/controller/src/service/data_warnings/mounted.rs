@@ -7,7 +7,7 @@ use stack_model::spec::{MountSource, SLOT, VolumeSpec};
 use stack_model::{ServiceKey, ServiceName, StackSpec};
 use stack_planner::State;
 use stack_planner::moves::node_name;
-use stack_planner::volumes::{self, copies};
+use stack_planner::volumes::{self, copies, templates};
 
 /// A named volume at a path of a service.
 pub(super) struct Mounted<'a> {
@@ -16,11 +16,19 @@ pub(super) struct Mounted<'a> {
     pub(super) key: &'a String,
     /// Without the number of a replica.
     pub(super) name: String,
+    /// The name with its placeholders of the slot, the node and the task.
+    template: String,
     pub(super) volume: &'a VolumeSpec,
     /// The path of a relative mount.
     pub(super) source: Option<&'a str>,
     pub(super) subpath: Option<&'a str>,
     pub(super) writes: bool,
+}
+
+impl Mounted<'_> {
+    pub(super) fn is_per_replica(&self) -> bool {
+        self.volume.per_replica || self.template.contains(SLOT)
+    }
 }
 
 pub(super) fn mounted(spec: &StackSpec) -> Vec<Mounted<'_>> {
@@ -33,13 +41,14 @@ pub(super) fn mounted(spec: &StackSpec) -> Vec<Mounted<'_>> {
         let volume = spec.volumes.get(key).filter(|volume| volume.is_local())?;
         let (full, subpath) = (spec.name.full_name(volume.name.as_ref(), key), subpath.as_deref());
         let owner = ServiceKey { stack: spec.name.clone(), service: name.clone() };
-        let full = Placeholders::fill_service(&full, &owner, &service.container.labels).replace(SLOT, "1");
+        let template = Placeholders::fill_service(&full, &owner, &service.container.labels);
         let source = service.container.relative_mounts.get(key).map(|mount| mount.source.as_str());
         Some(Mounted {
             service: name,
             target: &mount.target,
             key,
-            name: full,
+            name: template.replace(SLOT, "1"),
+            template,
             volume,
             source,
             subpath,
@@ -62,6 +71,21 @@ impl<'a> Data<'a> {
         names.into_iter().flatten().find(|name| !copies::irreplaceable(self.state, name).is_empty())
     }
 
+    /// The volumes with data that deployed services mount by a name with placeholders.
+    pub(super) fn expansions(&self, mounted: &Mounted<'_>) -> BTreeSet<&'a str> {
+        let (state, mut found) = (self.state, BTreeSet::new());
+        for (node, copies) in state.inventories.iter().filter(|_| mounted.template.contains("{{")) {
+            let matching =
+                copies.iter().filter(|(name, copy)| !copy.empty && Placeholders::matches(&mounted.template, name));
+            let is_mounted = |name: &&str| {
+                let users = volumes::services(state, name).map(|(key, ..)| key);
+                users.chain(templates::user_on(state, name, *node)).any(|key| key.service == *mounted.service)
+            };
+            found.extend(matching.map(|(name, _)| name.as_str()).filter(is_mounted));
+        }
+        found
+    }
+
     /// `first`, or the volumes of all replicas.
     pub(super) fn with_replicas(&self, first: &str, mounted: &Mounted<'_>) -> String {
         let is_replica = |name: &&&str| {
@@ -70,7 +94,12 @@ impl<'a> Data<'a> {
             mounted.volume.per_replica
                 && number.is_some_and(|number| number.parse::<u32>().is_ok_and(|number| number > 1))
         };
-        std::iter::once(first).chain(self.names.iter().filter(is_replica).copied()).collect::<Vec<_>>().join(", ")
+        let expansions = self.expansions(mounted).into_iter().filter(|name| *name != first);
+        std::iter::once(first)
+            .chain(self.names.iter().filter(is_replica).copied())
+            .chain(expansions)
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
     /// The commands that give a new volume the data of an old one.
@@ -109,8 +138,8 @@ impl<'a> Data<'a> {
         let node =
             copies::current_nodes(self.state, old).first().copied().filter(|_| new.source.is_some() && has_replicas);
         let node = node.map(|node| format!(" --node {}", node_name(self.state, node))).unwrap_or_default();
-        let (replica, others) =
-            if new.volume.per_replica { (".1", ", and likewise for the other replicas") } else { ("", "") };
+        let replica = if new.volume.per_replica { ".1" } else { "" };
+        let others = if new.is_per_replica() { ", and likewise for the other replicas" } else { "" };
         format!(
             "To carry the data over after the deploy: `stack stop {services} && stack volume backup {old} - | stack volume restore \
              {}{replica} -{node} && stack start {services}`{others}",

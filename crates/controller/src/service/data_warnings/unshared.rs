@@ -85,7 +85,7 @@ pub(super) fn volumes(state: &State, old: Option<&StackSpec>, spec: &StackSpec) 
             one.name
         ))
     };
-    let common = all.iter().filter(|one| one.source.is_none() && !one.volume.per_replica && !one.volume.start_empty);
+    let common = all.iter().filter(|one| one.source.is_none() && !one.is_per_replica() && !one.volume.start_empty);
     common.filter_map(warning).collect()
 }
 
