@@ -32,6 +32,6 @@ pub(crate) use mounts::{
     accesses, excludes_overlap, has_anonymous, has_local_data, has_one_writer, is_alone, is_sole_writer, is_unwritten,
     is_waiting, local_volumes, may_become_bound, versions,
 };
-pub use mounts::{is_host_path, services, spec, tasks, users};
+pub use mounts::{device, is_host_path, services, spec, tasks, users};
 pub(crate) use record::SUPERSEDED;
 pub use record::{CopyState, KeptReason, Volume, VolumeCopy, VolumeKind};

@@ -508,3 +508,37 @@ fn a_service_that_leaves_a_volume_to_another_is_warned() {
     assert!(output.contains("`db` gets volume shop_renamed at /data. Its data stays in volume shop_rows"), "{output}");
     cluster.down();
 }
+
+#[test]
+fn a_bind_volume_is_restored_on_no_host_and_starts_again_after_a_forget() {
+    let cluster = cluster(2, 1, &[]);
+    let (file, directory) = (project(&cluster, &[("db", "volumes: ['rows:/data']")]), cluster.scratch().join("files"));
+    fs::create_dir(&directory).unwrap();
+    let volume = format!("rows: {{driver_opts: {{type: none, o: bind, device: {directory:?}}}}}");
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", &volume)).unwrap();
+    must(&cluster, &["deploy", &file, "--stable", "0s"]);
+    shell(&cluster, "shop/db", "touch /data/rows");
+    must(&cluster, &["stop", "shop"]);
+    let output = text(&cluster.stack(&["volume", "restore", "shop_rows", &file, "--node", "node1"]));
+    assert!(output.contains("is backed by"), "{output}");
+    must(&cluster, &["volume", "forget", "shop_rows"]);
+    must(&cluster, &["start", "shop"]);
+    assert_eq!(shell(&cluster, "shop/db", "ls /data"), "rows");
+    cluster.down();
+}
+
+#[test]
+fn the_removal_of_a_restored_copy_says_how_to_return_to_the_replaced_one() {
+    let cluster = cluster(2, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    let archive = cluster.file("rows.tar", "");
+    must(&cluster, &["volume", "backup", "shop_rows", &archive]);
+    shell(&cluster, "shop/db", "touch /data/rows");
+    must(&cluster, &["stop", "shop"]);
+    must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", "node1"]);
+    let output = must(&cluster, &["volume", "rm", "shop_rows", "--node", "node1"]);
+    follow(&cluster, &output.replace("FILE", &archive), "now start with an empty volume");
+    must(&cluster, &["start", "shop"]);
+    assert_eq!(shell(&cluster, "shop/db", "ls /data"), "rows");
+    cluster.down();
+}

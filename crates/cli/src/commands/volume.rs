@@ -75,9 +75,11 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
         }
         VolumeCommand::Promote { name, node } => return volume_standby::promote(&session.client()?, &name, node).await,
         VolumeCommand::Rm { name, node } => {
-            for removed in remove(&session.client()?, &name, node).await? {
+            let client = session.client()?;
+            for removed in remove(&client, &name, node).await? {
                 output::data(&format!("{}: removed {name}{}", removed.node, freed(removed.freed_bytes)));
             }
+            warn_of_replaced(&client, &name).await;
         }
         VolumeCommand::Prune { yes } => return prune(&session.client()?, yes).await,
         VolumeCommand::Forget { name, node: Some(node) } => {
@@ -124,6 +126,20 @@ fn freed(bytes: Option<u64>) -> String {
 async fn remove(client: &Client, name: &str, node: Option<String>) -> Result<Vec<RemovedVolumeView>, Failure> {
     let query = VolumeNodeQuery { node };
     Ok(client.call(routes::REMOVE_VOLUME, &[name], Some(&query), None::<&()>, SLOW).await?)
+}
+
+/// The removal of a restored copy does not undo the restore.
+async fn warn_of_replaced(client: &Client, name: &str) {
+    let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
+    let left =
+        volumes.iter().filter(|volume| volume.name == name && volume.nodes.is_empty() && !volume.services.is_empty());
+    for CopyView { node, .. } in left.flat_map(|volume| &volume.copies).filter(|copy| copy.state == CopyStateView::Kept)
+    {
+        output::data_warning(&format!(
+            "the services of {name} now start with an empty volume. To use the replaced copy on {node} instead: `stack volume \
+             backup {name} FILE --node {node} && stack volume restore {name} FILE --node {node}`"
+        ));
+    }
 }
 
 async fn prune(client: &Client, yes: bool) -> Result<ExitCode, Failure> {

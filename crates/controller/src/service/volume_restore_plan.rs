@@ -27,6 +27,13 @@ pub(super) struct RestorePlan<'a> {
 impl<'a> RestorePlan<'a> {
     pub(super) fn new(state: &'a State, name: &'a str, node: Option<&str>) -> Result<Self, Failure> {
         check_not_moving(state, name)?;
+        if let Some(device) = volumes::device(state, name) {
+            let message = format!("volume `{name}` is backed by {device}: use that storage system's tools");
+            let hint = format!(
+                "unpack the archive there with tar; `stack volume forget {name}` lets its tasks change their host"
+            );
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+        }
         let (node, record) = (target(state, name, node)?, state.volumes.get(name));
         let in_place = Self { state, name, node, left: Vec::new(), change: None };
         let homes = homes(state, name);

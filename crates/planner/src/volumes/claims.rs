@@ -50,7 +50,10 @@ pub(crate) fn choose(state: &State, (key, service): Member<'_>, slot: Slot, node
                 }
                 continue;
             }
-            let Some(copy) = reported.get(name) else { continue };
+            // The files of a device are not the cluster's to set aside.
+            let Some(copy) = reported.get(name).filter(|_| !volume.driver_options.contains_key("device")) else {
+                continue;
+            };
             let is_replaced = record.is_some_and(|record| {
                 record.outdated_on(node).is_some() || record.marked(&SUPERSEDED).any(|(other, _)| other == node)
             });

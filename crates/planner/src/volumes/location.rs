@@ -367,6 +367,11 @@ impl Anchor<'_> {
         let since = since.and_then(|since| jiff::Timestamp::from_millisecond(since).ok());
         let mut problem = problem.to_owned();
         let remedies = match (self.hold, node.readiness, since) {
+            (Hold::Volume, ..) if let Some(device) = super::device(state, volume) => {
+                format!(
+                    "Provide the files of {device} on another host, stop the service, then release it: stack volume forget {volume}"
+                )
+            }
             (Hold::Volume, Readiness::Down, Some(since)) => {
                 problem = format!("has been down since {}", since.strftime("%Y-%m-%d %H:%M UTC"));
                 let promote = standby::newest(state, volume).filter(|found| state.is_up(found.node));

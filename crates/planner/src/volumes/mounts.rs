@@ -195,6 +195,12 @@ pub fn spec<'a>(state: &'a State, name: &'a str) -> Option<&'a VolumeSpec> {
     volumes.find(|volume| volume.name_for(slot).as_deref() == Some(name))
 }
 
+/// The directory or device that the `driver_opts` of a deployed volume mount. No move, backup or restore reaches its files.
+#[must_use]
+pub fn device<'a>(state: &'a State, name: &'a str) -> Option<&'a String> {
+    spec(state, name)?.driver_options.get("device")
+}
+
 /// The unfinished tasks that mount a volume.
 pub fn tasks<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = &'a Task> {
     let attached = anonymous::attachment(state, name);
