@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
-use stack_model::{Availability, NodeId, Readiness, ServiceKey, Slot, TaskId, Timestamp};
+use stack_model::{Availability, Milliseconds, NodeId, Readiness, ServiceKey, Slot, TaskId, Timestamp};
 
 use crate::rejected::Rejected;
 use crate::rollout::{Needs, desired_slots};
@@ -304,6 +304,23 @@ fn move_of_group<'a>(
     service: &'a Service,
 ) -> Option<(Cow<'a, str>, VolumeMove)> {
     groups::peers(state, key, service).into_iter().find_map(|(key, peer)| moving(state, key, peer, Slot::Replica(1)))
+}
+
+/// Whether a slot has no task because a move of its volume has stopped that, and has then failed or been cancelled.
+pub(crate) fn has_interrupted(state: &State, (key, slot): (&ServiceKey, Slot), anchor: &Anchor<'_>) -> bool {
+    /// A task that ends later than this after the failure was stopped by something else.
+    const MAX_STOP_TIME: Milliseconds = Milliseconds::from_seconds(600);
+    let volume = state.volumes.get(anchor.name.as_ref()).filter(|_| anchor.hold == Hold::Volume);
+    let Some(&FailedMove { generation, time: Some(time), .. }) = volume.and_then(|volume| volume.failed.as_ref())
+    else {
+        return false;
+    };
+    state.tasks_in(key, slot).max_by_key(|task| task.revision).is_some_and(|last| {
+        last.node == anchor.node
+            && last.revision < generation
+            && last.ended_at.is_some_and(|end| end <= time + MAX_STOP_TIME)
+            && state.controllers_support(PROTOCOL_0_4)
+    })
 }
 
 /// Stops the tasks whose volumes are moving and blocks new ones. Returns the reason for each slot.

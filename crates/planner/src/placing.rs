@@ -81,6 +81,7 @@ impl<'a> Placing<'a, '_, '_> {
             });
         }
         if let Some(anchor) = bound {
+            let desired = TaskRequest { resumes: moves::has_interrupted(state, (self.key, slot), &anchor), ..desired };
             return self.scheduler.choose(state, desired, only(anchor.node)).map_err(|reason| {
                 self.scheduler
                     .problem(state, desired, anchor.node)
@@ -183,6 +184,7 @@ impl<'a> Placing<'a, '_, '_> {
             version: self.service.version,
             held: instead_of.is_some(),
             surge: false,
+            resumes: self.state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Active),
             resources,
             copies: claims::choose(self.state, (self.key, self.service), slot, node),
         }

@@ -116,7 +116,11 @@ impl Change {
     fn min_protocol(&self) -> MinProtocol {
         const HELD_TASKS: MinProtocol = needs(PROTOCOL_0_2, "pulling an image before the previous task stops");
         match self {
-            Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if !start.copies.is_empty() => COPIES,
+            Self::StartTask { start } | Self::ReplaceLostTask { start, .. }
+                if start.resumes || !start.copies.is_empty() =>
+            {
+                COPIES
+            }
             Self::MoveVolumes { .. } => COPIES,
             Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if !start.resources.is_empty() => {
                 GENERIC_RESOURCES

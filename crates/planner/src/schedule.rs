@@ -196,11 +196,20 @@ pub(crate) struct TaskRequest<'a> {
     pub(crate) version: u64,
     /// The task being replaced, which is stopped before the new one starts.
     pub(crate) instead_of: Option<&'a Task>,
+    /// See [`crate::command::NewTask::resumes`].
+    pub(crate) resumes: bool,
 }
 
 impl<'a> TaskRequest<'a> {
     pub(crate) fn new(key: &'a ServiceKey, service: &'a Service, instead_of: Option<&'a Task>) -> Self {
-        Self { key, service: &service.spec, task: &service.task_spec, version: service.version, instead_of }
+        Self {
+            key,
+            service: &service.spec,
+            task: &service.task_spec,
+            version: service.version,
+            instead_of,
+            resumes: false,
+        }
     }
 }
 
@@ -215,6 +224,7 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
     }
     match node.availability {
         Availability::Active => {}
+        Availability::Pause | Availability::Drain if desired.resumes => {}
         Availability::Pause => return Some(Unschedulable::Paused),
         Availability::Drain => return Some(Unschedulable::Drained),
     }

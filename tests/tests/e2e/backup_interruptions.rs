@@ -129,7 +129,7 @@ fn a_restore_fails_if_a_task_has_run_meanwhile() {
 }
 
 #[test]
-fn a_restore_apart_from_the_other_volume_of_a_service_stops_nothing() {
+fn a_restore_stops_no_service_that_could_not_start_again() {
     let cluster = cluster(3, 1, &[]);
     let file = project(&cluster, &[("db", "volumes: ['rows:/data', 'renamed:/more']")]);
     deploy_file_with_backups(&cluster, &file, "");
@@ -142,6 +142,9 @@ fn a_restore_apart_from_the_other_volume_of_a_service_stops_nothing() {
         "{}",
         text(&output)
     );
+    must(&cluster, &["node", "pause", other_worker(other)]);
+    let output = text(&cluster.stack(&["backup", "restore", "shop_rows"]));
+    assert!(output.contains("accepts no tasks, so `shop/db` would not start again"), "{output}");
     assert_eq!(cluster.wait_ready("shop/db", 1)[0]["id"], task);
     cluster.down();
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use stack_api::ErrorCode;
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{Node, NodeId, ServiceKey};
+use stack_model::{Availability, Node, NodeId, ServiceKey};
 use stack_planner::moves::{VolumeChange, node_name};
 use stack_planner::volumes::{self, Volume, copies, location, templates};
 use stack_planner::{State, inventory, matches_constraints};
@@ -72,6 +72,11 @@ impl<'a> RestorePlan<'a> {
         let Self { state, name, node, .. } = *self;
         let working = volumes::users(state, name).find(|task| task.status.ready && state.is_up(task.node));
         let Some(key) = working.map(|task| &task.service) else { return Ok(()) };
+        if node.availability != Availability::Active {
+            let message = format!("{} accepts no tasks, so `{key}` would not start again", node.name);
+            let hint = format!("run `stack node activate {}` first, or stop the service", node.name);
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+        }
         let mut own = services.iter().filter_map(|key| state.services.get(key)).filter(|service| !service.is_sidecar());
         let cause = if !own.any(|service| matches_constraints(node, &service.spec)) {
             format!("the placement constraints of `{key}` exclude {}", node.name)

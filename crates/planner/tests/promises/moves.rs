@@ -326,3 +326,26 @@ fn a_restore_ends_the_move_of_all_volumes_of_a_task() {
     cluster.settle_over_time();
     assert_eq!((number_of(&cluster), cluster.ready("shop/db")), (third, 1));
 }
+
+#[test]
+fn a_task_resumes_on_its_drained_or_paused_node_after_a_failed_move() {
+    for availability in [Availability::Drain, Availability::Pause] {
+        let (mut cluster, from, to) = deployed();
+        cluster.set_availability(from, availability);
+        for is_cancelled in [false, true] {
+            cluster.must(change(VolumeChange::Move { to: node(to) }));
+            cluster.settle_over_time();
+            assert_eq!(cluster.ready("shop/db"), 0);
+            let generation = cluster.state.volumes[VOLUME].moving().expect("a move").generation;
+            let failure = VolumeChange::Abandon { generation, reason: "the target is down".to_owned() };
+            cluster.must(change(if is_cancelled { VolumeChange::Move { to: node(from) } } else { failure }));
+            cluster.settle_over_time();
+            assert_eq!((cluster.ready("shop/db"), number_of(&cluster)), (1, from));
+        }
+        for replicas in [0, 1] {
+            cluster.scale("shop/db", replicas);
+            cluster.settle_over_time();
+        }
+        assert_eq!(cluster.ready("shop/db"), 0, "the node accepts no other task");
+    }
+}
