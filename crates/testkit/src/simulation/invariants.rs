@@ -437,6 +437,8 @@ fn check_new_task(before: &State, state: &State, task: &Task) -> Result<(), Stri
     let stable = stable.filter(|stable| stable.version == task.spec_version);
     let (spec, task_spec) =
         stable.map_or((&service.spec, &service.task_spec), |stable| (&stable.spec, &stable.task_spec));
+    let availability = if resumes_after_failed_move(before, task) { Availability::Active } else { node.availability };
+    let node = &Node { availability, ..node.clone() };
     if !fits(node, &here, &task.service, &with_reservations_of_sidecars(spec, task_spec)) {
         return Err(format!("t{id} of {} was placed on {}, which cannot take it", task.service, node.name));
     }
@@ -488,6 +490,15 @@ fn check_run(state: &State, service: &stack_planner::Service, task: &Task) -> Re
         return Err(format!("t{id} of {} runs beside {running} others, and at most {max} may", task.service));
     }
     Ok(())
+}
+
+/// Whether the slot's last task has ended on the same node, and a move away from there has failed since that task began.
+fn resumes_after_failed_move(before: &State, task: &Task) -> bool {
+    let last = before.tasks_in(&task.service, task.slot).max_by_key(|last| last.revision);
+    last.filter(|last| last.node == task.node && last.status.phase.is_terminal()).is_some_and(|last| {
+        let here = before.volumes.values().filter(|volume| volume.is_on(task.node));
+        here.filter_map(|volume| volume.failed.as_ref()).any(|failed| failed.generation > last.revision)
+    })
 }
 
 fn with_reservations_of_sidecars(service: &ServiceSpec, task: &stack_model::TaskSpec) -> ServiceSpec {
