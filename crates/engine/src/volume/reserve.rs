@@ -5,6 +5,9 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
+use rand::TryRngCore as _;
+use rand::rngs::OsRng;
+
 /// No volume name can start with a dot.
 const FILE: &str = ".reserve";
 const BLOCK_BYTES: usize = 4096;
@@ -28,5 +31,9 @@ fn refill(path: &Path) -> io::Result<()> {
     let mut file = File::options().append(true).create(true).open(path)?;
     let present = file.metadata()?.len() / BLOCK_BYTES as u64;
     // A compressing file system would allocate nothing for zeros.
-    (present..BLOCKS).try_for_each(|_| file.write_all(&rand::random::<[u8; BLOCK_BYTES]>()))
+    let mut block = [0; BLOCK_BYTES];
+    (present..BLOCKS).try_for_each(|_| {
+        OsRng.try_fill_bytes(&mut block).map_err(io::Error::other)?;
+        file.write_all(&block)
+    })
 }
