@@ -12,10 +12,10 @@ use stack_images::{ImportChanges, LayerForm, Reference, RegistryConfig};
 use stack_model::{Digest, NodeId, TaskSpec};
 use stack_network::NetworkConfig;
 use stack_network::encryption::{Tunnels, TunnelsConfig};
+use stack_testenv::namespaced::programs;
+use stack_testenv::root::busybox_tar;
 use stack_testkit::conformance::{Workload, conformance};
 use stack_testkit::lone_agent::task_spec;
-use stack_testkit::namespaced::programs;
-use stack_testkit::root::busybox_tar;
 use stack_testkit::specs::service;
 
 /// The test's cgroups, removed on drop.

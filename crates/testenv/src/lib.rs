@@ -1,7 +1,14 @@
-//! Finds the programs and data that a test needs, or skips the test.
+//! Finds the programs and data that a test needs, or skips the test. Provides [`namespaced`] clusters, a [`registry`], and the
+//! [`root`] filesystem of an image. It links no crate of the product, so that a change there rebuilds only its own tests.
 //!
 //! libtest cannot skip a test at run time, and an early return would count as a pass. [`skip`] therefore panics with a marker.
 //! `stack-test-runner` reports that as a skip; plain `cargo test` reports a failure with the same reason.
+
+#![allow(clippy::expect_used, reason = "a panic is how a test fails, in its helpers too")]
+
+pub mod namespaced;
+pub mod registry;
+pub mod root;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -2,9 +2,6 @@
 //!
 //! Without clocks, threads or disks: [`specs`] builds specifications, [`cluster`] drives the planner, [`lone_agent`]
 //! drives an agent, [`fake_host`] is an in-memory host, and [`simulation`] runs whole clusters from a seed.
-//!
-//! With the real binaries: [`namespaced`] clusters on one machine, a [`registry`], and the [`root`] filesystem of an
-//! image.
 
 #![allow(clippy::result_large_err, reason = "a refused command is looked at once, in a test")]
 #![allow(
@@ -17,8 +14,5 @@ pub mod conformance;
 pub mod dice;
 pub mod fake_host;
 pub mod lone_agent;
-pub mod namespaced;
-pub mod registry;
-pub mod root;
 pub mod simulation;
 pub mod specs;

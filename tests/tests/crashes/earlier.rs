@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use nix::mount::MsFlags;
 use nix::sched::CloneFlags;
 use serde_json::Value;
-use stack_testkit::namespaced::programs;
+use stack_testenv::namespaced::programs;
 
 use crate::world::{World, run};
 

@@ -1,8 +1,8 @@
 //! Operations during which the daemon is killed.
 
 use serde_json::{Value, json};
-use stack_testkit::registry::Registry;
-use stack_testkit::root::busybox_tar;
+use stack_testenv::registry::Registry;
+use stack_testenv::root::busybox_tar;
 
 use super::world::{DaemonGone, HostSnapshot, World};
 

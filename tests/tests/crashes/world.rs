@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use stack_testkit::namespaced::programs;
+use stack_testenv::namespaced::programs;
 
 /// The timeout for every wait, generous enough for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 use crate::storage::{deploy, host_of, must, other_worker, project, shell};

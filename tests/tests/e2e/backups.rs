@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::sync::mpsc;
 
-use stack_testkit::namespaced::{NamespacedCluster, TIMEOUT, text};
+use stack_testenv::namespaced::{NamespacedCluster, TIMEOUT, text};
 
 use crate::clock::Clock;
 use crate::cluster;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, get, text};
-use stack_testkit::registry::Registry;
-use stack_testkit::root::busybox_tar;
+use stack_testenv::namespaced::{NamespacedCluster, get, text};
+use stack_testenv::registry::Registry;
+use stack_testenv::root::busybox_tar;
 
 use crate::cluster;
 use crate::failures::gateway;

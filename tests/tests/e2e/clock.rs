@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::SystemTime;
 
-use stack_testkit::namespaced::programs;
+use stack_testenv::namespaced::programs;
 
 const DAY: u64 = 24 * 60 * 60;
 

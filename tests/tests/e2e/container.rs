@@ -7,7 +7,7 @@ use std::process::Command;
 
 use nix::sched::{CloneFlags, setns};
 use serde_json::Value;
-use stack_testkit::namespaced::{get, text};
+use stack_testenv::namespaced::{get, text};
 
 /// The PID of the task's main process.
 pub fn pid(task: &Value) -> i64 {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, TIMEOUT, text};
+use stack_testenv::namespaced::{NamespacedCluster, TIMEOUT, text};
 
 use crate::{cluster, disk, web};
 
@@ -68,7 +68,7 @@ fn containers_survive_the_loss_of_all_controllers_and_acknowledged_state_is_kept
         kill(Pid::from_raw(host.pid.expect("the daemon runs")), Signal::SIGKILL).expect("killed");
     }
     for host in cluster.hosts() {
-        stack_testkit::namespaced::get((host.address, 8080), "/").expect("an answer without any daemon");
+        stack_testenv::namespaced::get((host.address, 8080), "/").expect("an answer without any daemon");
     }
     for host in cluster.hosts() {
         cluster.dev(&["restart", &host.name, "--daemon"]);

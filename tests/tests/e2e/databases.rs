@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use stack_testkit::namespaced::{NamespacedCluster, get, text};
+use stack_testenv::namespaced::{NamespacedCluster, get, text};
 
 use crate::backups::{IDENTITY, RECIPIENT};
 use crate::cluster;

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
 
-use stack_testkit::namespaced::NamespacedCluster;
+use stack_testenv::namespaced::NamespacedCluster;
 
 /// A file that fills a disk completely, until [`Filler::remove`].
 pub struct Filler(PathBuf);

@@ -1,7 +1,7 @@
 //! `stack doctor` on healthy and unhealthy clusters.
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 use crate::networks::on_host;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, Shape, programs, text};
-use stack_testkit::root::busybox_tar_file;
+use stack_testenv::namespaced::{NamespacedCluster, Shape, programs, text};
+use stack_testenv::root::busybox_tar_file;
 
 use crate::web;
 

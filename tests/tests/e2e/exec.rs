@@ -11,7 +11,7 @@ use nix::pty::{Winsize, openpty};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, TIMEOUT, get, text};
+use stack_testenv::namespaced::{NamespacedCluster, TIMEOUT, get, text};
 
 use crate::cluster;
 

@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::process::Stdio;
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::forwarder::Forwarder;
 use crate::{cluster, disk};
@@ -102,7 +102,7 @@ fn in_namespace_of<T: Send>(cluster: &NamespacedCluster, host: &str, work: impl 
 
 #[test]
 fn a_registry_with_a_password_serves_every_host_by_digest() {
-    let registry = stack_testkit::registry::Registry::start_with_password("teller", "open sesame").expect("a registry");
+    let registry = stack_testenv::registry::Registry::start_with_password("teller", "open sesame").expect("a registry");
     // The hosts reach this machine's registry through a plain TCP proxy on their gateway.
     let forwarder = Forwarder::start(registry.address().parse().expect("an address"));
     let flag = format!("gateway:{}", forwarder.port);
@@ -110,7 +110,7 @@ fn a_registry_with_a_password_serves_every_host_by_digest() {
     let gateway = gateway(&cluster);
     let registry_name = format!("{gateway}:{}", forwarder.port);
     let reference = format!("{registry_name}/team/app:1");
-    let tar = stack_testkit::root::busybox_tar();
+    let tar = stack_testenv::root::busybox_tar();
     registry.put_image("team/app", "1", &tar, &serde_json::json!({})).expect("the registry takes it");
 
     // Without the password, the deploy is rejected and nothing changes.
@@ -167,13 +167,13 @@ fn a_registry_with_a_password_serves_every_host_by_digest() {
 
 #[test]
 fn full_disk_is_reported_and_recovers_when_space_is_freed() {
-    let registry = stack_testkit::registry::Registry::start().expect("a registry");
+    let registry = stack_testenv::registry::Registry::start().expect("a registry");
     let forwarder = Forwarder::start(registry.address().parse().expect("an address"));
     let flag = format!("gateway:{}", forwarder.port);
     let cluster = cluster(2, 1, &["--insecure-registry", &flag]);
     let reference = format!("{}:{}/team/large:1", gateway(&cluster), forwarder.port);
     registry
-        .put_image("team/large", "1", &stack_testkit::root::busybox_tar(), &serde_json::json!({}))
+        .put_image("team/large", "1", &stack_testenv::root::busybox_tar(), &serde_json::json!({}))
         .expect("the registry takes it");
 
     disk::give_small_disk(&cluster, "node2");
@@ -192,7 +192,7 @@ fn full_disk_is_reported_and_recovers_when_space_is_freed() {
 
 #[test]
 fn unused_images_are_collected_when_the_disk_fills() {
-    let registry = stack_testkit::registry::Registry::start().expect("a registry");
+    let registry = stack_testenv::registry::Registry::start().expect("a registry");
     let forwarder = Forwarder::start(registry.address().parse().expect("an address"));
     let flag = format!("gateway:{}", forwarder.port);
     // Collect above 50 % disk usage, for images unused for two seconds.
@@ -209,7 +209,7 @@ fn unused_images_are_collected_when_the_disk_fills() {
     let reference = |name: &str| format!("{}:{}/team/{name}:1", gateway(&cluster), forwarder.port);
     for (name, label) in [("kept", "1"), ("old", "2")] {
         let labels = serde_json::json!({"Labels": {"which": label}});
-        registry.put_image(&format!("team/{name}"), "1", &stack_testkit::root::busybox_tar(), &labels).expect("taken");
+        registry.put_image(&format!("team/{name}"), "1", &stack_testenv::root::busybox_tar(), &labels).expect("taken");
         let path = cluster.file(&format!("{name}.yml"), &stack_file(name, &reference(name), ""));
         cluster.stack_ok(&["deploy", &path]);
     }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use stack_testkit::namespaced::NamespacedCluster;
+use stack_testenv::namespaced::NamespacedCluster;
 
 use crate::cluster;
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::process::{Command, Output};
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, get, text};
+use stack_testenv::namespaced::{NamespacedCluster, get, text};
 
 use crate::container::asked;
 use crate::{cluster, web};

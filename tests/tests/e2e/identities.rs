@@ -9,7 +9,7 @@ use stack_api::session::{AssignmentQuery, AssignmentResponse};
 use stack_api::{Client, ClientError, Endpoint, ErrorCode, Identity, routes};
 use stack_controller::identity::{CertificateAuthority, Subject, authority::new_key};
 use stack_model::{NodeId, NodeRole};
-use stack_testkit::namespaced::{NamespacedCluster, programs, text};
+use stack_testenv::namespaced::{NamespacedCluster, programs, text};
 
 use crate::{cluster, web};
 

@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use serde_json::{Value, json};
-use stack_testkit::namespaced::{NamespacedCluster, text};
-use stack_testkit::registry::Registry;
-use stack_testkit::root::{busybox_tar, busybox_tar_file};
+use stack_testenv::namespaced::{NamespacedCluster, text};
+use stack_testenv::registry::Registry;
+use stack_testenv::root::{busybox_tar, busybox_tar_file};
 
 use crate::cluster;
 use crate::failures::gateway;

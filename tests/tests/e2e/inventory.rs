@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 use crate::commands::{on, on_ok};
@@ -112,7 +112,7 @@ secrets: {key: {file: ./key}}
     let names: BTreeSet<_> = nodes.as_array().unwrap().iter().filter_map(|node| node["name"].as_str()).collect();
     assert_eq!(names, ["node1", "node2", "node3"].into());
     for host in cluster.hosts() {
-        let key = cluster.wait("the published port", || stack_testkit::namespaced::get((host.address, 8080), "/key"));
+        let key = cluster.wait("the published port", || stack_testenv::namespaced::get((host.address, 8080), "/key"));
         assert_eq!(key, "open-sesame");
     }
 

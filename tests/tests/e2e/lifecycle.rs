@@ -38,7 +38,7 @@ fn services_start_in_dependency_order_and_run_their_hooks() {
     cluster.stack_ok(&["deploy", &file]);
     let log = cluster.stack_ok(&["logs", "shop/web"]);
     assert!(log.contains("migrated"), "the job had ended before: {log}");
-    let hooks = |cluster: &stack_testkit::namespaced::NamespacedCluster| {
+    let hooks = |cluster: &stack_testenv::namespaced::NamespacedCluster| {
         let path = cluster.host_directory("node1").join("state/volumes/shop_data/_data/hooks");
         std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))
     };

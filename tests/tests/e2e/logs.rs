@@ -5,7 +5,7 @@ use std::process::{Child, Stdio};
 use std::sync::mpsc;
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, TIMEOUT, text};
+use stack_testenv::namespaced::{NamespacedCluster, TIMEOUT, text};
 
 use crate::cluster;
 

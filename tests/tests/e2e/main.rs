@@ -60,8 +60,8 @@ mod volumes;
 
 use std::io::Read as _;
 
-use stack_testkit::namespaced::{NamespacedCluster, Shape};
-use stack_testkit::root::busybox_tar_file;
+use stack_testenv::namespaced::{NamespacedCluster, Shape};
+use stack_testenv::root::busybox_tar_file;
 
 /// A cluster whose hosts have the image `busybox:test`.
 fn cluster(nodes: u8, controllers: u8, flags: &[&str]) -> NamespacedCluster {

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::{cluster, noise};
 
@@ -118,7 +118,7 @@ const STEPS: [&str; 4] = ["transfer.begun", "transfer.unpacked", "transfer.noted
 fn a_move_continues_after_a_crash_at_each_step() {
     let points = tempfile::tempdir().expect("a directory");
     let program = points.path().join("stackd");
-    let (place, programs) = (points.path().display(), stack_testkit::namespaced::programs());
+    let (place, programs) = (points.path().display(), stack_testenv::namespaced::programs());
     let programs = programs.display();
     let script =
         format!("#!/bin/sh\nSTACK_CRASH_POINTS={place} exec {programs}/stackd --shim {programs}/stack-shim \"$@\"\n");

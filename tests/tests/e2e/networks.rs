@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, get, text};
+use stack_testenv::namespaced::{NamespacedCluster, get, text};
 
 use crate::cluster;
 use crate::container::{addresses, asked, inside, within};

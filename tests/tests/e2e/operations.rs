@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
-use stack_testkit::namespaced::{NamespacedCluster, text};
-use stack_testkit::root::busybox_tar;
+use stack_testenv::namespaced::{NamespacedCluster, text};
+use stack_testenv::root::busybox_tar;
 
 use crate::cluster;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::commands::{on, on_ok};
 use crate::{cluster, web};
@@ -163,7 +163,7 @@ fn backup_alone_restores_twenty_stacks_on_new_hosts() {
         on_ok(&cluster, "node2", &["node", "rm", "--force", node["id"].as_str().expect("an id")]);
     }
     // The backup contains no images, and no registry has this one.
-    let image = stack_testkit::root::busybox_tar_file(cluster.scratch());
+    let image = stack_testenv::root::busybox_tar_file(cluster.scratch());
     on_soon(&cluster, "node2", &["image", "import", image.to_str().expect("UTF-8"), "busybox:test"]);
     for host in ["node1", "node3"] {
         on_ok(&cluster, host, &["cluster", "join", "--token-file", &token, &address(&cluster, "node2")]);

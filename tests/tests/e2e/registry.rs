@@ -3,8 +3,8 @@
 use std::process::{Command, Output};
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, Shape, text};
-use stack_testkit::root::busybox_tar_file;
+use stack_testenv::namespaced::{NamespacedCluster, Shape, text};
+use stack_testenv::root::busybox_tar_file;
 
 /// A cluster whose hosts serve the registry on port 5000.
 fn with_registry(nodes: u8) -> NamespacedCluster {
@@ -153,7 +153,7 @@ fn local_image_is_pushed_once_and_repaired_if_corrupt() {
     assert_eq!(steps.as_array().map(Vec::len), Some(1), "{steps:#}");
 
     // A corrupt layer on node2 is fetched again from another host.
-    let layer = stack_testkit::registry::digest(&stack_testkit::root::busybox_tar()).replace("sha256:", "");
+    let layer = stack_testenv::registry::digest(&stack_testenv::root::busybox_tar()).replace("sha256:", "");
     let blob = cluster.host_directory("node2").join("state/images/blobs/sha256").join(layer);
     let whole = std::fs::read(&blob).expect("the layer is there");
     let mut damaged = whole.clone();
@@ -187,7 +187,7 @@ fn signature(cluster: &NamespacedCluster, key: &str, image: &str) -> (Vec<Vec<u8
     std::fs::write(&signed_file, signed.stdout).expect("written");
     let encoded = run_ok("openssl", &["base64", "-A", "-in", &signed_file.display().to_string()]);
     let config = br#"{"architecture":"","os":"","rootfs":{"type":"layers","diff_ids":[]}}"#.to_vec();
-    let digest = stack_testkit::registry::digest;
+    let digest = stack_testenv::registry::digest;
     let manifest = serde_json::json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -242,7 +242,7 @@ fn a_service_runs_only_with_a_signature_by_a_key_of_the_cluster() {
     let sign = |key: &str| {
         let (parts, manifest) = signature(&cluster, key, &image);
         for part in parts {
-            let digest = stack_testkit::registry::digest(&part);
+            let digest = stack_testenv::registry::digest(&part);
             send("POST", &format!("{base}/blobs/uploads/?digest={digest}"), "application/octet-stream", &part);
         }
         let tag = image.replace(':', "-");

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
-use stack_testkit::namespaced::{TIMEOUT, programs, text};
+use stack_testenv::namespaced::{TIMEOUT, programs, text};
 
 /// Test hosts in network namespaces, and a namespace for the client.
 struct Lab {

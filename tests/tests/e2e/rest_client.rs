@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use stack_testkit::namespaced::text;
+use stack_testenv::namespaced::text;
 
 #[test]
 fn a_generated_python_client_deploys_a_stack() {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use stack_testkit::namespaced::{get, text};
+use stack_testenv::namespaced::{get, text};
 
 use crate::{cluster, web};
 
@@ -135,7 +135,7 @@ fn stack_is_spread_heals_in_place_and_gets_a_rolling_update() {
 }
 
 /// The deploy's request id appears in every agent's log entries for it.
-fn the_deploy_can_be_followed(cluster: &stack_testkit::namespaced::NamespacedCluster, tasks: &[Value]) {
+fn the_deploy_can_be_followed(cluster: &stack_testenv::namespaced::NamespacedCluster, tasks: &[Value]) {
     let logs = cluster.logs();
     let deploy = logs
         .lines()
@@ -174,6 +174,6 @@ services:
     cluster.down();
 }
 
-fn inspect(cluster: &stack_testkit::namespaced::NamespacedCluster) -> Value {
+fn inspect(cluster: &stack_testenv::namespaced::NamespacedCluster) -> Value {
     serde_json::from_str(&cluster.stack_ok(&["inspect", "shop"])).expect("JSON")
 }

@@ -1,9 +1,9 @@
 //! Image sharing between hosts: a single download, lost hosts and corrupt content.
 
 use serde_json::json;
-use stack_testkit::namespaced::{NamespacedCluster, Shape};
-use stack_testkit::registry::Registry;
-use stack_testkit::root::busybox_tar;
+use stack_testenv::namespaced::{NamespacedCluster, Shape};
+use stack_testenv::registry::Registry;
+use stack_testenv::root::busybox_tar;
 
 use crate::commands::{on_ok, wipe};
 use crate::failures::gateway;
@@ -103,7 +103,7 @@ fn host_that_sends_corrupt_content_is_skipped_and_reported() {
     scene.cluster.wait_ready("first/app", 1);
     let before = scene.forwarder.sent_bytes();
     // Corrupt the layer on node2's disk, keeping its length.
-    let hex = stack_testkit::registry::digest(&scene.layers[3]).replace("sha256:", "");
+    let hex = stack_testenv::registry::digest(&scene.layers[3]).replace("sha256:", "");
     let blob = scene.cluster.host_directory("node2").join("state/images/blobs/sha256").join(hex);
     let mut content = std::fs::read(&blob).expect("the layer is there");
     content[5000] ^= 1;
@@ -138,9 +138,9 @@ fn a_loaded_image_outlives_its_host_and_reaches_one_that_joins_later() {
     let cluster = NamespacedCluster::up(&Shape { nodes: 4, controllers: 1, flags: Vec::new() });
     cluster.stack_ok(&["node", "rm", "--force", "node4"]);
     wipe(&cluster, "node4");
-    let tar = stack_testkit::root::busybox_tar_file(cluster.scratch());
+    let tar = stack_testenv::root::busybox_tar_file(cluster.scratch());
     cluster.stack_ok(&["image", "import", tar.to_str().expect("UTF-8"), "busybox:test", "--node", "node2"]);
-    let blob = stack_testkit::registry::digest(&busybox_tar()).replace("sha256:", "");
+    let blob = stack_testenv::registry::digest(&busybox_tar()).replace("sha256:", "");
     let has_it = |host: &str| cluster.host_directory(host).join("state/images/blobs/sha256").join(&blob).is_file();
     let copies = || ["node1", "node3"].into_iter().filter(|host| has_it(host)).count();
     cluster.wait("a second copy", || if copies() > 0 { Ok(()) } else { Err("only one") });

@@ -1,7 +1,7 @@
 //! Sidecars on real hosts.
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 use crate::guests::docker;

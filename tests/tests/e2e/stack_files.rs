@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 
 use serde_json::json;
-use stack_testkit::namespaced::{NamespacedCluster, Shape, text};
-use stack_testkit::root::busybox_tar;
+use stack_testenv::namespaced::{NamespacedCluster, Shape, text};
+use stack_testenv::root::busybox_tar;
 
 /// Variables that the files require.
 const VARIABLES: [(&str, &str); 4] =

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use serde_json::Value;
 use stack_model::Timestamp;
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 use crate::guests::docker;

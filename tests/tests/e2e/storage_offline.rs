@@ -3,7 +3,7 @@
 use std::fs;
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 use crate::standby::{now, wait_for_standby};

@@ -1,6 +1,6 @@
 //! A restored cluster brings removed stacks back, and must keep them from the data of their successors.
 
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 use crate::inventory::rebuild;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 use crate::guests::docker;

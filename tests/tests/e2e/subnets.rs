@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use serde_json::Value;
-use stack_testkit::namespaced::text;
+use stack_testenv::namespaced::text;
 
 use crate::cluster;
 use crate::guests::docker;

@@ -3,7 +3,7 @@
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
-use stack_testkit::namespaced::{programs, text};
+use stack_testenv::namespaced::{programs, text};
 
 /// Gives the cluster a name and a directory of its own, and removes it also after a failure. `make demo` links the example
 /// statically and a test build does not, so its images also get the shared libraries.

@@ -2,8 +2,8 @@
 //! replica count.
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, text};
-use stack_testkit::registry::Registry;
+use stack_testenv::namespaced::{NamespacedCluster, text};
+use stack_testenv::registry::Registry;
 
 use crate::cluster;
 use crate::failures::gateway;
@@ -21,7 +21,7 @@ fn an_update_while_the_registry_is_down_runs_where_the_image_is() {
     let cluster = cluster(3, 1, &["--insecure-registry", &format!("gateway:{}", forwarder.port)]);
     let reference = format!("{}:{}/team/app:1", gateway(&cluster), forwarder.port);
     registry
-        .put_image("team/app", "1", &stack_testkit::root::busybox_tar(), &serde_json::json!({}))
+        .put_image("team/app", "1", &stack_testenv::root::busybox_tar(), &serde_json::json!({}))
         .expect("it is taken");
     let file = |version: u32, replicas: u32| {
         let text = format!(

@@ -7,8 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use stack_testkit::namespaced::programs;
-use stack_testkit::root::busybox_tar_file;
+use stack_testenv::namespaced::programs;
+use stack_testenv::root::busybox_tar_file;
 
 /// A guest that is silent for this long is considered hung.
 const SILENCE: Duration = Duration::from_secs(300);

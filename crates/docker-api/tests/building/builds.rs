@@ -1,7 +1,7 @@
 //! The effects of instructions.
 
 use serde_json::Value;
-use stack_testkit::registry::Registry;
+use stack_testenv::registry::Registry;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::project::{Project, import_box};

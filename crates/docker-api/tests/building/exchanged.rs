@@ -1,7 +1,7 @@
 //! Remote caches: `--cache-from` and `--cache-to`.
 
 use serde_json::Value;
-use stack_testkit::registry::Registry;
+use stack_testenv::registry::Registry;
 
 use crate::buildkit::docker;
 use crate::project::{Project, import_box};

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::Value;
-use stack_testkit::registry::Registry;
+use stack_testenv::registry::Registry;
 
 use crate::buildkit::docker;
 use crate::project::{Project, import_box};

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use serde_json::Value;
-use stack_testkit::registry::Registry;
+use stack_testenv::registry::Registry;
 
 use crate::buildkit::{docker, run};
 use crate::project::{Project, import_box};

@@ -54,6 +54,6 @@ pub async fn import_box(served: &Served) {
         volumes: vec!["/data".to_owned()],
         ..ImportChanges::default()
     };
-    let archive = std::io::Cursor::new(stack_testkit::root::busybox_tar());
+    let archive = std::io::Cursor::new(stack_testenv::root::busybox_tar());
     served.engine.images().import(archive, Some(&"box:1".parse().unwrap()), changes).await.unwrap();
 }

@@ -19,7 +19,7 @@ fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
 
 /// Loads an image whose layers are busybox (`r`), `a` and `b` in some order. Each of the last two removes a file of the other.
 async fn load(served: &Served, order: &str) {
-    let root = stack_testkit::root::busybox_tar();
+    let root = stack_testenv::root::busybox_tar();
     let a = archive(&[("d/both", b"a"), ("d/restored", b"a"), ("d/.wh.removed", b"")]);
     let b = archive(&[("d/both", b"b"), ("d/own", b"b"), ("d/removed", b"b"), ("d/.wh.restored", b"")]);
     let layers = [("r", root.as_slice()), ("a", &a), ("b", &b)];

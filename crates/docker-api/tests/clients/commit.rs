@@ -1,7 +1,7 @@
 //! Committing and pushing images with the Docker CLI, against a real registry.
 
 use serde_json::{Value, json};
-use stack_testkit::registry::Registry;
+use stack_testenv::registry::Registry;
 
 use crate::served::{Served, docker_with, fails, loopback_up, run, served, until};
 

@@ -7,7 +7,7 @@ use axum::extract::RawQuery;
 use http::{HeaderMap, StatusCode};
 use hyper::Method;
 use serde_json::json;
-use stack_testkit::registry::Registry;
+use stack_testenv::registry::Registry;
 
 use crate::served::{docker, docker_with, fails, loopback_up, run, served};
 

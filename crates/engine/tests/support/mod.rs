@@ -120,7 +120,7 @@ fn runc() -> stack_engine::container::RuntimeProgram {
 
 /// The shim binary from the workspace build.
 pub fn shim() -> PathBuf {
-    stack_testkit::namespaced::programs().join("stack-shim")
+    stack_testenv::namespaced::programs().join("stack-shim")
 }
 
 /// A host with an engine.

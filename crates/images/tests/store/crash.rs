@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::*;
 use stack_oci::Digest;
-use stack_testkit::registry::Registry;
+use stack_testenv::registry::Registry;
 
 /// Environment variables that pass the store path and image name to the child process, which re-executes this binary.
 const ROOT: &str = "IMAGES_CRASH_ROOT";

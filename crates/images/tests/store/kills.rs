@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::support::*;
 use stack_images::{PruneScope, Reference};
-use stack_testkit::registry::Registry;
+use stack_testenv::registry::Registry;
 
 /// Environment variables that pass the store path, registry and random seed to the child process, which re-executes
 /// this binary.

@@ -16,7 +16,7 @@ use stack_images::{
     RegistryConfig, RegistryConfigError,
 };
 use stack_oci::Digest;
-use stack_testkit::registry::Registry;
+use stack_testenv::registry::Registry;
 
 fn silent(_: PullProgress) {}
 

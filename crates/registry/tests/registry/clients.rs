@@ -7,7 +7,7 @@ use std::process::Output;
 use serde_json::{Value, json};
 use stack_oci::Digest;
 use stack_registry::Settings;
-use stack_testkit::registry::Registry;
+use stack_testenv::registry::Registry;
 
 use crate::support::{OCI_INDEX, OCI_MANIFEST, TIMEOUT, TestRegistry, image};
 

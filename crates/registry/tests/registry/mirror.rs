@@ -5,7 +5,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use stack_oci::Digest;
 use stack_registry::Settings;
-use stack_testkit::registry::Registry;
+use stack_testenv::registry::Registry;
 
 use crate::support::{OCI_INDEX, OCI_MANIFEST, TestRegistry, header, refusal, until};
 

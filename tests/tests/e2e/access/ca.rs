@@ -1,6 +1,6 @@
 //! The rotation of the CA.
 
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use super::{Bearer, admin, eventually, idle, leader, list, task_ids, under_load};
 use crate::{cluster, identities};

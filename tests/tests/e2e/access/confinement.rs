@@ -1,6 +1,6 @@
 //! A deployer cannot reach the host or another stack, by any way to start a container.
 
-use stack_testkit::namespaced::text;
+use stack_testenv::namespaced::text;
 
 use super::{Bearer, admin, idle, list};
 use crate::cluster;

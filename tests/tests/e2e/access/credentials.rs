@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use stack_api::{Client, ClientError, Endpoint, Identity, routes};
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use super::{Bearer, admin, eventually, idle, leader, list, words};
 use crate::commands::{on, on_ok, wipe};

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
-use stack_testkit::namespaced::{NamespacedCluster, programs};
+use stack_testenv::namespaced::{NamespacedCluster, programs};
 
 use super::{admin, eventually, idle, task_ids, under_load};
 use crate::cluster;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use stack_api::routes::{self, Caller, Permission, Route};
 use stack_api::{Client, ClientError, ErrorCode};
 use stack_model::access::Right;
-use stack_testkit::namespaced::NamespacedCluster;
+use stack_testenv::namespaced::NamespacedCluster;
 
 use super::{Bearer, admin, idle};
 use crate::cluster;

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use stack_testkit::namespaced::{get, text};
+use stack_testenv::namespaced::{get, text};
 
 use crate::cluster;
 use crate::releases::under_load::Application;

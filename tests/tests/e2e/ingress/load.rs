@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
-use stack_testkit::namespaced::{NamespacedCluster, programs, text};
+use stack_testenv::namespaced::{NamespacedCluster, programs, text};
 
 use super::{curl, deploy_ok, proxy_pid, shop, trust_internal_ca};
 use crate::cluster;

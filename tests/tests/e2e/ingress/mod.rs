@@ -6,7 +6,7 @@ mod load;
 use std::process::Command;
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 use crate::networks::on_host;

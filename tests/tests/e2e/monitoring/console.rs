@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use stack_testkit::namespaced::{NamespacedCluster, programs, text};
+use stack_testenv::namespaced::{NamespacedCluster, programs, text};
 
 use crate::cluster;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use stack_api::usage_history::{UsageHistoryQuery, UsageHistoryView};
 use stack_api::{Client, routes};
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use super::restart_daemon;
 use crate::{cluster, ingress};

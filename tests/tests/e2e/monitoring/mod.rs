@@ -7,7 +7,7 @@ mod history;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 /// Runs a command with `--format json`, which may fail while a host is down.
 fn try_json(cluster: &NamespacedCluster, line: &str) -> Result<Value, String> {

@@ -1,8 +1,8 @@
 //! What the cluster does without a client: `pre_start` steps, schedules, and updates of images and secrets.
 
 use serde_json::{Value, json};
-use stack_testkit::registry::Registry;
-use stack_testkit::root::busybox_tar;
+use stack_testenv::registry::Registry;
+use stack_testenv::root::busybox_tar;
 
 use super::{exits_with, outcomes, variable};
 use crate::cluster;

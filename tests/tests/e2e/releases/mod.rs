@@ -6,7 +6,7 @@ pub mod under_load;
 use std::process::Stdio;
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, text};
+use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 

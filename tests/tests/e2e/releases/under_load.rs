@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stack_testkit::namespaced::{NamespacedCluster, get};
+use stack_testenv::namespaced::{NamespacedCluster, get};
 
 use super::{exits_with, outcomes};
 use crate::cluster;

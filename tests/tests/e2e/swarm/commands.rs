@@ -1,8 +1,8 @@
 //! The Docker CLI, command by command.
 
 use serde_json::json;
-use stack_testkit::namespaced::{self, NamespacedCluster};
-use stack_testkit::root::busybox_tar_file;
+use stack_testenv::namespaced::{self, NamespacedCluster};
+use stack_testenv::root::busybox_tar_file;
 
 use super::{Docker, ask, get, inspect, with_shop, write_shop};
 use crate::cluster;

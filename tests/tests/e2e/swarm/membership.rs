@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 
-use stack_testkit::namespaced::{self, TIMEOUT};
+use stack_testenv::namespaced::{self, TIMEOUT};
 
 use super::{Docker, ask, get, with_shop};
 

@@ -13,7 +13,7 @@ use std::os::unix::net::UnixStream;
 use std::process::{Command, Output};
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, TIMEOUT, text};
+use stack_testenv::namespaced::{NamespacedCluster, TIMEOUT, text};
 
 /// The current Docker CLI on one host.
 struct Docker<'a> {

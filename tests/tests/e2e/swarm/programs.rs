@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
-use stack_testkit::namespaced::{NamespacedCluster, get, text};
+use stack_testenv::namespaced::{NamespacedCluster, get, text};
 
 use super::{Docker, list, with_shop};
 

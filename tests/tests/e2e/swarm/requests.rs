@@ -1,7 +1,7 @@
 //! The requests of well-known programs, with the fields that they read.
 
 use serde_json::{Value, json};
-use stack_testkit::namespaced::text;
+use stack_testenv::namespaced::text;
 
 use super::{Docker, ask, encoded, get, list, with_shop};
 

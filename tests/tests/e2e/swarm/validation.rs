@@ -1,7 +1,7 @@
 //! `stack check`, REST and the Swarm API reject the same values for the same reason.
 
 use serde_json::{Value, json};
-use stack_testkit::namespaced::text;
+use stack_testenv::namespaced::text;
 
 use super::{Docker, ask, get, request};
 

@@ -255,7 +255,7 @@ pub fn digest(content: &[u8]) -> String {
 
 fn write_password(directory: &Path, username: &str, password: &str) -> Result<(), RegistryError> {
     let program = |source| RegistryError::Program { program: "htpasswd", source };
-    let mut child = stack_testenv::command("htpasswd")
+    let mut child = crate::command("htpasswd")
         .args(["-i", "-n", "-B", "-C", "5", username])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -285,7 +285,7 @@ fn spawn(directory: &Path, with_password: bool) -> Result<(Child, SocketAddr), R
     let path = directory.join("config.yml");
     std::fs::write(&path, config).map_err(failed("write the registry's configuration"))?;
     let log = std::fs::File::create(directory.join("log")).map_err(failed("write the registry's log"))?;
-    let mut command = stack_testenv::command("docker-registry");
+    let mut command = crate::command("docker-registry");
     command.arg("serve").arg(&path).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
     // SAFETY: between fork and exec only one system call is made, and nothing is allocated.
     unsafe {

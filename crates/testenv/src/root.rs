@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 /// Skips the test if the test setup has not unpacked busybox.
 #[must_use]
 pub fn busybox_tar() -> Vec<u8> {
-    let program = stack_testenv::busybox();
+    let program = crate::busybox();
     let busybox = std::fs::read(&program).expect("busybox can be read");
     let applets = std::process::Command::new(program).arg("--list").output().expect("busybox runs");
     let mut archive = tar::Builder::new(Vec::new());
