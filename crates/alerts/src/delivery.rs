@@ -1,6 +1,5 @@
 //! Sends messages to one receiver. No error contains its URL or password.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use lettre::message::Mailbox;
@@ -134,7 +133,7 @@ impl Sender {
         };
         let client = match &self.http {
             Some(client) => client,
-            None => self.http.insert(http_client(&url)?),
+            None => self.http.insert(http_client()?),
         };
         let request = match format {
             None => client.get(url),
@@ -153,16 +152,10 @@ impl Sender {
     }
 }
 
-fn http_client(url: &Url) -> Result<reqwest::Client, DeliveryError> {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    if roots.is_empty() && url.scheme() == "https" {
-        return Err(error("this controller trusts no CA: install the package `ca-certificates`"));
-    }
-    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let tls = tls.with_safe_default_protocol_versions().map_err(|failure| error(failure.to_string()))?;
+fn http_client() -> Result<reqwest::Client, DeliveryError> {
+    let tls = stack_tls::Verifier::system().client().map_err(|failure| error(failure.to_string()))?;
     reqwest::Client::builder()
-        .tls_backend_preconfigured(tls.with_root_certificates(roots).with_no_client_auth())
+        .tls_backend_preconfigured(tls.with_no_client_auth())
         // A redirect would turn the POST into a GET, which a login page answers with success.
         .redirect(reqwest::redirect::Policy::none())
         .pool_max_idle_per_host(0)

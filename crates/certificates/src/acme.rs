@@ -15,6 +15,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use stack_model::ingress::AcmeSettings;
 use stack_model::{Content, Timestamp};
+use stack_tls::Verifier;
 
 use crate::x509::{self, CertificateError};
 
@@ -66,21 +67,17 @@ struct Transport {
 
 impl Transport {
     fn new(settings: &AcmeSettings) -> Result<Self, AcmeError> {
-        let mut roots = rustls::RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        if let Some(root) = &settings.root
-            && roots.add_parsable_certificates(CertificateDer::pem_slice_iter(root.as_bytes()).flatten()).0 == 0
-        {
-            return Err(AcmeError::rejected("the root certificate of the CA is not in PEM format"));
-        }
-        if roots.is_empty() {
-            return Err(AcmeError::unavailable("this controller trusts no CA: install the package `ca-certificates`"));
-        }
+        let verifier = match &settings.root {
+            None => Verifier::system(),
+            Some(root) => {
+                let roots: Vec<_> = CertificateDer::pem_slice_iter(root.as_bytes()).flatten().collect();
+                let verifier = if roots.is_empty() { None } else { Verifier::with_roots(roots).ok() };
+                verifier.ok_or_else(|| AcmeError::rejected("the root certificate of the CA is not in PEM format"))?
+            }
+        };
         let failed = |error: &dyn std::error::Error| AcmeError::unavailable(error.to_string());
-        let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let tls = tls.with_safe_default_protocol_versions().map_err(|error| failed(&error))?;
-        let builder = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls.with_root_certificates(roots).with_no_client_auth());
+        let tls = verifier.client().map_err(|error| failed(&error))?;
+        let builder = reqwest::Client::builder().tls_backend_preconfigured(tls.with_no_client_auth());
         let client = builder.redirect(reqwest::redirect::Policy::none()).timeout(REQUEST_TIMEOUT).build();
         Ok(Self { client: client.map_err(|error| failed(&error))?, retry_after: Arc::default() })
     }

@@ -8,10 +8,11 @@ use reqwest::Url;
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use stack_tls::Verifier;
 
 use super::mirror_backoff::MirrorBackoff;
+use super::no_proxy;
 use super::session::is_loopback;
-use super::{no_proxy, tls};
 use stack_oci::document::Platform;
 
 /// Operator-provided registry settings.
@@ -170,7 +171,9 @@ impl Registries {
         }
         // An error means that the same provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let tls = tls::client_config(authorities).map_err(RegistryConfigError::Tls)?;
+        let tls = Verifier::with_roots(authorities).and_then(Verifier::client).map_err(RegistryConfigError::Tls)?;
+        let mut tls = tls.with_no_client_auth();
+        tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let receiving = Clients::new(&config, &tls, Some(config.stall_timeout))?;
         let sending = Clients::new(&config, &tls, None)?;
         let variable = |name| std::env::var(name).ok().filter(|list| !list.is_empty());

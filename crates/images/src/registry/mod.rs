@@ -10,7 +10,6 @@ mod mirror_backoff;
 mod no_proxy;
 mod search;
 mod session;
-mod tls;
 mod upload;
 
 pub use config::{Registries, RegistryConfig, RegistryConfigError};

@@ -4,11 +4,10 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use stack_tls::Verifier;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -22,7 +21,7 @@ pub async fn connect(stream: TcpStream, host: &str, files: &TlsFiles) -> io::Res
     TlsConnector::from(Arc::new(config)).connect(name, stream).await
 }
 
-fn in_file<T>(path: &Path, result: Result<T, rustls::pki_types::pem::Error>) -> io::Result<T> {
+fn in_file<T>(path: &Path, result: Result<T, impl std::error::Error>) -> io::Result<T> {
     result.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
 }
 
@@ -36,23 +35,12 @@ fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
 }
 
 fn client(files: &TlsFiles) -> io::Result<ClientConfig> {
-    let provider = Arc::new(ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?;
-    let builder = if files.skip_verify {
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(NoVerification(provider)))
-    } else {
-        let mut roots = RootCertStore::empty();
-        // Skip unparsable system roots. A server that needs one then fails verification with its own error.
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        if let Some(path) = &files.authorities {
-            for certificate in certificates(path)? {
-                roots.add(certificate).map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
-            }
-        }
-        builder.with_root_certificates(roots)
+    let verifier = match &files.authorities {
+        _ if files.skip_verify => Verifier::insecure(),
+        Some(path) => in_file(path, Verifier::with_roots(certificates(path)?))?,
+        None => Verifier::system(),
     };
+    let builder = verifier.client().map_err(io::Error::other)?;
     match &files.identity {
         None => Ok(builder.with_no_client_auth()),
         Some((certificate, key)) => {
@@ -60,44 +48,5 @@ fn client(files: &TlsFiles) -> io::Result<ClientConfig> {
             let key = in_file(key, PrivateKeyDer::from_pem_file(key))?;
             builder.with_client_auth_cert(chain, key).map_err(io::Error::other)
         }
-    }
-}
-
-/// For `syslog-tls-skip-verify`: encrypts the connection without verifying the server.
-#[derive(Debug)]
-struct NoVerification(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for NoVerification {
-    fn verify_server_cert(
-        &self,
-        _certificate: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _status: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.0.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.0.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
     }
 }

@@ -1,50 +1,90 @@
-//! TLS certificate verification for registries. In addition to the Web PKI rules, it accepts two things that private
-//! registries use and Docker allows: a self-signed CA certificate as the server certificate, and P-521 keys.
+//! Verifies the certificates of servers outside the cluster. In addition to the Web PKI rules, it accepts two things that private
+//! servers use and Docker allows: a trusted self-signed CA certificate as the server certificate, and P-521 keys.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::{WantsClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::ring::default_provider;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, ServerName, SignatureVerificationAlgorithm, UnixTime, alg_id,
 };
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
-use stack_oci::Digest;
+use rustls::{
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
 
-/// Trusts the system CAs and the configured ones.
-pub(super) fn client_config(configured: Vec<CertificateDer<'static>>) -> Result<ClientConfig, Error> {
-    let system = rustls_native_certs::load_native_certs();
-    if system.certs.is_empty() {
-        tracing::warn!(errors = ?system.errors, "cannot use the system CA certificates; install the ca-certificates package");
-    }
-    let verifier = Verifier::new(system.certs, configured)?;
-    let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
-        .with_no_client_auth();
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(config)
+/// Decides which servers a client trusts.
+#[derive(Debug)]
+pub struct Verifier {
+    skips_verification: bool,
+    configured: Roots,
+    /// Includes the system CAs. They are read at the first handshake, which many hosts never make.
+    all: OnceLock<Roots>,
 }
 
-#[derive(Debug)]
-struct Verifier {
-    roots: RootCertStore,
-    /// Fingerprints of the certificates in `roots`.
-    fingerprints: Vec<Digest>,
+#[derive(Debug, Clone)]
+struct Roots {
+    store: RootCertStore,
+    fingerprints: Vec<Vec<u8>>,
+}
+
+fn fingerprint(certificate: &CertificateDer<'_>) -> Vec<u8> {
+    ring::digest::digest(&ring::digest::SHA256, certificate).as_ref().to_vec()
 }
 
 impl Verifier {
-    fn new(system: Vec<CertificateDer<'static>>, configured: Vec<CertificateDer<'static>>) -> Result<Self, Error> {
-        let fingerprints = system.iter().chain(&configured).map(|certificate| Digest::of(certificate)).collect();
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(system);
-        configured.into_iter().try_for_each(|certificate| roots.add(certificate))?;
-        Ok(Self { roots, fingerprints })
+    /// Trusts the system CAs.
+    #[must_use]
+    pub fn system() -> Self {
+        let configured = Roots { store: RootCertStore::empty(), fingerprints: Vec::new() };
+        Self { skips_verification: false, configured, all: OnceLock::new() }
+    }
+
+    /// Trusts the system CAs and these.
+    ///
+    /// # Errors
+    /// One of them is not a certificate.
+    pub fn with_roots(roots: Vec<CertificateDer<'static>>) -> Result<Self, Error> {
+        let mut verifier = Self::system();
+        verifier.configured.fingerprints = roots.iter().map(fingerprint).collect();
+        roots.into_iter().try_for_each(|certificate| verifier.configured.store.add(certificate))?;
+        Ok(verifier)
+    }
+
+    /// Accepts every certificate. Only for a user who has asked for that.
+    #[must_use]
+    pub fn insecure() -> Self {
+        Self { skips_verification: true, ..Self::system() }
+    }
+
+    /// Starts the configuration of a client.
+    ///
+    /// # Errors
+    /// The provider supports no safe version of TLS.
+    pub fn client(self) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
+        Ok(ClientConfig::builder_with_provider(Arc::new(default_provider()))
+            .with_safe_default_protocol_versions()?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(self)))
+    }
+
+    /// An empty result is not cached, so that installing the CAs needs no restart.
+    fn roots(&self) -> Result<&Roots, Error> {
+        if let Some(roots) = self.all.get() {
+            return Ok(roots);
+        }
+        let system = rustls_native_certs::load_native_certs().certs;
+        if system.is_empty() {
+            let missing = || Error::General("this host trusts no CA: install the package `ca-certificates`".to_owned());
+            return Some(&self.configured).filter(|roots| !roots.store.is_empty()).ok_or_else(missing);
+        }
+        let mut roots = self.configured.clone();
+        roots.fingerprints.extend(system.iter().map(fingerprint));
+        roots.store.add_parsable_certificates(system);
+        Ok(self.all.get_or_init(|| roots))
     }
 }
 
@@ -57,13 +97,17 @@ impl ServerCertVerifier for Verifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if self.skips_verification {
+            return Ok(ServerCertVerified::assertion());
+        }
+        let roots = self.roots()?;
         let parsed = ParsedCertificate::try_from(leaf)?;
-        if self.fingerprints.contains(&Digest::of(leaf)) {
+        if roots.fingerprints.contains(&fingerprint(leaf)) {
             // A directly trusted certificate needs no chain. `openssl req -x509` marks it as a CA, which chain
             // validation rejects for a leaf.
             check_validity(leaf, now)?;
         } else {
-            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, ALGORITHMS.all)?;
+            verify_server_cert_signed_by_trust_anchor(&parsed, &roots.store, intermediates, now, ALGORITHMS.all)?;
         }
         verify_server_name(&parsed, name)?;
         Ok(ServerCertVerified::assertion())
@@ -167,7 +211,7 @@ mod tests {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(
             UnixTime::now().as_secs().saturating_add_signed(days * 86_400),
         ));
-        let verifier = Verifier::new(Vec::new(), vec![trusted.clone()]).unwrap();
+        let verifier = Verifier::with_roots(vec![trusted.clone()]).unwrap();
         verifier.verify_server_cert(leaf, &[], &name.try_into().unwrap(), &[], now).is_ok()
     }
 
