@@ -3,6 +3,7 @@
 
 pub mod control;
 pub mod controller;
+mod empty_chunks;
 pub mod http;
 pub mod identity;
 pub mod log_throttle;

@@ -15,6 +15,7 @@ use stack_api::client::{CONNECTION_WINDOW, STREAM_WINDOW};
 use stack_api::{ErrorBody, REQUEST_ID_HEADER, routes};
 use stack_model::NodeId;
 
+use crate::empty_chunks::WithoutEmptyChunks;
 use crate::identity::{Credentials, CredentialsError};
 
 /// The keepalive timeout for the request connection. It is short because elections depend on it.
@@ -127,7 +128,7 @@ impl Mesh {
         body: reqwest::Body,
         timeout: Duration,
     ) -> Result<reqwest::Response, MeshError> {
-        let request = self.request(&self.calls, target, method, path_and_query).headers(headers).body(body);
+        let request = self.request(&self.calls, target, method, path_and_query, body).headers(headers);
         request.timeout(timeout).send().await.map_err(|error| failure(target.0, target.1, Some(timeout), &error))
     }
 
@@ -140,7 +141,7 @@ impl Mesh {
         headers: http::HeaderMap,
         body: reqwest::Body,
     ) -> Result<reqwest::Response, MeshError> {
-        let request = self.request(&self.streams, target, method, path_and_query).headers(headers).body(body);
+        let request = self.request(&self.streams, target, method, path_and_query, body).headers(headers);
         request.send().await.map_err(|error| failure(target.0, target.1, None, &error))
     }
 
@@ -150,13 +151,16 @@ impl Mesh {
         (node, address): (NodeId, SocketAddr),
         method: http::Method,
         path_and_query: &str,
+        body: reqwest::Body,
     ) -> reqwest::RequestBuilder {
         let name = routes::node_server_name(node);
         let known = self.addresses.0.read().get(&name).copied();
         if known != Some(address) {
             self.addresses.0.write().insert(name.clone(), address);
         }
-        connections.request(method, format!("https://{name}:{}{path_and_query}", address.port()))
+        // reqwest can retry only a body that it knows to be in memory.
+        let body = if body.as_bytes().is_some() { body } else { reqwest::Body::wrap(WithoutEmptyChunks(body)) };
+        connections.request(method, format!("https://{name}:{}{path_and_query}", address.port())).body(body)
     }
 
     /// Posts bytes and returns the body of a successful response.

@@ -114,7 +114,7 @@ impl Terminal {
                 Err(_) => panic!("no {expected:?} in {:?}", self.seen),
             }
         }
-        self.seen.clear();
+        self.seen = self.seen.split_once(expected).expect("found above").1.to_owned();
     }
 
     fn resize(&self, rows: u16, columns: u16) {
@@ -392,5 +392,20 @@ fn operators_reach_every_task_through_every_controller() {
         assert!(logs[0].lines().any(|line| is_it(&line)), "no {what} in the log");
     }
     assert!(logs.iter().all(|log| !log.contains("very-secret")));
+    cluster.down();
+}
+
+/// Streams share a connection between hosts, on which h2 tolerates 100 empty frames.
+#[test]
+fn a_shell_survives_many_other_commands() {
+    let cluster = cluster(1, 1, &[]);
+    cluster.stack_ok(&["deploy", &cluster.file("shop.yml", &crate::web(1, "hello"))]);
+    let mut shell = Terminal::new(cluster.command(&["exec", "-it", "shop/web", "sh"]), [24, 80]);
+    shell.shows("# ");
+    for _ in 0..110 {
+        cluster.stack_ok(&["exec", "shop/web", "sh", "-c", ":"]);
+    }
+    shell.types("exit 9\n");
+    assert_eq!(shell.code(), Some(9));
     cluster.down();
 }

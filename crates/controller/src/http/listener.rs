@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::response::Response;
 use axum::{Extension, Router};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
@@ -17,9 +18,11 @@ use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tower::util::MapResponse;
 
 use super::connection::Connection;
 use super::guard;
+use crate::empty_chunks::WithoutEmptyChunks;
 use crate::identity::{Credentials, CredentialsError, Peer, PeerCertificate, Trust};
 
 /// The TLS handshake timeout.
@@ -79,7 +82,8 @@ where
     } else {
         builder.http2().adaptive_window(true);
     }
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(router));
+    let service = MapResponse::new(router, |response: Response| response.map(WithoutEmptyChunks));
+    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), TowerToHyperService::new(service));
     tokio::pin!(connection);
     let result = tokio::select! {
         result = connection.as_mut() => result,
