@@ -63,19 +63,19 @@ impl Backends {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use stack_model::NodeId;
 
     use super::*;
 
-    const TASK: TaskId = TaskId::from_bits(1);
+    pub const TASK: TaskId = TaskId::from_bits(1);
 
-    fn documents(state: Option<EndpointState>) -> Documents {
+    pub fn documents(state: Option<EndpointState>) -> Documents {
         let endpoint = |state| stack_model::NetworkEndpoint {
             service: "shop/web".parse().expect("a service"),
             slot: stack_model::Slot::Replica(1),
             node: NodeId::from_bits(1),
-            addresses: Vec::new(),
+            addresses: vec![[10, 0, 0, 2].into()],
             state,
             names: Vec::new(),
         };

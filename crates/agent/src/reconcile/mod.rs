@@ -4,6 +4,7 @@
 mod backends;
 pub mod host;
 pub mod ledger;
+mod lingering;
 pub mod metrics;
 pub mod networks;
 pub mod pass;

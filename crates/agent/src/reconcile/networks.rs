@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::reconcile::backends::Backends;
 use crate::reconcile::host::{Host, StepFailure};
+use crate::reconcile::lingering::Lingering;
 
 /// The interval for repairing external changes and retrying failures.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
@@ -231,16 +232,20 @@ impl Networks {
             () = stop.cancelled() => return,
             seen = desired.wait_for(|desired| desired.observed) => if seen.is_err() { return },
         }
+        let mut lingering = Lingering::default();
         loop {
             let target = desired.borrow_and_update().clone();
+            let mut extended = target.clone();
+            lingering.extend(&mut extended.documents, tokio::time::Instant::now());
             self.backends.send_modify(|backends| backends.applying(&target.documents, &target.ready));
             let outcome = tokio::select! {
                 () = stop.cancelled() => return,
-                outcome = host.apply_networks(&target) => outcome,
+                outcome = host.apply_networks(&extended) => outcome,
             };
             // Also after a failure: a broken network must not delay every stop.
             let now = tokio::time::Instant::now();
             self.backends.send_modify(|backends| backends.applied(&target.documents, &target.ready, now));
+            let next_pass = lingering.applied(extended.documents, now).unwrap_or(now + RECONCILE_INTERVAL);
             self.take_outcome(&target, outcome);
             self.applied.send_if_modified(|applied| {
                 let is_changed = applied.as_deref() != Some(&target);
@@ -252,7 +257,7 @@ impl Networks {
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = desired.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
+                () = tokio::time::sleep_until(next_pass) => {}
             }
         }
     }
