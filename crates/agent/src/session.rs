@@ -23,6 +23,7 @@ use stack_api::session::{
 };
 use stack_api::views::NetworkView;
 use stack_api::{Client, ClientError, ErrorCode};
+use stack_faults::Backoff;
 use stack_model::TaskId;
 use stack_model::access::AccessDocument;
 use stack_model::alert::DiskUsage;
@@ -42,6 +43,7 @@ use crate::secrets::Files;
 /// The maximum backoff between attempts to reach a controller.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const BACKOFF: Backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
 /// The number of consecutive failed heartbeats after which a warning is logged.
 const FAILURES_BEFORE_WARNING: u32 = 3;
 /// The maximum backoff while the cluster rejects this host.
@@ -232,7 +234,8 @@ impl Session {
     }
 
     async fn register_and_beat(&self) {
-        let mut pause = Backoff::default();
+        let mut backoff = BACKOFF;
+        let mut rejected_backoff = Backoff::new(INITIAL_BACKOFF, MAX_REJECTED_BACKOFF);
         let mut keys = self.keys.changes();
         let mut routes = self.config.routes.clone();
         let mut reported: Option<Instant> = None;
@@ -247,7 +250,8 @@ impl Session {
                 self.call(routes::NODE_REGISTER, None::<&()>, Some(&request), CALL_TIMEOUT).await;
             match registered {
                 Ok(response) => {
-                    pause.reset();
+                    backoff.reset();
+                    rejected_backoff.reset();
                     reported = None;
                     self.known_since.get_or_init(Instant::now);
                     self.admitted.send_replace(true);
@@ -273,11 +277,11 @@ impl Session {
                             tracing::warn!(reason, "the cluster rejects this host; its tasks keep running");
                             reported = Some(Instant::now());
                         }
-                        pause.wait_at_most(MAX_REJECTED_BACKOFF).await;
+                        tokio::time::sleep(rejected_backoff.next_delay()).await;
                     }
                     None => {
                         tracing::debug!(%error, "cannot register");
-                        pause.wait().await;
+                        tokio::time::sleep(backoff.next_delay()).await;
                     }
                 },
             }
@@ -316,7 +320,7 @@ impl Session {
         let mut interval = tokio::time::interval(every);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut failures = 0;
-        let mut pause = INITIAL_BACKOFF;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, every);
         loop {
             interval.tick().await;
             let request = HeartbeatRequest { node: self.config.node, life: self.life() };
@@ -328,7 +332,7 @@ impl Session {
                         tracing::info!("the leader is responding again");
                     }
                     failures = 0;
-                    pause = INITIAL_BACKOFF;
+                    backoff.reset();
                     self.keys.acknowledge(response.keys_in_force);
                     self.seat.send_if_modified(|seat| std::mem::replace(seat, response.seat) != response.seat);
                     self.config.twin.set(response.twin);
@@ -353,15 +357,14 @@ impl Session {
                         );
                     }
                     // Try another controller before the next regular tick.
-                    interval.reset_after(pause.min(every));
-                    pause = (pause * 2).min(every);
+                    interval.reset_after(backoff.next_delay().min(every));
                 }
             }
         }
     }
 
     async fn watch_assignment(&self) {
-        let mut pause = Backoff::default();
+        let mut backoff = BACKOFF;
         let mut after = None;
         loop {
             self.until_admitted().await;
@@ -373,7 +376,7 @@ impl Session {
                 Ok(response) => response,
                 Err(error) => {
                     tracing::debug!(%error, "cannot watch the assignment");
-                    pause.wait().await;
+                    tokio::time::sleep(backoff.next_delay()).await;
                     continue;
                 }
             };
@@ -383,11 +386,11 @@ impl Session {
                         error = stack_faults::full_text(&error),
                         "the restored cluster did not accept this host's state; its tasks keep running"
                     );
-                    pause.wait().await;
+                    tokio::time::sleep(backoff.next_delay()).await;
                 }
                 continue;
             }
-            pause.reset();
+            backoff.reset();
             let Some(mut assignment) = response.assignment else {
                 self.contact.made();
                 continue;
@@ -419,12 +422,12 @@ impl Session {
                     // This controller is lagging, or leads a group that a recovery has superseded. Another may be more
                     // current.
                     tracing::warn!(error = stack_faults::full_text(&error));
-                    pause.wait().await;
+                    tokio::time::sleep(backoff.next_delay()).await;
                     self.turn_to_next();
                 }
                 Err(error) => {
                     tracing::error!(error = stack_faults::full_text(&error), "the assignment is not for this host");
-                    pause.wait().await;
+                    tokio::time::sleep(backoff.next_delay()).await;
                 }
             }
         }
@@ -457,7 +460,7 @@ impl Session {
     /// Watches the members of the host's networks. Each request acknowledges the applied revision, so that stopping
     /// tasks can wait for it.
     async fn watch_networks(&self) {
-        let mut pause = Backoff::default();
+        let mut backoff = BACKOFF;
         // The first request asks for everything, since state loaded from a previous run has no revision to acknowledge.
         let mut known = BTreeMap::new();
         let mut in_force = self.networks.in_force();
@@ -475,11 +478,11 @@ impl Session {
                 Ok(response) => response.news,
                 Err(error) => {
                     tracing::debug!(%error, "cannot watch the networks");
-                    pause.wait().await;
+                    tokio::time::sleep(backoff.next_delay()).await;
                     continue;
                 }
             };
-            pause.reset();
+            backoff.reset();
             let Some(news) = news else { continue };
             known = news.networks.clone();
             self.networks.hear(&news.networks, news.documents, news.revision);
@@ -496,7 +499,7 @@ impl Session {
     async fn declare_guests(&self) {
         let life = rand::random();
         let mut desired = self.guests.watch();
-        let mut pause = Backoff::default();
+        let mut backoff = BACKOFF;
         loop {
             self.until_admitted().await;
             let now = desired.borrow_and_update().clone();
@@ -507,13 +510,13 @@ impl Session {
                     self.call(routes::NODE_GUESTS, None::<&()>, Some(&request), CALL_TIMEOUT).await;
                 match response {
                     Ok(response) => {
-                        pause.reset();
+                        backoff.reset();
                         self.guests.hear(now.sequence, response.guests);
                     }
                     Err(error) => {
                         tracing::debug!(%error, "could not report the standalone containers to the leader");
                         self.guests.fail(stack_api::error::full_text(&error));
-                        pause.wait().await;
+                        tokio::time::sleep(backoff.next_delay()).await;
                         desired.mark_changed();
                     }
                 }
@@ -532,7 +535,7 @@ impl Session {
 
     async fn send_reports(&self) {
         let mut reports = self.reports.clone();
-        let mut pause = Backoff::default();
+        let mut backoff = BACKOFF;
         loop {
             self.until_admitted().await;
             let report = reports.borrow_and_update().clone();
@@ -544,12 +547,12 @@ impl Session {
                     self.call(routes::NODE_REPORT, None::<&()>, Some(&report), CALL_TIMEOUT).await;
                 match sent {
                     Ok(_) => {
-                        pause.reset();
+                        backoff.reset();
                         self.metrics.reported();
                     }
                     Err(error) => {
                         tracing::debug!(%error, "cannot send the report");
-                        pause.wait().await;
+                        tokio::time::sleep(backoff.next_delay()).await;
                         reports.mark_changed();
                     }
                 }
@@ -734,24 +737,4 @@ impl Session {
 fn rejection(error: &ClientError) -> Option<&str> {
     let body = error.refused()?;
     matches!(body.code, ErrorCode::Forbidden | ErrorCode::Conflict).then_some(body.message.as_str())
-}
-
-/// Backoff that grows with each consecutive failure.
-#[derive(Default)]
-struct Backoff(Option<Duration>);
-
-impl Backoff {
-    fn reset(&mut self) {
-        self.0 = None;
-    }
-
-    async fn wait(&mut self) {
-        self.wait_at_most(MAX_BACKOFF).await;
-    }
-
-    async fn wait_at_most(&mut self, longest: Duration) {
-        let pause = self.0.unwrap_or(INITIAL_BACKOFF).min(longest);
-        tokio::time::sleep(pause).await;
-        self.0 = Some(pause * 2);
-    }
 }

@@ -16,6 +16,7 @@ use reqwest::header::{CONTENT_LENGTH, ETAG};
 use reqwest::redirect::Policy;
 use reqwest::{Method, StatusCode, Url};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
+use stack_faults::Backoff;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use self::listing::Page;
@@ -240,14 +241,17 @@ impl Bucket {
         object.strip_prefix(&self.prefix)
     }
 
+    fn backoff(&self) -> Backoff {
+        Backoff::new(self.first_backoff, Duration::MAX)
+    }
+
     async fn send(&self, request: Request<'_>) -> Result<Response, BucketError> {
-        let mut backoff = self.first_backoff;
+        let mut backoff = self.backoff();
         for _retry in 1..ATTEMPTS {
             match self.send_once(&request).await {
-                Err(error) if error.is_temporary() => tokio::time::sleep(backoff).await,
+                Err(error) if error.is_temporary() => tokio::time::sleep(backoff.next_delay()).await,
                 result => return result,
             }
-            backoff *= 2;
         }
         self.send_once(&request).await
     }
@@ -287,7 +291,7 @@ impl Bucket {
         // Retry once: a transient error must not fail a deploy, but a wrong address must still be reported quickly.
         let twice = async {
             match self.send_once(&request).await {
-                Err(error) if error.is_temporary() => tokio::time::sleep(self.first_backoff * 2).await,
+                Err(error) if error.is_temporary() => tokio::time::sleep(self.backoff().delay(1)).await,
                 result => return result,
             }
             self.send_once(&request).await

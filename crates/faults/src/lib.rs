@@ -1,8 +1,10 @@
-//! Error formatting, and crash points for tests.
+//! Error formatting, backoff, and crash points for tests.
 
+mod backoff;
 mod crash_point;
 mod text;
 
+pub use backoff::Backoff;
 #[cfg(debug_assertions)]
 #[doc(hidden)]
 pub use crash_point::reached;

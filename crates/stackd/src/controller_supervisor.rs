@@ -15,6 +15,7 @@ use stack_api::routes::{self, Route, operations};
 use stack_controller::controller::{Controller, ControllerConfig, StartError};
 use stack_controller::http::guard;
 use stack_controller::identity::Credentials;
+use stack_faults::Backoff;
 use stack_network::encryption::Tunnels;
 use stack_routing::handle;
 
@@ -142,7 +143,7 @@ impl Daemon {
         mut failure: Option<String>,
     ) {
         let stop = self.member_tasks.token();
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = Backoff::new(FIRST_PAUSE, MAX_BACKOFF);
         let mut restart_immediately = false;
         loop {
             let mut paused = None;
@@ -182,17 +183,16 @@ impl Daemon {
                 controller.shutdown().await;
                 self.serve_member(&served, None);
                 if since.elapsed() >= STABLE_UPTIME || reason.is_none() {
-                    pause = FIRST_PAUSE;
+                    backoff.reset();
                 }
                 restart_immediately = reason.is_none();
                 failure = reason;
             }
-            let wait = if std::mem::take(&mut restart_immediately) { Duration::ZERO } else { pause };
+            let wait = if std::mem::take(&mut restart_immediately) { Duration::ZERO } else { backoff.next_delay() };
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(wait) => {}
             }
-            pause = (pause * 2).min(MAX_BACKOFF);
             let directory = self.configuration.state_directory.clone();
             let room = tokio::task::spawn_blocking(move || probe(&directory)).await;
             let started = match room {

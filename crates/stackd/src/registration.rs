@@ -8,6 +8,7 @@ use stack_agent::session::RejectionHandler;
 use stack_api::session::Life;
 use stack_controller::identity::NodeIdentity;
 use stack_controller::identity::incarnation::{self, Claim};
+use stack_faults::Backoff;
 
 use crate::daemon::{Daemon, Failure};
 
@@ -78,10 +79,9 @@ impl Daemon {
     }
 
     async fn ask_again(self: Arc<Self>, identity: NodeIdentity, life: Life) {
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = Backoff::new(FIRST_PAUSE, MAX_BACKOFF);
         loop {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(backoff.next_delay()).await;
             // Do not treat a missing response as permission, because the other host may be the cause.
             match incarnation::claim(&identity, &life).await {
                 Claim::Admitted => break,

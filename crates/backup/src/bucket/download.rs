@@ -62,14 +62,16 @@ impl Download {
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, BucketError> {
-        let (mut attempt, mut backoff) = (1, self.bucket.first_backoff);
+        let (mut attempt, mut backoff) = (1, self.bucket.backoff());
         loop {
             let next = tokio::time::timeout(self.bucket.timeout, self.next_once()).await;
             match next.unwrap_or(Err(BucketError::Timeout { action: ACTION })) {
-                Err(error) if error.is_temporary() && attempt < ATTEMPTS => tokio::time::sleep(backoff).await,
+                Err(error) if error.is_temporary() && attempt < ATTEMPTS => {
+                    tokio::time::sleep(backoff.next_delay()).await
+                }
                 result => return result,
             }
-            (attempt, backoff) = (attempt + 1, backoff * 2);
+            attempt += 1;
         }
     }
 }

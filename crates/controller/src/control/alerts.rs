@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use stack_alerts::message::Message;
 use stack_alerts::{Evaluator, Sender, rules};
 use stack_api::alerts::ResourceReport;
+use stack_faults::Backoff;
 use stack_model::alert::{AlertReceiver, DiskUsage};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::{NodeId, TaskId};
@@ -154,7 +155,8 @@ impl Control {
     }
 
     async fn send_notifications(self, name: String, mut sender: Sender) {
-        let (mut states, mut pause) = (self.inner.store.watch(), MESSAGE_INTERVAL);
+        let mut states = self.inner.store.watch();
+        let mut backoff = Backoff::new(2 * MESSAGE_INTERVAL, MAX_DELIVERY_BACKOFF);
         while states.wait_for(|state| state.alerts.undelivered(&name).next().is_some()).await.is_ok() {
             let Some(state) = self.confirmed_state().await else {
                 tokio::time::sleep(RETRY).await;
@@ -165,7 +167,12 @@ impl Control {
             let message = Message::new(cluster_id(&state), &state.alerts.settings, batch);
             drop(state);
             let error = sender.send(&message).await.err().map(|error| error.to_string());
-            pause = if error.is_some() { (pause * 2).min(MAX_DELIVERY_BACKOFF) } else { MESSAGE_INTERVAL };
+            let pause = if error.is_some() {
+                backoff.next_delay()
+            } else {
+                backoff.reset();
+                MESSAGE_INTERVAL
+            };
             self.record_delivery(&name, up_to, error).await;
             tokio::time::sleep(pause).await;
         }

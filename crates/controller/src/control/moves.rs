@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use stack_api::standby::{HostPromoteRequest, RoundMode, SetAsideRequest};
 use stack_api::volumes::{FetchVolumeRequest, OfferVolumeRequest};
 use stack_api::{ErrorBody, ErrorCode, routes};
+use stack_faults::Backoff;
 use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Milliseconds, Node, NodeId};
 use stack_planner::moves::{Transfer, VolumeChange, VolumeMove, VolumeStep, of_generation, steps};
@@ -133,7 +134,7 @@ impl Control {
                     Err(error) => tracing::debug!(%error, "could not record the result of a volume move step"),
                 }
             }
-            tokio::time::sleep((INITIAL_BACKOFF * 2_u32.saturating_pow(failures.min(10))).min(MAX_BACKOFF)).await;
+            tokio::time::sleep(Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).delay(failures)).await;
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use stack_api::standby::{OfferRoundRequest, ReceiveRoundRequest, ReleaseStandbyRequest, RoundMode};
 use stack_api::{ErrorBody, routes};
+use stack_faults::Backoff;
 use stack_model::{Milliseconds, NodeId};
 use stack_planner::moves::VolumeChange;
 use stack_planner::standby::{Group, StandbyStep, steps};
@@ -39,7 +40,7 @@ pub(super) struct Round<'a> {
 }
 
 fn backoff(failures: u32) -> Duration {
-    (MIN_GAP * 2_u32.pow(failures.min(16))).min(MAX_BACKOFF)
+    Backoff::new(MIN_GAP, MAX_BACKOFF).delay(failures)
 }
 
 impl Control {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use rand::Rng as _;
 use stack_api::bodies::{CertificateRequest, CertificateResponse};
 use stack_api::{Client, ClientError, Endpoint, routes};
+use stack_faults::Backoff;
 use stack_planner::State;
 use stack_planner::access::ca;
 use tokio_util::sync::CancellationToken;
@@ -109,6 +110,7 @@ pub fn certify_itself(
 /// Keeps renewing this host's certificate until stopped.
 pub async fn keep_renewed(credentials: Arc<Credentials>, state_directory: PathBuf, stop: CancellationToken) {
     let mut pause = Duration::ZERO;
+    let mut backoff = Backoff::new(Duration::from_secs(1), MAX_BACKOFF);
     // Choose the jitter once, so that repeated checks do not shift the renewal time.
     let draw: f64 = rand::rng().random();
     loop {
@@ -136,6 +138,7 @@ pub async fn keep_renewed(credentials: Arc<Credentials>, state_directory: PathBu
             true => match renew(&credentials, &state_directory).await {
                 Ok(()) => {
                     tracing::info!("the node's certificate was renewed");
+                    backoff.reset();
                     Duration::ZERO
                 }
                 Err(error) => {
@@ -143,7 +146,7 @@ pub async fn keep_renewed(credentials: Arc<Credentials>, state_directory: PathBu
                         error = stack_api::error::full_text(&error),
                         "could not renew the node's certificate: retrying"
                     );
-                    (pause * 2).clamp(Duration::from_secs(1), MAX_BACKOFF)
+                    backoff.next_delay()
                 }
             },
         };

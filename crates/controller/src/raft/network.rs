@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stack_api::{ErrorBody, ErrorCode};
+use stack_faults::Backoff;
 use stack_model::NodeId;
 use tokio_util::io::ReaderStream;
 
@@ -73,8 +74,8 @@ struct Contact {
     problem: LogThrottle,
     /// When the current address stopped responding.
     silent_since: Option<Instant>,
-    /// The next retry time and the current backoff. Set if the peer reported that this controller is not a member.
-    refused: Option<(Instant, Duration)>,
+    /// The next retry time and the number of retries. Set if the peer reported that this controller is not a member.
+    refused: Option<(Instant, u32)>,
 }
 
 /// Creates connections to members.
@@ -226,10 +227,9 @@ impl Connection {
                 return contact.problem.worked(now);
             };
             if is_exclusion(failure) {
-                let pause = contact
-                    .refused
-                    .map_or(INITIAL_REJECTED_BACKOFF, |(_, pause)| (pause * 2).min(MAX_REJECTED_BACKOFF));
-                contact.refused = Some((now + pause, pause));
+                let retries = contact.refused.map_or(0, |(_, retries)| retries.saturating_add(1));
+                let delay = Backoff::new(INITIAL_REJECTED_BACKOFF, MAX_REJECTED_BACKOFF).delay(retries);
+                contact.refused = Some((now + delay, retries));
             }
             contact.problem.failed(now)
         });

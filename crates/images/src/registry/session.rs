@@ -4,6 +4,7 @@
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use stack_faults::Backoff;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
@@ -482,9 +483,7 @@ impl<'a> Session<'a> {
     }
 
     pub(super) fn pause(&self, failures: u32) -> Duration {
-        let pause = self.registries.config.first_pause.saturating_mul(1 << (failures - 1).min(10)).min(MAX_BACKOFF);
-        // Add jitter so that hosts do not all retry at the same time.
-        pause.mul_f64(rand::random_range(0.75..1.25))
+        Backoff::new(self.registries.config.first_pause, MAX_BACKOFF).delay(failures - 1)
     }
 
     pub(super) async fn ask(
