@@ -7,11 +7,11 @@
 #![expect(clippy::unwrap_used, clippy::print_stdout, reason = "a benchmark: it prints results and aborts on failure")]
 #![allow(dead_code, unused_imports, reason = "only some of the test helpers are used")]
 
-#[path = "../tests/overlay/cluster.rs"]
+#[path = "../tests/it/overlay/cluster.rs"]
 mod cluster;
-#[path = "../tests/overlay/machines.rs"]
+#[path = "../tests/it/overlay/machines.rs"]
 mod machines;
-#[path = "../tests/namespace/mod.rs"]
+#[path = "../tests/it/namespace/mod.rs"]
 mod namespace;
 
 use std::collections::BTreeSet;

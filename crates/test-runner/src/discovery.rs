@@ -9,6 +9,7 @@ use serde::Deserialize;
 /// One test of one binary.
 pub struct Test {
     /// `DIRECTORY::NAME` for a unit test, `DIRECTORY/BINARY::NAME` for an integration test. `DIRECTORY` is that of the crate.
+    /// The modules of a binary called `it` count as binaries.
     pub id: String,
     /// The name that libtest knows.
     pub name: String,
@@ -43,12 +44,14 @@ pub fn discover(artifacts: &Path) -> io::Result<Vec<Test>> {
     let mut tests = Vec::new();
     for artifact in artifacts.filter(|artifact| artifact.profile.test) {
         let package = artifact.manifest_path.parent().unwrap_or(Path::new("."));
-        let mut prefix = package.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        if artifact.target.kind == ["test"] {
-            prefix = format!("{prefix}/{}", artifact.target.name);
-        }
+        let directory = package.file_name().unwrap_or_default().to_string_lossy();
+        let prefix = match artifact.target.name.as_str() {
+            _ if artifact.target.kind != ["test"] => format!("{directory}::"),
+            "it" => format!("{directory}/"),
+            binary => format!("{directory}/{binary}::"),
+        };
         tests.extend(list(&artifact.executable)?.into_iter().map(|name| Test {
-            id: format!("{prefix}::{name}"),
+            id: format!("{prefix}{name}"),
             name,
             binary: artifact.executable.clone(),
             package: package.to_owned(),

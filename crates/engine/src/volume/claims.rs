@@ -40,7 +40,6 @@ pub struct ExclusiveClaim {
 
 impl Claims {
     fn all(&self) -> MutexGuard<'_, HashMap<String, Claimed>> {
-        // Each change completes before anything can panic.
         self.0.lock()
     }
 

@@ -120,7 +120,6 @@ impl Tunnels {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Slot, Vec<PeerState>>> {
-        // Every change is a single insertion or removal.
         self.peers.lock()
     }
 

@@ -1,0 +1,4 @@
+//! The integration tests of this crate. One program, because each is compiled and linked separately.
+
+mod delivery;
+mod rules;
