@@ -26,7 +26,7 @@ mod record;
 mod stored;
 pub mod templates;
 pub(crate) mod tracking;
-pub(crate) mod writers;
+pub mod writers;
 
 pub(crate) use mounts::{
     accesses, excludes_overlap, has_anonymous, has_local_data, has_one_writer, is_alone, is_sole_writer, is_unwritten,

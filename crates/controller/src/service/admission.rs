@@ -8,11 +8,13 @@ use stack_model::spec::Protocol;
 use stack_model::{Availability, Contents, NodeRole, StackSpec};
 use stack_planner::access::{AccessChange, owners};
 use stack_planner::protocol::{self, MinProtocol};
-use stack_planner::{Command, State, reconciliation};
+use stack_planner::volumes::writers::{self, BlockedHandover};
+use stack_planner::{Command, Entry, State, reconciliation};
 
 use super::{Failure, ingress_checks, shipping, volumes};
 
 pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
+    check_handovers(state, command)?;
     match command {
         Command::PutStack { spec, contents, .. } | Command::Release { spec, contents, services: None, .. } => {
             stack(state, spec, contents)
@@ -88,6 +90,29 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::Commit { .. }
         | Command::SetRegistryCredential { .. } => Ok(()),
     }
+}
+
+/// A rename would stop a service whose data is on a node that takes no new task.
+fn check_handovers(state: &State, command: &Command) -> Result<(), Failure> {
+    let (Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. }) = command
+    else {
+        return Ok(());
+    };
+    if state.nodes.values().all(|node| node.availability == Availability::Active) {
+        return Ok(());
+    }
+    let mut after = state.clone();
+    // The proposal itself reports a rejection.
+    let applied = stack_planner::apply(&mut after, Entry::new(state.revision + 1, state.time), command.clone());
+    let blocked = applied.ok().and_then(|_| writers::blocked_handover(&after, &spec.name));
+    let Some(BlockedHandover { task, successor, node }) = blocked else { return Ok(()) };
+    let (name, condition) = (&node.name, if node.availability == Availability::Pause { "paused" } else { "drained" });
+    let message = format!(
+        "this would stop {}, and {successor} could not start: its data is on {name}, which is {condition}",
+        task.service
+    );
+    let hint = format!("first run `stack node activate {name}`, or `stack node drain {name} --move-volumes --wait`");
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
 }
 
 /// A revocation or a role would be a false promise while any host ignores it.

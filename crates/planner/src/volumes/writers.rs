@@ -2,9 +2,10 @@
 
 use std::mem::discriminant;
 
-use stack_model::{DesiredState, NodeId, Phase, ServiceKey, Slot, Task, TaskSpec};
+use stack_model::{Availability, DesiredState, Node, NodeId, Phase, ServiceKey, Slot, StackName, Task, TaskSpec};
 
 use super::groups::Member;
+use super::location;
 use super::mounts::{Access, accesses, is_alone};
 use crate::affinity::sibling;
 use crate::state::State;
@@ -54,6 +55,39 @@ pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, no
         let mut rivals = writers.filter(|task| writes(&task.spec, task.slot, &storage));
         let old = rivals.find(|task| has_former_mode(task) || (is_other(task) && is_leaving(task)))?;
         Some(format!("waiting until {} no longer writes to `{}`", located(state, old), storage.name))
+    })
+}
+
+/// A working task that ends with its service or its mode, while the service that takes over its storage cannot start.
+#[derive(Debug)]
+pub struct BlockedHandover<'a> {
+    pub task: &'a Task,
+    pub successor: &'a ServiceKey,
+    /// It is paused or drained.
+    pub node: &'a Node,
+}
+
+/// Looks at the state right after a deploy. Unlike an update, a removal does not wait until a successor can be placed.
+#[must_use]
+pub fn blocked_handover<'a>(state: &'a State, stack: &'a StackName) -> Option<BlockedHandover<'a>> {
+    let leaving = state.services_of(stack).flat_map(|(key, service)| {
+        let ends = move |task: &&Task| {
+            service.removing || service.spec.mode.slots().is_none() != matches!(task.slot, Slot::Node(_))
+        };
+        state.tasks_of(key).filter(ends).filter(move |_| !service.is_sidecar() && !service.spec.mode.is_job())
+    });
+    leaving.filter(|task| task.is_active() && task.status.ready && state.is_up(task.node)).find_map(|task| {
+        let node = state.nodes.get(&task.node).filter(|node| node.availability != Availability::Active)?;
+        let slot = if let Slot::Replica(_) = task.slot { task.slot } else { Slot::Replica(1) };
+        let (successor, _) = state.services_of(stack).find(|(key, service)| {
+            !(service.removing || service.is_idle() || service.spec.mode.is_job())
+                && service.spec.mode.slots() > Some(0)
+                && state.tasks_in(key, slot).next().is_none()
+                && accesses(&service.task_spec, slot)
+                    .any(|new| accesses(&task.spec, task.slot).any(|old| old.overlaps(&new)))
+                && location::bound(state, key, service, slot).is_some_and(|anchor| anchor.node == node.id)
+        })?;
+        Some(BlockedHandover { task, successor, node })
     })
 }
 

@@ -6,7 +6,7 @@ use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeI
 use stack_model::spec::{UpdateOrder, VolumeSpec};
 use stack_model::{Availability, HostState, Readiness, Report, Slot, StackSpec};
 use stack_planner::moves::{Transfer, VolumeChange, VolumeStep, steps};
-use stack_planner::volumes::{CopyState, KeptReason, carrying, copies};
+use stack_planner::volumes::{CopyState, KeptReason, carrying, copies, writers};
 use stack_planner::{Command, drain, removal};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{Service, key, service, stack, stack_name};
@@ -638,5 +638,24 @@ fn a_second_backup_schedule_of_a_volume_is_reported() {
         cluster.settle_over_time();
         assert_eq!(stack_planner::backups::overruled(&cluster.state).len(), problems);
         assert_eq!(stack_planner::backups::schedule_of(&cluster.state, "shop_x").expect("a schedule").1.to, "/one");
+    }
+}
+
+#[test]
+fn a_rename_is_blocked_only_if_its_data_is_on_a_node_that_takes_no_task() {
+    for (availability, name, volume, is_blocked) in [
+        (Availability::Pause, "database", "x", true),
+        (Availability::Drain, "database", "x", true),
+        (Availability::Active, "database", "x", false),
+        (Availability::Pause, "db", "x", false),
+        (Availability::Pause, "database", "y", false),
+    ] {
+        let mut cluster = deployed(shop([("db", mounting("db", &["x"]))]));
+        cluster.set_availability(number_of(&cluster, "shop/db"), availability);
+        cluster.settle_over_time();
+        cluster.deploy(shop([(name, mounting("db:2", &[volume]))]));
+        assert_eq!(writers::blocked_handover(&cluster.state, &stack_name("shop")).is_some(), is_blocked);
+        cluster.settle_over_time();
+        assert_eq!(cluster.ready(&format!("shop/{name}")) == 0, is_blocked);
     }
 }
