@@ -103,13 +103,15 @@ impl<'a> Placing<'a, '_, '_> {
                 self.scheduler.sharing_node(&self.service.task_spec).filter(|_| volumes::is_alone(self.service))
             })
             .or_else(|| affinity::followed_node(state, self.key, slot));
+        let copy = location::during_update(state, self.key, self.service, slot);
+        let avoid: Vec<NodeId> = avoid.iter().copied().filter(|node| Some(*node) != copy).collect();
         let (mut excluded, mut tight) = self.unfit_nodes(&group, slot);
         let external = location::without_external(state, &self.service.task_spec, slot);
         for nodes in [&mut excluded, &mut tight] {
             nodes.extend(external.iter().flat_map(|(_, lacking)| lacking));
         }
         let mut choice =
-            self.scheduler.choose(state, desired, Hints { only: None, avoid: &[avoid, &tight].concat(), home });
+            self.scheduler.choose(state, desired, Hints { only: None, avoid: &[&avoid[..], &tight].concat(), home });
         for avoid in [&tight, &excluded].into_iter().filter(|_| !(avoid.is_empty() && tight.is_empty())) {
             choice = choice.or_else(|_| self.scheduler.choose(state, desired, Hints { only: None, avoid, home }));
         }
@@ -263,6 +265,7 @@ impl<'a> Placing<'a, '_, '_> {
     pub(crate) fn has_image_elsewhere(&mut self, task: &Task) -> bool {
         if matches!(task.slot, Slot::Node(_))
             || location::bound(self.state, self.key, self.service, task.slot).is_some()
+            || location::during_update(self.state, self.key, self.service, task.slot) == Some(task.node)
             || self.node_of_group(&self.group(), task.slot).is_some()
         {
             return false;

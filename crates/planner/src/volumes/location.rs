@@ -57,6 +57,17 @@ fn is_leaving(state: &State, volume: &Volume) -> bool {
     state.is_up(node.id) && (node.availability == Availability::Drain || volume.moving().is_some())
 }
 
+/// Whether a volume's only copy is that of a single replica, on a node that is down. More replicas would all start empty.
+fn is_awaited(state: &State, name: &str, volume: &Volume) -> bool {
+    let mut nodes = volume.nodes().into_iter().filter(|node| state.nodes.contains_key(node));
+    let (Some(node), None) = (nodes.next(), nodes.next()) else { return false };
+    !state.is_up(node) && volume.node_of_replica(2).is_none() && has_data(state, name, node)
+}
+
+fn has_data(state: &State, name: &str, node: NodeId) -> bool {
+    inventory::reported(state, name, node).is_some_and(|copy| !copy.empty && !copy.outdated)
+}
+
 /// The node of a volume's only copy, if a single replica of another stack depends on it. A service that started elsewhere would
 /// create a second, empty copy, which would also block the promotion of a standby copy.
 fn held_by_other_stack(state: &State, (key, service): Member<'_>, name: &str, volume: &Volume) -> Option<NodeId> {
@@ -107,7 +118,7 @@ pub(super) fn anchors<'a>(
         let Some((name, volume)) = record(state, key, &name) else { continue };
         let name = Cow::from(name.as_str());
         if let Some(spec) = spec {
-            let is_shared = (is_grouped || is_leaving(state, volume))
+            let is_shared = (is_grouped || is_leaving(state, volume) || is_awaited(state, &name, volume))
                 && !is_alone(service)
                 && !spec.per_replica
                 && !spec.start_empty;
@@ -294,6 +305,17 @@ pub(crate) fn preferred(state: &State, key: &ServiceKey, service: &Service, slot
         let last = started.max_by_key(|task| task.revision)?;
         (has_anonymous(state, last) || may_become_bound(state, service, last)).then_some(last.node)
     })
+}
+
+/// The node of a replica's copy during an update. A task that fails there is more likely the fault of the new version than of the node,
+/// and one that tried another node would not return with the rollback.
+pub(crate) fn during_update(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<NodeId> {
+    let node = service.is_rolling_out().then(|| preferred(state, key, service, slot))??;
+    let is_written = |access: &Access<'_>| access.writes && access.volume.is_some_and(|volume| !volume.start_empty);
+    let mut written = accesses(&service.task_spec, slot).filter(is_written);
+    written
+        .any(|access| state.volumes.contains_key(access.name.as_ref()) && has_data(state, &access.name, node))
+        .then_some(node)
 }
 
 /// For a service that has no task and is not [`bound`]: the node that its storage would lead its first task to.

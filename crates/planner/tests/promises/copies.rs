@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeIdentity};
-use stack_model::spec::{UpdateOrder, VolumeSpec};
-use stack_model::{Availability, HostState, Readiness, Report, Slot, StackSpec};
+use stack_model::spec::{FailureAction, UpdateOrder, VolumeSpec};
+use stack_model::{Availability, HostState, Phase, Readiness, Report, Slot, StackSpec};
 use stack_planner::moves::{Transfer, VolumeChange, VolumeStep, steps};
 use stack_planner::volumes::{CopyState, KeptReason, carrying, copies, writers};
 use stack_planner::{Command, drain, removal};
@@ -658,4 +658,41 @@ fn a_rename_is_blocked_only_if_its_data_is_on_a_node_that_takes_no_task() {
         cluster.settle_over_time();
         assert_eq!(cluster.ready(&format!("shop/{name}")) == 0, is_blocked);
     }
+}
+
+#[test]
+fn more_replicas_wait_for_the_lost_copy_of_a_single_one() {
+    let mut cluster = deployed(shop([("db", mounting("db", &["x"]))]));
+    let home = number_of(&cluster, "shop/db");
+    report(&mut cluster, home, holding(home, "shop_x", 5));
+    cluster.set_readiness(home, Readiness::Down);
+    cluster.scale("shop/db", 2);
+    cluster.settle_over_time();
+    assert_eq!(cluster.ready("shop/db"), 0);
+    assert!(cluster.unplaced("shop/db").contains("stack volume forget shop_x"));
+    cluster.set_readiness(home, Readiness::Ready);
+    cluster.settle_over_time();
+    assert_eq!((cluster.ready("shop/db"), stranded(&cluster)), (2, vec![]));
+}
+
+#[test]
+fn a_replica_stays_with_its_copy_while_its_new_version_is_rejected() {
+    let version = |image| shop([("db", mounting(image, &["x"]).replicas(2).on_failure(FailureAction::Continue))]);
+    let mut cluster = deployed(version("db"));
+    let homes: BTreeMap<_, _> = cluster.active("shop/db").iter().map(|task| (task.slot, task.node)).collect();
+    for number in (1..=3).filter(|number| homes.values().any(|home| *home == node(*number))) {
+        report(&mut cluster, number, holding(number, "shop_x", 0));
+    }
+    cluster.deploy(version("db:2"));
+    let mut rejections = 0;
+    for _ in 0..10 {
+        cluster.decide();
+        for task in cluster.active("shop/db").iter().filter(|task| !task.status.ready) {
+            assert_eq!(task.node, homes[&task.slot]);
+            cluster.report_phase(task.id, Phase::Rejected, "no such user");
+            rejections += 1;
+        }
+        cluster.pass(5000);
+    }
+    assert!(rejections > 2);
 }
