@@ -175,6 +175,7 @@ fn a_disk_snapshot_does_not_overwrite_a_newer_standby_copy() {
         let status = text(&cluster.stack(&["status"]));
         status.contains("the last standby copy of volume shop_rows is kept").then_some(()).ok_or(status)
     });
+    assert!(!cluster.stack_ok(&["volume", "prune", "--yes"]).contains(".standby-"));
     cluster.down();
 }
 

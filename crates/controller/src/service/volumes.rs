@@ -331,7 +331,9 @@ pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure>
             format!("services that need these volumes may be running on {hosts}"),
         ));
     }
-    let stranded: BTreeSet<&str> = copies::stranded(&state).map(|found| found.name).collect();
+    // What `stack status` reports is removed only by name.
+    let mut reported: BTreeSet<&str> = copies::stranded(&state).map(|found| found.name).collect();
+    reported.extend(copies::former_standbys(&state).map(|found| found.name));
     let mut unused = Vec::new();
     for (node, response) in ask_all(context, &state, None).await {
         for volume in response? {
@@ -340,7 +342,7 @@ pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure>
                 || tasks(&state, &volume.name).next().is_some()
                 || stack_planner::volumes::templates::may_be_mounted(&state, &volume.name);
             let is_moving = state.volumes.get(&volume.name).is_some_and(|found| found.moving().is_some());
-            if !is_needed && !is_of_stack && !is_moving && !stranded.contains(volume.name.as_str()) {
+            if !is_needed && !is_of_stack && !is_moving && !reported.contains(volume.name.as_str()) {
                 unused.push(UnusedVolumeView {
                     name: volume.name,
                     node: node.id,
