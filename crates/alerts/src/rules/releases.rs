@@ -58,7 +58,8 @@ pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String,
             } else {
                 format!("`stack ps {failed}` shows its tasks")
             };
-            ("failed", if release.is_first { hint } else { format!("{hint}, and `stack rollback {name}` undoes it") })
+            let has_no_target = release.is_first || stack.version(None).is_none();
+            ("failed", if has_no_target { hint } else { format!("{hint}, and `stack rollback {name}` undoes it") })
         };
         let summary = format!("release {revision} of {name} {summary}");
         let mut finding = Finding::new(key.clone(), AlertKind::ReleaseFailed, name.as_str(), summary, hint);

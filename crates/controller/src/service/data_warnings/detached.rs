@@ -106,7 +106,7 @@ pub(super) fn warnings(
         let condition = if data.of(&new.name).is_some() { "has data of an earlier deploy" } else { "is new and empty" };
         let user = copies::deployed_users(state, old).first().map(|(key, ..)| key.stack.clone());
         let user = user.map(|stack| {
-            format!(". Stack {stack} still uses it, so run `stack rm {stack}` first, which keeps volumes")
+            format!(". Stack {stack} still uses it, so run `stack rm {stack}` first, which keeps volumes. If that is another application, do nothing")
         });
         let old = data.with_replicas(old, new);
         warnings.push(format!(

@@ -38,7 +38,15 @@ pub(super) fn named(
                 && !own().any(|one| one.target == new.target && has_data(one))
         };
         let text = if kept.subpath == old.subpath || kept.target != old.target {
-            hides(service, &mounts.iter().find(covers)?.target, &format!("volume {name}"))
+            let is_unmounted = old.writes && mounts.iter().all(|new| Path::new(&new.target) != Path::new(old.target));
+            match mounts.iter().find(covers) {
+                Some(cover) => hides(service, &cover.target, &format!("volume {name}")),
+                None if is_unmounted && root(kept) != root(old) => format!(
+                    "`{service}` no longer has its data at {}: it gets volume {name} at {}",
+                    old.target, kept.target
+                ),
+                None => return None,
+            }
         } else {
             let place = old.subpath.map(|subpath| format!("{subpath} of ")).unwrap_or_default();
             format!(
@@ -49,6 +57,11 @@ pub(super) fn named(
         has_data(old).then_some(text)
     };
     before.iter().filter_map(warning).collect()
+}
+
+/// Where the root of the volume would be in the container. Mounts that agree in it show each file at the same path.
+fn root<'a>(mounted: &Mounted<'a>) -> &'a Path {
+    Path::new(mounted.subpath.and_then(|subpath| mounted.target.strip_suffix(subpath)).unwrap_or(mounted.target))
 }
 
 /// As [`named`], for anonymous volumes and writable host paths.
