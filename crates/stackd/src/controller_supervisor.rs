@@ -1,6 +1,7 @@
 //! Runs the controller. If it stops because of a disk error, the daemon keeps running and restarts it once the disk
 //! accepts writes.
 
+use std::convert::Infallible;
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,11 +17,14 @@ use stack_controller::controller::{Controller, ControllerConfig, StartError};
 use stack_controller::http::guard;
 use stack_controller::identity::Credentials;
 use stack_faults::Backoff;
+use stack_model::node::PROTOCOL;
 use stack_network::encryption::Tunnels;
+use stack_planner::State;
 use stack_routing::handle;
 
 use crate::backup_images::ClusterImages;
 use crate::daemon::{Daemon, chain};
+use crate::format;
 use crate::membership;
 use crate::metrics;
 use crate::recovery;
@@ -69,6 +73,21 @@ pub struct Served {
     pub usage: Usage,
     /// The volumes of relative mounts.
     pub relative: stack_agent::RelativeVolumes,
+}
+
+/// Marks the state directory once all controllers run this release. Until then, each of them can still be downgraded.
+async fn record_protocol(controller: &Controller, directory: &Path) -> Infallible {
+    let is_upgraded = |state: &Arc<State>| !state.controllers.is_empty() && state.controllers_support(PROTOCOL);
+    let mut backoff = Backoff::new(FIRST_PAUSE, MAX_BACKOFF);
+    while controller.store().watch().wait_for(is_upgraded).await.is_ok() {
+        let directory = directory.to_owned();
+        let Ok(Err(error)) = tokio::task::spawn_blocking(move || format::require_own_protocol(&directory)).await else {
+            break;
+        };
+        tracing::warn!(error = stack_faults::full_text(&error), "could not record the protocol of the Raft log");
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+    std::future::pending().await
 }
 
 impl Daemon {
@@ -152,6 +171,7 @@ impl Daemon {
                 let reason = tokio::select! {
                     () = stop.cancelled() => return,
                     reason = controller.failed() => Some(reason.to_string()),
+                    never = record_protocol(&controller, &self.configuration.state_directory) => match never {},
                     () = controller.store().needs_longer_timeouts() => None,
                     reason = controller.store().left_behind() => {
                         // A controller that is leaving the cluster triggers the same signal, and must not be restarted.

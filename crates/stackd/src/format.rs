@@ -7,11 +7,14 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use stack_model::FORMAT;
+use stack_model::node::PROTOCOL;
 
 /// The file that records the format version.
 const MARK: &str = "format.json";
 /// [`FORMAT`], with encrypted files. A directory has it only while `encryption_at_rest` is on.
 const ENCRYPTED_FORMAT: u32 = 3;
+/// One of the two, with a Raft log that needs [`Mark::protocol`]. Releases that do not know that field reject the number.
+const PROTOCOL_FORMAT: u32 = 4;
 /// The directory that holds pre-upgrade backups of the state files.
 pub const KEPT: &str = "before-upgrade";
 
@@ -20,12 +23,24 @@ pub const KEPT: &str = "before-upgrade";
 struct Mark {
     format: u32,
     release: String,
+    /// The protocol that a daemon needs to read the Raft log. Only in [`PROTOCOL_FORMAT`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    protocol: Option<u32>,
+    /// Only in [`PROTOCOL_FORMAT`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    encrypted: bool,
+}
+
+impl Mark {
+    fn is_encrypted(&self) -> bool {
+        self.encrypted || self.format == ENCRYPTED_FORMAT
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
     #[error(
-        "{path} has format {format}, written by stackd {release}. This release reads formats up to {ENCRYPTED_FORMAT} and \
+        "{path} has format {format}, written by stackd {release}. This release reads formats up to {PROTOCOL_FORMAT} and \
          has changed nothing: install {release} or a later release"
     )]
     Newer {
@@ -35,6 +50,11 @@ pub enum FormatError {
         /// The release that wrote the state directory.
         release: String,
     },
+    #[error(
+        "the Raft log in {path} needs protocol {protocol}. This release has protocol {PROTOCOL} and has changed nothing: \
+         install {release} or a later release"
+    )]
+    NewerProtocol { path: PathBuf, protocol: u32, release: String },
     #[error("cannot read the format in {path}")]
     Damaged { path: PathBuf, source: serde_json::Error },
     #[error("cannot {action} {path}")]
@@ -56,16 +76,15 @@ fn disk(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FormatEr
 /// # Errors
 /// Fails if a newer release wrote it, or on an I/O error.
 pub fn open(directory: &Path) -> Result<(), FormatError> {
-    let path = directory.join(MARK);
-    let found: Option<Mark> = match fs::read(&path) {
-        Ok(text) => {
-            Some(serde_json::from_slice(&text).map_err(|source| FormatError::Damaged { path: path.clone(), source })?)
+    let found = read_mark(directory)?;
+    match found.clone() {
+        Some(Mark { format, release, .. }) if format > PROTOCOL_FORMAT => {
+            return Err(FormatError::Newer { path: directory.to_owned(), format, release });
         }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(disk("read", &path)(error)),
-    };
-    if let Some(Mark { format, release }) = found.clone().filter(|mark| mark.format > ENCRYPTED_FORMAT) {
-        return Err(FormatError::Newer { path: directory.to_owned(), format, release });
+        Some(Mark { protocol: Some(protocol), release, .. }) if protocol > PROTOCOL => {
+            return Err(FormatError::NewerProtocol { path: directory.to_owned(), protocol, release });
+        }
+        Some(_) | None => {}
     }
     // A new host has no state files to back up.
     let is_in_use = found.is_some() || directory.join("images").exists() || directory.join("identity.json").exists();
@@ -80,23 +99,46 @@ pub fn open(directory: &Path) -> Result<(), FormatError> {
              cluster confirm-upgrade`"
         );
     }
-    write_mark(directory, format.max(FORMAT))
+    update_mark(directory, |_, _| {})
 }
 
 pub fn is_encrypted(directory: &Path) -> bool {
-    let mark = fs::read(directory.join(MARK)).ok().and_then(|text| serde_json::from_slice::<Mark>(&text).ok());
-    mark.is_some_and(|mark| mark.format == ENCRYPTED_FORMAT)
+    read_mark(directory).ok().flatten().is_some_and(|mark| mark.is_encrypted())
 }
 
 /// Records whether the directory may have encrypted files.
 pub fn set_encrypted(directory: &Path, is_encrypted: bool) -> Result<(), FormatError> {
-    write_mark(directory, if is_encrypted { ENCRYPTED_FORMAT } else { FORMAT })
+    update_mark(directory, |encrypted, _| *encrypted = is_encrypted)
 }
 
-fn write_mark(directory: &Path, format: u32) -> Result<(), FormatError> {
+/// Records that earlier releases cannot read the Raft log.
+pub fn require_own_protocol(directory: &Path) -> Result<(), FormatError> {
+    update_mark(directory, |_, protocol| *protocol = Some(PROTOCOL))
+}
+
+fn read_mark(directory: &Path) -> Result<Option<Mark>, FormatError> {
+    let path = directory.join(MARK);
+    match fs::read(&path) {
+        Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|source| FormatError::Damaged { path, source }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(disk("read", &path)(error)),
+    }
+}
+
+/// Writes the lowest format that can express the encryption and the protocol after `change`.
+fn update_mark(directory: &Path, change: impl FnOnce(&mut bool, &mut Option<u32>)) -> Result<(), FormatError> {
+    let (mut is_encrypted, mut protocol) =
+        read_mark(directory)?.map_or((false, None), |mark| (mark.is_encrypted(), mark.protocol));
+    change(&mut is_encrypted, &mut protocol);
+    let (format, encrypted) = match (protocol, is_encrypted) {
+        (Some(_), _) => (PROTOCOL_FORMAT, is_encrypted),
+        (None, true) => (ENCRYPTED_FORMAT, false),
+        (None, false) => (FORMAT, false),
+    };
     let path = directory.join(MARK);
     let write = || {
-        let text = serde_json::to_vec(&Mark { format, release: stack_program::VERSION.to_owned() })?;
+        let text =
+            serde_json::to_vec(&Mark { format, release: stack_program::VERSION.to_owned(), protocol, encrypted })?;
         let is_current = fs::read(&path).is_ok_and(|present| present == text);
         if is_current { Ok(()) } else { stack_durable::write(&path, stack_durable::PRIVATE, &text) }
     };
@@ -197,12 +239,32 @@ mod tests {
         assert_eq!(fs::read_to_string(kept.join("identity.json")).unwrap(), "kept");
         assert!(confirm(directory).unwrap() && !confirm(directory).unwrap());
 
-        let newer =
-            serde_json::to_vec(&Mark { format: ENCRYPTED_FORMAT + 1, release: "9.1.0+abc".to_owned() }).unwrap();
-        fs::write(directory.join(MARK), &newer).unwrap();
-        let rejected = open(directory).unwrap_err().to_string();
-        assert!(rejected.contains("install 9.1.0+abc or a later release"), "{rejected}");
-        assert_eq!(fs::read(directory.join(MARK)).unwrap(), newer);
+        for (format, protocol) in [(PROTOCOL_FORMAT + 1, None), (PROTOCOL_FORMAT, Some(PROTOCOL + 1))] {
+            let newer =
+                serde_json::to_vec(&Mark { format, release: "9.1.0+abc".to_owned(), protocol, encrypted: false })
+                    .unwrap();
+            fs::write(directory.join(MARK), &newer).unwrap();
+            let rejected = open(directory).unwrap_err().to_string();
+            assert!(rejected.contains("install 9.1.0+abc or a later release"), "{rejected}");
+            assert_eq!(fs::read(directory.join(MARK)).unwrap(), newer);
+        }
+    }
+
+    #[test]
+    fn encryption_and_protocol_are_recorded_independently() {
+        let place = tempfile::tempdir().unwrap();
+        let directory = place.path();
+        let reopened = || {
+            open(directory).unwrap();
+            (read_mark(directory).unwrap().unwrap().format, is_encrypted(directory))
+        };
+        assert_eq!(reopened(), (2, false));
+        set_encrypted(directory, true).unwrap();
+        assert_eq!(reopened(), (3, true));
+        require_own_protocol(directory).unwrap();
+        assert_eq!(reopened(), (4, true));
+        set_encrypted(directory, false).unwrap();
+        assert_eq!(reopened(), (4, false));
     }
 
     #[test]
