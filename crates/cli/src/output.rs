@@ -51,6 +51,10 @@ pub fn data(line: &str) {
     let _ = writeln!(out, "{line}");
 }
 
+pub fn is_progress_on_terminal() -> bool {
+    std::io::IsTerminal::is_terminal(&std::io::stderr())
+}
+
 /// Prints a progress line to stderr.
 pub fn progress(line: &str) {
     remove_status();

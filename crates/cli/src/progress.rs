@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_api::views::{ServiceView, StackStatus, TaskView};
+use stack_model::report::{CREATING, STARTING};
 use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, Timestamp};
 
 /// Number of restarts without becoming ready after which a container counts as crash-looping.
@@ -62,6 +63,8 @@ pub fn ignore_updates(status: &mut StackStatus) {
 /// State kept between status polls.
 #[derive(Debug, Default)]
 pub struct Progress {
+    /// Whether the lines include the routine steps of tasks, which are noise in a log.
+    shows_steps: bool,
     said: Vec<(String, String)>,
     converged_since: Option<Timestamp>,
     restarts: u32,
@@ -69,6 +72,10 @@ pub struct Progress {
 }
 
 impl Progress {
+    pub fn new(is_terminal: bool) -> Self {
+        Self { shows_steps: is_terminal, ..Self::default() }
+    }
+
     /// The lines to print: one for each service whose summary changed since the last poll.
     pub fn news(&mut self, status: &StackStatus) -> Vec<String> {
         self.news_of(status, |_| true)
@@ -79,7 +86,7 @@ impl Progress {
         let mut news = Vec::new();
         for service in status.services.iter().filter(|service| is_shown(service)) {
             let key = service.key.service.to_string();
-            let text = summary(service, &status.tasks);
+            let text = summary(service, &status.tasks, self.shows_steps);
             match self.said.iter_mut().find(|(message, _)| *message == key) {
                 Some((_, before)) if *before == text => continue,
                 Some((_, before)) => before.clone_from(&text),
@@ -183,7 +190,7 @@ pub fn failing_task<'a>(tasks: &'a [TaskView], service: &ServiceView) -> Option<
 }
 
 /// A short summary of a service's state.
-fn summary(service: &ServiceView, tasks: &[TaskView]) -> String {
+fn summary(service: &ServiceView, tasks: &[TaskView], shows_steps: bool) -> String {
     let mut text = if service.removing {
         format!("{} left", service.ready)
     } else if service.skipped {
@@ -206,7 +213,7 @@ fn summary(service: &ServiceView, tasks: &[TaskView]) -> String {
             && task.current
             && task.desired == DesiredState::Running
             && !task.ready
-            && task.message.is_some()
+            && task.message.as_deref().is_some_and(|message| shows_steps || ![CREATING, STARTING].contains(&message))
             && !service.converged
     });
     if let Some(task) = waiting {
@@ -250,6 +257,18 @@ pub(crate) mod tests {
 
     fn evaluate(status: &StackStatus) -> Outcome {
         Progress::default().evaluate(status, Milliseconds(0), Timestamp(0))
+    }
+
+    #[test]
+    fn only_a_terminal_shows_routine_steps() {
+        for (is_terminal, expected) in [(true, [1, 1, 1, 1]), (false, [1, 0, 0, 1])] {
+            let (mut progress, mut status) = (Progress::new(is_terminal), job(2, 0, 0, None));
+            let lines = [None, Some(CREATING), Some(STARTING), Some("no such user")].map(|message| {
+                status.tasks[0].message = message.map(str::to_owned);
+                progress.news(&status).len()
+            });
+            assert_eq!(lines, expected);
+        }
     }
 
     #[test]

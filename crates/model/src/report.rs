@@ -14,6 +14,11 @@ use crate::network::NetworkService;
 use crate::task::Phase;
 use crate::time::Timestamp;
 
+/// The message of a task while its container is created.
+pub const CREATING: &str = "creating the container";
+/// The message of a task during the first start of its container.
+pub const STARTING: &str = "starting";
+
 /// The observed state of one task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskStatus {

@@ -97,6 +97,11 @@ pub trait Host: Send + Sync + 'static {
     /// Protects the volumes of services from pruning, and records the mounts of anonymous volumes that have arrived.
     fn keep_volumes(&self, assignment: &stack_model::Assignment);
 
+    /// Whether a pull for this task has nothing to download.
+    fn has_images(&self, _task: &stack_model::AssignedTask) -> bool {
+        false
+    }
+
     /// Executes one step. Idempotent.
     fn execute(&self, step: &Step) -> impl Future<Output = Result<(), StepFailure>> + Send;
 

@@ -182,7 +182,8 @@ impl<H: Host> Reconciler<H> {
         pulled.retain(|task, _| want.tasks.contains_key(task));
         let have_image: BTreeSet<TaskId> = pulled.keys().copied().collect();
         let inputs = PlanInputs { memory: ledger.memory(), busy, pulled: &have_image, start_not_before, now };
-        let decided = pass(want, &have, inputs);
+        let mut decided = pass(want, &have, inputs);
+        decided.hide_needless_pulls(|task| self.host.has_images(task));
         let spans: Vec<Span> = decided.steps.iter().map(|step| span_of(step, want)).collect();
         self.metrics.tasks(want.tasks.len(), have.containers.len());
         let is_changed = decided.memory != *ledger.memory() || !ledger.is_saved();

@@ -24,6 +24,19 @@ pub struct Pass {
     pub wake_at: Option<Timestamp>,
 }
 
+impl Pass {
+    /// Reports no activity for the pulls of tasks whose images the host has.
+    pub(crate) fn hide_needless_pulls(&mut self, has_images: impl Fn(&stack_model::AssignedTask) -> bool) {
+        for step in self.steps.iter().filter(|step| matches!(step, Step::Pull { assigned, .. } if has_images(assigned)))
+        {
+            let activity = self.memory.tasks.get_mut(&step.task()).and_then(|memory| memory.activity.take());
+            if let Some(status) = self.report.tasks.get_mut(&step.task()).filter(|status| status.message == activity) {
+                status.message = None;
+            }
+        }
+    }
+}
+
 /// Computes one pass.
 #[must_use]
 pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use stack_model::lifecycle::Hook;
+use stack_model::report::{CREATING, STARTING};
 use stack_model::spec::PublishMode;
 use stack_model::{AssignedTask, Assignment, DesiredState, Health, RegistryCredential, TaskId, Timestamp, registry_of};
 
@@ -66,8 +67,8 @@ impl Step {
     pub fn activity(&self) -> String {
         match self {
             Self::Pull { assigned, .. } => format!("pulling {}", assigned.spec.container.image.reference),
-            Self::Create { .. } => "creating the container".to_owned(),
-            Self::Start { restart: None, .. } => "starting".to_owned(),
+            Self::Create { .. } => CREATING.to_owned(),
+            Self::Start { restart: None, .. } => STARTING.to_owned(),
             Self::Start { restart: Some(_), .. } => "starting again".to_owned(),
             Self::Stop { unhealthy: true, .. } => "stopping: its health check failed".to_owned(),
             Self::Stop { unhealthy: false, .. } => "stopping".to_owned(),

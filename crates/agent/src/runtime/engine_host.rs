@@ -211,15 +211,17 @@ pub(crate) async fn pull(
     Ok(())
 }
 
+fn is_present(engine: &Engine, image: &Image) -> bool {
+    image.digest.as_ref().is_some_and(|digest| engine.images().get(digest.as_str()).is_ok())
+}
+
 async fn pull_image(
     engine: &Engine,
     image: &Image,
     policy: PullPolicy,
     credential: Option<&RegistryCredential>,
 ) -> Result<(), StepFailure> {
-    if let Some(digest) = &image.digest
-        && engine.images().get(digest.as_str()).is_ok()
-    {
+    if is_present(engine, image) {
         return Ok(());
     }
     let reference = match &image.digest {
@@ -384,6 +386,10 @@ impl Host for EngineHost {
                 .insert(task, observed(&container, ObservedVolumes { written, anonymous, heir, writes, host_paths }));
         }
         Observed { containers, inventory: self.inventory.get(&self.engine, used).await }
+    }
+
+    fn has_images(&self, task: &AssignedTask) -> bool {
+        task.spec.container.images().all(|image| is_present(&self.engine, image))
     }
 
     fn keep_volumes(&self, assignment: &stack_model::Assignment) {

@@ -338,7 +338,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
         return Ok(ExitCode::Done);
     }
     let mut follower = Follower::new(&client, stack, timeouts);
-    let mut progress = Progress::default();
+    let mut progress = Progress::new(output::is_progress_on_terminal());
     while let Some(status) = follower.next(None).await? {
         unconfirmed.add(&status.tasks);
         let Some(view) = &status.stack else {

@@ -103,7 +103,7 @@ impl<'a> Goal<'a> {
 /// Waits until a stack reaches a goal, and prints its progress.
 pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Timeouts) -> Result<(), Failure> {
     let mut follower = Follower::new(client, stack, timeout);
-    let mut progress = Progress::default();
+    let mut progress = Progress::new(output::is_progress_on_terminal());
     let (mut wait, mut last) = (None, None);
     let mut others: Vec<String> = Vec::new();
     while let Some(mut status) = follower.next(wait).await? {
@@ -156,7 +156,7 @@ pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Tim
 /// Waits for the leader's verdict. If the release is rolled back as a whole, also waits for that rollback.
 async fn wait_for_release(mut follower: Follower<'_>, mut status: StackStatus, revision: u64) -> Result<(), Failure> {
     let (client, stack) = (follower.client, follower.stack);
-    let mut progress = Progress::default();
+    let mut progress = Progress::new(output::is_progress_on_terminal());
     let (mut has_hinted, mut has_shown_logs) = (false, false);
     loop {
         let find = |revision: u64| status.releases.iter().find(|release| release.revision == revision);
