@@ -170,6 +170,25 @@ fn no_cyclic_dependencies_between_directories() {
 }
 
 #[test]
+fn folders_of_the_planner_import_in_one_direction() {
+    let readme = std::fs::read_to_string(Path::new(CRATES).join("planner/README.md")).expect("the README");
+    let table = readme.lines().skip_while(|line| !line.starts_with("| folder |")).take_while(|line| !line.is_empty());
+    let order: Vec<&str> = table.filter_map(|row| row.split('`').nth(1)).collect();
+    let (_, files) = sources().into_iter().find(|(name, _)| name == "planner").expect("the planner");
+    for (path, text) in files {
+        let module = path.iter().next().expect("a name").to_string_lossy();
+        let Some(level) = order.iter().position(|folder| *folder == module.trim_end_matches(".rs")) else {
+            assert!(module.ends_with(".rs"), "the README does not list {module}");
+            continue;
+        };
+        let groups = text.split("\nuse crate::{").skip(1).filter_map(|rest| rest.split('}').next());
+        let imported = named(&text).into_iter().chain(groups.flat_map(|group| group.split(',').map(str::trim)));
+        let upward: Vec<&str> = imported.filter(|module| order[level + 1..].contains(module)).collect();
+        assert!(upward.is_empty(), "{} imports {upward:?}", path.display());
+    }
+}
+
+#[test]
 fn no_crate_or_module_has_a_meaningless_name() {
     let mut wrong = Vec::new();
     let mut folders = vec![PathBuf::from(CRATES)];

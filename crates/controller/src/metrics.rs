@@ -10,7 +10,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use stack_model::{Readiness, Timestamp};
-use stack_planner::{State, backups, standby};
+use stack_planner::State;
+use stack_planner::volumes::{backups, standby};
 
 use crate::store::Store;
 

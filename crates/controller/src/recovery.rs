@@ -7,7 +7,7 @@ use rand::Rng as _;
 use stack_api::recovery::ClusterBackup;
 use stack_model::FORMAT;
 use stack_planner::State;
-use stack_planner::recovery::recover_without_controllers;
+use stack_planner::apply::recovery::recover_without_controllers;
 
 use crate::controller::{
     BootstrapError, FirstHost, JoinClusterError, add_first, first_identity, prepare, remove_leftovers,

@@ -3,7 +3,11 @@
 mod adoption;
 mod announcements;
 mod nodes;
+pub mod recovery;
 mod releases;
+pub mod restart;
+pub mod secrets;
+pub(crate) mod sidecar_tracking;
 mod stacks;
 pub(crate) mod stamps;
 pub(crate) mod tasks;
@@ -11,46 +15,24 @@ pub(crate) mod tasks;
 use serde::{Deserialize, Serialize};
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_model::release::ReleaseKind;
-use stack_model::{Contents, Origin, ProposalId, RequestId, Slot, Task, TaskId, Timestamp};
+use stack_model::{Contents, Slot, Task, TaskId};
 
-use crate::command::Command;
-use crate::moves::VolumeChange;
+use crate::command::{Command, Entry};
+use crate::networks::{self, guests};
 use crate::rejected::Rejected;
 use crate::release::ReleaseOptions;
+use crate::rollout::{runs, stable};
 use crate::state::State;
-use crate::{access, guests, images, moves, networks, reconciliation, restart, runs, secrets, stable, volumes};
+use crate::volumes::moves::{self, VolumeChange};
+use crate::volumes::{self, reconciliation};
+use crate::{access, images};
 use announcements::announce;
 use nodes::{add_node, remove_node, set_role};
 use releases::{check_unlocked, control_rollout, release, set_lock, update_file};
+pub(crate) use stacks::restart_dependents;
 use stacks::{Deploy, remove_stack, scale};
-pub(crate) use stacks::{can_roll_back, restart_dependents};
 pub use tasks::is_changed;
 use tasks::{Loads, commit, lose, take_report};
-
-/// The metadata of a log entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
-    /// The log index.
-    pub revision: u64,
-    /// The time from the proposer's clock. `apply` never lets the state's time go backwards.
-    pub time: Timestamp,
-    /// The user request that caused this entry; `None` for internally generated commands.
-    pub request: Option<RequestId>,
-    /// The deduplication id. If a proposal is in the log twice, the duplicate returns the result of the first.
-    pub proposal: Option<ProposalId>,
-    /// For a deploy, the location of the stack's files.
-    pub origin: Option<Origin>,
-    /// The requester: the operator's name, or `local`.
-    pub by: Option<String>,
-}
-
-impl Entry {
-    /// An entry that is not tied to a user request.
-    #[must_use]
-    pub const fn new(revision: u64, time: Timestamp) -> Self {
-        Self { revision, time, request: None, proposal: None, origin: None, by: None }
-    }
-}
 
 /// The result of an applied entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,7 +65,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
     if outcome.is_ok() {
         state.anonymous_index.follow(&before.volumes, &state.volumes);
         stable::track(&before, state);
-        crate::sidecar_tracking::track(&before, state);
+        crate::apply::sidecar_tracking::track(&before, state);
         crate::ingress::track(&before, state);
         announce(&before, state);
         stamps::record(&before, state);
@@ -147,7 +129,11 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
         Command::Rollout { stack, action, release } => control_rollout(state, &stack, action, release, &entry),
         Command::SetLock { stack, reason } => set_lock(state, &stack, reason, &entry),
         Command::Rebalance { moves, node_timeout } => {
-            Ok(if crate::rebalance::begin(state, moves, node_timeout) { changed(state) } else { unchanged(state) })
+            Ok(if crate::plan::rebalance::begin(state, moves, node_timeout) {
+                changed(state)
+            } else {
+                unchanged(state)
+            })
         }
         Command::RunJob { service } => runs::start(state, &service).map(|()| changed(state)),
         Command::AdmitOneOff { service, node, container } => {
@@ -160,7 +146,7 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
         }
         Command::Restart { services, before } => restart::restart(state, &services, before, entry.request.as_ref()),
         Command::Scale { replicas } => {
-            let replicas = crate::sidecars::extend_request(state, "scale", replicas)?;
+            let replicas = crate::rollout::sidecars::extend_request(state, "scale", replicas)?;
             let applied = scale(state, &replicas, &entry)?;
             let is_surplus =
                 |task: &Task| replicas.get(&task.service).is_some_and(|count| task.slot > Slot::Replica(*count));
@@ -273,7 +259,7 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             if is_restored {
                 lose_tasks_with(state, &name);
             } else if is_promoted {
-                crate::standby::of_promotion(state, state.revision)
+                crate::volumes::standby::of_promotion(state, state.revision)
                     .iter()
                     .for_each(|name| lose_tasks_with(state, name));
             }

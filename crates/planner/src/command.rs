@@ -13,22 +13,22 @@ use stack_model::release::RolloutAction;
 use stack_model::spec::{NetworkSpec, StackSpec};
 use stack_model::{
     AttachmentRequests, Availability, Content, ContentId, Contents, Digest, FileKind, HostState, Milliseconds,
-    NodeDescription, NodeId, NodeRole, Readiness, RegistryCredential, Report, ServiceKey, ServiceName, Slot, StackName,
-    TaskId, Timestamp,
+    NodeDescription, NodeId, NodeRole, Origin, ProposalId, Readiness, RegistryCredential, Report, RequestId,
+    ServiceKey, ServiceName, Slot, StackName, TaskId, Timestamp,
 };
 
 use crate::access::AccessChange;
 use crate::alerts::AlertChange;
-use crate::guests::Said;
+use crate::images::trust::TrustRule;
 use crate::images::{ImageTarget, NewManifest, RegistryToken};
 use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
-use crate::moves::{GroupMove, VolumeChange};
+use crate::networks::guests::Said;
 use crate::release::ReleaseOptions;
+use crate::rollout::verdict::Verdict;
 use crate::state::{Unplaced, Update};
-use crate::trust::TrustRule;
-use crate::verdict::Verdict;
 use crate::volumes::claims::Chosen;
+use crate::volumes::moves::{GroupMove, VolumeChange};
 
 /// A string that is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -200,7 +200,7 @@ pub enum Command {
     NoteClusterBackup {
         /// The controller.
         node: NodeId,
-        last: crate::moves::LastBackup,
+        last: crate::volumes::moves::LastBackup,
     },
     /// Declares the complete set of a host's standalone containers on overlay networks.
     DeclareGuests {
@@ -462,4 +462,29 @@ pub enum Change {
     MoveVolumes { group: GroupMove },
     /// Removes a move of a rebalance, because it is complete or was abandoned.
     EndMove { service: ServiceKey, task: TaskId },
+}
+
+/// The metadata of a log entry.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    /// The log index.
+    pub revision: u64,
+    /// The time from the proposer's clock. `apply` never lets the state's time go backwards.
+    pub time: Timestamp,
+    /// The user request that caused this entry; `None` for internally generated commands.
+    pub request: Option<RequestId>,
+    /// The deduplication id. If a proposal is in the log twice, the duplicate returns the result of the first.
+    pub proposal: Option<ProposalId>,
+    /// For a deploy, the location of the stack's files.
+    pub origin: Option<Origin>,
+    /// The requester: the operator's name, or `local`.
+    pub by: Option<String>,
+}
+
+impl Entry {
+    /// An entry that is not tied to a user request.
+    #[must_use]
+    pub const fn new(revision: u64, time: Timestamp) -> Self {
+        Self { revision, time, request: None, proposal: None, origin: None, by: None }
+    }
 }

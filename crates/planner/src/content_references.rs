@@ -3,7 +3,7 @@
 use imbl::{OrdMap, OrdSet};
 use stack_model::{Content, ContentId, ServiceKey, StackName, Task, TaskId, TaskSpec};
 
-use crate::history;
+use crate::release::history;
 use crate::shared_map::{SharedMap, sides};
 use crate::state::{Service, Stack, State};
 

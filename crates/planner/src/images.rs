@@ -4,6 +4,7 @@
 //! copies that it has.
 
 mod copies;
+pub mod trust;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Digest, ManifestSummary, NodeId, Reference, ServiceKey, Timestamp, shipping};
 
+use crate::images::trust::TrustRule;
 use crate::rejected::Rejected;
 use crate::state::State;
-use crate::trust::TrustRule;
 
 pub use copies::{RESTART, copies_of, needed_only_on, own, place, possible_copies, unfinished};
 pub(crate) use copies::{forget_holders, set_keepers};

@@ -5,7 +5,11 @@
 //! do not reach a new owner. In a network that has grown, the offsets continue from one IPv4 subnet to the next.
 
 pub(crate) mod adoption;
+pub(crate) mod encryption;
+pub(crate) mod guests;
 mod index;
+pub(crate) mod network_document;
+pub(crate) mod ports;
 pub(crate) mod subnets;
 
 use std::cmp::Reverse;
@@ -26,10 +30,8 @@ use stack_model::{AssignedNetwork, Node, NodeId, Readiness, ServiceKey, StackNam
 pub(crate) use self::index::NetworkIndex;
 use self::subnets::Demand;
 pub use self::subnets::address_pools;
-use crate::encryption;
-use crate::guests::Guest;
+use crate::networks::guests::Guest;
 use crate::rejected::Rejected;
-use crate::schedule;
 use crate::shared_map::SharedMap;
 use crate::state::State;
 
@@ -65,7 +67,7 @@ pub struct Network {
     pub guests: OrdMap<String, Guest>,
     /// The one-off containers that may join it even if it is not attachable, by container id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub admissions: BTreeMap<String, crate::guests::Admission>,
+    pub admissions: BTreeMap<String, crate::networks::guests::Admission>,
     /// The offsets of the static addresses of single-task services.
     #[serde(default)]
     pub fixed: OrdMap<ServiceKey, u32>,
@@ -474,7 +476,7 @@ fn fix_addresses(state: &State, networks: &mut SharedMap<String, Network>, stack
             if !matches!(service.mode.slots(), Some(0 | 1)) {
                 return Err(reject("a static address requires a service with one replica".to_owned()));
             }
-            if schedule::can_start_first(service) {
+            if ports::can_start_first(service) {
                 return Err(reject(
                     "`update_config.order: start-first` would assign it to two tasks at once".to_owned(),
                 ));

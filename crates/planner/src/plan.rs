@@ -1,15 +1,22 @@
 //! Pure. The leader's decisions: first what each service needs, then placement.
 
+pub(crate) mod incremental;
+pub(crate) mod placing;
+pub mod rebalance;
+pub(crate) mod service_plan;
+pub mod volume_steps;
+
 use std::collections::BTreeSet;
 
 use stack_model::{Draining, StackName, TaskId, Timestamp};
 
 use crate::command::{Change, Plan};
+use crate::networks;
+use crate::plan::service_plan::ServicePlan;
+use crate::rollout::verdict::{Evaluation, evaluate};
+use crate::rollout::{runs, sidecars, start_order};
 use crate::schedule::Scheduler;
-use crate::service_plan::ServicePlan;
 use crate::state::State;
-use crate::verdict::{Evaluation, evaluate};
-use crate::{networks, runs, sidecars, start_order};
 
 /// The source of a plan's ids: 128 random bits per call in production, a counter in tests.
 pub struct Ids<'a>(pub &'a mut dyn FnMut() -> u128);

@@ -5,8 +5,8 @@ use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Availability, Node, StackSpec};
 
 use crate::command::{Change, Command};
-use crate::moves::VolumeChange;
 use crate::state::State;
+use crate::volumes::moves::VolumeChange;
 
 /// The lowest [`stack_model::NodeDescription::protocol`] that supports a feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -241,7 +241,7 @@ impl Rejected {
     #[must_use]
     pub fn volume_in_use(volume: &str, task: &stack_model::Task) -> Self {
         let partner = task.spec.container.sidecar.as_ref().map(|sidecar| &sidecar.partner);
-        let service = crate::affinity::sibling(&task.service, partner.unwrap_or(&task.service.service));
+        let service = crate::partners::sibling(&task.service, partner.unwrap_or(&task.service.service));
         Self::VolumeInUse { volume: volume.to_owned(), service }
     }
 }

@@ -3,15 +3,19 @@
 //! A stack has at most one release in progress. The leader ends it with a [`Verdict`], or the next release supersedes it and takes
 //! over its services. An outcome never changes afterwards.
 
+pub mod history;
+pub mod origin;
+pub mod rollback;
+
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use stack_model::release::{ReleaseKind, ReleaseOutcome};
 use stack_model::{Milliseconds, ServiceName, Timestamp};
 
-use crate::history::{NewVersion, Version};
+use crate::release::history::{NewVersion, Version};
+use crate::rollout::verdict::Verdict;
 use crate::state::Stack;
-use crate::verdict::Verdict;
 
 /// How long tasks must be ready before their release succeeds, unless the client chooses a time.
 const DEFAULT_MIN_READY: Milliseconds = Milliseconds::from_seconds(2);

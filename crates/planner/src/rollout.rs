@@ -3,6 +3,17 @@
 //! Everything is in the replicated state, so a new leader can continue. Placement is separate; this module only selects
 //! the slots.
 
+pub mod drain;
+pub(crate) mod gates;
+pub(crate) mod jobs;
+pub mod runs;
+pub mod sidecars;
+pub mod stable;
+pub(crate) mod start_order;
+pub mod status;
+pub mod task_moves;
+pub mod verdict;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -12,12 +23,12 @@ use stack_model::{
     Availability, DesiredState, Milliseconds, NodeId, Phase, Readiness, ServiceKey, Slot, Task, TaskId, Timestamp,
 };
 
-use crate::apply::can_roll_back;
-use crate::drain::is_on_drained_node;
-use crate::stable::Lanes;
+use crate::networks::ports;
+use crate::partners;
+use crate::rollout::stable::Lanes;
+use crate::schedule::{self, affinity, is_on_drained_node};
 use crate::state::{Service, State, Update, UpdateState};
-use crate::volumes::location;
-use crate::{affinity, jobs, rebalance, reconciliation, schedule, sidecars, volumes};
+use crate::volumes::{self, location, reconciliation};
 
 /// The number of finished tasks kept per slot, with their logs.
 pub const HISTORY: usize = 5;
@@ -35,7 +46,7 @@ pub(crate) struct Needs<'a> {
     pub(crate) room: Option<usize>,
     /// The tasks to replace, up to the update policy's limit. Evaluated once it is known which `starts` were scheduled.
     pub(crate) turn: Turn<'a>,
-    /// The tasks that must leave a drained node. They do not wait for the rollout; see [`crate::drain`].
+    /// The tasks that must leave a drained node. They do not wait for the rollout; see [`crate::rollout::drain`].
     pub(crate) evictions: Vec<Candidate<'a>>,
     /// The number of slots that keep the stable version because the rollout is frozen.
     pub(crate) frozen: usize,
@@ -164,7 +175,7 @@ pub(crate) fn starts_first(state: &State, service: &Service, old: &Task) -> bool
 /// Whether a second task can run beside the slot's old task, whatever the update order.
 pub(crate) fn can_overlap(state: &State, key: &ServiceKey, service: &Service, old: &Task) -> bool {
     let mut networks = service.task_spec.networks.keys().filter_map(|name| state.networks.get(name));
-    schedule::may_start_first(&service.spec)
+    ports::may_start_first(&service.spec)
         && !volumes::excludes_overlap(state, service)
         && !volumes::has_anonymous(state, old)
         && !networks.any(|network| network.fixed.contains_key(key))
@@ -173,7 +184,7 @@ pub(crate) fn can_overlap(state: &State, key: &ServiceKey, service: &Service, ol
 /// Whether `apply` accepts a second task in a slot. Must match the decision of older controllers.
 pub(crate) fn allows_two(service: &Service) -> bool {
     !service.spec.mode.is_job()
-        && schedule::may_start_first(&service.spec)
+        && ports::may_start_first(&service.spec)
         && policy(service).order == UpdateOrder::StartFirst
 }
 
@@ -205,7 +216,7 @@ pub fn desired_slots(state: &State, key: &ServiceKey, service: &Service) -> BTre
     if service.removing || service.is_idle() {
         return BTreeSet::new();
     }
-    let (key, service) = sidecars::partner(state, key, &service.spec.container).unwrap_or((key, service));
+    let (key, service) = partners::partner(state, key, &service.spec.container).unwrap_or((key, service));
     match service.spec.mode.slots() {
         Some(slots) => (1..=slots.min(ServiceMode::MAX_REPLICAS)).map(Slot::Replica).collect(),
         None => state
@@ -305,7 +316,7 @@ pub(crate) fn needs<'a>(
             settled = false;
             continue;
         }
-        let standing = if rebalance::controls(state, service, tasks) {
+        let standing = if task_moves::controls(state, service, tasks) {
             SlotState::Busy
         } else {
             stand(state, service, *slot, tasks, now, &mut needs)
@@ -560,7 +571,7 @@ fn check_rollout(
         .tasks_of(key)
         .filter(|task| task.spec_version == service.version && task.created_at >= update.started_at)
         .filter_map(|task| {
-            sidecars::with_sidecars(state, task).find(|task| {
+            partners::with_sidecars(state, task).find(|task| {
                 let proved = task.ready_since.is_some_and(|since| now.since(since) >= policy.monitor);
                 matches!(task.status.phase, Phase::Failed | Phase::Rejected) || (task.status.restarts > 0 && !proved)
             })
@@ -672,4 +683,13 @@ fn finish_rollout(
     } else {
         needs.update = Some(ended);
     }
+}
+
+/// Whether the service has a previous spec whose ports are still free.
+pub(crate) fn can_roll_back(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let Some(previous) = &service.previous else { return false };
+    service.previous_task_spec.is_some()
+        && state.services.iter().filter(|(other, _)| *other != key).all(|(_, other)| {
+            previous.ports.iter().all(|port| other.spec.ports.iter().all(|theirs| !ports::exclude(port, theirs)))
+        })
 }

@@ -1,5 +1,6 @@
 //! Pure. Filters and ranks nodes for a task. Every filter gives a reason when it rejects a node.
 
+pub(crate) mod affinity;
 pub(crate) mod balance;
 mod load;
 mod ranking;
@@ -7,18 +8,17 @@ mod scheduler;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::IpAddr;
 
 use stack_model::capacity::GenericResource;
 use stack_model::node::PROTOCOL_0_3;
-use stack_model::spec::{Constraint, PublishMode, PublishedPort, ServiceSpec, UpdateOrder, UpdatePolicy};
+use stack_model::spec::{Constraint, ServiceSpec};
 use stack_model::{Availability, Node, Readiness, ServiceKey, ServiceName, Task, TaskSpec};
 
 pub(crate) use self::load::Load;
 pub(crate) use self::scheduler::{Hints, Scheduler};
-use crate::affinity::sibling;
-use crate::encryption;
-use crate::networks::subnets;
+use crate::networks::ports::overlap;
+use crate::networks::{encryption, subnets};
+use crate::partners::sibling;
 use crate::state::{Service, State};
 
 /// Why one node cannot take a task.
@@ -101,34 +101,6 @@ impl fmt::Display for Bytes {
         };
         write!(formatter, "{}.{} {name}", self.0 / unit, self.0 % unit * 10 / unit)
     }
-}
-
-/// Whether two services' ports conflict regardless of where their tasks run.
-pub(crate) fn exclude(one: &PublishedPort, other: &PublishedPort) -> bool {
-    let on_single_hosts = one.mode == PublishMode::Host && other.mode == PublishMode::Host;
-    one.published == other.published
-        && one.protocol == other.protocol
-        && overlap(one.host_ip, other.host_ip)
-        && !on_single_hosts
-}
-
-/// Whether two bind addresses overlap. `None` means all addresses.
-pub(crate) fn overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
-    match (one, other) {
-        (Some(one), Some(other)) => one == other || one.is_unspecified() || other.is_unspecified(),
-        _ => true,
-    }
-}
-
-/// Whether a new task can start before the slot's old task stops. Two tasks cannot own the same host port.
-pub(crate) fn may_start_first(service: &ServiceSpec) -> bool {
-    !service.ports.iter().any(|port| port.mode == PublishMode::Host)
-}
-
-/// Whether the service's update or rollback starts a new task before the slot's old task stops.
-pub(crate) fn can_start_first(service: &ServiceSpec) -> bool {
-    let first = |policy: &UpdatePolicy| policy.order == UpdateOrder::StartFirst;
-    may_start_first(service) && (first(&service.update) || service.rollback.as_ref().is_some_and(first))
 }
 
 /// Whether the task blocks its slot because it may still be running on a reachable node.
@@ -328,4 +300,8 @@ pub(crate) fn depends_on_load(node: &Node, TaskRequest { service, task, .. }: Ta
         || placement.max_replicas_per_node.is_some()
         || !(placement.affinity.is_empty() && placement.anti_affinity.is_empty())
         || node.description.capacity.max_tasks.is_some()
+}
+
+pub(crate) fn is_on_drained_node(state: &State, task: &Task) -> bool {
+    state.nodes.get(&task.node).is_some_and(|node| node.availability == Availability::Drain)
 }

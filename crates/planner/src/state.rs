@@ -20,22 +20,22 @@ use crate::alerts::Alerts;
 use crate::command::ClusterIdentity;
 use crate::content_references::References;
 use crate::dedup::Results;
-use crate::guests::Said;
-use crate::history::Version;
 use crate::images::Images;
 use crate::ingress::Ingress;
-use crate::inventory::ReportedCopy;
-use crate::moves::LastBackup;
+use crate::networks::guests::Said;
 use crate::networks::{Network, NetworkIndex};
-use crate::rebalance::TaskMove;
-use crate::reconciliation::Reconciliation;
-use crate::runs::Runs;
+use crate::release::history::Version;
+use crate::rollout::runs::Runs;
+use crate::rollout::stable::StableVersion;
+use crate::rollout::task_moves::TaskMove;
 use crate::shared_map::SharedMap;
-use crate::stable::StableVersion;
 use crate::stored_state::StoredState;
 use crate::volumes::Volume;
 use crate::volumes::anonymous::AnonymousIndex;
+use crate::volumes::inventory::ReportedCopy;
 use crate::volumes::losses::LostCopy;
+use crate::volumes::moves::LastBackup;
+use crate::volumes::reconciliation::Reconciliation;
 
 /// Hosts of a restored cluster that do not rejoin within this time are considered lost.
 pub const RETURN: Milliseconds = Milliseconds::from_seconds(600);
@@ -255,7 +255,7 @@ impl Service {
         }
     }
 
-    /// Whether its tasks follow those of another service. See [`crate::sidecars`].
+    /// Whether its tasks follow those of another service. See [`crate::rollout::sidecars`].
     #[must_use]
     pub fn is_sidecar(&self) -> bool {
         self.task_spec.container.sidecar.is_some()

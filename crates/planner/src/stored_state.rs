@@ -19,16 +19,16 @@ use crate::access::audit::AuditLog;
 use crate::alerts::Alerts;
 use crate::command::ClusterIdentity;
 use crate::dedup::Results;
-use crate::guests::Said;
 use crate::images::Images;
 use crate::ingress::Ingress;
-use crate::inventory::ReportedCopy;
-use crate::moves::LastBackup;
 use crate::networks::Network;
-use crate::reconciliation::Reconciliation;
+use crate::networks::guests::Said;
 use crate::state::{ControllerMember, Service, Stack, State, StoredFile};
 use crate::volumes::Volume;
+use crate::volumes::inventory::ReportedCopy;
 use crate::volumes::losses::LostCopy;
+use crate::volumes::moves::LastBackup;
+use crate::volumes::reconciliation::Reconciliation;
 
 /// [`State`] as it is written into snapshots: without the indexes.
 #[derive(Clone, Serialize, Deserialize)]

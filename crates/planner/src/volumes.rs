@@ -14,15 +14,20 @@
 //! | `protection` | which volumes have standby copies and backups |
 
 pub(crate) mod anonymous;
+pub mod backups;
 pub mod carrying;
 pub mod claims;
 pub mod copies;
 pub mod groups;
+pub mod inventory;
 pub mod location;
 pub mod losses;
 mod mounts;
+pub mod moves;
 pub(crate) mod protection;
+pub mod reconciliation;
 mod record;
+pub mod standby;
 mod stored;
 pub mod templates;
 pub(crate) mod tracking;

@@ -14,7 +14,7 @@ use stack_model::Timestamp;
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::schedule::{Schedule, stamp};
 use stack_planner::Command;
-use stack_planner::moves::LastBackup;
+use stack_planner::volumes::moves::LastBackup;
 use tokio_util::io::StreamReader;
 
 use crate::daemon::{Daemon, chain};

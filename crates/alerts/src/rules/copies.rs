@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use stack_model::ServiceKey;
 use stack_model::alert::{AlertKind, DATA_KEY};
 use stack_planner::State;
-use stack_planner::moves::node_name;
+use stack_planner::names::node_name;
 use stack_planner::volumes::copies::{self, FormerStandby, Stranded};
 use stack_planner::volumes::losses::{self, Loss};
 use stack_planner::volumes::{Volume, groups, is_host_path, location};

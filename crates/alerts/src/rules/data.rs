@@ -3,9 +3,11 @@
 use stack_model::Timestamp;
 use stack_model::access::ObjectKind;
 use stack_model::alert::AlertKind;
+use stack_planner::State;
 use stack_planner::access::owners;
-use stack_planner::moves::{LastBackup, node_name};
-use stack_planner::{State, backups, standby};
+use stack_planner::names::node_name;
+use stack_planner::volumes::moves::LastBackup;
+use stack_planner::volumes::{backups, standby};
 
 use super::hosts::lost_key;
 use super::{Finding, host_key};

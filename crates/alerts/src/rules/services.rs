@@ -6,7 +6,7 @@ use stack_model::alert::{AlertKind, OOM_WINDOW};
 use stack_model::job::RunOutcome;
 use stack_model::spec::RestartCondition;
 use stack_model::{DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, Task, Timestamp};
-use stack_planner::verdict::{because, located};
+use stack_planner::names::{because, located};
 use stack_planner::{Service, ServiceStatus, State, desired_slots, is_current, service_status, volumes};
 
 use super::hosts::lost_key;
@@ -152,7 +152,8 @@ impl Subject<'_> {
             None => self.service.unplaced.is_none(),
             Some(Task { status, node, claim, .. }) => {
                 let mut expected = claim.iter().flat_map(|claim| claim.expected.keys());
-                let lacks_volume = expected.any(|name| stack_planner::inventory::is_missing(self.state, name, *node));
+                let lacks_volume =
+                    expected.any(|name| stack_planner::volumes::inventory::is_missing(self.state, name, *node));
                 let is_retry = tasks.get(1).is_some_and(was_rejected);
                 !status.has_had_failure() && !lacks_volume && !is_retry && self.state.is_up(*node)
             }

@@ -14,8 +14,8 @@ use stack_model::{Availability, Content, Exit, Health, Milliseconds, Phase, Read
 use stack_planner::Command;
 use stack_planner::alerts::{AlertChange, Observations};
 use stack_planner::ingress::certificates::{CertificateChange, CertificateRecord, Issued, Issuer};
-use stack_planner::moves::{LastBackup, VolumeChange};
 use stack_planner::release::ReleaseOptions;
+use stack_planner::volumes::moves::{LastBackup, VolumeChange};
 use stack_testkit::cluster::{Cluster, GIB, node};
 use stack_testkit::specs::{key, service, stack};
 

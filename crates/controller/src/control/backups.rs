@@ -9,8 +9,8 @@ use stack_api::{ErrorBody, ErrorCode, routes};
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_model::schedule::Schedule;
 use stack_model::{Contents, Timestamp};
-use stack_planner::backups::{Scheduled, credentials, scheduled};
-use stack_planner::moves::{LastBackup, VolumeChange};
+use stack_planner::volumes::backups::{Scheduled, credentials, scheduled};
+use stack_planner::volumes::moves::{LastBackup, VolumeChange};
 use stack_planner::{Command, State};
 use tokio::task::{AbortHandle, JoinSet};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use stack_model::event::Event;
 use stack_model::node::PROTOCOL_0_3;
-use stack_planner::events;
+use stack_planner::views::events;
 use tokio::sync::watch;
 
 use super::event_files::{self, Segment};

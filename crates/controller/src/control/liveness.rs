@@ -78,7 +78,7 @@ pub fn may_be_rejoining(state: &State, node: NodeId, now: Timestamp) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use stack_planner::recovery::recover_without_controllers;
+    use stack_planner::apply::recovery::recover_without_controllers;
 
     use super::*;
 

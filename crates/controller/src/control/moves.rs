@@ -12,9 +12,10 @@ use stack_api::{ErrorBody, ErrorCode, routes};
 use stack_faults::Backoff;
 use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Milliseconds, Node, NodeId};
-use stack_planner::moves::{Transfer, VolumeChange, VolumeMove, VolumeStep, of_generation, steps};
-use stack_planner::standby::{self, Group, Promotion};
+use stack_planner::plan::volume_steps::{VolumeStep, steps};
 use stack_planner::volumes::Volume;
+use stack_planner::volumes::moves::{Transfer, VolumeChange, VolumeMove, of_generation};
+use stack_planner::volumes::standby::{self, Group, Promotion};
 use stack_planner::{Command, State};
 use tokio::task::{AbortHandle, JoinSet};
 

@@ -8,9 +8,10 @@ use stack_api::standby::{OfferRoundRequest, ReceiveRoundRequest, ReleaseStandbyR
 use stack_api::{ErrorBody, routes};
 use stack_faults::Backoff;
 use stack_model::{Milliseconds, NodeId};
-use stack_planner::moves::VolumeChange;
-use stack_planner::standby::{Group, StandbyStep, steps};
-use stack_planner::{Command, State, inventory};
+use stack_planner::volumes::inventory;
+use stack_planner::volumes::moves::VolumeChange;
+use stack_planner::volumes::standby::{Group, StandbyStep, steps};
+use stack_planner::{Command, State};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::Control;
@@ -86,7 +87,7 @@ impl Control {
     async fn update_standby(&self, group: &Group, to: NodeId) {
         let (state, every) = (self.inner.store.state(), group.spec.every.to_duration());
         let is_recent = |name: &String| {
-            let found = stack_planner::standby::copies(&state, name).find(|found| found.node == to)?;
+            let found = stack_planner::volumes::standby::copies(&state, name).find(|found| found.node == to)?;
             every.checked_sub(self.inner.store.time().since(found.taken_at).to_duration())
         };
         // A new leader keeps the existing schedule.

@@ -8,8 +8,9 @@ use stack_model::spec::Protocol;
 use stack_model::{Availability, Contents, NodeRole, StackSpec};
 use stack_planner::access::{AccessChange, owners};
 use stack_planner::protocol::{self, MinProtocol};
+use stack_planner::volumes::reconciliation;
 use stack_planner::volumes::writers::{self, BlockedHandover};
-use stack_planner::{Command, Entry, State, reconciliation};
+use stack_planner::{Command, Entry, State};
 
 use super::{Failure, ingress_checks, shipping, volumes};
 

@@ -6,8 +6,8 @@ use stack_api::ErrorCode;
 use stack_api::bodies::{CreateImageTokenRequest, ImageQuery, PruneImagesRequest, SetTrustRequest};
 use stack_api::views::{ClusterImageView, ImageTokenView, TrustView, Written};
 use stack_model::{Digest, Reference, Timestamp};
+use stack_planner::images::trust::TrustRule;
 use stack_planner::images::{ImageTarget, NewManifest, RegistryToken, StoredManifest, path_of_name, user};
-use stack_planner::trust::TrustRule;
 use stack_planner::{Command, State as Planned};
 
 use super::{Context, Failure};

@@ -20,7 +20,7 @@ use stack_model::{
     Contents, FileKind, ServiceKey, ServiceName, ServiceSpec, SharedFile, StackName, StackSpec, TaskSpec,
 };
 use stack_planner::access::owners;
-use stack_planner::{State, sidecars};
+use stack_planner::{State, partners};
 
 use super::{Failure, image_access};
 
@@ -220,7 +220,7 @@ impl Limits<'_> {
     /// What a process in a container of this task could reach. That includes the containers with which it shares a namespace.
     pub fn of_task(&self, key: &ServiceKey, spec: &TaskSpec) -> Vec<Violation> {
         let mut groups = vec![(key, spec)];
-        if let Some((key, partner)) = sidecars::partner(self.state, key, &spec.container) {
+        if let Some((key, partner)) = partners::partner(self.state, key, &spec.container) {
             let running = self.state.tasks_of(key).filter(|task| task.holds_its_node()).map(|task| &task.spec);
             groups.extend(running.chain([&partner.task_spec]).map(|spec| (key, &**spec)));
         }

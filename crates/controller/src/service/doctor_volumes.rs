@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use stack_api::examination::{Finding, Verdict};
 use stack_model::schedule::stamp;
 use stack_model::{Node, Timestamp};
-use stack_planner::volumes::{copies, groups, location, services};
-use stack_planner::{State, backups, images, inventory, standby};
+use stack_planner::volumes::{backups, copies, groups, inventory, location, services, standby};
+use stack_planner::{State, images};
 
 /// Findings for tasks that wait for a host's data, failed backups, and tasks that are missing from the restored state.
 pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding> {

@@ -10,10 +10,10 @@ use stack_model::release::ReleaseKind;
 use stack_model::spec::Image;
 use stack_model::{Contents, ServiceKey, ServiceName, StackName, StackSpec};
 use stack_planner::Stack;
-use stack_planner::history::resource_differences;
-use stack_planner::reconciliation::check_replaceable;
 use stack_planner::release::ReleaseOptions;
-use stack_planner::rollback::runs_once;
+use stack_planner::release::history::resource_differences;
+use stack_planner::release::rollback::runs_once;
+use stack_planner::volumes::reconciliation::check_replaceable;
 
 use super::{Context, Failure, partial_deploy, preview, releases, signed};
 

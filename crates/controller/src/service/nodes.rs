@@ -12,8 +12,8 @@ use stack_api::views::{CheckedView, ImageView, NodeView, PullLine, RemovedNodeVi
 use stack_api::{ErrorCode, routes};
 use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Node, NodeId, Readiness};
-use stack_planner::drain::{self, Stage, Unfinished};
-use stack_planner::removal::Loss;
+use stack_planner::rollout::drain::{self, Stage, Unfinished};
+use stack_planner::views::removal::Loss;
 use stack_planner::{Applied, Command};
 
 use super::cluster_images::credentials;
@@ -124,7 +124,7 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
     let node = find_node(&state, &id.to_string())?;
     keep_quorum(context, &state, node)?;
     let Loss { volumes, standbys, global_volumes, unconfirmed, images: lost_images, is_unknown } =
-        stack_planner::removal::loss(&state, id);
+        stack_planner::views::removal::loss(&state, id);
     if is_unknown && !force {
         let message = format!(
             "`{}` has not reported since the restore, and may have data that is newer than the backup",
@@ -139,7 +139,7 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
         keep_unmovable(node, &standbys, &global_volumes, &unconfirmed)?;
     }
     let lost_volumes = [volumes, global_volumes].concat();
-    let left_volumes = [standbys, stack_planner::removal::left_on(&state, id)].concat();
+    let left_volumes = [standbys, stack_planner::views::removal::left_on(&state, id)].concat();
     let unverified_volumes = stack_planner::volumes::copies::unverified_on(&state, id).map(str::to_owned).collect();
     let Applied { revision, changed, .. } = context.propose(Command::RemoveNode { id, force }).await?;
     Ok(RemovedNodeView { revision, changed, lost_volumes, unverified_volumes, left_volumes, lost_images })

@@ -14,7 +14,7 @@ use stack_model::{
     registry_of,
 };
 use stack_planner::volumes::location::{self, Anchor, Hold};
-use stack_planner::{Service, State as ClusterState, matches_constraints, sidecars};
+use stack_planner::{Service, State as ClusterState, matches_constraints, partners};
 
 use super::hosts;
 use super::nodes::find_node;
@@ -93,7 +93,7 @@ fn place<'state>(
     let spec = &service.task_spec;
     if let Some(sidecar) = &spec.container.sidecar {
         let mut partners =
-            tasks.iter().filter(|task| task.node == node.id).filter_map(|task| sidecars::partner_task(state, task));
+            tasks.iter().filter(|task| task.node == node.id).filter_map(|task| partners::partner_task(state, task));
         let partner = partners.find(|partner| partner.status.pid.is_some()).ok_or_else(|| {
             reject(format!("{key} is a sidecar of `{}`, which is not running on {}", sidecar.partner, node.name))
                 .with_hint("start that service first")

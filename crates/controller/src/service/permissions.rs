@@ -6,9 +6,10 @@ use stack_model::access::{Exception, ExceptionKind, ObjectKind, Principal, Right
 use stack_model::release::RolloutAction;
 use stack_model::{FileKind, ServiceKey, StackName, Task, TaskId};
 use stack_planner::access::{AccessChange, owners};
+use stack_planner::apply::secrets;
 use stack_planner::ingress::{self, IngressChange};
-use stack_planner::moves::VolumeChange;
-use stack_planner::{Change, Command, State, secrets};
+use stack_planner::volumes::moves::VolumeChange;
+use stack_planner::{Change, Command, State};
 
 use super::confinement::{Limits, Violation};
 use super::{Actor, Context, Failure};

@@ -3,7 +3,7 @@
 use stack_api::ErrorCode;
 use stack_api::rebalance::{RebalanceRequest, RebalanceView, SkippedServiceView, TaskMoveView};
 use stack_model::{NodeId, TaskId};
-use stack_planner::rebalance::{Proposal, propose};
+use stack_planner::plan::rebalance::{Proposal, propose};
 use stack_planner::{Command, State};
 
 use super::{Context, Failure};

@@ -7,7 +7,7 @@ use stack_api::views::Written;
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Contents, ServiceName, StackName, StackSpec};
 use stack_planner::release::ReleaseOptions;
-use stack_planner::verdict::{Evaluation, evaluate};
+use stack_planner::rollout::verdict::{Evaluation, evaluate};
 use stack_planner::{Command, Stack, State};
 
 use super::{Context, Failure};

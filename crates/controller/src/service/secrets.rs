@@ -9,7 +9,8 @@ use stack_api::releases::UpdateFileRequest;
 use stack_api::views::{FileView, Written};
 use stack_model::access::Right;
 use stack_model::{Content, ContentId, Contents, Digest, FileContents, FileKind, StackSpec};
-use stack_planner::{Command, State as ClusterState, secrets};
+use stack_planner::apply::secrets;
+use stack_planner::{Command, State as ClusterState};
 
 use super::{Context, Failure, validation};
 

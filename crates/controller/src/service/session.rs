@@ -14,8 +14,8 @@ use stack_api::{ErrorBody, ErrorCode};
 use stack_model::capacity::Capacity;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{DesiredState, HostState, NodeDescription, NodeId, NodeRole, Report};
-use stack_planner::inventory::is_reporting;
 use stack_planner::networks::networks_of;
+use stack_planner::volumes::inventory::is_reporting;
 use stack_planner::{
     Command, Said, State, acknowledged_announcement, are_as_declared, guest_answers, is_acknowledgement_awaited,
     network_document,

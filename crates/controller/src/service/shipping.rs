@@ -10,7 +10,8 @@ use stack_model::node::PROTOCOL_0_4;
 use stack_model::shipping::{RelativeMount, Shipment, ShippedFiles};
 use stack_model::spec::MountSource;
 use stack_model::{ContainerSpec, NodeId, Phase, Readiness, ServiceKey, StackName, StackSpec};
-use stack_planner::{Stack, State as ClusterState, inventory, protocol, volumes};
+use stack_planner::volumes::{self, inventory};
+use stack_planner::{Stack, State as ClusterState, protocol};
 
 use super::sharing::is_available;
 use super::{Context, Failure, admission, hosts};

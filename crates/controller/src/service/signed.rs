@@ -8,7 +8,8 @@ use stack_api::ErrorCode;
 use stack_api::views::ResolvedImage;
 use stack_model::signature::{self, Signature};
 use stack_model::{Digest, Reference};
-use stack_planner::{State, images, trust};
+use stack_planner::State;
+use stack_planner::images::{self, trust};
 
 use super::{Context, Failure};
 use crate::signatures::VerifyingKey;

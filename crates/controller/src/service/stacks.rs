@@ -201,7 +201,7 @@ async fn commit(
         let state = context.store.state();
         let (spec, scope) = merged(&state, &body.spec, &named)?;
         if let Some(origin) = checked_origin {
-            stack_planner::origin::check(&state, &spec, origin)?;
+            stack_planner::release::origin::check(&state, &spec, origin)?;
         }
         let expected_revision =
             if reads_stack { Some(preview::revision(&state, &name)) } else { body.expected_revision };
@@ -234,7 +234,7 @@ pub async fn plan(
     harden(context, &state, &mut body.spec, None);
     let (contents, data_warnings) = prepare(context, &state, &name, &mut body, &BTreeSet::new()).await?;
     if let Some(origin) = body.origin.as_ref().filter(|_| !body.prune) {
-        stack_planner::origin::check(&state, &body.spec, origin)?;
+        stack_planner::release::origin::check(&state, &body.spec, origin)?;
     }
     let images = images::pin(context, &state, &mut body.spec, &BTreeMap::new(), deadline).await?;
     let view = preview::dry_run(&state, context.store.time(), body.spec, body.expected_revision, contents, images);

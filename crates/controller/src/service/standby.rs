@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use stack_api::standby::{PromoteRequest, PromotedView, StandbyView};
 use stack_model::Readiness;
-use stack_planner::moves::VolumeChange;
-use stack_planner::{Command, reconciliation, standby, volumes};
+use stack_planner::Command;
+use stack_planner::volumes::moves::VolumeChange;
+use stack_planner::volumes::{self, reconciliation, standby};
 
 use super::nodes::find_node;
 use super::{Context, Failure};

@@ -8,8 +8,9 @@ use stack_model::validation::{Violation, validate, validate_network};
 use stack_model::{Content, FileKind, Milliseconds, StackSpec};
 use stack_planner::access::{AccessChange, MAX_GRANTS};
 use stack_planner::alerts::AlertChange;
+use stack_planner::images::trust;
 use stack_planner::ingress::IngressChange;
-use stack_planner::{Command, State, trust};
+use stack_planner::{Command, State};
 
 use super::Failure;
 use crate::identity::authority::check_name;

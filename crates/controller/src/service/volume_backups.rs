@@ -12,8 +12,8 @@ use stack_api::{ErrorCode, routes};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::BackupSpec;
 use stack_model::{Contents, Node, StackSpec};
-use stack_planner::backups::{credentials, schedule_of};
 use stack_planner::protocol::MinProtocol;
+use stack_planner::volumes::backups::{credentials, schedule_of};
 use stack_planner::volumes::copies::current_nodes;
 
 use super::nodes::find_node;

@@ -13,8 +13,8 @@ use stack_api::volumes::{
 use stack_api::{ErrorCode, routes};
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Node, NodeId, Readiness, ServiceKey};
-use stack_planner::moves::{Transfer, VolumeChange};
 use stack_planner::protocol::MinProtocol;
+use stack_planner::volumes::moves::{Transfer, VolumeChange};
 use stack_planner::volumes::{self, Volume, carrying, copies, location};
 use stack_planner::{Command, Rejected};
 use tokio_util::sync::CancellationToken;
@@ -186,7 +186,7 @@ pub async fn begin_move(
     context.check(&state, &command)?;
     for name in &volumes {
         for task in volumes::tasks(&state, name) {
-            stack_planner::reconciliation::check_replaceable(&state, &task.service)?;
+            stack_planner::volumes::reconciliation::check_replaceable(&state, &task.service)?;
         }
         check_hosts(context, &state, name, (source, target)).await?;
     }
@@ -226,7 +226,7 @@ async fn check_hosts(
         let path = routes::fill(routes::HOST_VOLUME_DISCARD.path, &[name]);
         hosts::call::<()>(context, target, (http::Method::POST, &path), super::shipping::HOST_TIMEOUT).await?;
     }
-    if stack_planner::inventory::is_empty(state, name, target.id)
+    if stack_planner::volumes::inventory::is_empty(state, name, target.id)
         && !copies::current_nodes(state, name).contains(&target.id)
     {
         let (path, timeout) = (routes::fill(routes::HOST_VOLUME_REMOVE.path, &[name]), super::shipping::HOST_TIMEOUT);
@@ -235,7 +235,7 @@ async fn check_hosts(
             hosts::call(context, target, (http::Method::DELETE, &path), timeout).await;
     }
     let is_outdated = state.volumes.get(name).is_some_and(|home| home.outdated_on(target.id).is_some())
-        || stack_planner::inventory::reported(state, name, target.id).is_some_and(|copy| copy.outdated);
+        || stack_planner::volumes::inventory::reported(state, name, target.id).is_some_and(|copy| copy.outdated);
     if !is_outdated && !ask_host(context, target, Some(name)).await?.is_empty() {
         let remedy = format!(
             "if you do not need its data (`stack volume inspect {name}`), `stack volume rm {name} --node {}` deletes it",

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use stack_api::ErrorCode;
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Availability, Node, NodeId, ServiceKey};
-use stack_planner::moves::{VolumeChange, node_name};
-use stack_planner::volumes::{self, Volume, copies, location, templates};
-use stack_planner::{State, inventory, matches_constraints};
+use stack_planner::names::node_name;
+use stack_planner::volumes::moves::VolumeChange;
+use stack_planner::volumes::{self, Volume, copies, inventory, location, templates};
+use stack_planner::{State, matches_constraints};
 
 use super::Failure;
 use super::nodes::find_node;

@@ -13,12 +13,13 @@ use stack_api::{ErrorCode, routes};
 use stack_model::access::ObjectKind;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::{Node, NodeId, Readiness, ServiceKey, StackSpec, Task};
-use stack_planner::moves::{Transfer, VolumeChange, node_name};
+use stack_planner::names::node_name;
+use stack_planner::volumes::moves::{Transfer, VolumeChange};
 use stack_planner::volumes::{
-    CopyState, KeptReason, Volume, VolumeCopy, copies, is_host_path, location, losses, services, spec as volume_spec,
-    tasks, users,
+    CopyState, KeptReason, Volume, VolumeCopy, copies, inventory, is_host_path, location, losses, services,
+    spec as volume_spec, standby, tasks, users,
 };
-use stack_planner::{Command, Rejected, inventory, standby};
+use stack_planner::{Command, Rejected};
 
 use super::nodes::find_node;
 use super::{Context, Failure, hosts};
@@ -237,7 +238,7 @@ fn moving(state: &stack_planner::State, name: &str) -> (Option<VolumeMoveView>, 
         from: named(moving.from),
         to: named(moving.to),
         since: moving.since,
-        step: stack_planner::drain::move_blocker(state, &moving).unwrap_or_else(|| {
+        step: stack_planner::rollout::drain::move_blocker(state, &moving).unwrap_or_else(|| {
             if !moving.copied && !state.is_up(moving.from) {
                 return format!("waits until {} is up", named(moving.from));
             }
@@ -325,7 +326,7 @@ pub async fn inspect(context: &Context, name: String) -> Result<VolumeDetail, Fa
 /// behind is not among them.
 pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure> {
     let state = context.read().await?;
-    if let Some(hosts) = stack_planner::reconciliation::awaited_hosts(&state) {
+    if let Some(hosts) = stack_planner::volumes::reconciliation::awaited_hosts(&state) {
         return Err(Failure::new(
             ErrorCode::Conflict,
             format!("services that need these volumes may be running on {hosts}"),

@@ -11,7 +11,7 @@ use stack_model::{FileKind, NodeId, ServiceKey, StackName};
 use super::{AccessChange, owners};
 use crate::alerts::AlertChange;
 use crate::ingress::IngressChange;
-use crate::moves::VolumeChange;
+use crate::volumes::moves::VolumeChange;
 use crate::{Change, Command, Entry, State};
 
 /// Each kind has its own limit, so that a flood of denials evicts no change.

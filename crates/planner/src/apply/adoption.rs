@@ -1,4 +1,4 @@
-//! Pure. Adopts the tasks that a host reports after a restore. See [`crate::reconciliation`].
+//! Pure. Adopts the tasks that a host reports after a restore. See [`crate::volumes::reconciliation`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +11,11 @@ use stack_model::{
 };
 
 use super::tasks::{lose, take_report};
+use crate::networks::{self, ports};
 use crate::rollout::desired_slots;
 use crate::state::{Service, Stack, State};
 use crate::volumes::anonymous::Attached;
-use crate::{inventory, networks, reconciliation, schedule, volumes};
+use crate::volumes::{self, inventory, reconciliation};
 
 /// Adopts a host's reported state. Returns false if the node has already reported.
 pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
@@ -269,7 +270,7 @@ fn add_service(state: &mut State, host: &HostState, assigned: &AssignedTask) -> 
     let on_network = task.networks.keys().find_map(|network| network_service(host, network, key));
     let mut ports = task.ports.clone();
     let published = || state.services.values().flat_map(|service| &service.spec.ports);
-    ports.retain(|port| !published().any(|other| schedule::exclude(port, other)));
+    ports.retain(|port| !published().any(|other| ports::exclude(port, other)));
     let spec = ServiceSpec {
         container: task.container.clone(),
         mode: ServiceMode::Replicated { replicas: 0 },

@@ -11,9 +11,9 @@ use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::{EndpointMode, PublishedPort};
 use stack_model::{DesiredState, Node, NodeEncryption, NodeId, Readiness, RequestId, Task, TaskSpec};
 
-use crate::inventory;
 use crate::networks::{Network, networks_of};
 use crate::state::{Service, State};
+use crate::volumes::inventory;
 
 #[derive(Default)]
 struct Changed {

@@ -7,9 +7,11 @@ use stack_model::{Availability, Node, NodeDescription, NodeId, NodeRole, Readine
 
 use super::tasks::lose;
 use super::{Applied, changed, unchanged};
+use crate::images;
+use crate::networks::{self, guests};
 use crate::rejected::Rejected;
 use crate::state::{ControllerMember, State};
-use crate::{guests, images, moves, networks, reconciliation};
+use crate::volumes::{moves, reconciliation};
 
 pub(super) fn add_node(
     state: &mut State,

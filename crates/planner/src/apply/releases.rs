@@ -9,15 +9,15 @@ use stack_model::{
 
 use super::stacks::{Deploy, put_stack, services_of};
 use super::{Applied, Entry, adoption, changed, stamps, unchanged};
-use crate::history::is_same_service;
+use crate::apply::secrets;
 use crate::rejected::Rejected;
 use crate::release::ReleaseOptions;
-use crate::rollback::runs_once;
-use crate::rollout::is_current;
+use crate::release::history::is_same_service;
+use crate::release::rollback::runs_once;
+use crate::rollout::status::status_of;
+use crate::rollout::verdict::{self, Verdict};
+use crate::rollout::{is_current, stable};
 use crate::state::{Service, Stack, State, Update, UpdateState};
-use crate::status::status_of;
-use crate::verdict::{self, Verdict};
-use crate::{secrets, stable};
 
 fn find<'a>(state: &'a State, name: &StackName) -> Result<&'a Stack, Rejected> {
     state.stacks.get(name).filter(|stack| !stack.removing).ok_or_else(|| Rejected::UnknownStack { stack: name.clone() })
@@ -51,7 +51,7 @@ pub(super) fn set_lock(
 /// Applies a user's change of a stack. A lock permits only scaling.
 pub(super) fn release(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Applied, Rejected> {
     let (name, mut scope) = (deploy.spec.name.clone(), deploy.services.clone());
-    scope.iter_mut().for_each(|scope| crate::sidecars::extend_scope(state, &deploy.spec, scope));
+    scope.iter_mut().for_each(|scope| crate::rollout::sidecars::extend_scope(state, &deploy.spec, scope));
     if !state.stacks.get(&name).is_some_and(|stack| stack.lock.is_some() && deploy.only_scales(&stack.spec)) {
         check_unlocked(state, &name)?;
     }

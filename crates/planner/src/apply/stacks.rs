@@ -9,12 +9,15 @@ use stack_model::spec::{MountSource, NetworkAttachment, NetworkMode, ServiceMode
 use stack_model::{Contents, RequestId, ServiceKey, ServiceName, StackName, Task, TaskSpec};
 
 use super::{Applied, Entry, changed, releases, unchanged};
-use crate::history::NewVersion;
+use crate::apply::secrets;
+use crate::networks::{self, ports};
 use crate::rejected::Rejected;
-use crate::release::ReleaseOptions;
+use crate::release::history::{self, NewVersion};
+use crate::release::{self, ReleaseOptions};
+use crate::rollout::verdict::Verdict;
+use crate::rollout::{can_roll_back, sidecars};
 use crate::state::{RolloutFlags, Service, Stack, State, Update, UpdateState};
-use crate::verdict::Verdict;
-use crate::{history, networks, ports, reconciliation, release, schedule, secrets, sidecars};
+use crate::volumes::reconciliation;
 
 /// A new specification for a stack.
 pub(super) struct Deploy {
@@ -338,7 +341,7 @@ fn task_spec(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec) -> Resu
             let aliases = [name.to_string(), format!("{name}.{}", stack.name), format!("{}_{name}", stack.name)];
             networks.values_mut().for_each(|attachment| attachment.aliases.extend(aliases.clone()));
         }
-        sidecars.insert(name.clone(), Arc::new(task_spec(stack, &crate::affinity::sibling(key, name), sidecar)?));
+        sidecars.insert(name.clone(), Arc::new(task_spec(stack, &crate::partners::sibling(key, name), sidecar)?));
     }
     let mut volumes = BTreeMap::new();
     for mount in &service.container.mounts {
@@ -435,15 +438,6 @@ pub(super) fn scale(
         history::note(state, stack, before.get(*stack), entry, NewVersion::Scale);
     }
     Ok(if changed_stacks.is_empty() { unchanged(state) } else { changed(state) })
-}
-
-/// Whether the service has a previous spec whose ports are still free.
-pub(crate) fn can_roll_back(state: &State, key: &ServiceKey, service: &Service) -> bool {
-    let Some(previous) = &service.previous else { return false };
-    service.previous_task_spec.is_some()
-        && state.services.iter().filter(|(other, _)| *other != key).all(|(_, other)| {
-            previous.ports.iter().all(|port| other.spec.ports.iter().all(|theirs| !schedule::exclude(port, theirs)))
-        })
 }
 
 pub(super) fn roll_back(state: &mut State, key: &ServiceKey, version: u64, reason: String) -> bool {

@@ -9,12 +9,14 @@ use stack_model::{
 };
 
 use super::stacks::{roll_back, services_of};
+use crate::apply::secrets;
 use crate::command::{Change, NewTask};
-use crate::moves::{Transfer, VolumeChange};
+use crate::rollout::{self, jobs, runs, sidecars};
 use crate::schedule::{self, Load, TaskRequest};
 use crate::state::State;
-use crate::volumes::tracking;
-use crate::{drain, inventory, jobs, moves, networks, reconciliation, rollout, runs, secrets, sidecars, volumes};
+use crate::volumes::moves::{self, Transfer, VolumeChange};
+use crate::volumes::{self, inventory, reconciliation, tracking};
+use crate::{networks, partners};
 
 /// Marks a task as lost because its node is down or left the cluster.
 pub(crate) fn lose(state: &mut State, id: TaskId) {
@@ -231,7 +233,7 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
 /// Returns false if the task was stopped before. A running sidecar stops with its partner, which drains first.
 pub(crate) fn stop_task(state: &mut State, id: TaskId) -> bool {
     let Some(found) = state.tasks.get(&id).filter(|task| task.desired == DesiredState::Running) else { return false };
-    if let Some(partner) = sidecars::partner_task(state, found).filter(|partner| partner.is_active()) {
+    if let Some(partner) = partners::partner_task(state, found).filter(|partner| partner.is_active()) {
         return stop_task(state, partner.id);
     }
     let request = cause_of_stop(state, found);
@@ -335,7 +337,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         // A canary and the slot's old task do not exclude each other.
         .filter(|task| !current.rollout.canary || current.is_canary(task) == stable.is_none())
         .collect();
-    let is_leaving = |task: &&Task| drain::is_on_drained_node(state, task) || current.moves.contains_key(&task.id);
+    let is_leaving = |task: &&Task| schedule::is_on_drained_node(state, task) || current.moves.contains_key(&task.id);
     let is_surge = start.surge && in_slot.iter().any(is_leaving);
     let overlaps = is_surge || rollout::allows_two(service) || rollout::allows_two(current);
     let allowed = usize::from(start.held || (overlaps && (stable.is_some() || !current.rollout.canary)));
@@ -383,7 +385,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         return false;
     }
     if let Some(load) = loads.0.get_mut(&task.node) {
-        sidecars::with_sidecars(state, &task).for_each(|task| load.add(task.into()));
+        partners::with_sidecars(state, &task).for_each(|task| load.add(task.into()));
     }
     state.insert_task(task);
     true

@@ -8,7 +8,7 @@ use stack_model::{Availability, NodeId, ServiceKey, Task, TaskId};
 use super::load::{ClusterLoad, Usage};
 use super::ranking::{Inputs, Ranking};
 use super::{TaskRequest, matches_constraints};
-use crate::sidecars::with_sidecars;
+use crate::partners::with_sidecars;
 use crate::state::{Service, State};
 
 /// The tasks of one service that may move.

@@ -9,8 +9,8 @@ use stack_model::{Node, NodeId, ServiceKey, Slot, Task, TaskSpec};
 use super::load::{ClusterLoad, Load, Usage, shareable};
 use super::ranking::{Inputs, Rank, Ranking};
 use super::{TaskRequest, Unschedulable, attribute, free_units, rejection};
-use crate::affinity::sibling;
 use crate::networks::subnets;
+use crate::partners::sibling;
 use crate::state::{Service, State};
 
 /// The load of the nodes, including the tasks of the plan that is being built.

@@ -10,9 +10,10 @@ use stack_model::spec::MountSource;
 use stack_model::{NodeId, ServiceKey, Slot, StackName, Task, TaskSpec};
 
 use super::record::{Volume, VolumeKind};
+use crate::partners;
 use crate::shared_map::sides;
 use crate::state::{Service, State};
-use crate::{inventory, sidecars};
+use crate::volumes::inventory;
 
 /// The names of the anonymous volumes of each service, by slot.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -87,7 +88,7 @@ pub(crate) fn of_slot<'a>(state: &'a State, key: &ServiceKey, spec: &TaskSpec, s
         all.retain(|volume| Some(volume.node) == node && state.nodes.contains_key(&volume.node));
         all
     };
-    sidecars::members(key, spec).flat_map(of_member).collect()
+    partners::members(key, spec).flat_map(of_member).collect()
 }
 
 /// The mount and the node of a volume, if it is an anonymous one that its slot continues with.
@@ -109,7 +110,7 @@ pub(super) fn services<'a>(
             (Slot::Node(_), None) => true,
             (Slot::Replica(_), None) | (Slot::Node(_), Some(_)) => false,
         };
-        let all = std::iter::once((key, service)).chain(sidecars::partner(state, key, &service.spec.container));
+        let all = std::iter::once((key, service)).chain(partners::partner(state, key, &service.spec.container));
         (has_slot && !is_covered(&service.task_spec, mount))
             .then(|| all.map(|(key, service)| (key, service, mount.slot)))
     });

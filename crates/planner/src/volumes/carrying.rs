@@ -9,11 +9,13 @@ use super::groups::{self, Member};
 use super::location::{self, Anchor, Hold};
 use super::mounts::{accesses, services, versions};
 use super::{anonymous, copies};
-use crate::moves::{self, GroupMove, Transfer, VolumeMove, node_name, stays};
+use crate::names::node_name;
+use crate::partners;
 use crate::rejected::Rejected;
 use crate::schedule::{self, Hints, Scheduler, TaskRequest};
 use crate::state::State;
-use crate::{drain, inventory, reconciliation, sidecars};
+use crate::volumes::moves::{self, GroupMove, Transfer, VolumeMove, stays};
+use crate::volumes::{inventory, reconciliation};
 
 /// The leader waits this long before it repeats a move of anonymous volumes that has failed.
 const RETRY: Milliseconds = Milliseconds::from_seconds(60);
@@ -264,8 +266,8 @@ fn is_late(state: &State, (key, _): Member<'_>, slot: Slot, anchor: &Anchor<'_>)
         state.tasks_in(key, slot).filter(|task| task.status.container.is_some()).max_by_key(|task| task.revision);
     last.is_some_and(|task| {
         !task.is_active()
-            && drain::is_on_drained_node(state, task)
-            && sidecars::with_sidecars(state, task).any(is_first_write)
+            && schedule::is_on_drained_node(state, task)
+            && partners::with_sidecars(state, task).any(is_first_write)
     })
 }
 

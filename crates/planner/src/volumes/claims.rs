@@ -10,8 +10,9 @@ use stack_model::{NodeId, ServiceKey, ServiceName, Slot};
 use super::groups::{self, Member};
 use super::mounts::{is_alone, is_shipped};
 use super::{SUPERSEDED, anonymous, losses};
+use crate::partners;
 use crate::state::State;
-use crate::{inventory, sidecars};
+use crate::volumes::inventory;
 
 /// The leader's additions to the [`VolumeClaim`] of a task. That has the meaning of the fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +39,7 @@ pub(crate) fn choose(state: &State, (key, service): Member<'_>, slot: Slot, node
         return all;
     }
     let is_grouped = !groups::peers(state, key, service).is_empty();
-    for (key, spec) in sidecars::members(key, &service.task_spec) {
+    for (key, spec) in partners::members(key, &service.task_spec) {
         let mut chosen = ChosenCopies::default();
         for volume in spec.volumes.values().filter(|volume| volume.is_local() && !volume.external) {
             let Some(name) = &volume.name_for(slot).map(String::from) else { continue };

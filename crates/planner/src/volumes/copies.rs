@@ -10,7 +10,7 @@ use super::mounts::{accesses, host_paths, is_host_path, is_shipped, is_unwritten
 use super::record::{CopyState, KeptReason, Usage, Volume, VolumeCopy, VolumeKind};
 use super::{anonymous, is_alone, templates};
 use crate::state::{Service, State};
-use crate::{inventory, standby};
+use crate::volumes::{inventory, standby};
 
 type User<'a> = (&'a ServiceKey, &'a Service, Slot);
 

@@ -199,7 +199,7 @@ impl Split {
     #[must_use]
     pub fn describe(&self, state: &State) -> String {
         let [one, other] =
-            self.sides.each_ref().map(|(key, node)| format!("{key} on {}", crate::moves::node_name(state, *node)));
+            self.sides.each_ref().map(|(key, node)| format!("{key} on {}", crate::names::node_name(state, *node)));
         let kind = if super::is_host_path(&self.storage) { "" } else { "volume " };
         format!("{one} and {other} have separate copies of {kind}{}", self.storage)
     }

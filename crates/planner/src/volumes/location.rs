@@ -11,9 +11,10 @@ use super::groups::{self, Member};
 use super::mounts::{Access, accesses, has_anonymous, host_paths, is_alone, is_unwritten, may_become_bound};
 use super::record::{Volume, VolumeKind};
 use super::{anonymous, carrying, copies, tracking};
-use crate::moves::node_name;
+use crate::names::node_name;
 use crate::state::{Service, State};
-use crate::{inventory, schedule, sidecars, standby};
+use crate::volumes::{inventory, standby};
+use crate::{partners, schedule};
 
 /// How firmly data holds its tasks, the firmest first. Only a volume holds them while its node is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -167,8 +168,8 @@ fn unreported<'a>(
     };
     let last = last.filter(|task| state.is_up(task.node) && (task.holds_its_node() || will_report(task)));
     // The volumes of a sidecar that the service no longer has do not move.
-    let is_member = move |task: &&Task| sidecars::members(key, &service.task_spec).any(|(key, _)| *key == task.service);
-    let tasks = last.into_iter().flat_map(move |task| sidecars::with_sidecars(state, task)).filter(is_member);
+    let is_member = move |task: &&Task| partners::members(key, &service.task_spec).any(|(key, _)| *key == task.service);
+    let tasks = last.into_iter().flat_map(move |task| partners::with_sidecars(state, task)).filter(is_member);
     let paths = tasks.flat_map(|task| task.status.anonymous_volumes.iter().map(move |path| (task, path)));
     let is_reported = move |task: &Task, path: &String| {
         let mut same = attached.iter().filter(|one| (&one.mount.service, &one.mount.path) == (&task.service, path));
@@ -182,7 +183,7 @@ fn unreported<'a>(
 /// The data that decides the node of a slot.
 #[must_use]
 pub fn bound<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Service, slot: Slot) -> Option<Anchor<'a>> {
-    let (key, service) = sidecars::partner(state, key, &service.spec.container).unwrap_or((key, service));
+    let (key, service) = partners::partner(state, key, &service.spec.container).unwrap_or((key, service));
     let peers = groups::peers(state, key, service);
     let own = anchors(state, (key, service), slot, !peers.is_empty());
     let first = (slot != FIRST && !peers.is_empty()).then_some((key, service));

@@ -9,8 +9,8 @@ use stack_model::{NodeId, ServiceKey, Timestamp};
 use super::copies::deployed_users;
 use super::mounts::{is_alone, is_shipped, is_waiting, spec, tasks, versions};
 use super::templates;
-use crate::inventory::{self, ReportedCopy};
 use crate::state::State;
+use crate::volumes::inventory::{self, ReportedCopy};
 
 /// The last report of a copy before its loss.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

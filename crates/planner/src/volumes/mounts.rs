@@ -10,7 +10,8 @@ use stack_model::{ServiceKey, Slot, Task, TaskSpec};
 use super::anonymous;
 use super::record::VolumeKind;
 use crate::state::{Service, State};
-use crate::{inventory, schedule, sidecars};
+use crate::volumes::inventory;
+use crate::{partners, schedule};
 
 /// Whether a volume name in the state is a host path.
 #[must_use]
@@ -51,7 +52,7 @@ pub(crate) fn may_become_bound(state: &State, service: &Service, task: &Task) ->
 
 /// Whether a task or one of its sidecars has an anonymous volume.
 pub(crate) fn has_anonymous(state: &State, task: &Task) -> bool {
-    sidecars::with_sidecars(state, task).any(|task| !task.status.anonymous_volumes.is_empty())
+    partners::with_sidecars(state, task).any(|task| !task.status.anonymous_volumes.is_empty())
 }
 
 /// Whether a task reads or writes anything that another host may lack. Shipped files that it only reads are on every host.

@@ -7,8 +7,8 @@ use stack_model::inventory::{AnonymousMount, VolumeIdentity};
 use stack_model::{NodeId, ServiceKey, Slot, Timestamp};
 
 use super::stored::StoredVolume;
-use crate::moves::{FailedMove, LastBackup, Transfer, VolumeMove};
-use crate::standby::Promotion;
+use crate::volumes::moves::{FailedMove, LastBackup, Transfer, VolumeMove};
+use crate::volumes::standby::Promotion;
 
 /// The data of a volume on the disk of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,8 +7,8 @@ use stack_model::inventory::VolumeIdentity;
 use stack_model::{NodeId, ServiceKey};
 
 use super::record::{CopyState, KeptReason, SUPERSEDED, Usage, Volume, VolumeCopy, VolumeKind};
-use crate::moves::{FailedMove, LastBackup, VolumeMove};
-use crate::standby::Promotion;
+use crate::volumes::moves::{FailedMove, LastBackup, VolumeMove};
+use crate::volumes::standby::Promotion;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct StoredVolume {

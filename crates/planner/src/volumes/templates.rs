@@ -8,7 +8,7 @@ use stack_model::spec::{SLOT, VolumeSpec};
 use stack_model::{NodeId, ServiceKey, Slot, TaskId, TaskSpec};
 
 use super::mounts::versions;
-use crate::moves::node_name;
+use crate::names::node_name;
 use crate::state::{Service, State};
 
 /// Whether only a host can tell the name of the volume. The record of such a name holds a task, but matches no inventory.
@@ -34,7 +34,7 @@ pub(crate) fn resolve(state: &State, key: &ServiceKey, spec: &mut TaskSpec) {
         volume.per_replica |= name.contains(SLOT);
     }
     for (name, sidecar) in &mut spec.sidecars {
-        resolve(state, &crate::affinity::sibling(key, name), Arc::make_mut(sidecar));
+        resolve(state, &crate::partners::sibling(key, name), Arc::make_mut(sidecar));
     }
 }
 

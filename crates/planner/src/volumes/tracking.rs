@@ -14,7 +14,8 @@ use super::mounts::{has, is_alone, is_shipped, is_unwritten, local_volumes, task
 use super::record::{Volume, VolumeKind};
 use crate::rejected::Rejected;
 use crate::state::{Service, State};
-use crate::{inventory, moves, schedule, sidecars};
+use crate::volumes::{inventory, moves};
+use crate::{partners, schedule};
 
 /// Records a newly running task's volumes on its node. `with_paths` is true if all controllers support host paths.
 pub(crate) fn note(state: &mut State, task: &Task, with_paths: bool) {
@@ -79,7 +80,7 @@ pub(crate) fn note_status(state: &mut State, id: TaskId, before: &TaskStatus) {
 
 /// A move that began before the first write to a relative mount would leave that data behind, and the task with nowhere to run.
 fn abandon_moves_without(state: &mut State, task: &Task, written: &str) {
-    let group = &sidecars::partner_task(state, task).unwrap_or(task).spec;
+    let group = &partners::partner_task(state, task).unwrap_or(task).spec;
     let is_bound = state.services.get(&task.service).is_some_and(is_alone) && state.controllers_support(PROTOCOL_0_3);
     let names = group.with_sidecars().flat_map(|spec| local_volumes(spec, task.slot)).filter(|_| is_bound);
     let moving = names.filter_map(|name| {
@@ -105,7 +106,7 @@ pub(crate) fn needed<'a>(
     service: &'a Service,
     slot: Slot,
 ) -> impl Iterator<Item = (NodeId, Cow<'a, str>)> {
-    sidecars::members(key, &service.task_spec).flat_map(move |(key, spec)| {
+    partners::members(key, &service.task_spec).flat_map(move |(key, spec)| {
         exclusive(service, spec, slot).filter_map(move |(volume, name)| {
             let has_begun = !state.volumes.contains_key(name.as_ref()) && !is_unwritten(state, spec, &name);
             let first = || begins(state, &key, slot, &name).filter(|node| state.nodes.contains_key(node));
@@ -142,7 +143,7 @@ pub(crate) fn recorded_node(
     let shared = if state.controllers_support(PROTOCOL_0_4) { volume.first_node() } else { volume.last() };
     // Services that are pinned to different nodes each have their own volume, as in Swarm.
     let is_pinned_apart = || {
-        let service = sidecars::partner(state, key, &service.spec.container).map_or(service, |(_, partner)| partner);
+        let service = partners::partner(state, key, &service.spec.container).map_or(service, |(_, partner)| partner);
         state.nodes.get(&shared).is_some_and(|node| !schedule::matches_constraints(node, &service.spec))
             && volume.services().any(|other| state.services.get(other).is_some_and(|other| !other.removing))
     };

@@ -7,10 +7,10 @@ use stack_model::{Availability, DesiredState, Node, NodeId, Phase, ServiceKey, S
 use super::groups::Member;
 use super::location;
 use super::mounts::{Access, accesses, is_alone};
-use crate::affinity::sibling;
+use crate::names::located;
+use crate::partners::{self, sibling};
+use crate::schedule;
 use crate::state::State;
-use crate::verdict::located;
-use crate::{schedule, sidecars};
 
 fn writes(spec: &TaskSpec, slot: Slot, storage: &Access<'_>) -> bool {
     accesses(spec, slot).any(|access| access.writes && access.overlaps(storage))
@@ -48,7 +48,7 @@ pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, no
         // A sidecar ends with its partner, whose specification includes its mounts.
         let is_other = |task: &&Task| {
             task.spec.container.sidecar.is_none()
-                && sidecars::members(key, &service.task_spec).all(|(own, _)| *own != task.service)
+                && partners::members(key, &service.task_spec).all(|(own, _)| *own != task.service)
         };
         let writers = state.tasks_on(node).filter(|task| !task.held && schedule::occupies_slot(state, task));
         let has_former_mode = |task: &&Task| task.service == *key && discriminant(&task.slot) != discriminant(&slot);

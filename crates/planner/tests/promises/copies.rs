@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 use stack_model::inventory::{AnonymousMount, AnonymousVolume, Inventory, VolumeIdentity};
 use stack_model::spec::{FailureAction, UpdateOrder, VolumeSpec};
 use stack_model::{Availability, HostState, Phase, Readiness, Report, Slot, StackSpec};
-use stack_planner::moves::{Transfer, VolumeChange, VolumeStep, steps};
+use stack_planner::Command;
+use stack_planner::plan::volume_steps::{VolumeStep, steps};
+use stack_planner::rollout::drain;
+use stack_planner::views::removal;
+use stack_planner::volumes::moves::{Transfer, VolumeChange};
 use stack_planner::volumes::{CopyState, KeptReason, carrying, copies, writers};
-use stack_planner::{Command, drain, removal};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{Service, key, service, stack, stack_name};
 
@@ -407,7 +410,7 @@ fn a_standby_copy_that_was_set_aside_guards_its_node() {
 fn restored() -> Cluster {
     let mut cluster = Cluster::of_nodes(3);
     let now = cluster.state.time;
-    stack_planner::recovery::recover_without_controllers(&mut cluster.state, now, None);
+    stack_planner::apply::recovery::recover_without_controllers(&mut cluster.state, now, None);
     cluster
 }
 
@@ -425,7 +428,7 @@ fn after_a_recovery_a_relative_mount_that_may_have_moved_is_named() {
     stack_testkit::specs::ship(&mut spec, "db", "site", "files");
     let mut cluster = deployed(spec);
     let (home, now) = (number_of(&cluster, "shop/db"), cluster.state.time);
-    stack_planner::recovery::recover_without_controllers(&mut cluster.state, now, None);
+    stack_planner::apply::recovery::recover_without_controllers(&mut cluster.state, now, None);
     let mut assignment = stack_planner::assignment(&cluster.state, node(home));
     assignment.tasks.clear();
     let (generation, inventory) = (assignment.generation, Some(Inventory::default()));
@@ -636,8 +639,11 @@ fn a_second_backup_schedule_of_a_volume_is_reported() {
     for (to, problems) in [("/one", 0), ("/other", 1)] {
         cluster.deploy(reporting(mounting("reader:1", &["x:ro"]), with_backup(to)));
         cluster.settle_over_time();
-        assert_eq!(stack_planner::backups::overruled(&cluster.state).len(), problems);
-        assert_eq!(stack_planner::backups::schedule_of(&cluster.state, "shop_x").expect("a schedule").1.to, "/one");
+        assert_eq!(stack_planner::volumes::backups::overruled(&cluster.state).len(), problems);
+        assert_eq!(
+            stack_planner::volumes::backups::schedule_of(&cluster.state, "shop_x").expect("a schedule").1.to,
+            "/one"
+        );
     }
 }
 

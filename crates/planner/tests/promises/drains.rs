@@ -3,8 +3,9 @@
 use stack_model::spec::VolumeSpec;
 use stack_model::{Availability, Phase};
 use stack_planner::Command;
-use stack_planner::drain::{Stage, unfinished};
-use stack_planner::moves::{VolumeChange, VolumeStep, steps};
+use stack_planner::plan::volume_steps::{VolumeStep, steps};
+use stack_planner::rollout::drain::{Stage, unfinished};
+use stack_planner::volumes::moves::VolumeChange;
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
 

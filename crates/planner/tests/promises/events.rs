@@ -2,7 +2,8 @@
 
 use stack_model::event::EventKind;
 use stack_model::{Availability, Phase, Readiness};
-use stack_planner::{Command, State, events};
+use stack_planner::views::events;
+use stack_planner::{Command, State};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{service, stack, stack_name};
 

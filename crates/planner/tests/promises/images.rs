@@ -333,7 +333,7 @@ fn a_copy_that_has_moved_since_a_backup_survives_the_restore() {
     let mut cluster = Cluster::of_nodes(3);
     cluster.must(put(APP, Some("1"), "first", 1));
     settle(&mut cluster, 1);
-    stack_planner::recovery::recover_without_controllers(&mut cluster.state, cluster.now, None);
+    stack_planner::apply::recovery::recover_without_controllers(&mut cluster.state, cluster.now, None);
     cluster.must(Command::ReportCopies { node: node(2), present: [digest("first")].into() });
     assert!(copies_of(&cluster.state, node(2)).contains_key(&digest("first")));
     assert_eq!(needed_only_on(&cluster.state, Some(node(2))), ["team/app:1".to_owned()].into());

@@ -1,9 +1,10 @@
 //! Replicas and global services start with what their host has, so a lost copy is reported.
 
 use stack_model::inventory::{Inventory, MountCount};
-use stack_planner::moves::VolumeChange;
-use stack_planner::volumes::losses;
-use stack_planner::{Command, inventory, removal};
+use stack_planner::Command;
+use stack_planner::views::removal;
+use stack_planner::volumes::moves::VolumeChange;
+use stack_planner::volumes::{inventory, losses};
 use stack_testkit::cluster::{Cluster, node};
 
 use crate::copies::{holding, report};

@@ -2,7 +2,7 @@
 
 use stack_model::{Availability, DesiredState, Milliseconds, Phase, Readiness};
 use stack_planner::Command;
-use stack_planner::rebalance::propose;
+use stack_planner::plan::rebalance::propose;
 use stack_testkit::cluster::{Cluster, GIB, node};
 use stack_testkit::specs::{key, service, stack};
 

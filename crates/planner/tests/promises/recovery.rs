@@ -1,7 +1,7 @@
 //! A state that continues without its previous controllers.
 
 use stack_model::{NodeId, Timestamp};
-use stack_planner::recovery::recover_without_controllers;
+use stack_planner::apply::recovery::recover_without_controllers;
 use stack_planner::{Command, Entry, apply};
 use stack_testkit::cluster::Cluster;
 

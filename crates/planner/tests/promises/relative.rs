@@ -114,7 +114,7 @@ fn a_first_write_during_a_move_abandons_it_and_the_next_one_takes_both_volumes()
     spec.volumes.insert("rows".to_owned(), Default::default());
     ship(&mut spec, "web", "html", "1");
     let (mut cluster, task, home) = deployed(spec);
-    let change = || stack_planner::moves::VolumeChange::Move { to: node(home % 3 + 1) };
+    let change = || stack_planner::volumes::moves::VolumeChange::Move { to: node(home % 3 + 1) };
     let begin = || stack_planner::Command::ChangeVolume { name: "shop_rows".to_owned(), change: change() };
     cluster.must(begin());
     cluster.say(task.id, |status| status.written_volumes = ["shop_html".to_owned()].into());

@@ -6,7 +6,7 @@ use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction};
 use stack_model::spec::FailureAction;
 use stack_model::{Content, ContentId, FileKind, Milliseconds, Phase, SharedFile, StackSpec};
 use stack_planner::release::ReleaseOptions;
-use stack_planner::verdict::{Evaluation, evaluate};
+use stack_planner::rollout::verdict::{Evaluation, evaluate};
 use stack_planner::{Applied, Command, Rejected, Stack};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{Service, digest, key, service, stack, stack_name};

@@ -3,8 +3,9 @@
 use stack_model::release::ReleaseOutcome::{RolledBack, Succeeded};
 use stack_model::spec::{FailureAction, Mount, MountSource, VolumeSpec};
 use stack_model::{Availability, DesiredState, NodeId, Phase, Readiness, Slot, StackSpec, Task};
-use stack_planner::moves::VolumeChange;
-use stack_planner::{Command, assignment, network_document, rebalance};
+use stack_planner::plan::rebalance;
+use stack_planner::volumes::moves::VolumeChange;
+use stack_planner::{Command, assignment, network_document};
 use stack_testkit::cluster::{Cluster, GIB, node};
 use stack_testkit::specs::{Service, key, service, stack};
 

@@ -6,9 +6,10 @@ use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::spec::{StandbySpec, VolumeSpec};
 use stack_model::{Availability, Milliseconds, NodeId, Readiness, Report};
 use stack_planner::Command;
-use stack_planner::moves::{self, VolumeChange, VolumeStep};
-use stack_planner::removal::loss;
-use stack_planner::standby::{StandbyStep, of_promotion, status, steps};
+use stack_planner::plan::volume_steps::{self, VolumeStep};
+use stack_planner::views::removal::loss;
+use stack_planner::volumes::moves::VolumeChange;
+use stack_planner::volumes::standby::{StandbyStep, of_promotion, status, steps};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::service;
 
@@ -94,11 +95,11 @@ fn a_promotion_takes_all_volumes_of_the_task_and_keeps_the_old_data() {
     assert_eq!((number_of(&cluster), claim.expected.len()), (standby, 2));
     assert!(claim.expected.values().all(|expected| expected.generation == generation), "it waits for the copy");
     cluster.set_readiness(home, Readiness::Ready);
-    assert!(matches!(moves::steps(&cluster.state).as_slice(), [(_, VolumeStep::Promote { .. })]));
+    assert!(matches!(volume_steps::steps(&cluster.state).as_slice(), [(_, VolumeStep::Promote { .. })]));
     assert_eq!(released(&cluster), []);
     cluster.must(change(VolumeChange::Promoted { generation }));
     let set_aside = VolumeStep::SetAside { node: node(home), generation: generation - 1 };
-    assert_eq!(moves::steps(&cluster.state), VOLUMES.map(|name| (name.to_owned(), set_aside.clone())));
+    assert_eq!(volume_steps::steps(&cluster.state), VOLUMES.map(|name| (name.to_owned(), set_aside.clone())));
 }
 
 #[test]
@@ -145,7 +146,7 @@ fn node_removal_accounts_for_unrecorded_volumes() {
     let (mut cluster, home, _) = protected();
     cluster.state.volumes.clear();
     assert_eq!(loss(&cluster.state, node(home)).volumes, VOLUMES);
-    stack_planner::recovery::recover_without_controllers(&mut cluster.state, cluster.now, None);
+    stack_planner::apply::recovery::recover_without_controllers(&mut cluster.state, cluster.now, None);
     assert!(loss(&cluster.state, node(home)).is_unknown);
 }
 
@@ -160,9 +161,9 @@ fn a_scale_up_that_ends_the_rounds_keeps_the_data_of_the_copy() {
 #[test]
 fn a_standby_copy_guards_its_node_while_the_volume_is_out_of_reach() {
     let (mut cluster, home, standby) = protected();
-    assert!(stack_planner::removal::loss(&cluster.state, node(standby)).standbys.is_empty());
+    assert!(stack_planner::views::removal::loss(&cluster.state, node(standby)).standbys.is_empty());
     cluster.set_readiness(home, stack_model::Readiness::Down);
-    assert_eq!(stack_planner::removal::loss(&cluster.state, node(standby)).standbys, VOLUMES);
+    assert_eq!(stack_planner::views::removal::loss(&cluster.state, node(standby)).standbys, VOLUMES);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use bollard_stubs::models::EventMessageTypeEnum as Type;
 use stack_model::event::{Action, EventKind, NodeAction};
 use stack_model::{FileKind, ServiceKey, ServiceSpec};
 use stack_planner::State;
-use stack_planner::events::between;
+use stack_planner::views::events::between;
 
 use super::describe;
 use super::names::service_name;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::Serialize;
 use stack_model::ServiceKey;
-use stack_planner::events::touched_services;
+use stack_planner::views::events::touched_services;
 use stack_planner::{Service, State};
 
 use super::cluster::is_same;

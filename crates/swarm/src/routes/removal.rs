@@ -78,7 +78,7 @@ pub async fn wait_for_file(swarm: &Swarm, kind: FileKind, name: &str) -> bool {
     let is_leaving = |state: &State| {
         let file = crate::documents::files::find(state, kind, name).ok();
         let of_stack = file.and_then(|file| file.stack);
-        let mut users = stack_planner::secrets::users(state, kind, name).chain(&of_stack).peekable();
+        let mut users = stack_planner::apply::secrets::users(state, kind, name).chain(&of_stack).peekable();
         users.peek().is_some() && users.all(|stack| removing(state, stack))
     };
     wait(swarm, |state| crate::documents::files::find(state, kind, name).is_ok(), is_leaving).await

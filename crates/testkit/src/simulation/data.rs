@@ -7,7 +7,8 @@ use stack_model::inventory::VolumeIdentity;
 use stack_model::spec::{Mount, MountSource, VolumeSpec};
 use stack_model::{AssignedTask, Digest, NodeId, StackSpec, TaskId};
 use stack_planner::Command;
-use stack_planner::moves::{Transfer, VolumeChange, VolumeMove, VolumeStep, steps};
+use stack_planner::plan::volume_steps::{VolumeStep, steps};
+use stack_planner::volumes::moves::{Transfer, VolumeChange, VolumeMove};
 use stack_planner::volumes::{Volume, carrying};
 
 use super::kept::Unbound;

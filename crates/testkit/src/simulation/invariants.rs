@@ -186,7 +186,7 @@ impl World {
         for (key, service) in self.state.services.iter() {
             let status = service_status(&self.state, key).ok_or("a service without a status")?;
             // A removed sidecar stays until the rollout of its partner has ended.
-            let partner = stack_planner::sidecars::partner(&self.state, key, &service.spec.container);
+            let partner = stack_planner::partners::partner(&self.state, key, &service.spec.container);
             if service.removing && partner.is_some_and(|(_, partner)| partner.unplaced.is_some()) {
                 continue;
             }
@@ -419,7 +419,7 @@ fn check_new_task(before: &State, state: &State, task: &Task) -> Result<(), Stri
     let node = state.nodes.get(&task.node).ok_or_else(|| format!("t{id} is on no node"))?;
     // A held task starts when its predecessor in the slot has stopped.
     let makes_room = |other: &Task| {
-        let partner = stack_planner::sidecars::partner_task(state, other);
+        let partner = stack_planner::partners::partner_task(state, other);
         let mut of_slot = partner.into_iter().chain([other]).flat_map(|one| state.tasks_in(&one.service, one.slot));
         of_slot.any(|task| task.held && task.is_active() && task.revision > other.revision)
     };
@@ -428,7 +428,7 @@ fn check_new_task(before: &State, state: &State, task: &Task) -> Result<(), Stri
         .filter(|other| other.id != task.id && !other.status.phase.is_terminal() && !makes_room(other))
         // Two versions of a service have different limits, so the order within a plan matters.
         .filter(|other| {
-            let planned = stack_planner::sidecars::partner_task(state, other).unwrap_or(other);
+            let planned = stack_planner::partners::partner_task(state, other).unwrap_or(other);
             planned.revision < task.revision || planned.id < task.id || planned.service != task.service
         })
         .collect();

@@ -126,8 +126,10 @@ impl World {
             for (name, _) in host.host.volumes.iter().filter(|(_, volume)| volume.rows > 0) {
                 if !names.contains(name.as_str()) || copies::of(&self.state, name).iter().all(|copy| copy.node != *node)
                 {
-                    let known =
-                        (self.state.volumes.get(name), stack_planner::inventory::reported(&self.state, name, *node));
+                    let known = (
+                        self.state.volumes.get(name),
+                        stack_planner::volumes::inventory::reported(&self.state, name, *node),
+                    );
                     return Err(format!("the copy of {name} on {} is not listed: {known:?}", self.name(*node)));
                 }
             }

@@ -3,9 +3,9 @@
 
 use stack_model::spec::StandbySpec;
 use stack_model::{Availability, Milliseconds, NodeId, ServiceKey};
-use stack_planner::recovery::recover_without_controllers;
-use stack_planner::volumes::copies;
-use stack_planner::{Command, State, inventory};
+use stack_planner::apply::recovery::recover_without_controllers;
+use stack_planner::volumes::{copies, inventory};
+use stack_planner::{Command, State};
 
 use super::data::{STACK, mount};
 use super::world::{Event, World};
@@ -125,7 +125,7 @@ impl World {
 
     /// Simulates `stack node rm` without `--force`, then erases the host's disk.
     fn retire(&mut self, node: NodeId) -> Result<(), String> {
-        let has_last_copy = stack_planner::removal::loss(&self.state, node) != Default::default();
+        let has_last_copy = stack_planner::views::removal::loss(&self.state, node) != Default::default();
         // The first host is the one that restores backups.
         if has_last_copy
             || node == NodeId::from_bits(1)

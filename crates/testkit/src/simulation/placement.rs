@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use stack_model::capacity::{Capacity, GenericResource};
 use stack_model::{Node, NodeId, ServiceKey, ServiceName, ServiceSpec, Task};
 use stack_planner::networks::networks_of;
-use stack_planner::watchers::{Affected, affected};
-use stack_planner::{Command, State, rebalance};
+use stack_planner::plan::rebalance;
+use stack_planner::views::watchers::{Affected, affected};
+use stack_planner::{Command, State};
 
 use super::world::World;
 use crate::specs;

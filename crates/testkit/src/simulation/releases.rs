@@ -10,7 +10,7 @@ use stack_model::{Availability, DesiredState, Milliseconds, NodeId, Phase, Servi
 use stack_planner::ingress::IngressChange;
 use stack_planner::ingress::certificates::{CertificateChange, Issuer};
 use stack_planner::release::ReleaseOptions;
-use stack_planner::verdict::{Evaluation, evaluate};
+use stack_planner::rollout::verdict::{Evaluation, evaluate};
 use stack_planner::{Change, Command, Plan, State, is_current};
 
 use super::world::World;
@@ -213,7 +213,7 @@ fn check_success(state: &State, name: &stack_model::StackName) -> Result<(), Str
                 |task: &Task| task.status.phase == Phase::Complete || (task.status.ready && !spec.mode.is_job());
             // A sidecar that ran is stopped when its partner completes.
             let ran_to_the_end = |task: &Task| {
-                let partner = stack_planner::sidecars::partner_task(state, task);
+                let partner = stack_planner::partners::partner_task(state, task);
                 task.spec.container == spec.container
                     && task.status.exit_code.is_some()
                     && partner

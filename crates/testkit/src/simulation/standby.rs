@@ -3,8 +3,8 @@
 
 use stack_model::NodeId;
 use stack_planner::Command;
-use stack_planner::moves::VolumeChange;
-use stack_planner::standby::{self, Group, Promotion, StandbyStep};
+use stack_planner::volumes::moves::VolumeChange;
+use stack_planner::volumes::standby::{self, Group, Promotion, StandbyStep};
 
 use super::world::World;
 use crate::fake_host::{FakeStandby, FakeVolume};
@@ -49,7 +49,7 @@ impl World {
 
     fn update_standby(&mut self, group: &Group, target: NodeId) {
         let volume = |name: &String| {
-            let expected = stack_planner::inventory::expected(&self.state, name, group.source);
+            let expected = stack_planner::volumes::inventory::expected(&self.state, name, group.source);
             let found = self.volume(group.source, name).filter(|found| found.identity.satisfies(&expected))?;
             Some((name.clone(), found.clone()))
         };

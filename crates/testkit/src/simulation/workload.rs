@@ -205,7 +205,7 @@ impl World {
             self.state.services.iter().filter(|(_, service)| !service.removing).map(|(key, _)| key.clone()).collect();
         let Some(key) = self.dice.pick(&keys).cloned() else { return Ok(()) };
         let stopped = self.dice.chance(50);
-        let is_newer = stopped && stack_planner::reconciliation::check_replaceable(&self.state, &key).is_err();
+        let is_newer = stopped && stack_planner::volumes::reconciliation::check_replaceable(&self.state, &key).is_err();
         let is_sidecar = self.state.services.get(&key).is_some_and(stack_planner::Service::is_sidecar);
         let temporary =
             self.state.revision.is_multiple_of(4) && self.state.controllers_support(stack_model::node::PROTOCOL_0_4);

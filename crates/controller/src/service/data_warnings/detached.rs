@@ -5,7 +5,7 @@ use std::path::Path;
 
 use stack_model::spec::{Mount, MountSource, ServiceSpec};
 use stack_model::{Origin, ServiceKey, StackSpec, Task};
-use stack_planner::moves::node_name;
+use stack_planner::names::node_name;
 use stack_planner::volumes::copies;
 use stack_planner::{Stack, State, matches_constraints};
 

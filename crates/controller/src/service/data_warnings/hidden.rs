@@ -5,7 +5,7 @@ use std::path::Path;
 use stack_model::spec::{Mount, MountSource};
 use stack_model::{ServiceKey, ServiceName, StackSpec};
 use stack_planner::State;
-use stack_planner::moves::node_name;
+use stack_planner::names::node_name;
 use stack_planner::volumes::copies;
 
 use super::mounted::Mounted;

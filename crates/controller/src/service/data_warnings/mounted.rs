@@ -6,7 +6,7 @@ use stack_model::placeholders::Placeholders;
 use stack_model::spec::{MountSource, SLOT, VolumeSpec};
 use stack_model::{ServiceKey, ServiceName, StackSpec};
 use stack_planner::State;
-use stack_planner::moves::node_name;
+use stack_planner::names::node_name;
 use stack_planner::volumes::{self, copies, templates};
 
 /// A named volume at a path of a service.

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use stack_model::StackSpec;
-use stack_planner::{State, backups};
+use stack_planner::State;
+use stack_planner::volumes::backups;
 
 use super::mounted::{Mounted, mounted};
 

@@ -6,10 +6,9 @@ use stack_model::schedule::Schedule;
 use stack_model::spec::{BackupSpec, MountSource, ServiceSpec, StackSpec};
 use stack_model::{Content, Contents, FileKind, Milliseconds, NodeId, Phase, StackName, TaskId, Timestamp};
 
-use crate::inventory;
 use crate::state::{Stack, State};
 use crate::volumes::protection::{Declared, declared};
-use crate::volumes::{self, Volume};
+use crate::volumes::{self, Volume, inventory};
 
 /// A backup may take this long before it is overdue.
 const GRACE: Milliseconds = Milliseconds::from_seconds(3600);

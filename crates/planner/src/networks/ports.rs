@@ -1,12 +1,12 @@
 //! Pure. Assigns published ports.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-use stack_model::spec::{Protocol, PublishedPort, ServiceSpec};
+use stack_model::spec::{Protocol, PublishMode, PublishedPort, ServiceSpec, UpdateOrder, UpdatePolicy};
 use stack_model::{ServiceKey, StackName};
 
 use crate::rejected::Rejected;
-use crate::schedule;
 use crate::state::State;
 
 /// The range from which host ports are allocated if none is specified, as in Swarm.
@@ -51,9 +51,7 @@ pub(crate) fn fill(
         for port in &service.ports {
             let Some(published) = port.published else { continue };
             let holders = taken.entry((published, port.protocol)).or_default();
-            if let Some((other, _)) =
-                holders.iter().find(|(other, theirs)| other != key && schedule::exclude(theirs, port))
-            {
+            if let Some((other, _)) = holders.iter().find(|(other, theirs)| other != key && exclude(theirs, port)) {
                 return Err(Rejected::PortTaken {
                     service: key.clone(),
                     port: format!("{published}/{}", port.protocol.as_str()),
@@ -95,4 +93,32 @@ pub(crate) fn fill(
         }
     }
     Ok(())
+}
+
+/// Whether a new task can start before the slot's old task stops. Two tasks cannot own the same host port.
+pub(crate) fn may_start_first(service: &ServiceSpec) -> bool {
+    !service.ports.iter().any(|port| port.mode == PublishMode::Host)
+}
+
+/// Whether the service's update or rollback starts a new task before the slot's old task stops.
+pub(crate) fn can_start_first(service: &ServiceSpec) -> bool {
+    let first = |policy: &UpdatePolicy| policy.order == UpdateOrder::StartFirst;
+    may_start_first(service) && (first(&service.update) || service.rollback.as_ref().is_some_and(first))
+}
+
+/// Whether two services' ports conflict regardless of where their tasks run.
+pub(crate) fn exclude(one: &PublishedPort, other: &PublishedPort) -> bool {
+    let on_single_hosts = one.mode == PublishMode::Host && other.mode == PublishMode::Host;
+    one.published == other.published
+        && one.protocol == other.protocol
+        && overlap(one.host_ip, other.host_ip)
+        && !on_single_hosts
+}
+
+/// Whether two bind addresses overlap. `None` means all addresses.
+pub(crate) fn overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
+    match (one, other) {
+        (Some(one), Some(other)) => one == other || one.is_unspecified() || other.is_unspecified(),
+        _ => true,
+    }
 }

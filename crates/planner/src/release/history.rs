@@ -11,7 +11,7 @@ use stack_model::node::PROTOCOL_0_2;
 use stack_model::spec::{Image, ServiceSpec};
 use stack_model::{ContentId, FileKind, RequestId, ServiceName, StackName, StackSpec, Timestamp};
 
-use crate::apply::Entry;
+use crate::command::Entry;
 use crate::limits::written_size;
 use crate::release::Release;
 use crate::state::{Stack, State};

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use stack_model::spec::ServiceSpec;
 use stack_model::{DesiredState, Phase, ServiceKey, ServiceName, Task, TaskId, TaskSpec};
 
-use crate::affinity::sibling;
+use crate::apply::secrets;
 use crate::apply::tasks::{lose, stop_task};
+use crate::partners::{partner_name, sibling};
 use crate::rollout::is_current;
 use crate::shared_map::sides;
-use crate::sidecars::partner_name;
 use crate::state::{Service, State, Unplaced};
-use crate::{networks, schedule, secrets};
+use crate::{networks, schedule};
 
 /// Brings the sidecars in step with their partners after an entry. It compares the states before and after the entry, so no command
 /// can miss one.
@@ -116,7 +116,7 @@ fn follow_service(state: &mut State, key: &ServiceKey) {
             (next.version, next.waits, next.stopped) = (partner.version, partner.waits, partner.stopped);
             (next.update, next.unplaced) = (partner.update.clone(), partner.unplaced.clone());
             next.rollout.paused = partner.rollout.paused;
-            crate::stable::note_rolled_back_digest(service, &mut next);
+            crate::rollout::stable::note_rolled_back_digest(service, &mut next);
         }
         None => {
             let problem = if partner.is_some() { "was rolled back to a version without it" } else { "is not deployed" };

@@ -6,14 +6,14 @@
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Availability, DesiredState, NodeId, Phase, ServiceKey, Slot, Task};
 
-use crate::moves::{Transfer, VolumeMove};
-use crate::rollout::{desired_slots, is_current, tasks_by_slot};
-use crate::schedule::{Scheduler, TaskRequest};
-use crate::start_order;
+use crate::names::{because, located};
+use crate::rollout::verdict::CRASH_LOOP_RESTARTS;
+use crate::rollout::{desired_slots, is_current, start_order, tasks_by_slot};
+use crate::schedule::{Scheduler, TaskRequest, is_on_drained_node};
 use crate::state::{Service, State};
-use crate::verdict::{CRASH_LOOP_RESTARTS, because, located};
 use crate::volumes::carrying::{self, Carriage};
 use crate::volumes::location::{self, Hold};
+use crate::volumes::moves::{Transfer, VolumeMove};
 use crate::volumes::{self, anonymous};
 
 /// A replica that keeps a drain from taking down another one.
@@ -22,10 +22,6 @@ pub(crate) struct Blocker {
     pub(crate) slot: Slot,
     /// Its task keeps failing, so waiting for it may not help.
     pub(crate) is_failing: bool,
-}
-
-pub(crate) fn is_on_drained_node(state: &State, task: &Task) -> bool {
-    state.nodes.get(&task.node).is_some_and(|node| node.availability == Availability::Drain)
 }
 
 fn serves(state: &State, task: &Task) -> bool {
@@ -208,6 +204,6 @@ fn successor(state: &State, service: &Service, task: &Task) -> Option<(Stage, St
         matches!(next.status.phase, Phase::Failed | Phase::Rejected) || next.status.restarts >= CRASH_LOOP_RESTARTS;
     let (stage, condition) =
         if is_failing { (Stage::Failing, "is failing") } else { (Stage::Starting, "is not ready") };
-    let reason = format!("{condition} on {}{}", crate::moves::node_name(state, next.node), because(next));
+    let reason = format!("{condition} on {}{}", crate::names::node_name(state, next.node), because(next));
     (next.status.phase != Phase::Complete).then_some((stage, reason))
 }

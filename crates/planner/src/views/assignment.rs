@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use stack_model::{AssignedTask, Assignment, Contents, DesiredState, NodeId, registry_of};
 
+use crate::networks;
 use crate::state::State;
-use crate::{inventory, networks};
+use crate::volumes::inventory;
 
 /// The complete desired state of `node`. A non-member gets an empty assignment with generation 0.
 #[must_use]

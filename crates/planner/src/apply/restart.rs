@@ -6,11 +6,11 @@ use std::sync::Arc;
 use stack_model::{RequestId, ServiceKey, StackName, Task};
 
 use crate::apply::{Applied, changed, restart_dependents, unchanged};
-use crate::reconciliation::check_replaceable;
+use crate::partners;
 use crate::rejected::Rejected;
-use crate::sidecars;
+use crate::rollout::{sidecars, verdict};
 use crate::state::{Service, State, Update, UpdateState};
-use crate::verdict;
+use crate::volumes::reconciliation::check_replaceable;
 
 /// Restarts services, skipping those that have had a new version since the revision `before`.
 pub(crate) fn restart(
@@ -23,7 +23,7 @@ pub(crate) fn restart(
     // The tasks of a sidecar are replaced only with those of its partner.
     let planned = |key: &ServiceKey| {
         let partner =
-            state.services.get(key).and_then(|service| sidecars::partner(state, key, &service.spec.container));
+            state.services.get(key).and_then(|service| partners::partner(state, key, &service.spec.container));
         partner.filter(|(_, partner)| !partner.removing).map_or(key, |(partner, _)| partner).clone()
     };
     let services = &services.iter().map(planned).collect::<BTreeSet<_>>();

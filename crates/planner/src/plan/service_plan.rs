@@ -4,15 +4,14 @@ use stack_model::node::PROTOCOL_0_3;
 use stack_model::{ServiceKey, Slot, Task, Timestamp};
 
 use crate::command::{Change, NewTask, Plan};
-use crate::drain::{self, Blocker};
-use crate::placing::{Placing, Successor};
-use crate::plan::Ids;
-use crate::rollout::{self, Candidate, Start};
-use crate::schedule::Scheduler;
+use crate::plan::placing::{Placing, Successor};
+use crate::plan::{Ids, rebalance, volume_steps};
+use crate::rollout::drain::{self, Blocker};
+use crate::rollout::{self, Candidate, Start, gates};
+use crate::schedule::{self, Scheduler};
 use crate::state::{Service, State, Unplaced};
 use crate::volumes::carrying::{self, Carriage};
-use crate::volumes::{location, writers};
-use crate::{gates, moves, rebalance};
+use crate::volumes::{location, moves, writers};
 
 /// The part of a plan that concerns one service.
 pub(crate) struct ServicePlan<'a, 'p> {
@@ -44,7 +43,7 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
         let has_gate = service.waits && !service.removing && !service.stopped;
         let gate = has_gate.then(|| gates::unmet(state, key, service)).flatten();
         let mut needs = rollout::needs(state, key, service, self.stable, gate.is_some(), now);
-        let held = moves::hold(state, service, &mut needs, key);
+        let held = volume_steps::hold(state, service, &mut needs, key);
         needs.wake_at.into_iter().for_each(|at| self.plan.wake(at));
         let is_settled = needs.is_settled() && held.is_empty() && gate.is_none();
         let (changes, version) = (&mut self.plan.changes, service.version);
@@ -162,7 +161,7 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
                 // The other replica may never recover, so this one moves without downtime instead. A task that only
                 // lacks its affinity waits: no surge is applied for it.
                 Some(Blocker { is_failing: true, .. })
-                    if drain::is_on_drained_node(self.state, task)
+                    if schedule::is_on_drained_node(self.state, task)
                         && rollout::can_overlap(self.state, self.key, version, task)
                         && self.state.controllers_support(PROTOCOL_0_3) =>
                 {
@@ -226,10 +225,10 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
                 let may_stay = !candidate.is_misplaced
                     || self.is_pinned(version, task)
                     || (location::is_displaced(self.state, version, task)
-                        && !drain::is_on_drained_node(self.state, task));
+                        && !schedule::is_on_drained_node(self.state, task));
                 // Its host restarts a task that crashes, but could not be given a new one.
                 let is_irreplaceable = self.is_pinned(version, task)
-                    && (candidate.is_misplaced || drain::is_on_drained_node(self.state, task));
+                    && (candidate.is_misplaced || schedule::is_on_drained_node(self.state, task));
                 if is_irreplaceable || (may_stay && task.status.ready) {
                     return false;
                 }

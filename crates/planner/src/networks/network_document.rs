@@ -6,9 +6,8 @@ use stack_model::{
     Placeholders, Readiness, ServiceKey, Task, TaskId,
 };
 
-use crate::encryption;
-use crate::guests::Guest;
-use crate::networks::published;
+use crate::networks::guests::Guest;
+use crate::networks::{encryption, published};
 use crate::state::State;
 
 fn endpoint_state(state: &State, task: &Task) -> EndpointState {

@@ -4,8 +4,8 @@ use stack_model::lifecycle::DependencyCondition;
 use stack_model::release::ReleaseOutcome;
 use stack_model::{FileKind, ServiceName, StackSpec};
 
-use crate::history::{Version, is_same_service};
 use crate::release::Release;
+use crate::release::history::{Version, is_same_service};
 use crate::state::Stack;
 
 /// Whether a service runs once for each version: a job, or a service whose completion another one awaits.

@@ -7,8 +7,10 @@ use stack_model::lifecycle::DependencyCondition;
 use stack_model::{Health, Milliseconds, Phase, ServiceKey, Slot, Task, Timestamp};
 
 use crate::command::{Change, Plan};
+use crate::rollout::{drain, gates};
 use crate::state::{Service, State};
-use crate::{drain, gates, moves, sidecars};
+use crate::volumes::moves;
+use crate::{partners, schedule};
 
 /// A dependency that takes longer holds up no task.
 const MAX_WAIT: Milliseconds = Milliseconds::from_seconds(300);
@@ -47,12 +49,12 @@ fn awaited_until(state: &State, key: &ServiceKey, planned: &BTreeSet<ServiceKey>
     let deadlines = dependencies(state, key).into_iter().filter_map(|(other, service, condition)| {
         let is_met = |task: &Task| state.is_up(task.node) && gates::has_reached(state, task, condition);
         // A sidecar starts with its partner.
-        let (starter, _) = sidecars::partner(state, other, &service.spec.container).unwrap_or((other, service));
+        let (starter, _) = partners::partner(state, other, &service.spec.container).unwrap_or((other, service));
         if service.removing || service.is_idle() || leads_to(state, starter, key) {
             return None;
         }
         if state.tasks_of(other).any(is_met) {
-            let is_leaving = |task: &Task| drain::is_on_drained_node(state, task);
+            let is_leaving = |task: &Task| schedule::is_on_drained_node(state, task);
             let moves = state.tasks_of(other).filter(|task| is_met(task)).map(|task| {
                 drain::move_of(state, task).filter(|_| is_leaving(task)).map(|moving| moving.since + MAX_PRE_COPY_WAIT)
             });

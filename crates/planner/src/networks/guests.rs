@@ -11,8 +11,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use stack_model::{AttachmentRequests, AttachmentResponse, Milliseconds, NodeId, ServiceKey, Timestamp, Wish};
 
-use crate::encryption;
-use crate::networks::{Network, settle_hosts, subnets, sweep};
+use crate::networks::{Network, encryption, settle_hosts, subnets, sweep};
 use crate::rejected::Rejected;
 use crate::state::State;
 

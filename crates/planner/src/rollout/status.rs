@@ -2,9 +2,9 @@
 
 use stack_model::{DesiredState, Phase, Readiness, ServiceKey, Slot};
 
+use crate::partners;
 use crate::rollout::{desired_slots, is_current};
 use crate::schedule::matches_constraints;
-use crate::sidecars;
 use crate::state::{Service, State, UpdateState};
 
 /// The task counts of a service.
@@ -71,7 +71,7 @@ pub(crate) fn status_of(state: &State, key: &ServiceKey, service: &Service) -> S
         // A sidecar ends with a partner that has completed. It has failed if it never ran.
         for task in state.tasks_in(key, *slot).filter(|task| service.is_sidecar() && is_current(service, task)) {
             let partner =
-                sidecars::partner_task(state, task).filter(|partner| partner.desired == DesiredState::Running);
+                partners::partner_task(state, task).filter(|partner| partner.desired == DesiredState::Running);
             if task.status.phase == Phase::Complete
                 && partner.is_some_and(|partner| partner.status.phase == Phase::Complete)
             {

@@ -6,32 +6,23 @@
 
 use std::collections::{BTreeMap, btree_map};
 
-use serde::{Deserialize, Serialize};
 use stack_model::spec::ServiceMode;
 use stack_model::{DesiredState, Milliseconds, NodeId, ServiceKey, Task, TaskId, Timestamp};
 
 use crate::command::{Change, NewTask, Plan};
-use crate::drain::is_on_drained_node;
-use crate::placing::Placing;
+use crate::networks::ports;
+use crate::plan::placing::Placing;
+use crate::rollout::task_moves::{TaskMove, successor};
 use crate::rollout::{desired_slots, is_current};
 use crate::schedule::balance::{Movable, balance};
+use crate::schedule::{self, affinity, is_on_drained_node};
 use crate::state::{Service, State, UpdateState};
-use crate::{affinity, schedule, volumes};
+use crate::volumes;
 
 /// The maximum number of moves of one request, which keeps its log entry small.
 pub const MAX_MOVES: usize = 10_000;
 /// How long the new task may take to become ready, including the pull of its image.
 const READY_TIMEOUT: Milliseconds = Milliseconds::from_seconds(600);
-
-/// The requested move of a task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TaskMove {
-    pub to: NodeId,
-    /// The revision of the request.
-    pub revision: u64,
-    /// How long the leader takes to notice a failed node. A task's readiness is certain only up to that long ago.
-    pub node_timeout: Milliseconds,
-}
 
 /// What a rebalance would do.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -77,7 +68,7 @@ fn obstacle(state: &State, key: &ServiceKey, service: &Service) -> Option<&'stat
         || state.tasks_of(key).any(has_anonymous_volumes)
     {
         Some("it has data on its hosts")
-    } else if !schedule::may_start_first(&service.spec) {
+    } else if !ports::may_start_first(&service.spec) {
         Some("it publishes a port in `mode: host`")
     } else if networks.any(|network| network.fixed.contains_key(key)) {
         Some("it has a static address")
@@ -118,21 +109,6 @@ pub(crate) fn begin(state: &mut State, moves: BTreeMap<TaskId, NodeId>, node_tim
         }
     }
     any
-}
-
-/// The task that the move has started.
-fn successor<'a>(state: &'a State, task: &Task, requested: TaskMove) -> Option<&'a Task> {
-    let mut tasks = state.tasks_in(&task.service, task.slot);
-    tasks.find(|other| other.revision > requested.revision && other.node == requested.to && !other.held)
-}
-
-/// Whether a move has both of its tasks in this slot. The rollout then leaves the slot alone.
-pub(crate) fn controls(state: &State, service: &Service, slot: &[&Task]) -> bool {
-    let is_moving = |task: &&Task| {
-        task.is_active()
-            && service.moves.get(&task.id).is_some_and(|requested| successor(state, task, *requested).is_some())
-    };
-    slot.iter().any(is_moving)
 }
 
 /// Advances the moves of a service. `is_settled` means that its rollout has nothing to do.

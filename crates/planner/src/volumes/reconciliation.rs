@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use stack_model::{NodeId, Phase, Readiness, ServiceKey, Slot, StackName, Task, TaskSpec, Timestamp};
 
 use crate::command::Command;
-use crate::moves::node_name;
+use crate::names::node_name;
 use crate::rejected::Rejected;
 use crate::state::{Service, State};
 use crate::volumes;

@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Phase, ServiceKey, ServiceSpec, Slot, Task, TaskSpec, Timestamp};
 
-use crate::drain::is_on_drained_node;
-use crate::reconciliation::is_same_spec;
-use crate::rollout::{self, Candidate, Needs, SlotState, desired_slots, is_current};
+use crate::rollout::{self, Candidate, Needs, SlotState, desired_slots, is_current, runs};
+use crate::schedule::{self, is_on_drained_node};
 use crate::state::{RolloutFlags, Service, State};
-use crate::{runs, schedule, volumes};
+use crate::volumes;
+use crate::volumes::reconciliation::is_same_spec;
 
 /// The number of rolled-back digests kept for each service.
 const MAX_ROLLED_BACK_DIGESTS: usize = 8;

@@ -8,11 +8,11 @@ use stack_model::job::{Concurrency, JobRun, JobSchedule, MissedFires, RunOutcome
 use stack_model::{DesiredState, Milliseconds, Phase, Readiness, ServiceKey, Slot, Task, Timestamp};
 
 use crate::command::{Change, Plan};
-use crate::jobs::has_succeeded;
+use crate::names::{because, located};
 use crate::rejected::Rejected;
+use crate::rollout::jobs::has_succeeded;
 use crate::rollout::{desired_slots, is_current};
 use crate::state::{Service, State};
-use crate::verdict::{because, located};
 
 /// The number of runs kept for each job.
 const MAX_RUNS: usize = 20;

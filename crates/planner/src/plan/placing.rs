@@ -6,11 +6,11 @@ use stack_model::{Availability, Node, NodeId, Phase, ServiceKey, Slot, Task};
 
 use crate::command::NewTask;
 use crate::plan::Ids;
-use crate::schedule::{Hints, Scheduler, TaskRequest, matches_constraints};
+use crate::schedule::{Hints, Scheduler, TaskRequest, affinity, matches_constraints};
 use crate::state::{Service, State};
 use crate::volumes::groups::{self, Member};
-use crate::volumes::{claims, location, writers};
-use crate::{affinity, moves, reconciliation, rollout, volumes};
+use crate::volumes::{self, claims, location, moves, reconciliation, writers};
+use crate::{names, rollout};
 
 /// The replacement for a task.
 pub(crate) enum Successor {
@@ -70,7 +70,7 @@ impl<'a> Placing<'a, '_, '_> {
             let only = bound.map(|anchor| anchor.node);
             return self.scheduler.choose(state, desired, Hints { only, avoid: &others, home: None }).map_err(|_| {
                 let place = |(volume, holders): &(_, BTreeSet<NodeId>)| {
-                    let names: Vec<String> = holders.iter().map(|node| moves::node_name(state, *node)).collect();
+                    let names: Vec<String> = holders.iter().map(|node| names::node_name(state, *node)).collect();
                     format!("volume `{volume}` is on {}", names.join(" and "))
                 };
                 format!(
@@ -91,7 +91,7 @@ impl<'a> Placing<'a, '_, '_> {
         if let Some((peer, node)) = self.node_of_group(&group, slot) {
             return self.scheduler.choose(state, desired, only(node)).map_err(|reason| {
                 let shares = |problem| {
-                    format!("it shares storage with `{peer}` on {}, which {problem}", moves::node_name(state, node))
+                    format!("it shares storage with `{peer}` on {}, which {problem}", names::node_name(state, node))
                 };
                 self.scheduler.problem(state, desired, node).map_or(reason, shares)
             });

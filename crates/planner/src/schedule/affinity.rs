@@ -2,12 +2,8 @@
 
 use stack_model::{NodeId, ServiceKey, ServiceName, Slot, Task};
 
+use crate::partners::sibling;
 use crate::state::{Service, State};
-
-/// Another service of the same stack.
-pub(crate) fn sibling(key: &ServiceKey, name: &ServiceName) -> ServiceKey {
-    ServiceKey { stack: key.stack.clone(), service: name.clone() }
-}
 
 /// Whether a task must leave its node. It follows a partner that runs elsewhere, but stays if the partner runs nowhere. Of two tasks
 /// that must be apart, the newer one leaves.

@@ -6,13 +6,12 @@ use serde::{Deserialize, Serialize};
 use stack_model::lifecycle::DependencyCondition;
 use stack_model::release::ReleaseOutcome;
 use stack_model::spec::RestartCondition;
-use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, ServiceName, Slot, Task, Timestamp};
+use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, ServiceName, Task, Timestamp};
 
-use crate::moves::node_name;
-use crate::rollout::is_current;
-use crate::stable;
+use crate::names::{because, located, node_name, task_name};
+use crate::rollout::status::{ServiceStatus, status_of};
+use crate::rollout::{is_current, stable};
 use crate::state::{Service, Stack, State, UpdateState};
-use crate::status::{ServiceStatus, status_of};
 
 /// The number of restarts after which a container that is not ready counts as crash-looping.
 pub(crate) const CRASH_LOOP_RESTARTS: u32 = 3;
@@ -237,24 +236,4 @@ fn waiting_reason(state: &State, key: &ServiceKey, service: &Service, status: &S
     } else {
         format!("{name}: {} of {} tasks are updated", status.updated, status.desired)
     }
-}
-
-/// The name that `stack ps` shows: `web.1`, or `web.NODE` for a global service.
-pub(crate) fn task_name(state: &State, task: &Task) -> String {
-    match task.slot {
-        Slot::Replica(number) => format!("{}.{number}", task.service.service),
-        Slot::Node(node) => format!("{}.{}", task.service.service, node_name(state, node)),
-    }
-}
-
-/// `web.1 on NODE`.
-#[must_use]
-pub fn located(state: &State, task: &Task) -> String {
-    format!("{} on {}", task_name(state, task), node_name(state, task.node))
-}
-
-/// The task's message as the end of a sentence.
-#[must_use]
-pub fn because(task: &Task) -> String {
-    task.status.message.as_ref().map(|message| format!(": {message}")).unwrap_or_default()
 }

@@ -2,8 +2,9 @@
 
 use stack_model::NodeId;
 
+use crate::images;
 use crate::state::State;
-use crate::{images, reconciliation, volumes};
+use crate::volumes::{self, reconciliation};
 
 /// The data that exists only on one node. A node can be removed without `--force` only if there is no such data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

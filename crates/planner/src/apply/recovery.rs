@@ -8,8 +8,8 @@ use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Milliseconds, NodeId, Timestamp};
 
 use crate::networks;
-use crate::reconciliation::Reconciliation;
 use crate::state::{ControllerMember, RETURN, State};
+use crate::volumes::reconciliation::Reconciliation;
 
 /// How long the remaining hosts have to report after a recovery. The lost controllers never report.
 const RECONNECT: Milliseconds = Milliseconds::from_seconds(15);

@@ -47,7 +47,7 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
     }
     for item in before.cluster_backups.diff(&after.cluster_backups) {
         if let DiffItem::Add(node, last) | DiffItem::Update { new: (node, last), .. } = item {
-            let node = crate::moves::node_name(after, *node);
+            let node = crate::names::node_name(after, *node);
             kinds.push(EventKind::ClusterBackup { node, problem: last.problem.clone() });
         }
     }
@@ -55,7 +55,7 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
         if let DiffItem::Update { old: (_, old), new: (volume, new) } = item
             && let Some(last) = new.backup.as_ref().filter(|_| old.backup != new.backup)
         {
-            let stack = crate::backups::schedule_of(after, volume).map(|(stack, _)| stack.spec.name.clone());
+            let stack = crate::volumes::backups::schedule_of(after, volume).map(|(stack, _)| stack.spec.name.clone());
             kinds.push(EventKind::Backup { volume: volume.clone(), stack, problem: last.problem.clone() });
         }
     }

@@ -11,12 +11,12 @@ use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::{StandbySpec, VolumeSpec};
 use stack_model::{Availability, Digest, Milliseconds, Node, NodeId, Readiness, Timestamp};
 
-use crate::moves::{self, node_name};
+use crate::names::node_name;
 use crate::rejected::Rejected;
+use crate::schedule;
 use crate::state::{RETURN, State};
 use crate::volumes::protection::{Declared, declared};
-use crate::volumes::{SUPERSEDED, Volume};
-use crate::{inventory, reconciliation, schedule, volumes};
+use crate::volumes::{self, SUPERSEDED, Volume, inventory, moves, reconciliation};
 
 /// A copy is overdue when it is this much older than three intervals.
 const GRACE: Milliseconds = Milliseconds::from_seconds(60);

@@ -4,54 +4,20 @@
 //! the partner, with the partner's rollout, canaries and rollback. The tasks of the sidecars are created with the partner's task, and
 //! `sidecar_tracking` keeps them and their services in step with it.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use stack_model::spec::{ContainerSpec, ServiceMode, ServiceSpec, StackSpec};
-use stack_model::{ServiceKey, ServiceName, Slot, Task, TaskSpec};
+use stack_model::spec::{ServiceMode, ServiceSpec, StackSpec};
+use stack_model::{ServiceKey, ServiceName, Slot, Task};
 
-use crate::affinity::sibling;
 use crate::command::{Change, Plan};
+use crate::partners::{partner, partner_name, partner_task, sibling};
 use crate::rejected::Rejected;
 use crate::rollout::{self, Needs};
 use crate::state::{Service, State};
 use crate::volumes::claims::Chosen;
-use crate::{drain, inventory, moves, networks};
-
-pub(crate) fn partner_name(container: &ContainerSpec) -> Option<&ServiceName> {
-    container.sidecar.as_ref().map(|sidecar| &sidecar.partner)
-}
-
-/// The partner of a sidecar. `None` for other services, and if the partner does not exist.
-#[must_use]
-pub fn partner<'a>(
-    state: &'a State,
-    key: &ServiceKey,
-    container: &ContainerSpec,
-) -> Option<(&'a ServiceKey, &'a Service)> {
-    state.services.get_key_value(&sibling(key, partner_name(container)?))
-}
-
-/// The task that a sidecar's task runs beside.
-#[must_use]
-pub fn partner_task<'a>(state: &'a State, task: &Task) -> Option<&'a Task> {
-    state.tasks.get(&task.spec.partner_task(task.id, &task.service.service)?)
-}
-
-/// A task, then those of its sidecars.
-pub(crate) fn with_sidecars<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a Task> {
-    std::iter::once(task).chain(task.spec.sidecar_tasks(task.id).filter_map(|id| state.tasks.get(&id)))
-}
-
-/// A service and its sidecars, each with its task specification.
-pub(crate) fn members<'a>(
-    key: &'a ServiceKey,
-    spec: &'a TaskSpec,
-) -> impl Iterator<Item = (Cow<'a, ServiceKey>, &'a TaskSpec)> {
-    let sidecars = spec.sidecars.iter().map(|(name, sidecar)| (Cow::Owned(sibling(key, name)), &**sidecar));
-    std::iter::once((Cow::Borrowed(key), spec)).chain(sidecars)
-}
+use crate::volumes::{inventory, moves};
+use crate::{networks, schedule};
 
 /// The sidecars of a service in a stack's specification.
 pub(crate) fn of<'a>(
@@ -183,7 +149,7 @@ pub(crate) fn plan(state: &State, key: &ServiceKey, service: &Service, plan: &mu
         let leaves = |task: &&Task| {
             !desired.contains(&task.slot)
                 || has_successor(task.slot)
-                || drain::is_on_drained_node(state, task)
+                || schedule::is_on_drained_node(state, task)
                 || moves::moving(state, key, service, task.slot).is_some()
         };
         rollout::retire(state, &ordinary.into_iter().filter(leaves).collect::<Vec<_>>(), &mut needs);

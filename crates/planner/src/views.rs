@@ -1,0 +1,6 @@
+//! Pure. What is derived from states for nodes and clients, and never stored.
+
+pub mod assignment;
+pub mod events;
+pub mod removal;
+pub mod watchers;
