@@ -7,8 +7,8 @@ use std::process::{Child, Stdio};
 
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
 use crate::storage::{deploy, host_of, must, other_worker, project, shell};
+use crate::{cluster, failover_cluster};
 
 /// Deploys `shop/db` with backups of `shop_rows`. Returns the volume's directory.
 fn deploy_with_backups(cluster: &NamespacedCluster, service_keys: &str, backup_keys: &str) -> PathBuf {
@@ -30,7 +30,7 @@ fn spawn(cluster: &NamespacedCluster, arguments: &[&str]) -> Child {
 
 #[test]
 fn after_runs_also_if_the_task_is_replaced_or_stackd_restarts() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     let hooks =
         "before: [{command: [sh, -c, 'touch /data/locked; sleep 9999']}], after: [{command: [rm, /data/locked]}]";
     let lock = deploy_with_backups(&cluster, "", hooks).join("locked");

@@ -9,9 +9,9 @@ use std::sync::mpsc;
 use stack_testenv::namespaced::{NamespacedCluster, TIMEOUT, text};
 
 use crate::clock::Clock;
-use crate::cluster;
 use crate::commands::on_ok;
 use crate::inventory::{database, rebuild, rows, waits_for_its_volume, write};
+use crate::{cluster, failover_cluster};
 
 const SERVICE: &str = r#"name: shop
 services:
@@ -51,7 +51,7 @@ fn python(path: &Path, statement: &str) {
 #[test]
 fn backups_of_a_new_volume_do_not_remove_those_of_a_lost_one() {
     let clock = Clock::new();
-    let cluster = cluster(1, 1, &["--stackd", &clock.stackd()]);
+    let cluster = failover_cluster(1, 1, &["--stackd", &clock.stackd()]);
     let backups = cluster.scratch().join("backups");
     let volumes = format!("volumes: {{rows: {{x-stack-backup: {{schedule: '@daily', keep: 1, to: {backups:?}}}}}}}\n");
     deploy(&cluster, &volumes);
@@ -102,7 +102,7 @@ fn serve_write_only(listener: &TcpListener, uploads: &mpsc::Sender<String>) {
 #[test]
 fn bucket_works_with_a_write_only_key_that_no_service_has() {
     let clock = Clock::new();
-    let cluster = cluster(1, 1, &["--stackd", &clock.stackd()]);
+    let cluster = failover_cluster(1, 1, &["--stackd", &clock.stackd()]);
     let [a, b, c, _] = cluster.host("node1").address.octets();
     let listener = TcpListener::bind((Ipv4Addr::new(a, b, c, 1), 0)).unwrap();
     let address = listener.local_addr().unwrap();
@@ -121,7 +121,7 @@ fn bucket_works_with_a_write_only_key_that_no_service_has() {
 #[test]
 fn a_host_that_is_down_does_not_prevent_the_backup_of_another() {
     let clock = Clock::new();
-    let cluster = cluster(3, 1, &["--stackd", &clock.stackd()]);
+    let cluster = failover_cluster(3, 1, &["--stackd", &clock.stackd()]);
     let backups = cluster.scratch().join("backups");
     let rest = format!(
         "    deploy: {{replicas: 2, placement: {{constraints: [node.role==worker], max_replicas_per_node: 1}}}}\n\
@@ -202,7 +202,7 @@ pub const IDENTITY: &str = "AGE-SECRET-KEY-19QKXFJUU4CWW5096WM3CGQLCA8CLRRWRH2YM
 
 #[test]
 fn a_destroyed_host_returns_with_its_rows_and_images_from_encrypted_backups() {
-    let cluster = cluster(1, 1, &[]);
+    let cluster = failover_cluster(1, 1, &[]);
     let (backups, identity) = (cluster.scratch().join("backups"), cluster.file("identity", IDENTITY));
     let deploy = |to: &Path, before: &str| {
         let hooks = format!("before: [{{command: [sh, -c, '{before}']}}], after: [{{command: [rm, -f, /data/dump]}}]");

@@ -9,9 +9,9 @@ use stack_testenv::namespaced::{NamespacedCluster, get, text};
 use stack_testenv::registry::Registry;
 use stack_testenv::root::busybox_tar;
 
-use crate::cluster;
 use crate::failures::gateway;
 use crate::forwarder::Forwarder;
+use crate::{cluster, failover_cluster};
 
 /// The files of an application that serves a page.
 struct Project<'a> {
@@ -82,7 +82,7 @@ fn builder(printed: &str) -> &str {
 
 #[test]
 fn unchanged_sources_are_not_rebuilt_without_the_build_host() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let project = Project::new(&cluster);
     let first = project.run(&["deploy"], true);
     let lost = builder(&first);

@@ -6,7 +6,7 @@ use std::process::{Output, Stdio};
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::{cluster, web};
+use crate::{cluster, failover_cluster, web};
 
 /// Runs `stack` on a host through its daemon's socket.
 pub fn on(cluster: &NamespacedCluster, host: &str, arguments: &[&str]) -> Output {
@@ -34,7 +34,7 @@ pub fn wipe(cluster: &NamespacedCluster, host: &str) {
 
 #[test]
 fn cluster_is_created_and_joined_manually() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     for host in ["node1", "node2", "node3"] {
         wipe(&cluster, host);
     }

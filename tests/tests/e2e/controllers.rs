@@ -7,7 +7,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, TIMEOUT, text};
 
-use crate::{cluster, disk, web};
+use crate::{disk, failover_cluster, web};
 
 pub fn leader(cluster: &NamespacedCluster) -> String {
     cluster.wait("leader", || {
@@ -27,7 +27,7 @@ fn inspect_node(cluster: &NamespacedCluster, node: &str) -> Value {
 
 #[test]
 fn every_acknowledged_write_survives_the_leader() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let first = leader(&cluster);
     let mut acknowledged: BTreeSet<String> = BTreeSet::new();
     let mut after_death = 0;
@@ -59,7 +59,7 @@ fn every_acknowledged_write_survives_the_leader() {
 
 #[test]
 fn containers_survive_the_loss_of_all_controllers_and_acknowledged_state_is_kept() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let file = cluster.file("shop.yml", &web(3, "one"));
     cluster.stack_ok(&["deploy", &file]);
     let before = cluster.wait_ready("shop/web", 3);
@@ -84,7 +84,7 @@ fn containers_survive_the_loss_of_all_controllers_and_acknowledged_state_is_kept
 
 #[test]
 fn full_disk_stops_only_the_controller_and_it_rejoins_when_space_is_freed() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     disk::give_small_disk(&cluster, "node2");
     let file = cluster.file("shop.yml", &web(3, "one"));
     cluster.stack_ok(&["deploy", &file]);
@@ -150,7 +150,7 @@ fn full_disk_stops_only_the_controller_and_it_rejoins_when_space_is_freed() {
 
 #[test]
 fn five_controllers_tolerate_two_failures_and_wait_for_a_quorum() {
-    let cluster = cluster(5, 5, &[]);
+    let cluster = failover_cluster(5, 5, &[]);
     let label = |name: &str| cluster.stack(&["node", "label", "node1", &format!("{name}=yes")]);
     let written = |name: &str| {
         cluster.wait("write", || {
@@ -188,7 +188,7 @@ fn five_controllers_tolerate_two_failures_and_wait_for_a_quorum() {
 
 #[test]
 fn controller_with_a_new_address_still_counts_toward_the_quorum() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let leads = leader(&cluster);
     let others: Vec<String> = cluster.hosts().into_iter().map(|host| host.name).filter(|name| *name != leads).collect();
     let (moves, dies) = (&others[0], &others[1]);
@@ -214,7 +214,7 @@ fn controller_with_a_new_address_still_counts_toward_the_quorum() {
 #[test]
 fn no_command_fails_while_a_controller_restarts_with_longer_timeouts() {
     // The second controller has no vote, so it neither leads nor is needed for a write.
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     cluster.stack_ok(&["node", "promote", "node2"]);
     cluster.wait("a second controller", || {
         let output = crate::commands::on(&cluster, "node2", &["node", "ls"]);

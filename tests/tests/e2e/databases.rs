@@ -7,8 +7,8 @@ use std::process::{Child, Command, Stdio};
 use stack_testenv::namespaced::{NamespacedCluster, get, text};
 
 use crate::backups::{IDENTITY, RECIPIENT};
-use crate::cluster;
 use crate::commands::on_ok;
+use crate::failover_cluster;
 use crate::inventory::rebuild;
 use crate::standby::{now, wait_for_standby};
 
@@ -87,7 +87,7 @@ fn home(cluster: &NamespacedCluster) -> String {
 #[test]
 fn a_database_keeps_every_acknowledged_row() {
     let archive = debian();
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     cluster.stack_ok(&["node", "label", "node3", "writer=yes"]);
     let path = archive.to_str().expect("UTF-8");
     cluster.stack_ok(&["image", "import", path, "pg:1"]);
@@ -158,7 +158,7 @@ fn database_with(rest: &str) -> String {
 #[test]
 fn a_database_under_load_continues_from_its_standby_copy() {
     let archive = debian();
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     cluster.stack_ok(&["node", "label", "node1", "writer=yes"]);
     cluster.stack_ok(&["image", "import", archive.to_str().expect("UTF-8"), "pg:1"]);
     let rest = r#"  load:
@@ -234,7 +234,7 @@ fn gateway(cluster: &NamespacedCluster) -> std::net::Ipv4Addr {
 fn a_site_returns_from_a_bucket_after_the_loss_of_all_hosts() {
     let archive = debian();
     let _ = stack_testenv::tool("bin/weed");
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     let _bucket = serve_bucket(&cluster);
     let endpoint = format!("http://{}:8333", gateway(&cluster));
     let (credentials, identity) = (cluster.file("bucket.txt", "key:secret\n"), cluster.file("key.txt", IDENTITY));

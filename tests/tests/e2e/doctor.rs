@@ -3,7 +3,7 @@
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
+use crate::failover_cluster;
 use crate::networks::on_host;
 
 /// Runs an nft command in a host's network namespace.
@@ -31,7 +31,7 @@ fn failures(view: &Value) -> Vec<String> {
 
 #[test]
 fn doctor_reports_traffic_blocked_by_a_firewall() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let examine = || {
         let output = cluster.stack(&["doctor", "--format", "json"]);
         let view: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output)));
@@ -93,7 +93,7 @@ fn doctor_reports_traffic_blocked_by_a_firewall() {
 
 #[test]
 fn unconverged_network_is_reported_with_its_reason() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     let file = cluster.file(
         "net.yml",
         r#"name: net

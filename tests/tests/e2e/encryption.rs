@@ -12,8 +12,8 @@ use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
 use crate::container::{addresses, asked, enter, pid};
+use crate::{cluster, failover_cluster};
 
 /// The marker to look for in captured traffic.
 const SECRET: &str = "the-launch-code-is-0000";
@@ -149,7 +149,7 @@ fn links(host: i64) -> String {
 
 #[test]
 fn encrypted_network_sends_no_plaintext_between_hosts() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     let host = daemon(&cluster, "node2");
     // Control case: the capture does see plaintext on an unencrypted network.
     let (clients, all) = deployed(&cluster, false, 2);

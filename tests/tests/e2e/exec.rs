@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, TIMEOUT, get, text};
 
-use crate::cluster;
+use crate::{cluster, failover_cluster};
 
 const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
 
@@ -339,7 +339,7 @@ fn cut_off(cluster: &NamespacedCluster) {
 
 #[test]
 fn operators_reach_every_task_through_every_controller() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let _ = cluster.file("password", "of the shop");
     let file = cluster.file("shop.yml", FILE);
     cluster.stack_ok(&["deploy", &file]);

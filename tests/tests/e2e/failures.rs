@@ -9,7 +9,7 @@ use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::forwarder::Forwarder;
-use crate::{cluster, disk};
+use crate::{cluster, disk, failover_cluster};
 
 fn stack_file(name: &str, image: &str, more: &str) -> String {
     format!(
@@ -170,7 +170,7 @@ fn full_disk_is_reported_and_recovers_when_space_is_freed() {
     let registry = stack_testenv::registry::Registry::start().expect("a registry");
     let forwarder = Forwarder::start(registry.address().parse().expect("an address"));
     let flag = format!("gateway:{}", forwarder.port);
-    let cluster = cluster(2, 1, &["--insecure-registry", &flag]);
+    let cluster = failover_cluster(2, 1, &["--insecure-registry", &flag]);
     let reference = format!("{}:{}/team/large:1", gateway(&cluster), forwarder.port);
     registry
         .put_image("team/large", "1", &stack_testenv::root::busybox_tar(), &serde_json::json!({}))
@@ -204,7 +204,7 @@ fn unused_images_are_collected_when_the_disk_fills() {
         "--set",
         "images.collect_unused_for=\"2s\"",
     ];
-    let cluster = cluster(1, 1, &flags);
+    let cluster = failover_cluster(1, 1, &flags);
     disk::give_small_disk(&cluster, "node1");
     let reference = |name: &str| format!("{}:{}/team/{name}:1", gateway(&cluster), forwarder.port);
     for (name, label) in [("kept", "1"), ("old", "2")] {

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use stack_testenv::namespaced::NamespacedCluster;
 
-use crate::cluster;
+use crate::failover_cluster;
 
 /// Prints the checksums of its secrets, the content of its config, their owners, and their file system.
 fn file(password: &str) -> String {
@@ -59,7 +59,7 @@ fn wait_for_lines(cluster: &NamespacedCluster, lines: &[&str]) {
 
 #[test]
 fn secret_is_visible_only_to_the_tasks_that_use_it() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let secret = cluster.file("password.txt", "correct-horse-battery");
     let shared = cluster.file("shared.txt", "by-hand-7391");
     let stack = cluster.file("files.yml", &file("password.txt"));

@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
+use crate::failover_cluster;
 
 pub fn docker(cluster: &NamespacedCluster, host: &str, arguments: &[&str]) -> Output {
     let mut command = stack_testenv::command("docker");
@@ -97,7 +97,7 @@ fn serve(cluster: &NamespacedCluster, host: &str, name: &str, more: &[&str]) -> 
 
 #[test]
 fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let create = ["network", "create", "-d", "overlay", "--attachable", "--subnet", "10.77.0.0/24"];
     // Only a controller can create it.
     let rejected = fails(&cluster, "node2", &[&create[..], &["shared"]].concat());

@@ -9,7 +9,7 @@ use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, get, text};
 
 use crate::container::asked;
-use crate::{cluster, web};
+use crate::{cluster, failover_cluster, web};
 
 fn task_on(cluster: &NamespacedCluster, service: &str, node: &str) -> Option<Value> {
     cluster.tasks(service).into_iter().find(|task| task["node"] == node)
@@ -17,7 +17,7 @@ fn task_on(cluster: &NamespacedCluster, service: &str, node: &str) -> Option<Val
 
 #[test]
 fn containers_outlive_their_daemon_and_their_exits_are_recorded() {
-    let cluster = cluster(1, 1, &[]);
+    let cluster = failover_cluster(1, 1, &[]);
     let once = r#"  once:
     image: busybox:test
     command: ["sh", "-c", "trap 'exit 7' TERM; echo waiting; while true; do sleep 0.1; done"]
@@ -63,7 +63,7 @@ fn containers_outlive_their_daemon_and_their_exits_are_recorded() {
 
 #[test]
 fn dead_hosts_tasks_are_rescheduled_and_not_duplicated_when_it_returns() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let file = cluster.file("shop.yml", &web(3, "one"));
     cluster.stack_ok(&["deploy", &file]);
     cluster.wait_ready("shop/web", 3);
@@ -103,7 +103,7 @@ fn containers_of(cluster: &NamespacedCluster, host: &str) -> usize {
 
 #[test]
 fn partition_moves_tasks_once_and_heals_without_duplicates_or_lost_writes() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let file = cluster.file("shop.yml", &web(3, "one"));
     cluster.stack_ok(&["deploy", &file]);
     let before = cluster.wait_ready("shop/web", 3);
@@ -137,7 +137,7 @@ fn partition_moves_tasks_once_and_heals_without_duplicates_or_lost_writes() {
 /// A host's address is not its identity: with a new address it is still the same member.
 #[test]
 fn a_host_that_is_renumbered_is_found_again() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let file = r#"name: moving
 services:
   web:
@@ -206,7 +206,7 @@ services:
 
 #[test]
 fn starting_daemon_never_claims_to_be_outside_its_cluster() {
-    let cluster = cluster(1, 1, &[]);
+    let cluster = failover_cluster(1, 1, &[]);
     let socket = cluster.host("node1").stackd_socket;
     std::thread::scope(|scope| {
         let restart = scope.spawn(|| cluster.dev(&["restart", "node1", "--daemon"]));

@@ -11,7 +11,7 @@ use stack_controller::identity::{CertificateAuthority, Subject, authority::new_k
 use stack_model::{NodeId, NodeRole};
 use stack_testenv::namespaced::{NamespacedCluster, programs, text};
 
-use crate::{cluster, web};
+use crate::{cluster, failover_cluster, web};
 
 /// A daemon outside any cluster, stopped on drop.
 struct LoneDaemon {
@@ -232,7 +232,7 @@ fn every_host_serves_metrics_to_operators() {
 
 #[test]
 fn host_with_a_cloned_disk_is_rejected_and_reported() {
-    let cluster = cluster(4, 3, &[]);
+    let cluster = failover_cluster(4, 3, &[]);
     let file = cluster.file("shop.yml", &web(4, "one"));
     cluster.stack_ok(&["deploy", &file]);
     cluster.wait_ready("shop/web", 4);
@@ -285,7 +285,7 @@ fn host_with_a_cloned_disk_is_rejected_and_reported() {
 
 #[test]
 fn removed_host_retries_with_backoff() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     // The host is down, so it is not notified.
     cluster.dev(&["kill", "node2"]);
     cluster.stack_ok(&["node", "rm", "node2", "--force"]);

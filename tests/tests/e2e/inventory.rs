@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
 use crate::commands::{on, on_ok};
 use crate::guests::docker;
+use crate::{cluster, failover_cluster};
 
 /// Like a database, it initializes an empty volume.
 pub fn database(version: &str, rest: &str) -> String {
@@ -58,7 +58,7 @@ fn move_to(cluster: &NamespacedCluster, node: &str) {
 
 #[test]
 fn work_newer_than_the_backup_survives_a_restore() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     cluster.stack_ok(&["node", "drain", "node1"]);
     let old = cluster.file("old.yml", &database("one", VOLUME));
     cluster.stack_ok(&["deploy", &old]);

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, TIMEOUT, text};
 
-use crate::cluster;
+use crate::{cluster, failover_cluster};
 
 /// A task that prints `lines` lines and keeps running.
 fn talker(lines: u32, width: usize, replicas: u32) -> String {
@@ -149,7 +149,7 @@ services:
 
 #[test]
 fn cluster_is_readable_without_a_quorum() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let file = cluster.file("talk.yml", &talker(3, 1, 3));
     cluster.stack_ok(&["deploy", &file]);
     wait_for_ends(&cluster, 3);

@@ -63,8 +63,15 @@ use std::io::Read as _;
 use stack_testenv::namespaced::{NamespacedCluster, Shape};
 use stack_testenv::root::busybox_tar_file;
 
-/// A cluster whose hosts have the image `busybox:test`.
+/// Hosts with the image `busybox:test`. Unless `flags` say otherwise, none is declared down because a busy machine has stalled it.
 fn cluster(nodes: u8, controllers: u8, flags: &[&str]) -> NamespacedCluster {
+    let has_timeout = flags.iter().any(|flag| flag.starts_with("node_timeout"));
+    let timeout: &[&str] = if has_timeout { &[] } else { &["--set", "node_timeout=60s"] };
+    failover_cluster(nodes, controllers, &[timeout, flags].concat())
+}
+
+/// Like [`cluster`], with the short timeout of production, for tests that wait for the detection of a failure.
+fn failover_cluster(nodes: u8, controllers: u8, flags: &[&str]) -> NamespacedCluster {
     let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
     let cluster = NamespacedCluster::up(&Shape { nodes, controllers, flags });
     let tar = busybox_tar_file(cluster.scratch());

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
+use crate::{cluster, failover_cluster};
 
 /// A cluster whose scratch directory is both the project and the home directory.
 struct Project(NamespacedCluster);
@@ -112,7 +112,7 @@ fn shipped_files_are_updated_around_the_data_of_the_container() {
 
 #[test]
 fn a_reader_of_100_megabytes_fails_over_and_a_writer_moves_with_its_data() {
-    let project = Project(cluster(3, 3, &[]));
+    let project = Project(failover_cluster(3, 3, &[]));
     project.write("site/page", "1", 0o644);
     let large = project.0.scratch().join("site/large");
     let mut random = fs::File::open("/dev/urandom").unwrap().take(100 << 20);

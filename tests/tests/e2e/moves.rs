@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::{cluster, noise};
+use crate::{failover_cluster, noise};
 
 const FILE: &str = r#"name: shop
 services:
@@ -65,7 +65,7 @@ fn wait_for_rest(cluster: &NamespacedCluster, large: &[u8]) -> String {
 
 #[test]
 fn a_volume_moves_with_its_task_whatever_is_killed() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     cluster.stack_ok(&["deploy", &cluster.file("shop.yml", FILE)]);
     let first = cluster.wait_ready("shop/db", 1)[0]["node"].as_str().expect("a node").to_owned();
     let large = noise(160 << 20);
@@ -124,7 +124,7 @@ fn a_move_continues_after_a_crash_at_each_step() {
         format!("#!/bin/sh\nSTACK_CRASH_POINTS={place} exec {programs}/stackd --shim {programs}/stack-shim \"$@\"\n");
     std::fs::write(&program, script).expect("written");
     std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("executable");
-    let cluster = cluster(3, 3, &["--stackd", program.to_str().expect("UTF-8")]);
+    let cluster = failover_cluster(3, 3, &["--stackd", program.to_str().expect("UTF-8")]);
     cluster.stack_ok(&["deploy", &cluster.file("shop.yml", FILE)]);
     let mut at = cluster.wait_ready("shop/db", 1)[0]["node"].as_str().expect("a node").to_owned();
     let large = noise(1 << 20);

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, get, text};
 
-use crate::cluster;
 use crate::container::{addresses, asked, inside, within};
+use crate::{cluster, failover_cluster};
 
 /// `web` on `front`, `hidden` on `back`, and a client of `front` on every host.
 fn file(replicas: u32, greeting: &str, order: &str) -> String {
@@ -318,7 +318,7 @@ fn ask_name(name: &str) -> Result<Vec<Ipv4Addr>, String> {
 
 #[test]
 fn stackd_restart_does_not_disrupt_traffic() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     let path = cluster.file("net.yml", &file(2, "one", "stop-first"));
     cluster.stack_ok(&["deploy", &path]);
     cluster.wait_ready("net/web", 2);

@@ -118,7 +118,7 @@ volumes: {data: }",
 
 #[test]
 fn a_move_whose_successor_fails_keeps_the_old_task_and_exits_with_an_error() {
-    let cluster = cluster(2, 1, &["--set", "node_timeout=60s"]);
+    let cluster = cluster(2, 1, &[]);
     cluster.stack_ok(&["node", "drain", "node2"]);
     let file = stack_file(
         &cluster,

@@ -6,7 +6,7 @@ use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::commands::{on, on_ok};
-use crate::{cluster, web};
+use crate::{failover_cluster, web};
 
 fn address(cluster: &NamespacedCluster, host: &str) -> String {
     format!("{}:4600", cluster.host(host).address)
@@ -31,7 +31,7 @@ fn on_soon(cluster: &NamespacedCluster, host: &str, arguments: &[&str]) -> Strin
 
 #[test]
 fn surviving_controller_recovers_and_the_others_rejoin_as_new() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let file = cluster.file("shop.yml", &web(3, "one"));
     cluster.stack_ok(&["deploy", &file]);
     let before = cluster.wait_ready("shop/web", 3);
@@ -88,7 +88,7 @@ fn surviving_controller_recovers_and_the_others_rejoin_as_new() {
 
 #[test]
 fn backup_restores_a_cluster_on_another_host_without_stopping_containers() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let file = cluster.file("shop.yml", &web(2, "one"));
     cluster.stack_ok(&["node", "label", "node2", "kept=yes"]);
     let secret = cluster.file("secret", "open-sesame");
@@ -141,7 +141,7 @@ fn backup_restores_a_cluster_on_another_host_without_stopping_containers() {
 
 #[test]
 fn backup_alone_restores_twenty_stacks_on_new_hosts() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let names: Vec<String> = (1..=20).map(|number| format!("app{number}")).collect();
     let service = "{image: 'busybox:test', command: sleep 100000, secrets: [key]}";
     let file = cluster.file("app.yml", &format!("services: {{web: {service}}}\nsecrets: {{key: {{file: key}}}}\n"));

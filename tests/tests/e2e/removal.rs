@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{cluster, web};
+use crate::{cluster, failover_cluster, web};
 
 /// Possible leftovers on the machine, as comparable strings. Those of other clusters are ignored.
 fn traces(name: &str, directory: &str) -> BTreeSet<String> {
@@ -48,7 +48,7 @@ fn links(record: &serde_json::Value) -> BTreeSet<String> {
 #[test]
 fn nothing_is_left_of_a_cluster() {
     let tables_before = lines_of("nft", &["list", "tables"]);
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let file = cluster.file("shop.yml", &web(3, "one"));
     cluster.stack_ok(&["deploy", &file]);
     cluster.dev(&["kill", "node3"]);

@@ -7,7 +7,7 @@ use serde_json::Value;
 use stack_model::Timestamp;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
+use crate::{cluster, failover_cluster};
 
 /// The service writes each number to the log first, and then to the rows.
 const FILE: &str = r#"name: shop
@@ -84,7 +84,7 @@ fn wait_for_volume(cluster: &NamespacedCluster, host: &str, prefix: &str) -> Str
 
 #[test]
 fn a_task_continues_from_its_standby_copy_and_the_old_host_keeps_its_data() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     cluster.stack_ok(&["deploy", &cluster.file("shop.yml", FILE)]);
     let first = home(&cluster);
     let standby = wait_for_standby(&cluster, "shop_rows", now());
@@ -134,7 +134,7 @@ fn a_task_continues_from_its_standby_copy_and_the_old_host_keeps_its_data() {
 
 #[test]
 fn an_empty_volume_does_not_overwrite_the_standby_copy_of_a_lost_one() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     cluster.stack_ok(&["deploy", &cluster.file("shop.yml", FILE)]);
     let first = home(&cluster);
     let written = wait_for_rows(&cluster, &first, 100);
@@ -155,7 +155,7 @@ fn an_empty_volume_does_not_overwrite_the_standby_copy_of_a_lost_one() {
 
 #[test]
 fn a_disk_snapshot_does_not_overwrite_a_newer_standby_copy() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     cluster.stack_ok(&["deploy", &cluster.file("shop.yml", FILE)]);
     let first = home(&cluster);
     wait_for_standby(&cluster, "shop_rows", now());

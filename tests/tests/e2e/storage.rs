@@ -6,9 +6,9 @@ use std::fs;
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
 use crate::guests::docker;
 use crate::inventory::rebuild;
+use crate::{cluster, failover_cluster};
 
 /// Each service is a name and its further keys. They run on workers.
 pub fn project(cluster: &NamespacedCluster, services: &[(&str, &str)]) -> String {
@@ -101,7 +101,7 @@ fn renames_keep_one_writer_and_say_how_to_carry_data_over() {
 
 #[test]
 fn a_group_with_all_kinds_of_volumes_is_placed_moved_and_drained_as_one() {
-    let cluster = cluster(3, 1, &["--set", "node_timeout=60s"]);
+    let cluster = cluster(3, 1, &[]);
     fs::create_dir(cluster.scratch().join("site")).unwrap();
     let _ = cluster.file("site/index.html", "shipped");
     let services = [
@@ -139,7 +139,7 @@ fn a_group_with_all_kinds_of_volumes_is_placed_moved_and_drained_as_one() {
 
 #[test]
 fn anonymous_volumes_follow_a_drain_and_are_kept_after_a_loss() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     deploy(&cluster, &[("db", "volumes: ['/data']")]);
     shell(&cluster, "shop/db", "echo precious >/data/rows");
     let first = host_of(&cluster, "shop/db");
@@ -174,7 +174,7 @@ fn anonymous_volumes_follow_a_drain_and_are_kept_after_a_loss() {
 
 #[test]
 fn a_replaced_copy_is_set_aside_and_a_kept_one_guards_its_host() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let services = [("db", "volumes: ['rows:/data']")];
     deploy(&cluster, &services);
     shell(&cluster, "shop/db", "echo good >/data/rows");
@@ -205,7 +205,7 @@ fn a_replaced_copy_is_set_aside_and_a_kept_one_guards_its_host() {
 
 #[test]
 fn a_restore_finds_written_files_and_completed_steps() {
-    let cluster = cluster(3, 1, &["--set", "node_timeout=60s"]);
+    let cluster = cluster(3, 1, &[]);
     let (backup, passphrase) =
         (cluster.scratch().join("cluster.age"), cluster.file("passphrase", "a passphrase for this test"));
     let backup = backup.to_str().unwrap();
@@ -237,7 +237,7 @@ fn a_restore_finds_written_files_and_completed_steps() {
 
 #[test]
 fn a_first_task_waits_for_a_volume_that_has_vanished_during_a_reboot() {
-    let cluster = cluster(2, 1, &["--set", "node_timeout=60s"]);
+    let cluster = cluster(2, 1, &[]);
     let services = [("db", "volumes: ['rows:/data']")];
     deploy(&cluster, &services);
     shell(&cluster, "shop/db", "echo saved >/data/rows");
@@ -352,7 +352,7 @@ fn the_options_of_a_volume_change_only_after_its_removal() {
 
 #[test]
 fn a_restored_cluster_finds_an_anonymous_volume_that_has_moved_while_its_service_was_stopped() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let services = [("db", "volumes: ['/data']")];
     let (backup, passphrase) =
         (cluster.scratch().join("cluster.age"), cluster.file("passphrase", "a passphrase for this test"));
@@ -381,7 +381,7 @@ fn a_restored_cluster_finds_an_anonymous_volume_that_has_moved_while_its_service
 
 #[test]
 fn a_volume_stays_in_use_and_protected_while_the_release_that_replaces_it_has_failed() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let deploy_with = |key: &str, step: &str| {
         let keys = format!("volumes: ['{key}:/data'], pre_start: [{{command: ['{step}']}}]");
         let (file, to) = (project(&cluster, &[("db", &keys)]), cluster.scratch().join("backups"));

@@ -5,14 +5,14 @@ use std::fs;
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
 use crate::standby::{now, wait_for_standby};
 use crate::storage::{deploy, host_of, must, other_worker, project, shell, wait_for_readiness, wait_for_volume};
+use crate::{cluster, failover_cluster};
 
 const APPEND: &str = "echo imported >>/data/rows";
 
 fn with_shipped_rows() -> NamespacedCluster {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     fs::create_dir(cluster.scratch().join("data")).unwrap();
     let _ = cluster.file("data/rows", "shipped\n");
     cluster
@@ -93,7 +93,7 @@ fn a_restore_does_not_turn_a_mounted_file_into_a_directory() {
 
 #[test]
 fn a_task_waits_if_its_host_returns_with_a_disk_from_before_its_start() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
     let host = host_of(&cluster, "shop/db");
     let record = cluster.host_directory(&host).join("state/volumes/shop_rows/volume.json");
@@ -123,7 +123,7 @@ fn a_path_does_not_get_the_data_of_another_with_the_same_volume_name() {
 
 #[test]
 fn a_restore_stops_no_service_for_nothing_and_keeps_the_standby_copy_of_its_volume() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let file = project(&cluster, &[("db", "volumes: ['rows:/data', 'renamed:/files']")]);
     let to = cluster.scratch().join("backups");
     let keys =

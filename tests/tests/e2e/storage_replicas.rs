@@ -4,11 +4,11 @@ use std::fs;
 
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
 use crate::standby::{now, wait_for_standby};
 use crate::storage::{
     deploy, follow, host_of, must, other_worker, project, shell, wait_for_readiness, wait_for_volume,
 };
+use crate::{cluster, failover_cluster};
 
 const WORKERS: [&str; 2] = ["node2", "node3"];
 const ON_WORKERS: &str = "constraints: [node.role == worker]";
@@ -94,7 +94,7 @@ fn a_single_replica_gets_a_restored_copy_and_those_of_former_replicas_stay() {
 #[test]
 fn a_copy_that_is_rolled_back_or_gone_is_reported_until_that_is_accepted() {
     for policy in [replicas(), global()] {
-        let cluster = cluster(3, 1, &[]);
+        let cluster = failover_cluster(3, 1, &[]);
         deploy_on_each_worker(&cluster, &policy);
         let volume = cluster.host_directory("node3").join("state/volumes/shop_rows");
         let snapshot = fs::read(volume.join("volume.json")).unwrap();
@@ -138,7 +138,7 @@ fn a_drain_fails_if_its_host_dies_before_an_anonymous_volume_has_moved() {
 
 #[test]
 fn the_first_task_waits_for_its_vanished_anonymous_volume() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     deploy(&cluster, &[("db", "volumes: ['/data']")]);
     shell(&cluster, "shop/db", "echo precious >/data/rows");
     let volume = wait_for_volume(&cluster, |volume| volume["only_on"][0] == "node2");
@@ -162,7 +162,7 @@ fn the_first_task_waits_for_its_vanished_anonymous_volume() {
 
 #[test]
 fn a_promotion_names_the_kept_copy_that_it_sets_aside() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     deploy_on_each_worker(&cluster, &format!("replicas: 2, placement: {{{ON_WORKERS}}}"));
     must(&cluster, &["node", "drain", "node3", "--wait"]);
     must(&cluster, &["node", "activate", "node3"]);
@@ -183,7 +183,7 @@ fn a_promotion_names_the_kept_copy_that_it_sets_aside() {
 
 #[test]
 fn volumes_with_placeholders_are_guarded_and_named_by_their_real_names() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let deploy_as = |prefix: &str| {
         let keys = |key: &str, policy: String| format!("volumes: ['{key}:/data'], deploy: {{{policy}}}");
         let file = project(&cluster, &[("db", &keys("rows", replicas())), ("cache", &keys("renamed", global()))]);

@@ -2,7 +2,7 @@
 
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
+use crate::failover_cluster;
 use crate::inventory::rebuild;
 use crate::storage::{must, shell};
 
@@ -56,7 +56,7 @@ fn wait_for_text(cluster: &NamespacedCluster, command: &[&str], expected: &str) 
 
 #[test]
 fn stacks_that_were_removed_and_deployed_again_keep_their_newer_tasks() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     for stack in ["shop", "store"] {
         deploy(&cluster, stack, "one", "{}");
     }
@@ -78,7 +78,7 @@ fn stacks_that_were_removed_and_deployed_again_keep_their_newer_tasks() {
 
 #[test]
 fn the_former_name_of_a_project_does_not_start_beside_it() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     deploy(&cluster, "shop", "one", "{name: rows}");
     restore_after(&cluster, || {
         must(&cluster, &["rm", "shop"]);
@@ -94,7 +94,7 @@ fn the_former_name_of_a_project_does_not_start_beside_it() {
 
 #[test]
 fn a_standby_copy_that_the_backup_does_not_know_is_reported() {
-    let (cluster, volume) = (cluster(3, 1, &[]), "{x-stack-standby: {every: 1s}}");
+    let (cluster, volume) = (failover_cluster(3, 1, &[]), "{x-stack-standby: {every: 1s}}");
     let mut home = String::new();
     restore_after(&cluster, || {
         deploy(&cluster, "shop", "one", volume);
@@ -114,7 +114,7 @@ fn a_standby_copy_that_the_backup_does_not_know_is_reported() {
 
 #[test]
 fn a_failed_release_does_not_return_to_the_version_of_the_backup() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     for stack in ["shop", "store"] {
         deploy(&cluster, stack, "one", "{}");
     }
@@ -147,7 +147,7 @@ fn a_failed_release_does_not_return_to_the_version_of_the_backup() {
 
 #[test]
 fn a_renamed_project_keeps_running_on_the_subnet_that_both_files_name() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     let with_subnet = |stack, version| {
         project(stack, version, "{}") + "networks: {default: {ipam: {config: [{subnet: 10.77.0.0/24}]}}}\n"
     };
@@ -165,7 +165,7 @@ fn a_renamed_project_keeps_running_on_the_subnet_that_both_files_name() {
 
 #[test]
 fn a_global_service_keeps_its_anonymous_volume_on_the_restoring_host_and_starts_on_a_new_disk() {
-    let cluster = cluster(1, 1, &[]);
+    let cluster = failover_cluster(1, 1, &[]);
     crate::storage::deploy(&cluster, &[("db", "volumes: [/data], deploy: {mode: global}")]);
     shell(&cluster, "shop/db", "touch /data/rows");
     crate::storage::wait_for_volume(&cluster, |_| true);

@@ -4,12 +4,12 @@ use std::fs;
 
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
 use crate::guests::docker;
 use crate::standby::{now, wait_for_standby};
 use crate::storage::{
     deploy, follow, host_of, must, other_worker, project, shell, wait_for_readiness, wait_for_volume,
 };
+use crate::{cluster, failover_cluster};
 
 fn with_docker(cluster: &NamespacedCluster, host: &str, line: &str) -> String {
     let output = docker(cluster, host, &line.split(' ').collect::<Vec<_>>());
@@ -55,7 +55,7 @@ fn an_automatic_rollback_names_the_volume_of_its_release() {
 
 #[test]
 fn stop_and_rm_name_the_host_that_may_still_run_a_task() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
     let host = host_of(&cluster, "shop/db");
     cluster.dev(&["partition", &host]);
@@ -73,7 +73,7 @@ fn stop_and_rm_name_the_host_that_may_still_run_a_task() {
 
 #[test]
 fn scale_deploy_and_drain_name_the_host_that_may_still_run_a_task() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     let (pinned, free) = ("volumes: ['rows:/data']", "deploy: {placement: {constraints: [node.role == manager]}}");
     deploy(&cluster, &[("db", pinned), ("queue", pinned), ("agent", "deploy: {mode: global}"), ("web", free)]);
     cluster.dev(&["partition", "node2"]);
@@ -126,7 +126,7 @@ fn a_move_fails_if_its_task_does_not_start_on_the_target() {
 
 #[test]
 fn a_promotion_and_a_restore_fail_if_no_task_can_start_with_the_data() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let file = project(&cluster, &[("db", "volumes: ['rows:/data']")]);
     let with_standby = fs::read_to_string(&file).unwrap().replace("rows: {}", "rows: {x-stack-standby: {every: 2s}}");
     fs::write(&file, with_standby).unwrap();
@@ -255,7 +255,7 @@ fn a_task_starts_on_a_full_volume_disk_and_status_names_one_that_cannot() {
 
 #[test]
 fn a_service_that_becomes_global_without_its_data_is_reported() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
     shell(&cluster, "shop/db", "echo precious >/data/rows");
     let host = host_of(&cluster, "shop/db");
@@ -310,7 +310,7 @@ fn the_run_of_a_job_fails_if_another_client_stops_it() {
 
 #[test]
 fn a_restore_warns_of_an_unready_task_while_another_volume_is_lost() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let app = "volumes: ['rows:/data'], command: [sh, -c, 'test ! -e /data/poison && touch /ready && exec sleep 9999'], \
         healthcheck: {test: [CMD, ls, /ready], interval: 200ms, timeout: 60s, retries: 500}";
     must(&cluster, &["node", "pause", "node3"]);
@@ -443,7 +443,7 @@ fn a_renamed_project_is_told_of_the_volumes_of_all_replicas() {
 
 #[test]
 fn the_removal_of_a_host_says_how_to_save_the_volume_of_a_global_service() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     let keys = "volumes: ['rows:/data'], deploy: {mode: global, placement: {constraints: [node.role == worker]}}";
     deploy(&cluster, &[("db", keys)]);
     shell(&cluster, "shop/db", "echo precious >/data/rows");

@@ -5,9 +5,9 @@ use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 use stack_testenv::registry::Registry;
 
-use crate::cluster;
 use crate::failures::gateway;
 use crate::forwarder::Forwarder;
+use crate::{cluster, failover_cluster};
 
 fn nodes(cluster: &NamespacedCluster, service: &str) -> Vec<String> {
     let running = |task: &&Value| task["ready"] == true;
@@ -52,7 +52,7 @@ services:
 
 #[test]
 fn update_keeps_data_and_replicas_and_a_typo_crashes_no_controller() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let file = |version: u32, command: &str| {
         let text = format!(
             r#"name: shop

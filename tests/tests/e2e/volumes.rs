@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
+use crate::{cluster, failover_cluster};
 
 /// A stack with one task that writes to a volume.
 fn store(cluster: &NamespacedCluster) -> String {
@@ -142,7 +142,7 @@ fn a_task_runs_while_the_client_of_a_backup_is_slow() {
 
 #[test]
 fn paused_task_resumes_however_a_backup_ends() {
-    let cluster = cluster(1, 1, &[]);
+    let cluster = failover_cluster(1, 1, &[]);
     // On tmpfs, the task is paused for the whole backup.
     crate::disk::give_tmpfs(&cluster, "node1", "256m");
     cluster.stack_ok(&["deploy", &counting(&cluster)]);
@@ -182,7 +182,7 @@ fn paused_task_resumes_however_a_backup_ends() {
 
 #[test]
 fn a_backup_brings_the_task_of_a_lost_host_back() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     cluster.stack_ok(&["deploy", &store(&cluster)]);
     let home = cluster.wait_ready("shop/db", 1)[0]["node"].as_str().expect("a node").to_owned();
     std::fs::write(data(&cluster, &home, "shop_rows").join("row"), "kept").expect("written");

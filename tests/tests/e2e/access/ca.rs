@@ -3,7 +3,7 @@
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use super::{Bearer, admin, eventually, idle, leader, list, task_ids, under_load};
-use crate::{cluster, identities};
+use crate::{cluster, failover_cluster, identities};
 
 fn wait_until_all_have_the_current_ca(cluster: &NamespacedCluster) {
     cluster.wait("the end of the rotation", || {
@@ -80,7 +80,7 @@ fn a_rotation_survives_kills_at_each_step_and_restarts_no_task() {
 
 #[test]
 fn hosts_that_were_off_during_two_rotations_return_by_themselves() {
-    let cluster = cluster(4, 3, &[]);
+    let cluster = failover_cluster(4, 3, &[]);
     for host in ["node3", "node4"] {
         cluster.dev(&["kill", host]);
     }

@@ -10,7 +10,7 @@ use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use super::{Bearer, admin, eventually, idle, leader, list, words};
 use crate::commands::{on, on_ok, wipe};
-use crate::{cluster, identities, web};
+use crate::{cluster, failover_cluster, identities, web};
 
 struct KillOnDrop(Child);
 
@@ -115,7 +115,7 @@ fn a_revocation_ends_streams_reaches_workers_and_is_audited() {
 
 #[test]
 fn join_tokens_expire_and_failed_joins_are_limited() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     wipe(&cluster, "node2");
     let address = format!("{}:4600", cluster.host("node1").address);
     let join = |token: &str| {

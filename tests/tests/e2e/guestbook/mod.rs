@@ -4,8 +4,8 @@ use std::process::Command;
 
 use stack_testenv::namespaced::{get, text};
 
-use crate::cluster;
 use crate::releases::under_load::Application;
+use crate::{cluster, failover_cluster};
 
 const IMAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/guestbook/compose.yaml");
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/guestbook");
@@ -68,7 +68,7 @@ fn the_rows_survive_a_kill_a_restart_and_a_redeploy() {
 #[test]
 fn releases_fail_only_requests_to_a_lost_host_or_a_bad_canary() {
     let archive = crate::databases::debian();
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     cluster.stack_ok(&["image", "import", archive.to_str().unwrap(), "debian:test"]);
     cluster.stack_ok(&["build", IMAGES]);
     assert!(Command::new("cp").args(["-r", EXAMPLE]).arg(cluster.scratch()).status().unwrap().success());

@@ -9,7 +9,7 @@ use serde_json::json;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use super::{NODES, curl, deploy_ok, self_signed, shop};
-use crate::cluster;
+use crate::{cluster, failover_cluster};
 
 struct Pebble<'a> {
     cluster: &'a NamespacedCluster,
@@ -195,7 +195,7 @@ fn a_certificate_is_renewed_before_it_expires() {
 
 #[test]
 fn a_leader_that_is_killed_at_any_step_costs_no_second_certificate() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let pebble = Pebble::start(&cluster, 86_400);
     let mut hosts = Vec::new();
     for (number, step) in (1..).zip(["/order-plz", "/authZ/", "/chalZ/", "/finalize-order/", "/certZ/"]) {

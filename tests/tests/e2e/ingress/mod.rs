@@ -8,8 +8,8 @@ use std::process::Command;
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::cluster;
 use crate::networks::on_host;
+use crate::{cluster, failover_cluster};
 
 /// A stack whose `web` answers `/` with its version, `/cgi-bin/env` with its request, and `/cgi-bin/slow` after a second. It exits
 /// at once when it is stopped, so it finishes no request by itself.
@@ -93,7 +93,7 @@ const ON_NODE2: &str = "{placement: {constraints: ['node.hostname == node2']}}";
 
 #[test]
 fn a_route_is_served_by_every_host_also_without_a_quorum() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let routes = [
         "{host: Shop.test, port: 8080, tls: internal}",
         "{host: www.shop.test, redirect: 'https://shop.test', tls: none}",
@@ -212,7 +212,7 @@ fn routes_that_cannot_work_are_rejected_and_secrets_are_served() {
 
 #[test]
 fn a_change_that_breaks_or_opens_a_route_is_not_silent() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     let file = |port: u16, admin: &str| {
         let rest = format!(
             "  admin: {{image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s, x-stack-ingress: [{admin}]}}"

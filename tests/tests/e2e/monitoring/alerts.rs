@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use super::{leader, restart_daemon, try_json};
-use crate::{cluster, disk};
+use crate::{disk, failover_cluster};
 
 /// The address at which the hosts reach the test.
 fn gateway(cluster: &NamespacedCluster) -> Ipv4Addr {
@@ -121,7 +121,7 @@ fn sleepers(version: u32) -> String {
 
 #[test]
 fn a_lost_host_with_20_tasks_is_one_message_and_one_resolution() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     run(&cluster, "alert set --delay 12s --disk-percent 100 --cluster-name größe");
     // It accepts connections and never responds.
     let _hanging = listen(&cluster, "hanging", "webhook");
@@ -192,7 +192,7 @@ volumes:
 
 #[test]
 fn faults_are_explained_silenced_and_resolved() {
-    let cluster = cluster(1, 1, &[]);
+    let cluster = failover_cluster(1, 1, &[]);
     disk::give_small_disk(&cluster, "node1");
     run(&cluster, &format!("deploy {}", cluster.file("shop.yml", FAULTS)));
     run(&cluster, "alert set --delay 2s");

@@ -7,7 +7,7 @@ use stack_api::{Client, routes};
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use super::restart_daemon;
-use crate::{cluster, ingress};
+use crate::{failover_cluster, ingress};
 
 const SHOP: &str = r#"name: shop
 services:
@@ -32,7 +32,7 @@ fn history(cluster: &NamespacedCluster, token: &str, seconds: u32) -> UsageHisto
 
 #[test]
 fn usage_outlives_its_service_and_the_daemon() {
-    let cluster = cluster(2, 1, &[]);
+    let cluster = failover_cluster(2, 1, &[]);
     cluster.stack_ok(&["deploy", &cluster.file("shop.yml", SHOP)]);
     let token = |name: &str| cluster.stack_ok(&["token", "create", name, "--role", "viewer", "--stack", name]);
     let (own, other) = (token("shop"), token("blog"));
@@ -64,7 +64,7 @@ fn usage_outlives_its_service_and_the_daemon() {
 
 #[test]
 fn events_survive_restarts_and_a_controller_gets_those_of_its_downtime() {
-    let cluster = cluster(3, 3, &[]);
+    let cluster = failover_cluster(3, 3, &[]);
     let socket = cluster.host("node3").stackd_socket.display().to_string();
     let wait_for_events = || {
         cluster.wait("each event once", || {

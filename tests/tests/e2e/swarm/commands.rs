@@ -5,8 +5,8 @@ use stack_testenv::namespaced::{self, NamespacedCluster};
 use stack_testenv::root::busybox_tar_file;
 
 use super::{Docker, ask, get, inspect, with_shop, write_shop};
-use crate::cluster;
 use crate::commands::{on_ok, wipe};
+use crate::{cluster, failover_cluster};
 
 /// No registry has these images, and the short monitor period keeps the tests fast.
 const CREATE: &str = "service create -q --no-resolve-image --init --update-monitor 100ms";
@@ -21,7 +21,7 @@ fn page(cluster: &NamespacedCluster, host: &str, path: &str) -> String {
 /// The steps of Docker's "Getting started with Swarm mode", with our image.
 #[test]
 fn the_swarm_tutorial_works() {
-    let cluster = cluster(3, 1, &[]);
+    let cluster = failover_cluster(3, 1, &[]);
     let [manager, first, second] = ["node1", "node2", "node3"].map(|host| {
         wipe(&cluster, host);
         Docker::on(&cluster, host)

@@ -134,7 +134,7 @@ fn write_shop(cluster: &NamespacedCluster) {
 
 /// A cluster that runs the stack `shop`.
 fn with_shop(nodes: u8, controllers: u8) -> NamespacedCluster {
-    let cluster = crate::cluster(nodes, controllers, &[]);
+    let cluster = crate::failover_cluster(nodes, controllers, &[]);
     write_shop(&cluster);
     cluster.stack_ok(&["deploy", "--detach", "-c", "shop.yml", "shop"]);
     cluster.wait_ready("shop/web", 2);

@@ -111,7 +111,7 @@ fn prometheus_finds_and_scrapes_services_tasks_and_nodes() {
 
 #[test]
 fn a_task_reaches_the_cluster_by_its_socket() {
-    let cluster = crate::cluster(1, 1, &[]);
+    let cluster = crate::failover_cluster(1, 1, &[]);
     let service = format!(
         "image: 'busybox:test', command: sleep 100000, volumes: [{}, '/var/run/docker.sock:/var/run/docker.sock']",
         mounts("new/docker")
