@@ -33,7 +33,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::network::encryption::KeyRing;
-use crate::network::standalone::Guests;
+use crate::network::standalone::StandaloneContainers;
 use crate::reconcile::Contact;
 use crate::reconcile::ledger::{Ledger, LedgerError, SharedLedger};
 use crate::reconcile::metrics::AgentMetrics;
@@ -105,11 +105,11 @@ pub struct SessionConfig {
     /// Receives updated controller addresses.
     pub keep_controllers: KeepControllers,
     /// The incarnation of this daemon.
-    pub life: Life,
+    pub incarnation: Life,
     /// Called when another host takes over this node's identity.
     pub rejection_handler: RejectionHandler,
     /// Records a rejected clone.
-    pub twin: CloneAddress,
+    pub clone_address: CloneAddress,
 }
 
 struct KnownControllers {
@@ -129,7 +129,7 @@ pub struct Session {
     files: Files,
     keys: KeyRing,
     metrics: AgentMetrics,
-    guests: Guests,
+    standalone: StandaloneContainers,
     /// False while the cluster rejects this host. Only one loop sends requests then.
     admitted: watch::Sender<bool>,
     /// When a leader first accepted this incarnation.
@@ -154,7 +154,7 @@ impl Session {
         files: Files,
         keys: KeyRing,
         metrics: AgentMetrics,
-        guests: Guests,
+        standalone: StandaloneContainers,
     ) -> Self {
         let known = Mutex::new(KnownControllers { controllers: config.controllers.clone(), current: None });
         Self {
@@ -168,7 +168,7 @@ impl Session {
             files,
             keys,
             metrics,
-            guests,
+            standalone,
             admitted: watch::Sender::new(true),
             known_since: OnceLock::new(),
             older_leader: Mutex::default(),
@@ -220,14 +220,14 @@ impl Session {
         let heartbeat = Arc::clone(&session);
         let assignment = Arc::clone(&session);
         let networks = Arc::clone(&session);
-        let guests = Arc::clone(&session);
+        let standalone = Arc::clone(&session);
         tokio::select! {
             () = stop.cancelled() => {}
             () = async { tokio::join!(
                 heartbeat.register_and_beat(),
                 assignment.watch_assignment(),
                 networks.watch_networks(),
-                guests.declare_guests(),
+                standalone.declare_standalone(),
                 session.send_reports(),
             ); } => {}
         }
@@ -244,8 +244,8 @@ impl Session {
             let mut description = self.config.description.clone();
             description.routes.clone_from(&routes.borrow_and_update());
             description.encryption = Some(self.keys.announced());
-            let (node, address, life) = (self.config.node, self.config.address, self.life());
-            let request = RegisterRequest { node, address, description, life };
+            let (node, address, incarnation) = (self.config.node, self.config.address, self.incarnation());
+            let request = RegisterRequest { node, address, description, life: incarnation };
             let registered: Result<RegisterResponse, _> =
                 self.call(routes::NODE_REGISTER, None::<&()>, Some(&request), CALL_TIMEOUT).await;
             match registered {
@@ -289,13 +289,13 @@ impl Session {
     }
 
     /// This daemon's incarnation, unless the leader is too old to understand it.
-    fn life(&self) -> Option<Life> {
+    fn incarnation(&self) -> Option<Life> {
         let older = *self.older_leader.lock();
         if older.is_some_and(|met| met.elapsed() < OLDER_LEADER) {
             return None;
         }
         let known_for = self.known_since.get().map_or(0, |since| since.elapsed().as_millis());
-        Some(Life { known_for: u64::try_from(known_for).unwrap_or(u64::MAX), ..self.config.life.clone() })
+        Some(Life { known_for: u64::try_from(known_for).unwrap_or(u64::MAX), ..self.config.incarnation.clone() })
     }
 
     /// An older leader rejects unknown fields. The request is then retried immediately without the incarnation.
@@ -323,7 +323,7 @@ impl Session {
         let mut backoff = Backoff::new(INITIAL_BACKOFF, every);
         loop {
             interval.tick().await;
-            let request = HeartbeatRequest { node: self.config.node, life: self.life() };
+            let request = HeartbeatRequest { node: self.config.node, life: self.incarnation() };
             let answer: Result<HeartbeatResponse, _> =
                 self.call(routes::NODE_HEARTBEAT, None::<&()>, Some(&request), HEARTBEAT_TIMEOUT).await;
             match answer {
@@ -335,7 +335,7 @@ impl Session {
                     backoff.reset();
                     self.keys.acknowledge(response.keys_in_force);
                     self.seat.send_if_modified(|seat| std::mem::replace(seat, response.seat) != response.seat);
-                    self.config.twin.set(response.twin);
+                    self.config.clone_address.set(response.twin);
                     self.learn(&response.controllers);
                     if with_older && request.life.is_some() {
                         return;
@@ -474,7 +474,7 @@ impl Session {
                 // off.
                 () = self.networks.acknowledged_after(applied) => continue,
             };
-            let news = match response {
+            let update = match response {
                 Ok(response) => response.news,
                 Err(error) => {
                     tracing::debug!(%error, "cannot watch the networks");
@@ -483,39 +483,43 @@ impl Session {
                 }
             };
             backoff.reset();
-            let Some(news) = news else { continue };
-            known = news.networks.clone();
-            self.networks.hear(&news.networks, news.documents, news.revision);
+            let Some(update) = update else { continue };
+            known = update.networks.clone();
+            self.networks.hear(&update.networks, update.documents, update.revision);
             let desired = self.networks.wanted();
             self.ledger.change(|ledger| ledger.set_networks(desired)).await;
             // Most changes take milliseconds: the next request then acknowledges them.
-            let done = in_force.wait_for(|state| state.revision >= news.revision);
+            let done = in_force.wait_for(|state| state.revision >= update.revision);
             let _ = tokio::time::timeout(MAX_BACKOFF, done).await;
         }
     }
 
     /// Declares the standalone containers on overlay networks, on every change and periodically, so that a lost or late
     /// request is soon corrected.
-    async fn declare_guests(&self) {
-        let life = rand::random();
-        let mut desired = self.guests.watch();
+    async fn declare_standalone(&self) {
+        let incarnation = rand::random();
+        let mut desired = self.standalone.watch();
         let mut backoff = BACKOFF;
         loop {
             self.until_admitted().await;
             let now = desired.borrow_and_update().clone();
             if now.is_known {
-                let request =
-                    GuestsRequest { node: self.config.node, life, sequence: now.sequence, guests: now.guests };
+                let request = GuestsRequest {
+                    node: self.config.node,
+                    life: incarnation,
+                    sequence: now.sequence,
+                    guests: now.standalone,
+                };
                 let response: Result<GuestsResponse, _> =
                     self.call(routes::NODE_GUESTS, None::<&()>, Some(&request), CALL_TIMEOUT).await;
                 match response {
                     Ok(response) => {
                         backoff.reset();
-                        self.guests.hear(now.sequence, response.guests);
+                        self.standalone.hear(now.sequence, response.guests);
                     }
                     Err(error) => {
                         tracing::debug!(%error, "could not report the standalone containers to the leader");
-                        self.guests.fail(stack_api::error::full_text(&error));
+                        self.standalone.fail(stack_api::error::full_text(&error));
                         tokio::time::sleep(backoff.next_delay()).await;
                         desired.mark_changed();
                     }

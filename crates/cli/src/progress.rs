@@ -65,7 +65,7 @@ pub fn ignore_updates(status: &mut StackStatus) {
 pub struct Progress {
     /// Whether the lines include the routine steps of tasks, which are noise in a log.
     shows_steps: bool,
-    said: Vec<(String, String)>,
+    printed: Vec<(String, String)>,
     converged_since: Option<Timestamp>,
     restarts: u32,
     rejected_since: Option<Timestamp>,
@@ -77,24 +77,24 @@ impl Progress {
     }
 
     /// The lines to print: one for each service whose summary changed since the last poll.
-    pub fn news(&mut self, status: &StackStatus) -> Vec<String> {
-        self.news_of(status, |_| true)
+    pub fn changed_lines(&mut self, status: &StackStatus) -> Vec<String> {
+        self.changed_lines_of(status, |_| true)
     }
 
-    /// Like [`Self::news`], for some of the services.
-    pub fn news_of(&mut self, status: &StackStatus, is_shown: impl Fn(&ServiceView) -> bool) -> Vec<String> {
-        let mut news = Vec::new();
+    /// Like [`Self::changed_lines`], for some of the services.
+    pub fn changed_lines_of(&mut self, status: &StackStatus, is_shown: impl Fn(&ServiceView) -> bool) -> Vec<String> {
+        let mut changed_lines = Vec::new();
         for service in status.services.iter().filter(|service| is_shown(service)) {
             let key = service.key.service.to_string();
             let text = summary(service, &status.tasks, self.shows_steps);
-            match self.said.iter_mut().find(|(message, _)| *message == key) {
+            match self.printed.iter_mut().find(|(message, _)| *message == key) {
                 Some((_, before)) if *before == text => continue,
                 Some((_, before)) => before.clone_from(&text),
-                None => self.said.push((key.clone(), text.clone())),
+                None => self.printed.push((key.clone(), text.clone())),
             }
-            news.push(format!("{key:<16} {text}"));
+            changed_lines.push(format!("{key:<16} {text}"));
         }
-        news
+        changed_lines
     }
 
     /// Decides whether to keep waiting. `stable` is how long everything must have been healthy; `now` is the caller's
@@ -265,7 +265,7 @@ pub(crate) mod tests {
             let (mut progress, mut status) = (Progress::new(is_terminal), job(2, 0, 0, None));
             let lines = [None, Some(CREATING), Some(STARTING), Some("no such user")].map(|message| {
                 status.tasks[0].message = message.map(str::to_owned);
-                progress.news(&status).len()
+                progress.changed_lines(&status).len()
             });
             assert_eq!(lines, expected);
         }
@@ -273,7 +273,10 @@ pub(crate) mod tests {
 
     #[test]
     fn a_job_is_waited_for_until_it_has_completed_or_failed() {
-        assert_eq!(Progress::default().news(&job(2, 0, 0, None)), ["job              2/3 completed, 1 running"]);
+        assert_eq!(
+            Progress::default().changed_lines(&job(2, 0, 0, None)),
+            ["job              2/3 completed, 1 running"]
+        );
         assert_eq!(evaluate(&job(2, 0, 0, None)), Outcome::Wait(None));
         assert_eq!(evaluate(&job(3, 0, 0, None)), Outcome::Done);
         assert!(matches!(evaluate(&job(2, 1, 0, None)), Outcome::Failed { .. }));

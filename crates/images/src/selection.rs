@@ -202,9 +202,9 @@ mod tests {
     fn image_stored_twice_is_not_ambiguous() {
         let mut records = records();
         let named = Digest::of(&[1]);
-        let mut twin = records.images[&named].clone();
-        twin.manifest = Digest::of(b"twin");
-        records.images.insert(twin.manifest.clone(), twin);
+        let mut duplicate = records.images[&named].clone();
+        duplicate.manifest = Digest::of(b"twin");
+        records.images.insert(duplicate.manifest.clone(), duplicate);
         assert_eq!(select(&records, &Digest::of(&[1, 1]).hex()[..12]).unwrap().manifest, named);
         assert_eq!(select(&records, Digest::of(&[1, 1]).as_str()).unwrap().manifest, named);
     }

@@ -117,9 +117,9 @@ impl LoopbackRelays {
             let port = match running.get(&at) {
                 Some(relay) => {
                     relay.backends.send_if_modified(|have| {
-                        let is_news = *have != backends;
+                        let is_changed = *have != backends;
                         have.clone_from(&backends);
-                        is_news
+                        is_changed
                     });
                     relay.port
                 }

@@ -18,7 +18,7 @@ use stack_model::release::ReleaseKind;
 use stack_model::{Contents, Slot, Task, TaskId};
 
 use crate::command::{Command, Entry};
-use crate::networks::{self, guests};
+use crate::networks::{self, standalone};
 use crate::rejected::Rejected;
 use crate::release::ReleaseOptions;
 use crate::rollout::{runs, stable};
@@ -137,7 +137,7 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
         }
         Command::RunJob { service } => runs::start(state, &service).map(|()| changed(state)),
         Command::AdmitOneOff { service, node, container } => {
-            guests::admit(state, &service, node, &container).map(|()| changed(state))
+            standalone::admit(state, &service, node, &container).map(|()| changed(state))
         }
         Command::UpdateFile { kind, name, id, content } => update_file(state, (kind, &name), id, content, &entry),
         Command::RemoveStack { stack } => {
@@ -233,8 +233,8 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             let is_changed = state.cluster_backups.insert(node, last.clone()) != Some(last);
             Ok(if is_changed { changed(state) } else { unchanged(state) })
         }
-        Command::DeclareGuests { node, said: message, guests } => {
-            let is_changed = guests::declare(state, node, message, &guests)?;
+        Command::DeclareStandalone { node, declaration: message, standalone } => {
+            let is_changed = standalone::declare(state, node, message, &standalone)?;
             Ok(if is_changed { changed(state) } else { unchanged(state) })
         }
         Command::PutNetwork { name, spec } => {

@@ -23,7 +23,7 @@ use crate::images::trust::TrustRule;
 use crate::images::{ImageTarget, NewManifest, RegistryToken};
 use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
-use crate::networks::guests::Said;
+use crate::networks::standalone::DeclarationId;
 use crate::release::ReleaseOptions;
 use crate::rollout::verdict::Verdict;
 use crate::state::{Unplaced, Update};
@@ -203,12 +203,15 @@ pub enum Command {
         last: crate::volumes::moves::LastBackup,
     },
     /// Declares the complete set of a host's standalone containers on overlay networks.
-    DeclareGuests {
+    #[serde(rename = "declare_guests")]
+    DeclareStandalone {
         node: NodeId,
         /// The declaration's sequence number.
-        said: Said,
+        #[serde(rename = "said")]
+        declaration: DeclarationId,
         /// The containers, by network.
-        guests: AttachmentRequests,
+        #[serde(rename = "guests")]
+        standalone: AttachmentRequests,
     },
     /// Creates or changes a network outside of any stack.
     PutNetwork { name: String, spec: NetworkSpec },
@@ -335,7 +338,7 @@ impl Command {
             Self::Report { .. } => "report",
             Self::AcknowledgeNetworks { .. } => "acknowledge_networks",
             Self::NoteClusterBackup { .. } => "note_cluster_backup",
-            Self::DeclareGuests { .. } => "declare_guests",
+            Self::DeclareStandalone { .. } => "declare_guests",
             Self::PutNetwork { .. } => "put_network",
             Self::RemoveNetwork { .. } => "remove_network",
             Self::ForgetVolume { .. } => "forget_volume",

@@ -103,7 +103,7 @@ pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
         | Command::Report { .. }
         | Command::AcknowledgeNetworks { .. }
         | Command::NoteClusterBackup { .. }
-        | Command::DeclareGuests { .. }
+        | Command::DeclareStandalone { .. }
         | Command::PutNetwork { .. }
         | Command::RemoveNetwork { .. }
         | Command::ForgetVolume { .. }

@@ -6,10 +6,10 @@
 
 pub(crate) mod adoption;
 pub(crate) mod encryption;
-pub(crate) mod guests;
 mod index;
 pub(crate) mod network_document;
 pub(crate) mod ports;
+pub(crate) mod standalone;
 pub(crate) mod subnets;
 
 use std::cmp::Reverse;
@@ -30,7 +30,7 @@ use stack_model::{AssignedNetwork, Node, NodeId, Readiness, ServiceKey, StackNam
 pub(crate) use self::index::NetworkIndex;
 use self::subnets::Demand;
 pub use self::subnets::address_pools;
-use crate::networks::guests::Guest;
+use crate::networks::standalone::StandaloneContainer;
 use crate::rejected::Rejected;
 use crate::shared_map::SharedMap;
 use crate::state::State;
@@ -63,11 +63,11 @@ pub struct Network {
     /// The attached tasks and their address offsets.
     pub tasks: OrdMap<TaskId, u32>,
     /// The attached standalone containers, by container id.
-    #[serde(default)]
-    pub guests: OrdMap<String, Guest>,
+    #[serde(default, rename = "guests")]
+    pub standalone: OrdMap<String, StandaloneContainer>,
     /// The one-off containers that may join it even if it is not attachable, by container id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub admissions: BTreeMap<String, crate::networks::guests::Admission>,
+    pub admissions: BTreeMap<String, crate::networks::standalone::Admission>,
     /// The offsets of the static addresses of single-task services.
     #[serde(default)]
     pub fixed: OrdMap<ServiceKey, u32>,
@@ -115,7 +115,7 @@ impl Network {
             .chain(self.tasks.values())
             .chain(self.fixed.values())
             .copied()
-            .chain(self.guests.values().map(|guest| guest.number))
+            .chain(self.standalone.values().map(|member| member.number))
             .collect();
     }
 
@@ -349,8 +349,11 @@ fn put(
         if !present.tasks.is_empty() {
             return Err(Rejected::NetworkInUse { network: name.to_owned(), tasks: present.tasks.len() });
         }
-        if !present.guests.is_empty() {
-            return Err(Rejected::NetworkHasGuests { network: name.to_owned(), guests: present.guests.len() });
+        if !present.standalone.is_empty() {
+            return Err(Rejected::NetworkHasStandalone {
+                network: name.to_owned(),
+                standalone: present.standalone.len(),
+            });
         }
     }
     let others = || networks.iter().filter(|(other, _)| *other != name);
@@ -405,7 +408,7 @@ fn put(
         hosts: OrdMap::new(),
         services: OrdMap::new(),
         tasks: OrdMap::new(),
-        guests: OrdMap::new(),
+        standalone: OrdMap::new(),
         admissions: Default::default(),
         fixed: OrdMap::new(),
         last: 0,
@@ -585,7 +588,7 @@ pub(crate) fn settle_hosts(state: &mut State, name: &str) {
         state.nodes.values().filter(may).map(|node| node.id).collect()
     } else {
         let of_tasks = network.tasks.keys().filter_map(|task| state.tasks.get(task)).map(|task| task.node);
-        of_tasks.chain(network.guests.values().map(|guest| guest.node)).collect()
+        of_tasks.chain(network.standalone.values().map(|member| member.node)).collect()
     };
     let present: BTreeSet<NodeId> = network.hosts.keys().copied().collect();
     if desired == present {
@@ -685,7 +688,7 @@ pub(crate) fn sweep(state: &mut State) {
             .any(|spec| spec.networks.contains_key(name))
     };
     let is_empty = |name: &&Arc<str>| {
-        let network = state.networks.get(&***name).filter(|network| network.guests.is_empty());
+        let network = state.networks.get(&***name).filter(|network| network.standalone.is_empty());
         network.and_then(|network| network.stack.as_ref()).is_some_and(|owner| !is_needed(name, owner))
     };
     let mut gone: BTreeSet<String> =
@@ -737,8 +740,8 @@ pub(crate) fn remove_standalone(state: &mut State, name: &str) -> Result<(), Rej
     if !network.tasks.is_empty() || !network.services.is_empty() {
         return Err(Rejected::NetworkInUse { network: name.to_owned(), tasks: network.tasks.len() });
     }
-    if !network.guests.is_empty() {
-        return Err(Rejected::NetworkHasGuests { network: name.to_owned(), guests: network.guests.len() });
+    if !network.standalone.is_empty() {
+        return Err(Rejected::NetworkHasStandalone { network: name.to_owned(), standalone: network.standalone.len() });
     }
     remove(state, name);
     Ok(())

@@ -50,7 +50,7 @@ impl Command {
             | Self::SetReadiness { nodes: _ }
             | Self::RemoveNode { id: _, force: _ }
             | Self::AcknowledgeNetworks { node: _, revision: _ }
-            | Self::DeclareGuests { node: _, said: _, guests: _ }
+            | Self::DeclareStandalone { node: _, declaration: _, standalone: _ }
             | Self::PutNetwork { name: _, spec: _ }
             | Self::RemoveNetwork { name: _ }
             | Self::CreateFile { kind: _, name: _, labels: _, id: _, content: _ }

@@ -129,8 +129,13 @@ pub enum Rejected {
     #[error("network `{network}` is in use by tasks ({tasks}): remove them before you change its subnets or remove it")]
     NetworkInUse { network: String, tasks: usize },
     /// Standalone containers are attached to the network.
-    #[error("network `{network}` has active endpoints: {guests} standalone containers; remove them first")]
-    NetworkHasGuests { network: String, guests: usize },
+    #[error("network `{network}` has active endpoints: {standalone} standalone containers; remove them first")]
+    #[serde(rename = "network_has_guests")]
+    NetworkHasStandalone {
+        network: String,
+        #[serde(rename = "guests")]
+        standalone: usize,
+    },
     /// The requested subnet overlaps another one.
     #[error("network `{network}`: subnet {subnet} overlaps {whose}: choose another")]
     SubnetTaken {

@@ -585,8 +585,8 @@ fn check_rollout(
         return false;
     }
     let node = state.nodes.get(&first.node).map_or_else(|| first.node.short(), |node| node.name.clone());
-    let said = first.status.message.as_ref().or(first.status.last_end.as_ref());
-    let message = match (said, first.status.exit_code) {
+    let detail = first.status.message.as_ref().or(first.status.last_end.as_ref());
+    let message = match (detail, first.status.exit_code) {
         (Some(message), _) => message.clone(),
         (None, Some(code)) => format!("exit code {code}"),
         (None, None) => first.status.phase.to_string(),

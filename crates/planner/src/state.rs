@@ -22,7 +22,7 @@ use crate::content_references::References;
 use crate::dedup::Results;
 use crate::images::Images;
 use crate::ingress::Ingress;
-use crate::networks::guests::Said;
+use crate::networks::standalone::DeclarationId;
 use crate::networks::{Network, NetworkIndex};
 use crate::release::history::Version;
 use crate::rollout::runs::Runs;
@@ -71,7 +71,7 @@ pub struct State {
     /// Manually created configs, by name.
     pub configs: OrdMap<String, StoredFile>,
     /// The incarnation and sequence number of each host's latest declaration of standalone containers.
-    pub said: OrdMap<NodeId, Said>,
+    pub declarations: OrdMap<NodeId, DeclarationId>,
     /// The copies of each volume, by full name. Like the volumes, these records outlive their stack.
     pub volumes: OrdMap<String, Volume>,
     /// The volumes that each node has reported, by name.

@@ -22,7 +22,7 @@ use crate::dedup::Results;
 use crate::images::Images;
 use crate::ingress::Ingress;
 use crate::networks::Network;
-use crate::networks::guests::Said;
+use crate::networks::standalone::DeclarationId;
 use crate::state::{ControllerMember, Service, Stack, State, StoredFile};
 use crate::volumes::Volume;
 use crate::volumes::inventory::ReportedCopy;
@@ -61,8 +61,8 @@ pub(crate) struct StoredState {
     secrets: OrdMap<String, StoredFile>,
     #[serde(default)]
     configs: OrdMap<String, StoredFile>,
-    #[serde(default)]
-    said: OrdMap<NodeId, Said>,
+    #[serde(default, rename = "said")]
+    declarations: OrdMap<NodeId, DeclarationId>,
     #[serde(default)]
     volumes: OrdMap<String, Volume>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
@@ -121,7 +121,7 @@ impl TryFrom<StoredState> for State {
             contents: stored.contents,
             secrets: stored.secrets,
             configs: stored.configs,
-            said: stored.said,
+            declarations: stored.declarations,
             volumes: stored.volumes,
             inventories: stored.inventories,
             inventory_times: stored.inventory_times,
@@ -176,7 +176,7 @@ impl From<State> for StoredState {
             contents: state.contents,
             secrets: state.secrets,
             configs: state.configs,
-            said: state.said,
+            declarations: state.declarations,
             volumes: state.volumes,
             inventories: state.inventories,
             inventory_times: state.inventory_times,

@@ -146,8 +146,8 @@ impl FilesystemContext {
         let length = unsafe { libc::read(self.0.as_raw_fd(), message.as_mut_ptr().cast(), message.len()) };
         match usize::try_from(length) {
             Ok(length) if length > 2 => {
-                let said = String::from_utf8_lossy(&message[2..length]).trim().to_owned();
-                io::Error::new(error.kind(), format!("{error} ({said})"))
+                let detail = String::from_utf8_lossy(&message[2..length]).trim().to_owned();
+                io::Error::new(error.kind(), format!("{error} ({detail})"))
             }
             _ => io::Error::from_raw_os_error(error.raw_os_error().unwrap_or(libc::EIO)),
         }

@@ -68,7 +68,7 @@ pub struct Served {
     /// The cluster's registry on this host.
     pub images: stack_registry::Registry,
     /// Detects another host with the same identity.
-    pub twin: CloneAddress,
+    pub clone_address: CloneAddress,
     /// Resource usage of this host's tasks.
     pub usage: Usage,
     /// The volumes of relative mounts.
@@ -102,7 +102,7 @@ impl Daemon {
             backup_failure: self.backup_failure.subscribe(),
             state_directory: self.configuration.state_directory.clone(),
             tunnels: Arc::clone(&served.tunnels),
-            twin: served.twin.clone(),
+            clone_address: served.clone_address.clone(),
         };
         let images = controller.map(|controller| ClusterImages {
             controller: Arc::clone(controller),

@@ -14,7 +14,7 @@ use axum::Router;
 use prometheus_client::registry::Registry;
 use stack_agent::ingress::Ingress;
 use stack_agent::network::encryption::KeyRing;
-use stack_agent::network::standalone::Guests;
+use stack_agent::network::standalone::StandaloneContainers;
 use stack_agent::reconcile::ledger::{Ledger, SharedLedger};
 use stack_agent::reconcile::metrics::AgentMetrics;
 use stack_agent::reconcile::{Contact, Reconciler};
@@ -395,8 +395,8 @@ impl Daemon {
 
     /// Makes this host a member: it listens for other hosts, and runs an agent and, if it has that role, a controller.
     pub async fn become_member(self: &Arc<Self>, identity: NodeIdentity, listener: TcpListener) -> Result<(), Failure> {
-        let life = self.begin_incarnation(&identity)?;
-        self.begin_as(identity, life, listener).await
+        let incarnation = self.begin_incarnation(&identity)?;
+        self.begin_as(identity, incarnation, listener).await
     }
 
     /// Binds the cluster port, so that connections queue instead of being refused.
@@ -409,7 +409,7 @@ impl Daemon {
     pub async fn begin_as(
         self: &Arc<Self>,
         identity: NodeIdentity,
-        life: Life,
+        incarnation: Life,
         listener: TcpListener,
     ) -> Result<(), Failure> {
         let node = identity.node;
@@ -463,7 +463,7 @@ impl Daemon {
             loaded: loaded.clone(),
             builds: Builds::new(&self.builder, loaded.clone()),
             images: images.clone(),
-            twin: CloneAddress::default(),
+            clone_address: CloneAddress::default(),
             usage: usage.clone(),
             relative: relative.clone(),
         };
@@ -489,7 +489,7 @@ impl Daemon {
             tracing::error!(reason, "could not start this host's controller; retrying");
         }
         self.serve_member(&served, controller.as_ref());
-        let (router, twin) = (self.drain.wrap(served.network.router()), served.twin.clone());
+        let (router, clone_address) = (self.drain.wrap(served.network.router()), served.clone_address.clone());
         let keeping = (controller.clone(), controller_failure.clone());
         *self.member.lock().await = Some(Member {
             loaded: loaded.clone(),
@@ -510,7 +510,7 @@ impl Daemon {
                 let _ = fatal.send(chain(&error)).await;
             }
         });
-        let start = (life, twin, loaded, ingress, usage);
+        let start = (incarnation, clone_address, loaded, ingress, usage);
         self.start_agent(&identity, &credentials, agent_metrics, ledger, networks, tunnels, relative, start).await?;
         let directory = self.configuration.state_directory.clone();
         self.member_tasks.spawn(renewal::keep_renewed(Arc::clone(&credentials), directory, self.member_tasks.token()));
@@ -529,7 +529,7 @@ impl Daemon {
         networks: Networks,
         tunnels: Arc<Tunnels>,
         relative: stack_agent::RelativeVolumes,
-        (life, twin, loaded, ingress, usage): (Life, CloneAddress, Loaded, Ingress, Usage),
+        (incarnation, clone_address, loaded, ingress, usage): (Life, CloneAddress, Loaded, Ingress, Usage),
     ) -> Result<(), Failure> {
         let node = identity.node;
         let files = Files::new(&self.configuration.run_directory);
@@ -550,7 +550,7 @@ impl Daemon {
             found_routes,
             self.member_tasks.token(),
         ));
-        let address = life.address;
+        let address = incarnation.address;
         match self.engine.overlay().mtu_of(address.ip()).await {
             Ok(mtu) => description.mtu = mtu,
             Err(error) => tracing::warn!(error = %chain(&error), "could not determine the path MTU between hosts"),
@@ -625,13 +625,13 @@ impl Daemon {
                     tracing::warn!(error = %chain(&error), "could not save the controller addresses");
                 }
             }),
-            life,
+            incarnation,
             rejection_handler: self.rejection_handler(),
-            twin,
+            clone_address,
         };
-        let guests = Guests::new(networks.clone());
-        guests.begin_with(self.engine.networking().standalone_containers());
-        self.engine.networking().apply_overlay(Arc::new(guests.clone()));
+        let standalone = StandaloneContainers::new(networks.clone());
+        standalone.begin_with(self.engine.networking().standalone_containers());
+        self.engine.networking().apply_overlay(Arc::new(standalone.clone()));
         let session = Session::new(
             config,
             ledger,
@@ -642,7 +642,7 @@ impl Daemon {
             files,
             keys,
             metrics,
-            guests,
+            standalone,
         );
         let session = Arc::new(session);
         self.member_tasks.spawn(ingress.run(node, Arc::clone(&session), networks, self.member_tasks.token()));

@@ -42,11 +42,11 @@ async fn other_state(daemon: &Weak<Daemon>, last: &Weak<State>) -> Option<Arc<St
                 daemon.controller().await.map(|controller| controller.store().watch()),
             )
         };
-        let news = async {
+        let update = async {
             states?.wait_for(|state| Arc::as_ptr(state) != last.as_ptr()).await.ok().map(|state| Arc::clone(&state))
         };
         tokio::select! {
-            Some(state) = news => return Some(state),
+            Some(state) = update => return Some(state),
             changed = changes.changed() => changed.ok()?,
         }
     }

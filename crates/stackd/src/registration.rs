@@ -42,11 +42,11 @@ impl Daemon {
         let address = self
             .address(identity)
             .ok_or("cannot determine the address at which other hosts reach this one: set `advertise`")?;
-        let (life, kept) = incarnation::begin(&self.configuration.state_directory, address);
+        let (incarnation, kept) = incarnation::begin(&self.configuration.state_directory, address);
         if let Err(error) = kept {
             tracing::warn!(error = stack_faults::full_text(&error), "could not save the incarnation id of this daemon");
         }
-        Ok(life)
+        Ok(incarnation)
     }
 
     /// Registers as a member, unless another host is using this identity.
@@ -55,9 +55,9 @@ impl Daemon {
     /// See [`Daemon::become_member`].
     pub async fn register_member(self: &Arc<Self>, identity: NodeIdentity) -> Result<(), Failure> {
         let listener = self.listen().await?;
-        let life = self.begin_incarnation(&identity)?;
-        let Claim::Refused(reason) = incarnation::claim(&identity, &life).await else {
-            self.begin_as(identity, life, listener).await?;
+        let incarnation = self.begin_incarnation(&identity)?;
+        let Claim::Refused(reason) = incarnation::claim(&identity, &incarnation).await else {
+            self.begin_as(identity, incarnation, listener).await?;
             self.settle();
             return Ok(());
         };
@@ -72,18 +72,18 @@ impl Daemon {
             let stop = daemon.member_tasks.token();
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = daemon.ask_again(identity, life) => {}
+                () = daemon.ask_again(identity, incarnation) => {}
             }
         });
         Ok(())
     }
 
-    async fn ask_again(self: Arc<Self>, identity: NodeIdentity, life: Life) {
+    async fn ask_again(self: Arc<Self>, identity: NodeIdentity, incarnation: Life) {
         let mut backoff = Backoff::new(FIRST_PAUSE, MAX_BACKOFF);
         loop {
             tokio::time::sleep(backoff.next_delay()).await;
             // Do not treat a missing response as permission, because the other host may be the cause.
-            match incarnation::claim(&identity, &life).await {
+            match incarnation::claim(&identity, &incarnation).await {
                 Claim::Admitted => break,
                 Claim::Refused(reason) => {
                     self.standing.send_replace(Registration::Refused(reason));
@@ -93,7 +93,7 @@ impl Daemon {
         }
         tracing::info!("the cluster has now accepted this host");
         let begun = match self.listen().await {
-            Ok(listener) => self.begin_as(identity, life, listener).await,
+            Ok(listener) => self.begin_as(identity, incarnation, listener).await,
             Err(error) => Err(error),
         };
         match begun {

@@ -220,7 +220,7 @@ impl FakeHost {
             of_slot().filter_map(|(_, other)| other.anonymous.as_ref()).filter(|name| !claim.stale.contains_key(*name));
         let found =
             claim.anonymous.get(KEPT_PATH).into_iter().chain(previous).find(|name| self.volumes.contains_key(*name));
-        let found = found.filter(|_| of_slot().all(|(other, _)| self.life(*other).is_none()));
+        let found = found.filter(|_| of_slot().all(|(other, _)| self.incarnation(*other).is_none()));
         found.cloned().unwrap_or_else(|| format!("t{}.own_data", task.bits()))
     }
 
@@ -275,7 +275,7 @@ impl FakeHost {
 
     /// The incarnation and behaviour of the task's container, or `None` if it is not running.
     #[must_use]
-    pub fn life(&self, task: TaskId) -> Option<(u64, Behaviour, bool)> {
+    pub fn incarnation(&self, task: TaskId) -> Option<(u64, Behaviour, bool)> {
         let container = self.containers.get(&task)?;
         let ObservedState::Running { health, .. } = container.state else { return None };
         Some((container.starts, Behaviour::of(&container.assigned), health.is_some()))
@@ -284,9 +284,9 @@ impl FakeHost {
     /// A running sidecar whose partner has exited since its start.
     #[must_use]
     pub fn stranded_sidecar(&self) -> Option<TaskId> {
-        self.containers.iter().filter(|(task, _)| self.life(**task).is_some()).find_map(|(task, container)| {
+        self.containers.iter().filter(|(task, _)| self.incarnation(**task).is_some()).find_map(|(task, container)| {
             let partner = container.assigned.spec.partner_task(*task, &container.assigned.service.service)?;
-            (self.life(partner).map(|(life, ..)| life) != container.joined).then_some(*task)
+            (self.incarnation(partner).map(|(incarnation, ..)| incarnation) != container.joined).then_some(*task)
         })
     }
 
@@ -367,7 +367,7 @@ impl FakeHost {
                     return later(format!("port {port} is taken by another container"));
                 }
                 let partner = found.assigned.spec.partner_task(*task, &found.assigned.service.service);
-                let joined = partner.and_then(|partner| self.life(partner)).map(|(life, ..)| life);
+                let joined = partner.and_then(|partner| self.incarnation(partner)).map(|(incarnation, ..)| incarnation);
                 if partner.is_some() && joined.is_none() {
                     return later("its partner is not running".to_owned());
                 }
@@ -391,8 +391,8 @@ impl FakeHost {
                 let Some(found) = self.containers.get(task).filter(|found| found.id == *container) else {
                     return Ok(());
                 };
-                let life = found.starts;
-                self.end(*task, life, 143, now);
+                let incarnation = found.starts;
+                self.end(*task, incarnation, 143, now);
             }
             Step::Remove { task, container } => {
                 if self.containers.get(task).is_some_and(|found| found.id == *container) {
@@ -424,8 +424,8 @@ impl FakeHost {
     }
 
     /// Exits the container's main process if it is still in this incarnation. Returns whether it was.
-    pub fn end(&mut self, task: TaskId, life: u64, code: i32, now: Timestamp) -> bool {
-        let Some(container) = self.containers.get_mut(&task).filter(|container| container.starts == life) else {
+    pub fn end(&mut self, task: TaskId, incarnation: u64, code: i32, now: Timestamp) -> bool {
+        let Some(container) = self.containers.get_mut(&task).filter(|container| container.starts == incarnation) else {
             return false;
         };
         let ObservedState::Running { since, .. } = container.state else { return false };
@@ -435,8 +435,8 @@ impl FakeHost {
     }
 
     /// Sets the container's health if it is still in this incarnation. Returns whether it was.
-    pub fn set_health(&mut self, task: TaskId, life: u64, verdict: Health) -> bool {
-        let Some(container) = self.containers.get_mut(&task).filter(|container| container.starts == life) else {
+    pub fn set_health(&mut self, task: TaskId, incarnation: u64, verdict: Health) -> bool {
+        let Some(container) = self.containers.get_mut(&task).filter(|container| container.starts == incarnation) else {
             return false;
         };
         match &mut container.state {
@@ -450,10 +450,10 @@ impl FakeHost {
 
     /// Simulates a power cut: all processes exit and the disk is preserved.
     pub fn lose_power(&mut self, now: Timestamp) {
-        let lives: Vec<(TaskId, u64)> =
+        let incarnations: Vec<(TaskId, u64)> =
             self.containers.iter().map(|(task, container)| (*task, container.starts)).collect();
-        for (task, life) in lives {
-            self.end(task, life, 137, now);
+        for (task, incarnation) in incarnations {
+            self.end(task, incarnation, 137, now);
         }
     }
 }

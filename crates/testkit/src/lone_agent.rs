@@ -178,22 +178,22 @@ impl LoneAgent {
 
     /// Makes a container's process exit.
     pub fn end(&mut self, number: u64, code: i32) {
-        if let Some((life, _, _)) = self.host.life(task(number)) {
-            self.host.end(task(number), life, code, self.now);
+        if let Some((incarnation, _, _)) = self.host.incarnation(task(number)) {
+            self.host.end(task(number), incarnation, code, self.now);
         }
     }
 
     /// Sets the result of a container's health check.
     pub fn verdict(&mut self, number: u64, health: Health) {
-        if let Some((life, _, _)) = self.host.life(task(number)) {
-            self.host.set_health(task(number), life, health);
+        if let Some((incarnation, _, _)) = self.host.incarnation(task(number)) {
+            self.host.set_health(task(number), incarnation, health);
         }
     }
 
     /// Whether the task's container runs.
     #[must_use]
     pub fn runs(&self, number: u64) -> bool {
-        self.host.life(task(number)).is_some()
+        self.host.incarnation(task(number)).is_some()
     }
 
     /// The last reported status of a task.

@@ -93,7 +93,7 @@ fn released_context_is_an_admin_until_revoked(cluster: &NamespacedCluster) {
     let caller = cluster.json(&["user", "whoami"]);
     crate::commands::on_ok(cluster, "node1", &["user", "rm", caller["name"].as_str().expect("a name")]);
     cluster.wait("the revocation", || {
-        Some(text(&cluster.stack(&["ls"]))).filter(|said| said.contains("revoked")).ok_or(())
+        Some(text(&cluster.stack(&["ls"]))).filter(|printed| printed.contains("revoked")).ok_or(())
     });
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::commands::{on, on_ok};
-use crate::guests::docker;
+use crate::standalone::docker;
 use crate::{cluster, failover_cluster};
 
 /// Like a database, it initializes an empty volume.

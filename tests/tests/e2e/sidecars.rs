@@ -4,7 +4,7 @@ use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
-use crate::guests::docker;
+use crate::standalone::docker;
 
 /// `web` serves its version in the network namespace of `vpn`, after a delay that a partner must not hide.
 fn stack_file(cluster: &NamespacedCluster, replicas: u32, web: &str) -> String {

@@ -6,8 +6,8 @@ use std::fs;
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::guests::docker;
 use crate::inventory::rebuild;
+use crate::standalone::docker;
 use crate::{cluster, failover_cluster};
 
 /// Each service is a name and its further keys. They run on workers.

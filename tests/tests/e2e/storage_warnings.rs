@@ -4,7 +4,7 @@ use std::fs;
 
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
-use crate::guests::docker;
+use crate::standalone::docker;
 use crate::standby::{now, wait_for_standby};
 use crate::storage::{
     deploy, follow, host_of, must, other_worker, project, shell, wait_for_readiness, wait_for_volume,

@@ -6,8 +6,8 @@ use serde_json::Value;
 use stack_testenv::namespaced::text;
 
 use crate::cluster;
-use crate::guests::docker;
 use crate::sidecars::exec;
+use crate::standalone::docker;
 
 #[test]
 fn a_network_grows_while_its_containers_run() {

@@ -56,7 +56,7 @@ pub struct DoctorContext {
     /// The tunnels of encrypted networks.
     pub tunnels: Arc<Tunnels>,
     /// A clone: another host with this host's identity.
-    pub twin: CloneAddress,
+    pub clone_address: CloneAddress,
 }
 
 /// Runs the checks on this host.
@@ -87,7 +87,7 @@ pub async fn examine(
     let (probed, reached, looked, on_networks) = tokio::join!(probing, connecting, looking, on_networks);
     let mut findings = looked.unwrap_or_default();
     findings.extend(on_networks);
-    findings.extend(context.twin.get().map(check_clone));
+    findings.extend(context.clone_address.get().map(check_clone));
     findings.extend(context.backup_failure.borrow().as_ref().map(|reason| {
         let text = format!("the last cluster backup failed: {reason}");
         Finding::of(

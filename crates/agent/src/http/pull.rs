@@ -26,8 +26,8 @@ struct Transfer {
 }
 
 impl Transfer {
-    fn hear(&mut self, news: PullProgress) {
-        match news {
+    fn hear(&mut self, update: PullProgress) {
+        match update {
             PullProgress::Resolved { total_bytes, .. } => self.total_bytes = total_bytes,
             PullProgress::Transferred { layer, bytes, .. } => {
                 self.layers.insert(layer, bytes);
@@ -66,7 +66,7 @@ pub fn pull(
     let (sender, mut receiver) = mpsc::channel(4);
     tokio::spawn(async move {
         let transfer = Mutex::new(Transfer::default());
-        let hear = |news| transfer.lock().hear(news);
+        let hear = |update| transfer.lock().hear(update);
         let pull = engine.images().pull(&reference, credentials.as_ref(), &hear);
         let mut pull = std::pin::pin!(pull);
         let mut look = tokio::time::interval(PROGRESS_INTERVAL);

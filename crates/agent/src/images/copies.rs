@@ -130,7 +130,7 @@ impl Keeper {
     async fn exchange(&mut self, session: &Session) -> Result<bool, String> {
         self.check().await?;
         match session.copies(self.known, self.whole.clone()).await {
-            Ok(Some(news)) => self.follow(news).await,
+            Ok(Some(update)) => self.follow(update).await,
             Ok(None) => Ok(true),
             Err(error) => {
                 tracing::debug!(%error, "could not get the list of images to replicate from the leader");

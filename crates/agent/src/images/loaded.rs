@@ -235,7 +235,7 @@ impl Loaded {
             if !failed {
                 fresh.clear();
             }
-            let news = async {
+            let update = async {
                 loop {
                     match events.recv().await {
                         Ok(event) => {
@@ -251,7 +251,7 @@ impl Loaded {
             };
             tokio::select! {
                 () = stop.cancelled() => return,
-                goes_on = news => if !goes_on { return },
+                goes_on = update => if !goes_on { return },
                 () = tokio::time::sleep(RETRY), if failed => {}
             }
         }

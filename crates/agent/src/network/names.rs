@@ -23,7 +23,7 @@ pub fn names(node: NodeId, networks: &HostNetworks) -> Vec<NetworkNames> {
                 .endpoints
                 .iter()
                 .map(|(id, endpoint)| endpoint_names(*id, endpoint, &serving))
-                .chain(document.guests.values().map(guest_names))
+                .chain(document.guests.values().map(standalone_names))
                 .collect(),
             services: document.services.iter().map(|(key, service)| service_names(key, service)).collect(),
         })
@@ -45,8 +45,8 @@ fn endpoint_names(id: TaskId, endpoint: &NetworkEndpoint, serving: &Serving<'_>)
     EndpointNames { names, addresses: endpoint.addresses.clone(), member: Some(member) }
 }
 
-fn guest_names(guest: &NetworkGuest) -> EndpointNames {
-    EndpointNames { names: guest.names.clone(), addresses: guest.addresses.clone(), member: None }
+fn standalone_names(member: &NetworkGuest) -> EndpointNames {
+    EndpointNames { names: member.names.clone(), addresses: member.addresses.clone(), member: None }
 }
 
 fn service_names(key: &ServiceKey, service: &NetworkService) -> ServiceNames {

@@ -75,9 +75,9 @@ pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Ov
 fn neighbours(node: NodeId, document: &NetworkDocument, encrypted: bool) -> Vec<Neighbour> {
     let hosts = document.hosts.iter().map(|(host, entry)| (*host, &entry.addresses));
     let tasks = document.endpoints.values().map(|endpoint| (endpoint.node, &endpoint.addresses));
-    let guests = document.guests.values().map(|guest| (guest.node, &guest.addresses));
+    let standalone = document.guests.values().map(|member| (member.node, &member.addresses));
     let mut neighbours = Vec::new();
-    for (host, addresses) in hosts.chain(tasks).chain(guests).filter(|(host, _)| *host != node) {
+    for (host, addresses) in hosts.chain(tasks).chain(standalone).filter(|(host, _)| *host != node) {
         // Encrypted traffic cannot be sent to a host without a key.
         let Some(host) = document.hosts.get(&host).and_then(|entry| place(entry, encrypted)) else { continue };
         let mac = link_address(addresses.iter().copied());

@@ -28,7 +28,7 @@ pub(crate) struct Wanted {
     /// Incremented by every change.
     pub sequence: u64,
     /// The attachment requests, by network and container.
-    pub guests: AttachmentRequests,
+    pub standalone: AttachmentRequests,
     /// The engine has reported its containers. Nothing is sent to the leader before then.
     pub is_known: bool,
 }
@@ -37,12 +37,12 @@ pub(crate) struct Wanted {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Granted {
     sequence: u64,
-    guests: BTreeMap<String, BTreeMap<String, AttachmentResponse>>,
+    standalone: BTreeMap<String, BTreeMap<String, AttachmentResponse>>,
 }
 
 /// Shared by the engine, which requests addresses, and the session, which gets them from the leader.
 #[derive(Debug, Clone)]
-pub struct Guests {
+pub struct StandaloneContainers {
     wanted: watch::Sender<Wanted>,
     answered: watch::Sender<Granted>,
     /// The error of the last request to the leader, if it failed.
@@ -51,7 +51,7 @@ pub struct Guests {
     timeout: Duration,
 }
 
-impl Guests {
+impl StandaloneContainers {
     #[must_use]
     pub fn new(networks: Networks) -> Self {
         Self {
@@ -67,7 +67,7 @@ impl Guests {
     pub fn begin_with(&self, containers: impl IntoIterator<Item = (String, Vec<String>, Vec<NetworkEndpoint>)>) {
         self.wanted.send_modify(|desired| {
             for (container, names, endpoints) in containers {
-                insert(&mut desired.guests, &container, &names, &endpoints);
+                insert(&mut desired.standalone, &container, &names, &endpoints);
             }
             desired.sequence += 1;
             desired.is_known = true;
@@ -79,9 +79,9 @@ impl Guests {
     }
 
     /// Records the leader's response to the request with this sequence number.
-    pub(crate) fn hear(&self, sequence: u64, guests: BTreeMap<String, BTreeMap<String, AttachmentResponse>>) {
+    pub(crate) fn hear(&self, sequence: u64, standalone: BTreeMap<String, BTreeMap<String, AttachmentResponse>>) {
         *self.problem.lock() = None;
-        self.answered.send_replace(Granted { sequence, guests });
+        self.answered.send_replace(Granted { sequence, standalone });
     }
 
     /// Records a failed request to the leader.
@@ -92,10 +92,10 @@ impl Guests {
     fn change(&self, change: impl FnOnce(&mut AttachmentRequests)) -> u64 {
         let mut sequence = 0;
         self.wanted.send_if_modified(|desired| {
-            let before = desired.guests.clone();
-            change(&mut desired.guests);
-            desired.guests.retain(|_, containers| !containers.is_empty());
-            let is_changed = desired.guests != before;
+            let before = desired.standalone.clone();
+            change(&mut desired.standalone);
+            desired.standalone.retain(|_, containers| !containers.is_empty());
+            let is_changed = desired.standalone != before;
             if is_changed {
                 desired.sequence += 1;
             }
@@ -106,8 +106,8 @@ impl Guests {
     }
 
     fn take_off(&self, container: &str, network: Option<&str>) {
-        self.change(|guests| {
-            for (name, containers) in guests.iter_mut() {
+        self.change(|standalone| {
+            for (name, containers) in standalone.iter_mut() {
                 if network.is_none_or(|network| network == name) {
                     containers.remove(container);
                 }
@@ -121,7 +121,7 @@ impl Guests {
         names: &[String],
         endpoints: &[NetworkEndpoint],
     ) -> Result<Vec<OverlayGrant>, GrantError> {
-        let sequence = self.change(|guests| insert(guests, container, names, endpoints));
+        let sequence = self.change(|standalone| insert(standalone, container, names, endpoints));
         let mut answered = self.answered.subscribe();
         let received =
             tokio::time::timeout(self.timeout, answered.wait_for(|answered| answered.sequence >= sequence)).await;
@@ -132,7 +132,7 @@ impl Guests {
         };
         let mut addresses = Vec::new();
         for endpoint in endpoints {
-            match answered.guests.get(&endpoint.name).and_then(|containers| containers.get(container)) {
+            match answered.standalone.get(&endpoint.name).and_then(|containers| containers.get(container)) {
                 Some(AttachmentResponse::Addresses(found)) => addresses.push(found.clone()),
                 Some(AttachmentResponse::Refused(reason)) => return Err(GrantError::new(reason.clone())),
                 None => {
@@ -158,7 +158,7 @@ impl Guests {
 }
 
 /// Adds a container's declaration for each of these networks.
-fn insert(guests: &mut AttachmentRequests, container: &str, names: &[String], endpoints: &[NetworkEndpoint]) {
+fn insert(standalone: &mut AttachmentRequests, container: &str, names: &[String], endpoints: &[NetworkEndpoint]) {
     for endpoint in endpoints {
         let mut all: Vec<String> = Vec::new();
         for name in names.iter().chain(&endpoint.aliases) {
@@ -167,11 +167,11 @@ fn insert(guests: &mut AttachmentRequests, container: &str, names: &[String], en
             }
         }
         let request = Wish { names: all, address: endpoint.address, address6: endpoint.address6 };
-        guests.entry(endpoint.name.clone()).or_default().insert(container.to_owned(), request);
+        standalone.entry(endpoint.name.clone()).or_default().insert(container.to_owned(), request);
     }
 }
 
-impl OverlayAccess for Guests {
+impl OverlayAccess for StandaloneContainers {
     fn join<'a>(
         &'a self,
         container: &'a str,
@@ -195,7 +195,7 @@ impl OverlayAccess for Guests {
     }
 
     fn rename(&self, container: &str, names: &[String], endpoints: &[NetworkEndpoint]) {
-        self.change(|guests| insert(guests, container, names, endpoints));
+        self.change(|standalone| insert(standalone, container, names, endpoints));
     }
 }
 
@@ -210,33 +210,33 @@ mod tests {
 
     #[tokio::test]
     async fn rejection_and_timeout_leave_no_pending_request() {
-        let mut guests = Guests::new(Networks::new(HostNetworks::default()));
-        guests.timeout = Duration::from_millis(200);
-        let mut desired = guests.watch();
+        let mut standalone = StandaloneContainers::new(Networks::new(HostNetworks::default()));
+        standalone.timeout = Duration::from_millis(200);
+        let mut desired = standalone.watch();
         assert!(!desired.borrow().is_known);
-        guests.begin_with([("running".to_owned(), vec!["old".to_owned()], vec![endpoint("shared")])]);
+        standalone.begin_with([("running".to_owned(), vec!["old".to_owned()], vec![endpoint("shared")])]);
         let seen = desired.borrow_and_update().clone();
-        assert!(seen.is_known && seen.guests["shared"]["running"].names == ["old", "alias"]);
+        assert!(seen.is_known && seen.standalone["shared"]["running"].names == ["old", "alias"]);
 
-        let asking = guests.clone();
+        let asking = standalone.clone();
         let asked = tokio::spawn(async move {
             asking.join("new", &["new".to_owned(), "new".to_owned()], &[endpoint("shared")]).await
         });
         desired.changed().await.unwrap();
         let seen = desired.borrow_and_update().clone();
-        assert_eq!(seen.guests["shared"]["new"].names, ["new", "alias"]);
+        assert_eq!(seen.standalone["shared"]["new"].names, ["new", "alias"]);
         let rejected = AttachmentResponse::Refused("network shared not manually attachable".to_owned());
         let response = BTreeMap::from([("shared".to_owned(), BTreeMap::from([("new".to_owned(), rejected)]))]);
-        guests.hear(seen.sequence, response);
+        standalone.hear(seen.sequence, response);
         let rejection = asked.await.unwrap().unwrap_err();
         assert_eq!(rejection.to_string(), "network shared not manually attachable");
-        assert!(!guests.watch().borrow().guests["shared"].contains_key("new"));
+        assert!(!standalone.watch().borrow().standalone["shared"].contains_key("new"));
 
-        guests.fail("the leader is gone".to_owned());
-        let rejection = guests.join("late", &[], &[endpoint("shared")]).await.unwrap_err();
+        standalone.fail("the leader is gone".to_owned());
+        let rejection = standalone.join("late", &[], &[endpoint("shared")]).await.unwrap_err();
         assert!(rejection.to_string().contains("the leader is gone"), "{rejection}");
-        assert_eq!(guests.watch().borrow().guests["shared"].len(), 1);
-        guests.leave("running", None);
-        assert!(guests.watch().borrow().guests.is_empty());
+        assert_eq!(standalone.watch().borrow().standalone["shared"].len(), 1);
+        standalone.leave("running", None);
+        assert!(standalone.watch().borrow().standalone.is_empty());
     }
 }

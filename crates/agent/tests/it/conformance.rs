@@ -18,8 +18,8 @@ async fn the_fake_host_conforms() {
         missing: task_spec(service("nobody/has-it").command(&["unpullable"])),
         crash: |task| {
             let mut host = HOST.lock();
-            if let Some((life, _, _)) = host.life(task) {
-                host.end(task, life, 7, stack_agent::reconcile::now());
+            if let Some((incarnation, _, _)) = host.incarnation(task) {
+                host.end(task, incarnation, 7, stack_agent::reconcile::now());
             }
         },
     };

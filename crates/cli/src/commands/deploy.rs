@@ -349,7 +349,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
         if !view.removing {
             return Err(Failure::new(ExitCode::NotConverged, format!("stack {stack} was redeployed in the meantime")));
         }
-        for line in progress.news(&status) {
+        for line in progress.changed_lines(&status) {
             output::progress(&line);
         }
     }

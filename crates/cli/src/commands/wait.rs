@@ -134,7 +134,7 @@ pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Tim
         if let Some(ServiceView { key, .. }) = status.services.iter().find(|service| goal.must_run && service.stopped) {
             return Err(Failure::new(ExitCode::NotConverged, format!("{key} was stopped in the meantime")));
         }
-        progress.news(&status).iter().for_each(|line| output::progress(line));
+        progress.changed_lines(&status).iter().for_each(|line| output::progress(line));
         if goal.ignores_updates {
             progress::ignore_updates(&mut status);
         }
@@ -173,7 +173,7 @@ async fn wait_for_release(mut follower: Follower<'_>, mut status: StackStatus, r
             return Err(Failure::new(ExitCode::NotConverged, format!("release {revision} was superseded by {by}"))
                 .with_hint(format!("`stack rollout status {stack}` shows the current release")));
         }
-        let lines = progress.news_of(&status, |service| release.services.contains(&service.key.service));
+        let lines = progress.changed_lines_of(&status, |service| release.services.contains(&service.key.service));
         lines.iter().for_each(|line| output::progress(line));
         if release.needs_operator && !std::mem::replace(&mut has_hinted, true) {
             output::progress(&release.waiting.join("; "));

@@ -98,8 +98,8 @@ impl Agent {
         let mut request = NetworksRequest { node: self.node, known: BTreeMap::new(), applied: 0 };
         loop {
             let response: NetworksResponse = self.post(routes::NODE_NETWORKS, &request, POLL_TIMEOUT).await;
-            if let Some(news) = response.news {
-                (request.known, request.applied) = (news.networks, news.revision);
+            if let Some(update) = response.news {
+                (request.known, request.applied) = (update.networks, update.revision);
             }
         }
     }
@@ -118,7 +118,7 @@ impl Agent {
         let mut request = CopiesRequest { node: self.node, known: 0, present: BTreeSet::new() };
         loop {
             let response: CopiesResponse = self.post(routes::NODE_COPIES, &request, POLL_TIMEOUT).await;
-            request.known = response.news.map_or(request.known, |news| news.generation);
+            request.known = response.news.map_or(request.known, |update| update.generation);
         }
     }
 

@@ -88,13 +88,13 @@ impl Recent {
             tokio::time::sleep(SAVE_INTERVAL).await;
         }
         self.catch_up(store).await;
-        let mut news = self.watch();
+        let mut updates = self.watch();
         loop {
             let recent = std::sync::Arc::clone(self);
             let _ = tokio::task::spawn_blocking(move || recent.save()).await;
             tokio::time::sleep(SAVE_INTERVAL).await;
             // The sender lives as long as `self`.
-            let _ = news.changed().await;
+            let _ = updates.changed().await;
         }
     }
 
@@ -151,9 +151,9 @@ impl Recent {
         }
     }
 
-    fn add(&self, news: Vec<Event>) {
+    fn add(&self, updates: Vec<Event>) {
         let mut ring = self.ring();
-        ring.events.extend(news);
+        ring.events.extend(updates);
         ring.trim();
     }
 

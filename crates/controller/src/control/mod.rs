@@ -77,7 +77,7 @@ struct Inner {
     /// Nodes that sent a heartbeat since the last tick.
     heard: Mutex<BTreeSet<NodeId>>,
     /// The incarnation that represents each node.
-    lives: Mutex<Incarnations>,
+    incarnations: Mutex<Incarnations>,
     /// The hosts that have or are receiving image blobs.
     sources: Mutex<Sources>,
     /// The last report of each node about its disk and OOM kills.
@@ -109,12 +109,12 @@ impl Control {
         stop: CancellationToken,
     ) -> (Self, tokio::task::JoinHandle<()>) {
         let (reports, receiver) = mpsc::channel(1024);
-        let lives = Mutex::new(Incarnations::new(store.tuning().node_timeout));
+        let incarnations = Mutex::new(Incarnations::new(store.tuning().node_timeout));
         let inner = Arc::new(Inner {
             store,
             metrics,
             heard: Mutex::default(),
-            lives,
+            incarnations,
             sources: Mutex::default(),
             reports,
             resources: Mutex::default(),
@@ -154,8 +154,8 @@ impl Control {
     ///
     /// # Errors
     /// Fails if another host represents the node.
-    pub fn speaks(&self, node: NodeId, life: &Life) -> Result<Option<SocketAddr>, ClonedHost> {
-        self.inner.lives.lock().speaks(node, life, Instant::now())
+    pub fn speaks(&self, node: NodeId, incarnation: &Life) -> Result<Option<SocketAddr>, ClonedHost> {
+        self.inner.incarnations.lock().speaks(node, incarnation, Instant::now())
     }
 
     /// The hosts that have or are receiving image blobs, as reported to this controller.
@@ -233,13 +233,13 @@ impl Control {
             }
             // Reports that change nothing are not written to the log.
             let state = self.inner.store.state();
-            let news: Vec<Report> =
+            let changed_reports: Vec<Report> =
                 merge(gathered).into_iter().filter(|report| stack_planner::is_changed(&state, report)).collect();
-            if !news.is_empty() {
+            if !changed_reports.is_empty() {
                 pace.proposed(Instant::now());
             }
             let mut result = Ok(Applied { revision: state.revision, changed: false, skipped: 0 });
-            for reports in batches(news, REPORT_BYTES) {
+            for reports in batches(changed_reports, REPORT_BYTES) {
                 result = self.inner.store.propose(&Command::Report { reports }).await;
                 if result.is_err() {
                     break;

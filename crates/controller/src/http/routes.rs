@@ -254,7 +254,7 @@ fn sessions() -> Vec<Endpoint<()>> {
         json!(NODE_NETWORKS => session::networks, OwnBody(body)),
         json!(NODE_INGRESS => ingress::document, OwnBody(body)),
         json!(NODE_ACCESS => ca::document, OwnBody(body)),
-        json!(NODE_GUESTS => session::guests, OwnBody(body)),
+        json!(NODE_GUESTS => session::standalone, OwnBody(body)),
         json!(NODE_ALL_NETWORKS => session::all_networks, OwnQuery(query)),
         json!(NODE_IMAGE_SOURCES => sharing::respond, OwnBody(body)),
         json!(NODE_COPIES => sharing::copies, OwnBody(body)),

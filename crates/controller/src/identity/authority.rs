@@ -161,7 +161,7 @@ impl CertificateAuthority {
         request_pem: &str,
         subject: &Subject,
         now: OffsetDateTime,
-        life: Duration,
+        lifetime: Duration,
     ) -> Result<String, IssueError> {
         let request = CertificateSigningRequestParams::from_pem(request_pem).map_err(IssueError::Request)?;
         let mut params = CertificateParams::default();
@@ -196,7 +196,7 @@ impl CertificateAuthority {
         params.use_authority_key_identifier_extension = true;
         params.serial_number = Some(serial());
         params.not_before = now - BACKDATE;
-        params.not_after = now + life;
+        params.not_after = now + lifetime;
         let certificate = params.signed_by(&request.public_key, &self.issuer).map_err(IssueError::Sign)?;
         Ok(certificate.pem())
     }

@@ -31,8 +31,8 @@ pub fn begin(state_directory: &Path, address: SocketAddr) -> (Life, io::Result<(
     after.truncate(REMEMBERED);
     let id = rand::rng().random();
     let keep = || {
-        let lives: Vec<u64> = std::iter::once(id).chain(after.iter().copied()).collect();
-        stack_durable::write(&path, stack_durable::PUBLIC, &serde_json::to_vec(&lives)?)
+        let incarnations: Vec<u64> = std::iter::once(id).chain(after.iter().copied()).collect();
+        stack_durable::write(&path, stack_durable::PUBLIC, &serde_json::to_vec(&incarnations)?)
     };
     let kept = keep();
     (Life { id, after, known_for: 0, address }, kept)
@@ -50,9 +50,9 @@ pub enum Claim {
 }
 
 /// Asks the other controllers whether this incarnation may represent the node.
-pub async fn claim(identity: &NodeIdentity, life: &Life) -> Claim {
-    let others = identity.controllers.iter().filter(|address| **address != life.address);
-    let mut asked: FuturesUnordered<_> = others.map(|address| ask(identity, life, *address)).collect();
+pub async fn claim(identity: &NodeIdentity, incarnation: &Life) -> Claim {
+    let others = identity.controllers.iter().filter(|address| **address != incarnation.address);
+    let mut asked: FuturesUnordered<_> = others.map(|address| ask(identity, incarnation, *address)).collect();
     let answered = async {
         while let Some(response) = asked.next().await {
             if response != Claim::Unanswered {
@@ -64,11 +64,11 @@ pub async fn claim(identity: &NodeIdentity, life: &Life) -> Claim {
     tokio::time::timeout(TIMEOUT, answered).await.unwrap_or(Claim::Unanswered)
 }
 
-async fn ask(identity: &NodeIdentity, life: &Life, controller: SocketAddr) -> Claim {
+async fn ask(identity: &NodeIdentity, incarnation: &Life, controller: SocketAddr) -> Claim {
     let mut controller = controller;
     // A follower redirects to the leader.
     for _attempt in 0..2 {
-        let request = HeartbeatRequest { node: identity.node, life: Some(life.clone()) };
+        let request = HeartbeatRequest { node: identity.node, life: Some(incarnation.clone()) };
         let endpoint = Endpoint::Controllers(vec![controller]);
         let response: Result<HeartbeatResponse, ClientError> =
             match Client::new(endpoint, Some(&identity.client_identity())) {
@@ -87,7 +87,7 @@ async fn ask(identity: &NodeIdentity, life: &Life, controller: SocketAddr) -> Cl
             }
             // Older versions do not support incarnations. Any other rejection is detected later by the session.
             (ErrorCode::BadRequest | ErrorCode::Forbidden, _) => return Claim::Admitted,
-            (ErrorCode::NotLeader, Some(Ok(leader))) if leader != life.address => controller = leader,
+            (ErrorCode::NotLeader, Some(Ok(leader))) if leader != incarnation.address => controller = leader,
             _ => return Claim::Unanswered,
         }
     }
@@ -102,14 +102,14 @@ mod tests {
     fn each_incarnation_lists_its_predecessors_on_the_same_disk() {
         let directory = tempfile::tempdir().unwrap();
         let address = ([192, 0, 2, 1], 4600).into();
-        let lives: Vec<Life> = (0..20).map(|_start| begin(directory.path(), address).0).collect();
-        assert!(lives[0].after.is_empty());
-        assert_eq!(lives[2].after, [lives[1].id, lives[0].id]);
-        assert_eq!(lives[19].after.len(), REMEMBERED);
-        assert_eq!(lives[19].after[0], lives[18].id);
+        let incarnations: Vec<Life> = (0..20).map(|_start| begin(directory.path(), address).0).collect();
+        assert!(incarnations[0].after.is_empty());
+        assert_eq!(incarnations[2].after, [incarnations[1].id, incarnations[0].id]);
+        assert_eq!(incarnations[19].after.len(), REMEMBERED);
+        assert_eq!(incarnations[19].after[0], incarnations[18].id);
         std::fs::write(directory.path().join(FILE), "damaged").unwrap();
-        let (life, kept) = begin(directory.path(), address);
+        let (incarnation, kept) = begin(directory.path(), address);
         kept.unwrap();
-        assert!(life.after.is_empty());
+        assert!(incarnation.after.is_empty());
     }
 }

@@ -37,9 +37,9 @@ pub enum RenewError {
 #[must_use]
 pub fn renew_at(from: i64, until: i64, draw: f64) -> i64 {
     #[allow(clippy::cast_precision_loss)] // a certificate's lifetime in seconds is far below 2^52
-    let life = until.saturating_sub(from).max(0) as f64;
+    let lifetime = until.saturating_sub(from).max(0) as f64;
     #[allow(clippy::cast_possible_truncation)] // at most 80 % of a difference of two i64
-    let after = (life * (0.5 + 0.3 * draw.clamp(0.0, 1.0))) as i64;
+    let after = (lifetime * (0.5 + 0.3 * draw.clamp(0.0, 1.0))) as i64;
     from.saturating_add(after)
 }
 
@@ -89,7 +89,7 @@ pub fn certify_itself(
     credentials: &Credentials,
     state_directory: &std::path::Path,
     state: &State,
-    life: time::Duration,
+    lifetime: time::Duration,
 ) -> Result<bool, RenewError> {
     let (now, identity) = (time::OffsetDateTime::now_utc(), credentials.identity());
     let (own_ca, history) = (identity.ca_number()?, &state.access.ca);
@@ -98,7 +98,7 @@ pub fn certify_itself(
     let Some(cluster) = state.identity.as_ref().filter(|_| is_retired || has_expired) else { return Ok(false) };
     let authority = CertificateAuthority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id)?;
     let subject = Subject::Node { id: identity.node, role: identity.role };
-    let certificate = authority.issue(&authority::request_for(&identity.key)?, &subject, now, life)?;
+    let certificate = authority.issue(&authority::request_for(&identity.key)?, &subject, now, lifetime)?;
     credentials.change(state_directory, |renewed| {
         renewed.certificate = certificate + &ca::chain(state);
         renewed.key.clone_from(&identity.key);
@@ -166,9 +166,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn renewal_is_between_50_and_80_percent(from in 0i64..4_000_000_000, life in 0i64..1_000_000_000, draw in 0.0f64..1.0) {
-            let at = renew_at(from, from + life, draw);
-            prop_assert!(at >= from + life / 2 && at <= from + life * 8 / 10 + 1);
+        fn renewal_is_between_50_and_80_percent(from in 0i64..4_000_000_000, lifetime in 0i64..1_000_000_000, draw in 0.0f64..1.0) {
+            let at = renew_at(from, from + lifetime, draw);
+            prop_assert!(at >= from + lifetime / 2 && at <= from + lifetime * 8 / 10 + 1);
         }
     }
 }

@@ -242,7 +242,7 @@ pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), 
         }
         Command::DescribeNode { id: node, .. }
         | Command::AcknowledgeNetworks { node, .. }
-        | Command::DeclareGuests { node, .. }
+        | Command::DeclareStandalone { node, .. }
         | Command::ReportCopies { node, .. } => is_node(node),
         Command::Reconcile { host } => is_node(&host.assignment.node) && is_node(&host.report.node),
         Command::RemoveNode { id, .. } => is_operator || is_node(id),

@@ -71,7 +71,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::Reconcile { .. }
         | Command::AcknowledgeNetworks { .. }
         | Command::NoteClusterBackup { .. }
-        | Command::DeclareGuests { .. }
+        | Command::DeclareStandalone { .. }
         | Command::PutNetwork { .. }
         | Command::RemoveNetwork { .. }
         | Command::ForgetVolume { .. }

@@ -26,7 +26,7 @@ pub(super) fn authority(state: &State) -> Result<CertificateAuthority, Failure> 
     Ok(CertificateAuthority::load(ca_certificate, &ca_key.0, cluster_id)?)
 }
 
-fn life(context: &Context) -> time::Duration {
+fn incarnation(context: &Context) -> time::Duration {
     time::Duration::try_from(context.store.tuning().certificate_lifetime).unwrap_or(time::Duration::days(90))
 }
 
@@ -121,7 +121,7 @@ pub async fn renew(context: &Context, body: CertificateRequest) -> Result<Certif
 
 pub(super) fn issue(context: &Context, request: &str, subject: &Subject) -> Result<CertificateResponse, Failure> {
     let state = context.store.state();
-    let certificate = authority(&state)?.issue(request, subject, OffsetDateTime::now_utc(), life(context))?;
+    let certificate = authority(&state)?.issue(request, subject, OffsetDateTime::now_utc(), incarnation(context))?;
     Ok(CertificateResponse {
         certificate: certificate + &ca::chain(&state),
         ca_certificate: ca::trusted(&state),

@@ -55,7 +55,7 @@ const fn code_of(rejected: &Rejected) -> ErrorCode {
         | Rejected::NewerThanBackup { .. }
         | Rejected::NetworkTaken { .. }
         | Rejected::NetworkInUse { .. }
-        | Rejected::NetworkHasGuests { .. }
+        | Rejected::NetworkHasStandalone { .. }
         | Rejected::VolumeInUse { .. }
         | Rejected::VolumeStays { .. }
         | Rejected::NoPromotion { .. }

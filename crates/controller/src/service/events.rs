@@ -22,7 +22,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 struct Reader {
     context: Context,
     recent: Arc<Recent>,
-    news: watch::Receiver<u64>,
+    updates: watch::Receiver<u64>,
     position: u64,
     stack: Option<StackName>,
     query: EventQuery,
@@ -39,7 +39,7 @@ impl Reader {
     /// The next lines. `None` at the end of the stream, or if this reader has fallen too far behind.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
-            self.news.mark_unchanged();
+            self.updates.mark_unchanged();
             let (events, position) = self.recent.from(self.position, |event| self.is_wanted(event))?;
             self.position = position;
             if !events.is_empty() {
@@ -53,7 +53,7 @@ impl Reader {
             if !self.query.follow {
                 return None;
             }
-            match tokio::time::timeout(KEEPALIVE_INTERVAL, self.news.changed()).await {
+            match tokio::time::timeout(KEEPALIVE_INTERVAL, self.updates.changed()).await {
                 Ok(changed) => changed.ok()?,
                 Err(_) => return Some(Bytes::from_static(b"\n")),
             }
@@ -65,11 +65,11 @@ pub async fn read(context: &Context, query: EventQuery) -> Result<Response, Fail
     let stack = stack_name(query.stack.as_deref())?;
     context.store.read_barrier().await?;
     let (recent, revision) = (context.control.recent(), context.store.state().revision);
-    let mut news = recent.watch();
+    let mut updates = recent.watch();
     // Wait for the events of all confirmed revisions. A controller that is stopping responds with what it has.
-    let _ = news.wait_for(|seen| *seen >= revision).await;
+    let _ = updates.wait_for(|seen| *seen >= revision).await;
     let position = recent.first();
-    let reader = Reader { context: context.clone(), recent, news, position, stack, query };
+    let reader = Reader { context: context.clone(), recent, updates, position, stack, query };
     let lines = futures::stream::unfold(reader, async |mut reader| {
         let lines = reader.next().await?;
         Some((Ok::<_, Infallible>(lines), reader))

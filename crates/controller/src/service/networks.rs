@@ -82,16 +82,17 @@ pub async fn remove(context: &Context, name: String) -> Result<Written, Failure>
 pub(super) fn view(state: &stack_planner::State, name: &str, network: &Network) -> NetworkView {
     let texts = |addresses: &[std::net::IpAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
     let document = network_document(state, name);
-    let NetworkDocument { hosts, endpoints, services, guests, .. } = document.unwrap_or_else(|| NetworkDocument {
-        subnets: Vec::new(),
-        name: name.to_owned(),
-        id: network.id,
-        generation: network.generation,
-        hosts: Default::default(),
-        endpoints: Default::default(),
-        services: Default::default(),
-        guests: Default::default(),
-    });
+    let NetworkDocument { hosts, endpoints, services, guests: standalone, .. } =
+        document.unwrap_or_else(|| NetworkDocument {
+            subnets: Vec::new(),
+            name: name.to_owned(),
+            id: network.id,
+            generation: network.generation,
+            hosts: Default::default(),
+            endpoints: Default::default(),
+            services: Default::default(),
+            guests: Default::default(),
+        });
     let node_name =
         |node: stack_model::NodeId| state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
     NetworkView {
@@ -123,13 +124,13 @@ pub(super) fn view(state: &stack_planner::State, name: &str, network: &Network) 
                 names: service.names.iter().cloned().collect(),
             })
             .collect(),
-        guests: guests
+        guests: standalone
             .iter()
-            .map(|(container, guest)| NetworkGuestView {
+            .map(|(container, member)| NetworkGuestView {
                 container: container.clone(),
-                node: node_name(guest.node),
-                addresses: texts(&guest.addresses),
-                names: guest.names.clone(),
+                node: node_name(member.node),
+                addresses: texts(&member.addresses),
+                names: member.names.clone(),
             })
             .collect(),
         tasks: endpoints

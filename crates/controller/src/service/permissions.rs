@@ -298,7 +298,7 @@ impl Context {
             | Command::Reconcile { .. }
             | Command::AcknowledgeNetworks { .. }
             | Command::NoteClusterBackup { .. }
-            | Command::DeclareGuests { .. }
+            | Command::DeclareStandalone { .. }
             | Command::PutManifest { .. }
             | Command::PruneImages { .. }
             | Command::PlaceCopies { .. }

@@ -17,8 +17,8 @@ use stack_model::{DesiredState, HostState, NodeDescription, NodeId, NodeRole, Re
 use stack_planner::networks::networks_of;
 use stack_planner::volumes::inventory::is_reporting;
 use stack_planner::{
-    Command, Said, State, acknowledged_announcement, are_as_declared, guest_answers, is_acknowledgement_awaited,
-    network_document,
+    Command, DeclarationId, State, acknowledged_announcement, are_as_declared, attachment_responses,
+    is_acknowledgement_awaited, network_document,
 };
 
 use super::{Context, Failure, roles, views, written};
@@ -40,14 +40,14 @@ pub(super) fn left_behind() -> Failure {
 
 /// Accepts only the first of several hosts with the same identity. Returns the address of a recently rejected clone, if
 /// any.
-fn only_one_host(context: &Context, node: NodeId, life: Option<&Life>) -> Result<Option<SocketAddr>, Failure> {
+fn only_one_host(context: &Context, node: NodeId, incarnation: Option<&Life>) -> Result<Option<SocketAddr>, Failure> {
     if is_left_behind(&context.store.state(), node) {
         return Err(left_behind());
     }
-    let Some(life) = life else { return Ok(None) };
-    context.control.speaks(node, life).map_err(|twin| {
+    let Some(incarnation) = incarnation else { return Ok(None) };
+    context.control.speaks(node, incarnation).map_err(|clone_address| {
         let hint = "shut this host down, or reset its identity: see docs/operate/hosts.md, \"Copied disks\"";
-        Failure::new(ErrorCode::Conflict, twin.to_string()).with_hint(hint)
+        Failure::new(ErrorCode::Conflict, clone_address.to_string()).with_hint(hint)
     })
 }
 
@@ -125,7 +125,7 @@ pub async fn register(context: &Context, body: RegisterRequest) -> Result<Regist
 
 pub async fn heartbeat(context: &Context, body: HeartbeatRequest) -> Result<HeartbeatResponse, Failure> {
     only_the_leader(context)?;
-    let twin = only_one_host(context, body.node, body.life.as_ref())?;
+    let clone_address = only_one_host(context, body.node, body.life.as_ref())?;
     context.control.heard(body.node);
     let state = context.store.state();
     let has_roles = state.nodes.get(&body.node).is_some_and(|node| node.description.protocol >= PROTOCOL_0_2);
@@ -133,7 +133,7 @@ pub async fn heartbeat(context: &Context, body: HeartbeatRequest) -> Result<Hear
         seat: has_roles.then(|| roles::seat(&state, body.node)),
         controllers: views::controller_addresses(&state),
         keys_in_force: acknowledged_announcement(&state, body.node),
-        twin,
+        twin: clone_address,
     })
 }
 
@@ -198,16 +198,17 @@ pub async fn networks(context: &Context, body: NetworksRequest) -> Result<Networ
     Ok(NetworksResponse { news: Some(NetworksNews { revision: state.revision, networks, documents }) })
 }
 
-pub async fn guests(context: &Context, body: GuestsRequest) -> Result<GuestsResponse, Failure> {
+pub async fn standalone(context: &Context, body: GuestsRequest) -> Result<GuestsResponse, Failure> {
     only_the_leader(context)?;
     context.store.read_barrier().await?;
     context.control.heard(body.node);
     if !are_as_declared(&context.store.state(), body.node, &body.guests) {
-        let message = Said { life: body.life, sequence: body.sequence };
-        let command = Command::DeclareGuests { node: body.node, said: message, guests: body.guests.clone() };
+        let message = DeclarationId { incarnation: body.life, sequence: body.sequence };
+        let command =
+            Command::DeclareStandalone { node: body.node, declaration: message, standalone: body.guests.clone() };
         context.propose(command).await?;
     }
-    Ok(GuestsResponse { guests: guest_answers(&context.store.state(), body.node, &body.guests) })
+    Ok(GuestsResponse { guests: attachment_responses(&context.store.state(), body.node, &body.guests) })
 }
 
 pub async fn all_networks(context: &Context, _: AllNetworksQuery) -> Result<Vec<NetworkView>, Failure> {

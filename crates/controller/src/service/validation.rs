@@ -84,7 +84,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::Reconcile { .. }
         | Command::AcknowledgeNetworks { .. }
         | Command::NoteClusterBackup { .. }
-        | Command::DeclareGuests { .. }
+        | Command::DeclareStandalone { .. }
         | Command::RemoveNetwork { .. }
         | Command::ForgetVolume { .. }
         | Command::ChangeVolume { .. }

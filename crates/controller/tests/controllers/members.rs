@@ -248,13 +248,13 @@ async fn a_node_can_act_only_for_itself() {
     let rejected = post::<_, serde_json::Value>(&client, routes::NODE_REPORT, &[], &report).await.unwrap_err();
     assert_eq!(code(&rejected), ErrorCode::Forbidden);
 
-    let guests = GuestsRequest { node: two.identity.node, life: 1, sequence: 1, guests: [].into() };
-    let rejected = post::<_, GuestsResponse>(&client, routes::NODE_GUESTS, &[], &guests).await.unwrap_err();
+    let standalone = GuestsRequest { node: two.identity.node, life: 1, sequence: 1, guests: [].into() };
+    let rejected = post::<_, GuestsResponse>(&client, routes::NODE_GUESTS, &[], &standalone).await.unwrap_err();
     assert_eq!(code(&rejected), ErrorCode::Forbidden);
     let query = AllNetworksQuery { node: two.identity.node };
     let asked = client.call::<_, (), Vec<NetworkView>>(routes::NODE_ALL_NETWORKS, &[], Some(&query), None, CALL).await;
     assert_eq!(code(&asked.unwrap_err()), ErrorCode::Forbidden);
-    let own = GuestsRequest { node: one.identity.node, ..guests };
+    let own = GuestsRequest { node: one.identity.node, ..standalone };
     let answer: GuestsResponse = post(&client, routes::NODE_GUESTS, &[], &own).await.unwrap();
     assert!(answer.guests.is_empty());
 

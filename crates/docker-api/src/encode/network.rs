@@ -60,8 +60,8 @@ pub fn between(
         if !matches!(container.state, ContainerState::Running { .. }) {
             return None;
         }
-        let guests = attachment(container.id.as_str()).between;
-        let all = container.config.overlays.iter().chain(&guests);
+        let standalone = attachment(container.id.as_str()).between;
+        let all = container.config.overlays.iter().chain(&standalone);
         let endpoint = all.into_iter().find(|endpoint| endpoint.network == found.name)?;
         let of_family = |is_ipv6: bool| {
             let address = endpoint.addresses.iter().find(|net| matches!(net, IpNet::V6(_)) == is_ipv6);

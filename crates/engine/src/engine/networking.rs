@@ -275,7 +275,7 @@ impl Networking<'_> {
     #[must_use]
     pub fn standalone_containers(self) -> Vec<(String, Vec<String>, Vec<NetworkEndpoint>)> {
         let slots: Vec<Arc<super::Slot>> = self.engine.inner.containers.lock().values().cloned().collect();
-        let mut guests = Vec::new();
+        let mut standalone = Vec::new();
         for slot in slots {
             let record = slot.record();
             let attached = self.engine.networks().attachment(record.id.as_str()).unwrap_or_default();
@@ -285,10 +285,10 @@ impl Networking<'_> {
             });
             let endpoints: Vec<NetworkEndpoint> = endpoints.collect();
             if !endpoints.is_empty() {
-                guests.push((record.id.to_string(), overlay_names(&record), endpoints));
+                standalone.push((record.id.to_string(), overlay_names(&record), endpoints));
             }
         }
-        guests
+        standalone
     }
 
     /// Reports a container's new names to the cluster.

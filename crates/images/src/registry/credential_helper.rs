@@ -79,8 +79,8 @@ impl Helper {
             return Ok(Some(Credentials { username: response.username, password: response.secret }));
         }
         // Helpers write errors to either stdout or stderr.
-        let said = [output.stdout, output.stderr].concat();
-        let message: String = String::from_utf8_lossy(&said).trim().chars().take(300).collect();
+        let printed = [output.stdout, output.stderr].concat();
+        let message: String = String::from_utf8_lossy(&printed).trim().chars().take(300).collect();
         if message.contains("credentials not found") {
             return Ok(None);
         }

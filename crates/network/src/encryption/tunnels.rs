@@ -61,7 +61,7 @@ pub struct Tunnels {
 
 #[derive(Debug, Default)]
 struct Work {
-    said: BTreeMap<Slot, BTreeMap<PublicKey, SocketAddr>>,
+    configured_endpoints: BTreeMap<Slot, BTreeMap<PublicKey, SocketAddr>>,
     none_left: bool,
 }
 
@@ -173,10 +173,10 @@ impl Tunnels {
             Implementation::Kernel => {
                 if link.is_none() {
                     kernel::make(&self.host, &name)?;
-                    work.said.remove(&key.slot);
+                    work.configured_endpoints.remove(&key.slot);
                     changed = true;
                 }
-                let message = work.said.entry(key.slot).or_default();
+                let message = work.configured_endpoints.entry(key.slot).or_default();
                 let (peers, is_new) = kernel::set(&self.host, &name, &settings, message)?;
                 *message = settings.peers.iter().map(|peer| (peer.public_key, peer.endpoint)).collect();
                 changed |= is_new;
@@ -215,7 +215,7 @@ impl Tunnels {
 
     async fn remove(&self, work: &mut Work, slot: Slot) -> Result<bool, TunnelFailure> {
         let name = slot.link(&self.prefix);
-        work.said.remove(&slot);
+        work.configured_endpoints.remove(&slot);
         self.lock().remove(&slot);
         process::stop(&self.directory, &name).await?;
         let Some(link) = kernel::link(&self.host, &name)? else { return Ok(false) };

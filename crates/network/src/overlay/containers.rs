@@ -94,16 +94,16 @@ impl Containers {
         let is_settled = |interface: &Interface| interface.finished.is_some_and(|number| number <= moment);
         self.leaving.retain(|interface| !is_settled(interface));
         let mut moving: Vec<OverlayEndpoint> = self.leaving.iter().map(|left| left.endpoint.clone()).collect();
-        let mut guests = Vec::new();
+        let mut attached = Vec::new();
         for (id, container) in &self.all {
             let mut endpoints = Vec::new();
             for interface in container.endpoints.values() {
                 let into = if is_settled(interface) { &mut endpoints } else { &mut moving };
                 into.push(interface.endpoint.clone());
             }
-            guests.push(AttachedContainer { id: id.clone(), netns: Arc::clone(&container.netns), endpoints });
+            attached.push(AttachedContainer { id: id.clone(), netns: Arc::clone(&container.netns), endpoints });
         }
-        (guests, moving)
+        (attached, moving)
     }
 
     /// Records the addresses that were released since the last check.

@@ -232,7 +232,7 @@ impl Overlay {
             }
         };
         // Read the state after observing the kernel, so that every observed link is accounted for.
-        let (desired, (guests, moving), adopted) = {
+        let (desired, (attached, moving), adopted) = {
             let mut state = self.lock();
             (state.wanted.clone().unwrap_or_default(), state.containers.since(began), state.adopted)
         };
@@ -264,11 +264,12 @@ impl Overlay {
                 return done;
             }
         };
-        let want = kernel_state(&self.config, &possible, &own, guests.iter().flat_map(|guest| &guest.endpoints));
+        let want =
+            kernel_state(&self.config, &possible, &own, attached.iter().flat_map(|container| &container.endpoints));
         let steps = difference(&have, &want, adopted);
         done.steps = steps.len();
-        self.execute(&connection, &steps, &possible, &guests, indexes, failures);
-        self.route_subnets(work, &connection, &possible, &guests, failures);
+        self.execute(&connection, &steps, &possible, &attached, indexes, failures);
+        self.route_subnets(work, &connection, &possible, &attached, failures);
         if !possible.networks.is_empty() {
             let bridges: Vec<String> = want.bridges.keys().cloned().collect();
             let opened = match &work.host_table {
@@ -290,7 +291,7 @@ impl Overlay {
         work: &mut Work,
         connection: &Rtnetlink,
         desired: &Overlays,
-        guests: &[AttachedContainer],
+        attached: &[AttachedContainer],
         failures: &mut Vec<OverlayFailure>,
     ) {
         for network in desired.networks.values() {
@@ -300,16 +301,18 @@ impl Overlay {
         }
         failures.extend(self.check_subnets(work, connection, desired).err());
         let before = std::mem::take(&mut work.routed);
-        for (guest, endpoint) in guests.iter().flat_map(|guest| guest.endpoints.iter().map(move |one| (guest, one))) {
+        for (container, endpoint) in
+            attached.iter().flat_map(|container| container.endpoints.iter().map(move |one| (container, one)))
+        {
             let Some(network) = desired.networks.get(&endpoint.network).filter(|one| !one.subnets.is_empty()) else {
                 continue;
             };
             let (key, subnets) =
-                ((guest.id.clone(), network.name.clone()), network.subnets_without(&endpoint.addresses));
-            let add = || kernel::add_link_routes(&open_in(&guest.netns)?, &endpoint.interface, &subnets);
+                ((container.id.clone(), network.name.clone()), network.subnets_without(&endpoint.addresses));
+            let add = || kernel::add_link_routes(&open_in(&container.netns)?, &endpoint.interface, &subnets);
             match if before.get(&key) == Some(&subnets) { Ok(()) } else { add() } {
                 Ok(()) => drop(work.routed.insert(key, subnets)),
-                Err(source) => failures.push(OverlayFailure::Container { id: guest.id.clone(), source }),
+                Err(source) => failures.push(OverlayFailure::Container { id: container.id.clone(), source }),
             }
         }
     }
@@ -429,7 +432,7 @@ impl Overlay {
         connection: &Rtnetlink,
         steps: &[Step],
         desired: &Overlays,
-        guests: &[AttachedContainer],
+        attached: &[AttachedContainer],
         indexes: HashMap<String, u32>,
         failures: &mut Vec<OverlayFailure>,
     ) {
@@ -440,21 +443,24 @@ impl Overlay {
             .iter()
             .filter_map(|step| if let Step::MakePort { link } = step { Some(link) } else { None })
             .collect();
-        for guest in guests.iter().filter(|_| !lost.is_empty()) {
-            for endpoint in &guest.endpoints {
+        for container in attached.iter().filter(|_| !lost.is_empty()) {
+            for endpoint in &container.endpoints {
                 let Some(network) = desired.networks.get(&endpoint.network) else { continue };
                 let link = port_name(&self.config, network, endpoint);
                 if lost.contains(&link) {
-                    let made = match open_in(&guest.netns) {
-                        Ok(inside) => kernel::make_port(connection, &inside, &guest.netns, &link, endpoint, network),
+                    let made = match open_in(&container.netns) {
+                        Ok(inside) => {
+                            kernel::make_port(connection, &inside, &container.netns, &link, endpoint, network)
+                        }
                         Err(error) => Err(error),
                     };
-                    failures
-                        .extend(made.err().map(|source| OverlayFailure::Container { id: guest.id.clone(), source }));
+                    failures.extend(
+                        made.err().map(|source| OverlayFailure::Container { id: container.id.clone(), source }),
+                    );
                 }
             }
         }
-        let resized = self.set_inner_mtus(steps, desired, guests, failures);
+        let resized = self.set_inner_mtus(steps, desired, attached, failures);
         let mut links = Links::new(&self.host, connection, indexes);
         failures.extend(links.execute(&resized).into_iter().map(OverlayFailure::from));
     }
@@ -465,7 +471,7 @@ impl Overlay {
         &self,
         steps: &[Step],
         desired: &Overlays,
-        guests: &[AttachedContainer],
+        attached: &[AttachedContainer],
         failures: &mut Vec<OverlayFailure>,
     ) -> Vec<Step> {
         let mut steps = steps.to_vec();
@@ -473,17 +479,17 @@ impl Overlay {
             .iter()
             .filter_map(|step| if let Step::SetMtu { link, .. } = step { Some(link.clone()) } else { None })
             .collect();
-        for guest in guests.iter().filter(|_| !changed.is_empty()) {
-            for endpoint in &guest.endpoints {
+        for container in attached.iter().filter(|_| !changed.is_empty()) {
+            for endpoint in &container.endpoints {
                 let Some(network) = desired.networks.get(&endpoint.network) else { continue };
                 let port = port_name(&self.config, network, endpoint);
                 if !changed.contains(&port) {
                     continue;
                 }
-                let set = kernel::set_inner_mtu(&guest.netns, &endpoint.interface, network.mtu);
+                let set = kernel::set_inner_mtu(&container.netns, &endpoint.interface, network.mtu);
                 if let Err(source) = set {
                     steps.retain(|step| !matches!(step, Step::SetMtu { link, .. } if *link == port));
-                    failures.push(OverlayFailure::Container { id: guest.id.clone(), source });
+                    failures.push(OverlayFailure::Container { id: container.id.clone(), source });
                 }
             }
         }

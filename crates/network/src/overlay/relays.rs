@@ -105,9 +105,9 @@ impl Relays {
                 }
                 if let Some(relay) = running.get(&key) {
                     relay.backends.send_if_modified(|have| {
-                        let is_news = *have != backends;
+                        let is_changed = *have != backends;
                         have.clone_from(&backends);
-                        is_news
+                        is_changed
                     });
                 }
                 redirect(ingress, running.get(&key));

@@ -195,7 +195,7 @@ fn describe(state: &State, command: &Command) -> (String, Vec<Object>) {
         | Command::Reconcile { .. }
         | Command::AcknowledgeNetworks { .. }
         | Command::NoteClusterBackup { .. }
-        | Command::DeclareGuests { .. }
+        | Command::DeclareStandalone { .. }
         | Command::PlaceCopies { .. }
         | Command::ReportCopies { .. }
         | Command::ChangeCertificate { .. } => ("", Vec::new()),

@@ -112,7 +112,7 @@ impl Changed {
                     let is_same = old.hosts == new.hosts
                         && old.tasks == new.tasks
                         && old.services == new.services
-                        && old.guests == new.guests
+                        && old.standalone == new.standalone
                         && frame(old) == frame(new);
                     if !is_same {
                         self.networks.insert(name.clone());

@@ -8,7 +8,7 @@ use stack_model::{Availability, Node, NodeDescription, NodeId, NodeRole, Readine
 use super::tasks::lose;
 use super::{Applied, changed, unchanged};
 use crate::images;
-use crate::networks::{self, guests};
+use crate::networks::{self, standalone};
 use crate::rejected::Rejected;
 use crate::state::{ControllerMember, State};
 use crate::volumes::{moves, reconciliation};
@@ -138,7 +138,7 @@ fn forget_node(state: &mut State, id: NodeId) {
     }
     state.nodes.remove(&id);
     state.controllers.remove(&id);
-    guests::forget_node(state, id);
+    standalone::forget_node(state, id);
     images::forget_node(state, id);
     moves::forget_node(state, id);
     networks::settle_all_hosts(state);

@@ -155,7 +155,7 @@ fn recreate(state: &State, stack: &StackName, name: &str, assigned: &AssignedNet
         hosts: OrdMap::new(),
         services: OrdMap::new(),
         tasks: OrdMap::new(),
-        guests: OrdMap::new(),
+        standalone: OrdMap::new(),
         admissions: Default::default(),
         fixed: OrdMap::new(),
         last: 0,

@@ -6,7 +6,7 @@ use stack_model::{
     Placeholders, Readiness, ServiceKey, Task, TaskId,
 };
 
-use crate::networks::guests::Guest;
+use crate::networks::standalone::StandaloneContainer;
 use crate::networks::{encryption, published};
 use crate::state::State;
 
@@ -63,9 +63,9 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
         };
         Some((*id, endpoint))
     };
-    let guest = |(id, guest): (&String, &Guest)| {
-        let (node, addresses) = (guest.node, network.addresses(guest.number));
-        (id.clone(), NetworkGuest { node, addresses, names: guest.names.clone() })
+    let member = |(id, member): (&String, &StandaloneContainer)| {
+        let (node, addresses) = (member.node, network.addresses(member.number));
+        (id.clone(), NetworkGuest { node, addresses, names: member.names.clone() })
     };
     let service = |(key, number): (&ServiceKey, &u32)| {
         let service = state.services.get(key)?;
@@ -89,6 +89,6 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
         hosts: network.hosts.iter().filter_map(host).collect(),
         endpoints: network.tasks.iter().filter_map(endpoint).collect(),
         services: network.services.iter().filter_map(service).collect(),
-        guests: network.guests.iter().map(guest).collect(),
+        guests: network.standalone.iter().map(member).collect(),
     })
 }

@@ -205,16 +205,20 @@ impl Run {
                 if !tasks.is_empty() {
                     let (id, home) = *task.get(&tasks);
                     // Occasionally a node reports on a task that is not its own.
-                    let said_by: NodeId = if by == 1 { node(by) } else { home };
+                    let reporter: NodeId = if by == 1 { node(by) } else { home };
                     let phase = PHASES[usize::from(phase % 9)];
                     let ready = ready && phase == Phase::Running;
                     let status = TaskStatus { phase, ready, ..TaskStatus::assigned(self.state.time) };
-                    let report =
-                        Report { inventory: None, node: said_by, generation: 0, tasks: BTreeMap::from([(id, status)]) };
-                    let news = stack_planner::is_changed(&self.state, &report);
+                    let report = Report {
+                        inventory: None,
+                        node: reporter,
+                        generation: 0,
+                        tasks: BTreeMap::from([(id, status)]),
+                    };
+                    let is_changed = stack_planner::is_changed(&self.state, &report);
                     let before = self.state.tasks.clone();
                     self.commit(Command::Report { reports: vec![report] })?;
-                    prop_assert_eq!(news, before != self.state.tasks, "news is what changes something");
+                    prop_assert_eq!(is_changed, before != self.state.tasks, "news is what changes something");
                 }
             }
             Operation::Time(milliseconds) => self.clock = (self.clock + milliseconds).max(0),

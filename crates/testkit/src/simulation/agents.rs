@@ -31,14 +31,14 @@ pub(super) struct SimulatedHost {
     pub(super) clock_error: i64,
     pub(super) agent: Option<Agent>,
     /// The number of agent starts.
-    pub(super) lives: u64,
+    pub(super) incarnations: u64,
     /// The agent's serialized ledger: the assignment and the restart state.
     disk: Option<(String, String)>,
 }
 
 /// The agent's process.
 pub(super) struct Agent {
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
     /// Start time in virtual time, which is unaffected by clock changes.
     started: u64,
     pub(super) assignment: Assignment,
@@ -48,13 +48,13 @@ pub(super) struct Agent {
     contact: bool,
     report: Option<Report>,
     acknowledged: Option<Report>,
-    said_at: u64,
+    reported_at: u64,
     passes_at: Option<u64>,
 }
 
 impl SimulatedHost {
     pub(super) const fn new(name: String, host: FakeHost, clock_error: i64) -> Self {
-        Self { name, host, up: true, connected: true, clock_error, agent: None, lives: 0, disk: None }
+        Self { name, host, up: true, connected: true, clock_error, agent: None, incarnations: 0, disk: None }
     }
 }
 
@@ -82,15 +82,17 @@ impl World {
         let Some(agent) = self.agent_mut(node) else { return };
         if agent.passes_at.is_none_or(|present| present > due) {
             agent.passes_at = Some(due);
-            let life = agent.life;
-            self.schedule(after, Event::AgentPasses { node, life });
+            let incarnation = agent.incarnation;
+            self.schedule(after, Event::AgentPasses { node, incarnation });
         }
     }
 
-    pub(super) fn agent_passes(&mut self, node: NodeId, life: u64) -> Result<(), String> {
+    pub(super) fn agent_passes(&mut self, node: NodeId, incarnation: u64) -> Result<(), String> {
         let (now, clock) = (self.now, self.host_clock(node));
         let Some(host) = self.hosts.get_mut(&node).filter(|host| host.up) else { return Ok(()) };
-        let Some(agent) = host.agent.as_mut().filter(|agent| agent.life == life && agent.passes_at == Some(now)) else {
+        let Some(agent) =
+            host.agent.as_mut().filter(|agent| agent.incarnation == incarnation && agent.passes_at == Some(now))
+        else {
             return Ok(());
         };
         agent.passes_at = None;
@@ -106,7 +108,7 @@ impl World {
         super::invariants::check_pass(&agent.assignment, &have, circumstances, &decided)
             .map_err(|what| format!("{}: {what}", host.name))?;
         agent.memory = decided.memory;
-        let is_news = agent.report.as_ref() != Some(&decided.report);
+        let is_changed = agent.report.as_ref() != Some(&decided.report);
         agent.report = Some(decided.report);
         let mut lasting = Vec::new();
         for step in decided.steps {
@@ -117,21 +119,21 @@ impl World {
             self.summary.steps += 1;
             self.tell(|world| format!("{}: begins to {} t{}", world.name(node), step.kind(), step.task().bits()));
             let time = min + self.dice.below(min.max(2));
-            self.schedule(time, Event::StepEnds { node, life, step });
+            self.schedule(time, Event::StepEnds { node, incarnation, step });
         }
         if let Some(at) = decided.wake_at {
             self.wake_agent(node, at.since(clock).0.max(1));
         }
-        if is_news {
+        if is_changed {
             self.send_report(node);
         }
         Ok(())
     }
 
-    pub(super) fn step_ends(&mut self, node: NodeId, life: u64, step: &Step) -> Result<(), String> {
+    pub(super) fn step_ends(&mut self, node: NodeId, incarnation: u64, step: &Step) -> Result<(), String> {
         let clock = self.host_clock(node);
         let Some(host) = self.hosts.get_mut(&node).filter(|host| host.up) else { return Ok(()) };
-        let Some(agent) = host.agent.as_mut().filter(|agent| agent.life == life) else { return Ok(()) };
+        let Some(agent) = host.agent.as_mut().filter(|agent| agent.incarnation == incarnation) else { return Ok(()) };
         let outcome = host.host.perform(step, clock);
         let task = step.task();
         agent.running.remove(&task);
@@ -155,26 +157,27 @@ impl World {
         match step {
             Step::Create { .. } => self.check_container_is_alone(node, task),
             Step::Start { .. } => {
-                if self.hosts.get(&node).is_some_and(|host| host.host.life(task).is_some()) {
+                if self.hosts.get(&node).is_some_and(|host| host.host.incarnation(task).is_some()) {
                     self.check_data(node, task)?;
                     self.check_sidecar_start(node, task)?;
                 }
-                let Some((life, behaviour, has_check)) = self.hosts.get(&node).and_then(|host| host.host.life(task))
+                let Some((incarnation, behaviour, has_check)) =
+                    self.hosts.get(&node).and_then(|host| host.host.incarnation(task))
                 else {
                     return Ok(());
                 };
                 if has_check {
                     let after = self.dice.between(50, 400);
-                    self.schedule(after, Event::HealthTurns { node, task, life, health: Health::Healthy });
+                    self.schedule(after, Event::HealthTurns { node, task, incarnation, health: Health::Healthy });
                 }
                 match behaviour {
                     Behaviour::Exit(code, after) => {
-                        self.schedule(after.0, Event::ContainerEnds { node, task, life, code });
+                        self.schedule(after.0, Event::ContainerEnds { node, task, incarnation, code });
                     }
                     Behaviour::Sicken(after) => {
                         self.schedule(
                             after.0 + 500,
-                            Event::HealthTurns { node, task, life, health: Health::Unhealthy },
+                            Event::HealthTurns { node, task, incarnation, health: Health::Unhealthy },
                         );
                     }
                     Behaviour::Serve | Behaviour::Linger(_) | Behaviour::Reject | Behaviour::Unpullable => {}
@@ -185,18 +188,18 @@ impl World {
         }
     }
 
-    pub(super) fn container_ends(&mut self, node: NodeId, task: TaskId, life: u64, code: i32) {
+    pub(super) fn container_ends(&mut self, node: NodeId, task: TaskId, incarnation: u64, code: i32) {
         let clock = self.host_clock(node);
         let Some(host) = self.hosts.get_mut(&node).filter(|host| host.up) else { return };
-        if host.host.end(task, life, code, clock) {
+        if host.host.end(task, incarnation, code, clock) {
             self.tell(|world| format!("{}: t{} ends with {code}", world.name(node), task.bits()));
             self.wake_agent(node, 1);
         }
     }
 
-    pub(super) fn health_turns(&mut self, node: NodeId, task: TaskId, life: u64, health: Health) {
+    pub(super) fn health_turns(&mut self, node: NodeId, task: TaskId, incarnation: u64, health: Health) {
         let Some(host) = self.hosts.get_mut(&node).filter(|host| host.up) else { return };
-        if host.host.set_health(task, life, health) {
+        if host.host.set_health(task, incarnation, health) {
             self.tell(|world| format!("{}: t{} is {health:?}", world.name(node), task.bits()));
             self.wake_agent(node, 1);
         }
@@ -209,9 +212,9 @@ impl World {
         }
         let Some(agent) = self.agent_mut(node) else { return Ok(()) };
         match ledger::is_changed(&agent.assignment, &offered) {
-            Ok(is_news) => {
+            Ok(is_changed) => {
                 agent.contact = true;
-                if is_news {
+                if is_changed {
                     let (generation, unattached) = (offered.generation, offered.unattached_volumes.clone());
                     agent.assignment = offered;
                     for (name, attachment) in unattached {
@@ -253,7 +256,7 @@ impl World {
         let Some(agent) = self.agent_mut(node) else { return Ok(()) };
         let asks = !agent.contact || agent.assignment.generation < generation;
         let says = agent.report.is_some()
-            && (agent.report != agent.acknowledged || now.saturating_sub(agent.said_at) >= RESEND_INTERVAL);
+            && (agent.report != agent.acknowledged || now.saturating_sub(agent.reported_at) >= RESEND_INTERVAL);
         if asks {
             self.send_assignment(node);
         }
@@ -284,18 +287,18 @@ impl World {
             self.moved(|| "a report".to_owned());
         }
         let Some(agent) = self.agent_mut(node) else { return };
-        agent.said_at = now;
-        let life = agent.life;
+        agent.reported_at = now;
+        let incarnation = agent.incarnation;
         let bad = self.troubled && self.settings.faults;
         let copies = if bad && self.dice.chance(10) { 0 } else { 1 + u64::from(bad && self.dice.chance(5)) };
         for _copy in 0..copies {
             let delay = self.message_delay();
-            self.schedule(delay, Event::ReportArrives { node, life, report: report.clone() });
+            self.schedule(delay, Event::ReportArrives { node, incarnation, report: report.clone() });
         }
     }
 
-    pub(super) fn report_is_acknowledged(&mut self, node: NodeId, life: u64, report: Report) {
-        let Some(agent) = self.agent_mut(node).filter(|agent| agent.life == life) else { return };
+    pub(super) fn report_is_acknowledged(&mut self, node: NodeId, incarnation: u64, report: Report) {
+        let Some(agent) = self.agent_mut(node).filter(|agent| agent.incarnation == incarnation) else { return };
         agent.acknowledged = Some(report);
     }
 
@@ -342,9 +345,9 @@ impl World {
                 Memory::default(),
             ),
         };
-        host.lives += 1;
+        host.incarnations += 1;
         host.agent = Some(Agent {
-            life: host.lives,
+            incarnation: host.incarnations,
             started,
             assignment,
             memory,
@@ -353,7 +356,7 @@ impl World {
             contact: false,
             report: None,
             acknowledged: None,
-            said_at: self.now,
+            reported_at: self.now,
             passes_at: None,
         });
         self.tell(|world| format!("{}: the agent starts", world.name(node)));
@@ -383,7 +386,7 @@ impl World {
 
     /// Whether the task's container really runs there.
     pub(super) fn really_runs(&self, node: NodeId, task: TaskId) -> bool {
-        self.hosts.get(&node).is_some_and(|host| host.up && host.host.life(task).is_some())
+        self.hosts.get(&node).is_some_and(|host| host.up && host.host.incarnation(task).is_some())
     }
 
     /// Registers a node with the controllers.

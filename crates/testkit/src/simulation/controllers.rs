@@ -225,7 +225,7 @@ impl World {
         self.leader.last_heard.insert(node, self.now);
     }
 
-    pub(super) fn report_arrives(&mut self, node: NodeId, life: u64, report: Report) -> Result<(), String> {
+    pub(super) fn report_arrives(&mut self, node: NodeId, incarnation: u64, report: Report) -> Result<(), String> {
         if !self.can_talk(node) {
             return Ok(());
         }
@@ -233,7 +233,7 @@ impl World {
             self.tell(|world| format!("{} reports {}", world.name(node), world.describe_report(&report)));
             let _ = self.commit(Command::Report { reports: vec![report.clone()] })?;
         }
-        self.report_is_acknowledged(node, life, report);
+        self.report_is_acknowledged(node, incarnation, report);
         Ok(())
     }
 

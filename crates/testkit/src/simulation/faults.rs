@@ -80,12 +80,12 @@ impl World {
         let running: Vec<_> = host
             .host
             .containers()
-            .filter_map(|(task, _, _)| host.host.life(task).map(|(life, _, _)| (task, life)))
+            .filter_map(|(task, _, _)| host.host.incarnation(task).map(|(incarnation, _, _)| (task, incarnation)))
             .collect();
-        let Some(&(task, life)) = self.dice.pick(&running) else { return };
+        let Some(&(task, incarnation)) = self.dice.pick(&running) else { return };
         self.tell(|_| format!("fault: t{} crashes", task.bits()));
         let code = if self.dice.chance(20) { 0 } else { 139 };
-        self.container_ends(node, task, life, code);
+        self.container_ends(node, task, incarnation, code);
     }
 
     fn host_dies(&mut self, node: NodeId) {

@@ -325,14 +325,14 @@ impl World {
             .tasks
             .iter()
             .filter(|(task, status)| self.state.tasks.get(*task).is_some_and(|present| present.status != **status));
-        let said: Vec<String> = changed
+        let descriptions: Vec<String> = changed
             .map(|(task, status)| {
                 let ready = if status.ready { " ready" } else { "" };
                 let message = status.message.as_deref().map(|text| format!(" ({text})")).unwrap_or_default();
                 format!("t{} {}{ready}{message}", task.bits(), status.phase)
             })
             .collect();
-        said.join("; ")
+        descriptions.join("; ")
     }
 }
 

@@ -48,7 +48,7 @@ fn check_document(state: &State, document: &NetworkDocument) -> Result<(), Strin
         .map(|(node, host)| (node as &dyn Debug, &host.addresses))
         .chain(document.services.iter().map(|(key, service)| (key as &dyn Debug, &service.addresses)))
         .chain(document.endpoints.iter().map(|(id, endpoint)| (id as &dyn Debug, &endpoint.addresses)))
-        .chain(document.guests.iter().map(|(id, guest)| (id as &dyn Debug, &guest.addresses)));
+        .chain(document.guests.iter().map(|(id, member)| (id as &dyn Debug, &member.addresses)));
     for (who, addresses) in everybody {
         if addresses.len() != subnets.len() {
             return Err(format!("{who:?} has {} addresses on network {name}", addresses.len()));
@@ -63,11 +63,11 @@ fn check_document(state: &State, document: &NetworkDocument) -> Result<(), Strin
             }
         }
     }
-    for (id, guest) in &document.guests {
-        if !document.hosts.contains_key(&guest.node) {
+    for (id, member) in &document.guests {
+        if !document.hosts.contains_key(&member.node) {
             return Err(format!("container {id} is on network {name} and its host is not"));
         }
-        if !state.nodes.contains_key(&guest.node) {
+        if !state.nodes.contains_key(&member.node) {
             return Err(format!("container {id} is on network {name} and its host has left"));
         }
     }

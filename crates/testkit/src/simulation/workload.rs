@@ -12,7 +12,7 @@ use stack_model::{
     ServiceSpec, StackName, StackSpec, Wish,
 };
 use stack_planner::command::{ClusterIdentity, Secret};
-use stack_planner::{Command, Said, are_as_declared};
+use stack_planner::{Command, DeclarationId, are_as_declared};
 
 use super::agents::SimulatedHost;
 use super::data::ALONE;
@@ -169,22 +169,22 @@ impl World {
     /// Creates and removes standalone containers on a host's networks. Late declarations are ignored.
     fn churn_standalone_containers(&mut self, node: NodeId) -> Result<(), String> {
         let names: Vec<String> = self.state.networks.keys().cloned().collect();
-        let mut guests = AttachmentRequests::new();
+        let mut standalone = AttachmentRequests::new();
         for number in 0..self.dice.below(4) {
             if let Some(name) = self.dice.pick(&names) {
                 let container = format!("{}-{number}", node.bits());
                 let request = Wish { names: vec![container.clone()], ..Wish::default() };
-                guests.entry(name.clone()).or_default().insert(container, request);
+                standalone.entry(name.clone()).or_default().insert(container, request);
             }
         }
-        let message = Said { life: self.dice.below(2), sequence: self.dice.below(1_000) };
+        let message = DeclarationId { incarnation: self.dice.below(2), sequence: self.dice.below(1_000) };
         let is_late = self
             .state
-            .said
+            .declarations
             .get(&node)
-            .is_some_and(|last| last.life == message.life && last.sequence >= message.sequence);
-        self.must(Command::DeclareGuests { node, said: message, guests: guests.clone() })?;
-        if !is_late && !are_as_declared(&self.state, node, &guests) {
+            .is_some_and(|last| last.incarnation == message.incarnation && last.sequence >= message.sequence);
+        self.must(Command::DeclareStandalone { node, declaration: message, standalone: standalone.clone() })?;
+        if !is_late && !are_as_declared(&self.state, node, &standalone) {
             return Err(format!("{}: its guests are not what it said", self.name(node)));
         }
         Ok(())

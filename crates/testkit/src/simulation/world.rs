@@ -30,12 +30,12 @@ const MAX_TRACE_LINES: usize = 1_500;
 /// A scheduled event.
 #[derive(Debug, Clone)]
 pub(super) enum Event {
-    AgentPasses { node: NodeId, life: u64 },
-    StepEnds { node: NodeId, life: u64, step: Step },
-    ContainerEnds { node: NodeId, task: TaskId, life: u64, code: i32 },
-    HealthTurns { node: NodeId, task: TaskId, life: u64, health: Health },
+    AgentPasses { node: NodeId, incarnation: u64 },
+    StepEnds { node: NodeId, incarnation: u64, step: Step },
+    ContainerEnds { node: NodeId, task: TaskId, incarnation: u64, code: i32 },
+    HealthTurns { node: NodeId, task: TaskId, incarnation: u64, health: Health },
     AssignmentArrives { node: NodeId, assignment: Assignment },
-    ReportArrives { node: NodeId, life: u64, report: Report },
+    ReportArrives { node: NodeId, incarnation: u64, report: Report },
     NetworksAreAcknowledged { node: NodeId, revision: u64 },
     NodeTicks { node: NodeId },
     LeaderTicks,
@@ -327,19 +327,19 @@ impl World {
 
     fn happen(&mut self, event: Event) -> Result<(), String> {
         match event {
-            Event::AgentPasses { node, life } => self.agent_passes(node, life),
-            Event::StepEnds { node, life, step } => self.step_ends(node, life, &step),
-            Event::ContainerEnds { node, task, life, code } => {
-                self.container_ends(node, task, life, code);
+            Event::AgentPasses { node, incarnation } => self.agent_passes(node, incarnation),
+            Event::StepEnds { node, incarnation, step } => self.step_ends(node, incarnation, &step),
+            Event::ContainerEnds { node, task, incarnation, code } => {
+                self.container_ends(node, task, incarnation, code);
                 Ok(())
             }
-            Event::HealthTurns { node, task, life, health } => {
-                self.health_turns(node, task, life, health);
+            Event::HealthTurns { node, task, incarnation, health } => {
+                self.health_turns(node, task, incarnation, health);
                 Ok(())
             }
             Event::NetworksAreAcknowledged { node, revision } => self.networks_are_acknowledged(node, revision),
             Event::AssignmentArrives { node, assignment } => self.assignment_arrives(node, assignment),
-            Event::ReportArrives { node, life, report } => self.report_arrives(node, life, report),
+            Event::ReportArrives { node, incarnation, report } => self.report_arrives(node, incarnation, report),
             Event::NodeTicks { node } => self.node_ticks(node),
             Event::LeaderTicks => self.leader_ticks(),
             Event::LeaderPlans { due } => self.leader_plans(due),

@@ -39,8 +39,8 @@ impl Launcher {
             // Published host ports need a local network.
             networks.push(NetworkEndpoint { name: DEFAULT_NETWORK.to_owned(), ..NetworkEndpoint::default() });
         }
-        let guests = self
-            .guests(record, &overlay, &networks)
+        let standalone = self
+            .standalone(record, &overlay, &networks)
             .await
             .map_err(|source| StartError::Between { id: id.clone(), source })?;
         let netns = File::open(format!("/proc/{pid}/ns/net")).map_err(|source| StartError::Shim {
@@ -59,7 +59,7 @@ impl Launcher {
             networks,
             ports,
             held_only,
-            between: guests.clone(),
+            between: standalone.clone(),
             hostname: spec::hostname(id, config),
             name: config.name.clone().unwrap_or_else(|| id.to_string()),
         };
@@ -69,7 +69,7 @@ impl Launcher {
             .attach(id.as_str(), &netns, &request)
             .await
             .map_err(|source| StartError::Network { id: id.clone(), source })?;
-        let overlays: Vec<&OverlayEndpoint> = overlays.iter().chain(&guests).collect();
+        let overlays: Vec<&OverlayEndpoint> = overlays.iter().chain(&standalone).collect();
         for endpoint in &overlays {
             self.networking
                 .overlay
@@ -102,7 +102,7 @@ impl Launcher {
 
     /// The overlay endpoints of a standalone container. For each address family, a local network provides the default
     /// route if it can; otherwise the primary overlay network does.
-    async fn guests(
+    async fn standalone(
         &self,
         record: &Record,
         overlay: &[NetworkEndpoint],

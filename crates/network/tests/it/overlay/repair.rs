@@ -161,18 +161,18 @@ fn reconciliation_ignores_concurrent_attaches_and_detaches() {
                 count.fetch_add(1, Ordering::Relaxed);
             }
         });
-        let lives = tasks.iter().map(|&task| {
+        let incarnations = tasks.iter().map(|&task| {
             scope.spawn(move || {
                 // On a busy machine, the checks get the kernel's lock less often than the twelve tasks.
-                for _ in (0..64).take_while(|life| *life < 8 || count.load(Ordering::Relaxed) <= 10) {
+                for _ in (0..64).take_while(|incarnation| *incarnation < 8 || count.load(Ordering::Relaxed) <= 10) {
                     let machine = cluster.start(&["app"], task);
                     assert_eq!(machine.ask(service, 80).unwrap().0, "task50");
                     cluster.stop(1, task, machine);
                 }
             })
         });
-        let lives: Vec<_> = lives.collect();
-        let outcomes: Vec<_> = lives.into_iter().map(|life| life.join()).collect();
+        let incarnations: Vec<_> = incarnations.collect();
+        let outcomes: Vec<_> = incarnations.into_iter().map(|incarnation| incarnation.join()).collect();
         ended.store(true, Ordering::Release);
         looks.join().unwrap();
         assert!(count.load(Ordering::Relaxed) > 10, "only {count:?} looks");

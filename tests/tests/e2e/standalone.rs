@@ -62,7 +62,7 @@ fn text_of(output: &Output) -> Result<String, String> {
     }
 }
 
-fn guests(cluster: &NamespacedCluster) -> Vec<Value> {
+fn standalone(cluster: &NamespacedCluster) -> Vec<Value> {
     let document: Value = serde_json::from_str(&cluster.stack_ok(&["network", "inspect", "shared"])).expect("JSON");
     document["guests"].as_array().cloned().unwrap_or_default()
 }
@@ -142,7 +142,7 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
         Ok(response) if response == "two" => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    let found = guests(&cluster);
+    let found = standalone(&cluster);
     assert_eq!(found.len(), 2, "{found:#?}");
     let document: Value =
         serde_json::from_str(&fine(&cluster, "node2", &["network", "inspect", "shared"])).expect("JSON");
@@ -172,11 +172,11 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
         other => Err(format!("{other:?}")),
     });
     assert_eq!(page(&cluster, "node1", "one", "http://two:8080/").as_deref(), Ok("two"));
-    assert_eq!(guests(&cluster).len(), 2);
+    assert_eq!(standalone(&cluster).len(), 2);
 
     // Disconnect and reconnect a running container.
     fine(&cluster, "node2", &["network", "disconnect", "shared", "two"]);
-    cluster.wait("the address to be free", || match guests(&cluster) {
+    cluster.wait("the address to be free", || match standalone(&cluster) {
         left if left.len() == 1 => Ok(()),
         left => Err(format!("{left:#?}")),
     });
@@ -196,7 +196,7 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
     let process = nix::unistd::Pid::from_raw(first_process(&two));
     nix::sys::signal::kill(process, nix::sys::signal::Signal::SIGKILL).expect("killed");
     cluster.dev(&["restart", "node2", "--daemon"]);
-    cluster.wait("the address to be free", || match guests(&cluster) {
+    cluster.wait("the address to be free", || match standalone(&cluster) {
         left if left.len() == 1 => Ok(()),
         left => Err(format!("{left:#?}")),
     });
@@ -206,7 +206,7 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
     });
     fine(&cluster, "node2", &["rm", "-f", "zwei"]);
     fine(&cluster, "node1", &["rm", "-f", "one"]);
-    cluster.wait("nobody to be left", || match guests(&cluster) {
+    cluster.wait("nobody to be left", || match standalone(&cluster) {
         left if left.is_empty() => Ok(()),
         left => Err(format!("{left:#?}")),
     });

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use stack_model::spec::NetworkSpec;
 use stack_model::{AttachmentRequests, AttachmentResponse, Readiness, Wish};
-use stack_planner::{Command, Rejected, Said, are_as_declared, assignment, guest_answers, network_document};
+use stack_planner::{
+    Command, DeclarationId, Rejected, are_as_declared, assignment, attachment_responses, network_document,
+};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack};
 
@@ -28,18 +30,22 @@ fn wishes(network: &str, containers: &[&str]) -> AttachmentRequests {
     BTreeMap::from([(network.to_owned(), containers)])
 }
 
-fn declare(cluster: &mut Cluster, number: u64, sequence: u64, guests: &AttachmentRequests) {
-    let output = Said { life: 7, sequence };
-    cluster.must(Command::DeclareGuests { node: node(number), said: output, guests: guests.clone() });
-    assert!(are_as_declared(&cluster.state, node(number), guests), "nothing is left to be done");
+fn declare(cluster: &mut Cluster, number: u64, sequence: u64, standalone: &AttachmentRequests) {
+    let output = DeclarationId { incarnation: 7, sequence };
+    cluster.must(Command::DeclareStandalone {
+        node: node(number),
+        declaration: output,
+        standalone: standalone.clone(),
+    });
+    assert!(are_as_declared(&cluster.state, node(number), standalone), "nothing is left to be done");
 }
 
 fn on(cluster: &Cluster, network: &str) -> BTreeSet<String> {
     network_document(&cluster.state, network).expect("the network").guests.into_keys().collect()
 }
 
-fn rejection(cluster: &Cluster, number: u64, guests: &AttachmentRequests) -> String {
-    for responses in guest_answers(&cluster.state, node(number), guests).into_values() {
+fn rejection(cluster: &Cluster, number: u64, standalone: &AttachmentRequests) -> String {
+    for responses in attachment_responses(&cluster.state, node(number), standalone).into_values() {
         for response in responses.into_values() {
             if let AttachmentResponse::Refused(reason) = response {
                 return reason;
@@ -63,17 +69,21 @@ fn a_host_joins_and_leaves_a_network_with_its_standalone_container() {
     assert!(are_as_declared(&cluster.state, node(1), &wishes("shared", &["one"])));
     declare(&mut cluster, 1, 5, &wishes("shared", &[]));
     assert!(cluster.state.networks["shared"].generation > before);
-    let late = Command::DeclareGuests {
+    let late = Command::DeclareStandalone {
         node: node(1),
-        said: Said { life: 7, sequence: 4 },
-        guests: wishes("shared", &["one"]),
+        declaration: DeclarationId { incarnation: 7, sequence: 4 },
+        standalone: wishes("shared", &["one"]),
     };
     cluster.must(late);
     assert_eq!(on(&cluster, "shared"), BTreeSet::from(["two".to_owned()]));
     assert!(!assignment(&cluster.state, node(1)).networks.contains_key("shared"));
     // A restarted daemon starts a new sequence with its current containers.
-    let output = Said { life: 8, sequence: 1 };
-    cluster.must(Command::DeclareGuests { node: node(1), said: output, guests: wishes("shared", &["three"]) });
+    let output = DeclarationId { incarnation: 8, sequence: 1 };
+    cluster.must(Command::DeclareStandalone {
+        node: node(1),
+        declaration: output,
+        standalone: wishes("shared", &["three"]),
+    });
     assert_eq!(on(&cluster, "shared").len(), 2);
     // A host that is down keeps its addresses, since its containers may be running. A removed one does not.
     cluster.set_readiness(1, Readiness::Down);
@@ -124,10 +134,10 @@ fn a_network_is_kept_while_standalone_containers_are_attached() {
     let mut cluster = with_networks();
     declare(&mut cluster, 1, 1, &wishes("shared", &["one"]));
     let rejected = cluster.apply(Command::RemoveNetwork { name: "shared".to_owned() });
-    assert!(matches!(rejected, Err(Rejected::NetworkHasGuests { guests: 1, .. })), "{rejected:?}");
+    assert!(matches!(rejected, Err(Rejected::NetworkHasStandalone { standalone: 1, .. })), "{rejected:?}");
     let spec = NetworkSpec { attachable: true, ipv6: true, ..NetworkSpec::default() };
     let rejected = cluster.apply(Command::PutNetwork { name: "shared".to_owned(), spec });
-    assert!(matches!(rejected, Err(Rejected::NetworkHasGuests { .. })), "{rejected:?}");
+    assert!(matches!(rejected, Err(Rejected::NetworkHasStandalone { .. })), "{rejected:?}");
     declare(&mut cluster, 1, 2, &AttachmentRequests::new());
     cluster.must(Command::RemoveNetwork { name: "shared".to_owned() });
 
@@ -156,9 +166,9 @@ proptest! {
         for (number, sequence, containers) in words {
             let names: Vec<String> = containers.iter().map(|container| format!("n{number}-{container}")).collect();
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
-            let guests = wishes("shared", &names);
-            let output = Said { life: 1, sequence };
-            cluster.must(Command::DeclareGuests { node: node(number), said: output, guests });
+            let standalone = wishes("shared", &names);
+            let output = DeclarationId { incarnation: 1, sequence };
+            cluster.must(Command::DeclareStandalone { node: node(number), declaration: output, standalone });
             if last.get(&number).is_none_or(|(before, _)| *before < sequence) {
                 last.insert(number, (sequence, containers));
             }
@@ -172,9 +182,9 @@ proptest! {
         let has: BTreeSet<String> = document.guests.keys().cloned().collect();
         // 14 addresses: 3 hosts and up to 9 guests always fit.
         prop_assert_eq!(&has, &expected);
-        let hosts: BTreeSet<_> = document.guests.values().map(|guest| guest.node).collect();
+        let hosts: BTreeSet<_> = document.guests.values().map(|member| member.node).collect();
         prop_assert_eq!(hosts, document.hosts.keys().copied().collect::<BTreeSet<_>>());
-        let all: Vec<_> = document.guests.values().flat_map(|guest| &guest.addresses)
+        let all: Vec<_> = document.guests.values().flat_map(|member| &member.addresses)
             .chain(document.hosts.values().flat_map(|host| &host.addresses)).collect();
         prop_assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), all.len());
         prop_assert_eq!(usize::try_from(network.capacity() - network.free()).unwrap_or(0), all.len());

@@ -17,7 +17,7 @@ use crate::state::State;
 
 /// A standalone container on a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Guest {
+pub struct StandaloneContainer {
     pub node: NodeId,
     /// The offset of the container's addresses within the subnets.
     pub number: u32,
@@ -49,9 +49,10 @@ pub(crate) fn admit(state: &mut State, key: &ServiceKey, node: NodeId, container
 /// The incarnation and sequence number of a host's latest declaration. Older declarations from the same incarnation are
 /// ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Said {
+pub struct DeclarationId {
     /// The daemon's incarnation, generated at each start.
-    pub life: u64,
+    #[serde(rename = "life")]
+    pub incarnation: u64,
     /// Increases with each declaration of that incarnation.
     pub sequence: u64,
 }
@@ -69,7 +70,7 @@ fn rejection(state: &State, node: NodeId, name: &str, container: &str, request: 
             "Could not attach to network {name}: rpc error: code = PermissionDenied desc = network {name} not manually attachable"
         ));
     }
-    if network.guests.get(container).is_some_and(|guest| guest.node != node) {
+    if network.standalone.get(container).is_some_and(|member| member.node != node) {
         return Some(format!("a container {container} on another host is already attached to network {name}"));
     }
     let unable = state.nodes.get(&node).filter(|_| encryption::is_encrypted(network)).and_then(encryption::unable);
@@ -116,16 +117,16 @@ fn wanted_number(network: &Network, request: &Wish) -> Result<Option<u32>, IpAdd
 
 /// The response for each container that a host declared.
 #[must_use]
-pub fn guest_answers(
+pub fn attachment_responses(
     state: &State,
     node: NodeId,
     requests: &AttachmentRequests,
 ) -> BTreeMap<String, BTreeMap<String, AttachmentResponse>> {
     let response = |name: &String, container: &String, request: &Wish| {
         let network = state.networks.get(name);
-        let guest = network.and_then(|network| network.guests.get(container)).filter(|guest| guest.node == node);
-        match (network, guest) {
-            (Some(network), Some(guest)) => AttachmentResponse::Addresses(network.addresses(guest.number)),
+        let member = network.and_then(|network| network.standalone.get(container)).filter(|member| member.node == node);
+        match (network, member) {
+            (Some(network), Some(member)) => AttachmentResponse::Addresses(network.addresses(member.number)),
             _ => AttachmentResponse::Refused(rejection(state, node, name, container, request).unwrap_or_else(|| {
                 // The request was rejected when applied but would be accepted now, so a retry will succeed.
                 "the network changed concurrently: try again".to_owned()
@@ -146,9 +147,9 @@ pub fn guest_answers(
 pub fn are_as_declared(state: &State, node: NodeId, requests: &AttachmentRequests) -> bool {
     let mut left = requests.values().map(BTreeMap::len).sum::<usize>();
     for (name, network) in state.networks.iter() {
-        for (container, guest) in network.guests.iter().filter(|(_, guest)| guest.node == node) {
+        for (container, member) in network.standalone.iter().filter(|(_, member)| member.node == node) {
             match requests.get(name).and_then(|desired| desired.get(container)) {
-                Some(request) if request.names == guest.names => left -= 1,
+                Some(request) if request.names == member.names => left -= 1,
                 _ => return false,
             }
         }
@@ -158,26 +159,30 @@ pub fn are_as_declared(state: &State, node: NodeId, requests: &AttachmentRequest
     let missing =
         requests.iter().flat_map(|(name, desired)| desired.iter().map(move |(id, request)| (name, id, request)));
     let possible = missing.filter(|(name, container, request)| {
-        let has = state.networks.get(*name).is_some_and(|network| network.guests.contains_key(*container));
+        let has = state.networks.get(*name).is_some_and(|network| network.standalone.contains_key(*container));
         !has && !rejected(name, container, request)
     });
     left == 0 || possible.count() == 0
 }
 
-/// Applies a host's declaration. Invalid requests are skipped; [`guest_answers`] reports why.
+/// Applies a host's declaration. Invalid requests are skipped; [`attachment_responses`] reports why.
 pub(crate) fn declare(
     state: &mut State,
     node: NodeId,
-    message: Said,
+    message: DeclarationId,
     requests: &AttachmentRequests,
 ) -> Result<bool, Rejected> {
     if !state.nodes.contains_key(&node) {
         return Err(Rejected::UnknownNode { node });
     }
-    if state.said.get(&node).is_some_and(|last| last.life == message.life && last.sequence >= message.sequence) {
+    if state
+        .declarations
+        .get(&node)
+        .is_some_and(|last| last.incarnation == message.incarnation && last.sequence >= message.sequence)
+    {
         return Ok(false);
     }
-    state.said.insert(node, message);
+    state.declarations.insert(node, message);
     let mut touched = release(state, node, |name, container| {
         requests.get(name).is_some_and(|desired| desired.contains_key(container))
     });
@@ -194,12 +199,14 @@ pub(crate) fn declare(
 
 /// Attaches one container to a network, or updates its names there.
 fn join(state: &mut State, node: NodeId, name: &str, container: &str, request: &Wish) -> bool {
-    let present = state.networks.get(name).and_then(|network| network.guests.get(container)).cloned();
+    let present = state.networks.get(name).and_then(|network| network.standalone.get(container)).cloned();
     match present {
-        Some(guest) if guest.node == node && guest.names == request.names => return false,
-        Some(guest) if guest.node == node => {
+        Some(member) if member.node == node && member.names == request.names => return false,
+        Some(member) if member.node == node => {
             if let Some(network) = state.networks.get_mut(name) {
-                network.guests.insert(container.to_owned(), Guest { names: request.names.clone(), ..guest });
+                network
+                    .standalone
+                    .insert(container.to_owned(), StandaloneContainer { names: request.names.clone(), ..member });
             }
         }
         Some(_) | None => {
@@ -215,7 +222,9 @@ fn join(state: &mut State, node: NodeId, name: &str, container: &str, request: &
                 Ok(None) | Err(_) => network.take(),
             };
             let Some(number) = number else { return false };
-            network.guests.insert(container.to_owned(), Guest { node, number, names: request.names.clone() });
+            network
+                .standalone
+                .insert(container.to_owned(), StandaloneContainer { node, number, names: request.names.clone() });
         }
     }
     settle_hosts(state, name);
@@ -228,20 +237,21 @@ fn release(state: &mut State, node: NodeId, stays: impl Fn(&str, &str) -> bool) 
     let mut any = false;
     for name in names {
         let Some(network) = state.networks.get_mut(&name) else { continue };
-        let is_gone = |(container, guest): &(&String, &Guest)| guest.node == node && !stays(&name, container);
-        let gone: OrdMap<String, Guest> = network
-            .guests
+        let is_gone =
+            |(container, member): &(&String, &StandaloneContainer)| member.node == node && !stays(&name, container);
+        let gone: OrdMap<String, StandaloneContainer> = network
+            .standalone
             .iter()
             .filter(is_gone)
-            .map(|(container, guest)| (container.clone(), guest.clone()))
+            .map(|(container, member)| (container.clone(), member.clone()))
             .collect();
         if gone.is_empty() {
             continue;
         }
-        for (container, guest) in gone {
-            network.guests.remove(&container);
+        for (container, member) in gone {
+            network.standalone.remove(&container);
             network.admissions.remove(&container);
-            network.give_back(guest.number);
+            network.give_back(member.number);
         }
         any = true;
         settle_hosts(state, &name);
@@ -251,6 +261,6 @@ fn release(state: &mut State, node: NodeId, stays: impl Fn(&str, &str) -> bool) 
 
 /// Detaches all containers of a host that left the cluster.
 pub(crate) fn forget_node(state: &mut State, node: NodeId) {
-    state.said.remove(&node);
+    state.declarations.remove(&node);
     release(state, node, |_, _| false);
 }
