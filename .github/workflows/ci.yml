@@ -15,7 +15,18 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        # `check` answers first. The shards together are `make test`.
+        include:
+          - {name: check, command: make check}
+          - {name: test-1, command: .ci/run, shard: 1/2}
+          - {name: test-2, command: .ci/run, shard: 2/2}
+    name: ${{ matrix.name }}
+    env:
+      STACK_TEST_SHARD: ${{ matrix.shard || '1/1' }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -29,10 +40,15 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: .ci/run
+      # Only dependencies: the crates of the workspace are built again anyway.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: tests
+          save-if: ${{ github.ref == 'refs/heads/main' && matrix.name == 'check' }}
+      - run: ${{ matrix.command }}
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: test-times
+          name: times-${{ matrix.name }}
           path: target/test-times.tsv
           if-no-files-found: ignore

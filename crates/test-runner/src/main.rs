@@ -9,6 +9,7 @@ mod report;
 mod rules;
 mod sandbox;
 mod scheduler;
+mod shard;
 mod supervisor;
 
 use std::num::NonZeroUsize;
@@ -21,6 +22,7 @@ use clap::{Args, Parser};
 
 use crate::rules::{Rules, Tier};
 use crate::scheduler::Job;
+use crate::shard::Shard;
 
 #[derive(Parser)]
 enum Command {
@@ -34,7 +36,7 @@ enum Command {
 struct Run {
     #[arg(long)]
     tier: Tier,
-    /// The output of `cargo build --all-targets --message-format json`
+    /// The output of `cargo build --tests --message-format json`
     #[arg(long)]
     artifacts: PathBuf,
     /// File for the result, wall time and CPU time of each test
@@ -43,6 +45,9 @@ struct Run {
     /// The number of CPUs to plan for [default: all]
     #[arg(long, env = "STACK_TEST_CPUS")]
     cpus: Option<NonZeroUsize>,
+    /// Run only one part of the tests, such as `2/3`
+    #[arg(long, env = "STACK_TEST_SHARD", default_value = "1/1")]
+    shard: Shard,
     /// A line about an earlier step to include in the final summary
     #[arg(long)]
     note: Vec<String>,
@@ -86,7 +91,7 @@ fn run(options: &Run) -> io::Result<bool> {
         return Err(io::Error::other(format!("no test matches {:?}\n{}", options.filters, report::not_run(&higher))));
     }
     let cpus = options.cpus.map_or_else(thread::available_parallelism, Ok)?;
-    let results = scheduler::run(jobs, cpus.get())?;
+    let results = scheduler::run(options.shard.select(jobs), cpus.get())?;
     fs::write(&options.times, report::times(&results))?;
     print!("{}", report::summary(&results, &higher, &options.note, start.elapsed()));
     Ok(!results.iter().any(|result| result.outcome.is_failure()))
