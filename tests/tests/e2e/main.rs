@@ -34,6 +34,7 @@ mod mounts;
 mod moves;
 mod networks;
 mod operations;
+mod output;
 mod placement;
 mod recovery;
 mod registry;
