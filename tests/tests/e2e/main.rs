@@ -49,6 +49,7 @@ mod stack_files;
 mod standalone;
 mod standby;
 mod storage;
+mod storage_handovers;
 mod storage_offline;
 mod storage_replicas;
 mod storage_restores;

@@ -5,12 +5,12 @@ use stack_api::ErrorCode;
 use stack_model::access::ObjectKind;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::Protocol;
-use stack_model::{Availability, Contents, NodeRole, StackSpec};
+use stack_model::{Availability, Contents, NodeRole, ServiceKey, StackSpec};
 use stack_planner::access::{AccessChange, owners};
 use stack_planner::protocol::{self, MinProtocol};
 use stack_planner::volumes::reconciliation;
 use stack_planner::volumes::writers::{self, BlockedHandover};
-use stack_planner::{Command, Entry, State};
+use stack_planner::{Command, Entry, Service, State};
 
 use super::{Failure, ingress_checks, shipping, volumes};
 
@@ -93,26 +93,27 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     }
 }
 
-/// A rename would stop a service whose data is on a node that takes no new task.
+/// A rename would stop a service although its successor cannot reach the data.
 fn check_handovers(state: &State, command: &Command) -> Result<(), Failure> {
     let (Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. }) = command
     else {
         return Ok(());
     };
-    if state.nodes.values().all(|node| node.availability == Availability::Active) {
+    let stays = |(key, service): (&ServiceKey, &Service)| {
+        spec.services
+            .get(&key.service)
+            .is_some_and(|new| new.mode.slots().is_some() == service.spec.mode.slots().is_some())
+    };
+    if state.services_of(&spec.name).all(stays) {
         return Ok(());
     }
     let mut after = state.clone();
     // The proposal itself reports a rejection.
     let applied = stack_planner::apply(&mut after, Entry::new(state.revision + 1, state.time), command.clone());
     let blocked = applied.ok().and_then(|_| writers::blocked_handover(&after, &spec.name));
-    let Some(BlockedHandover { task, successor, node }) = blocked else { return Ok(()) };
-    let (name, condition) = (&node.name, if node.availability == Availability::Pause { "paused" } else { "drained" });
-    let message = format!(
-        "this would stop {}, and {successor} could not start: its data is on {name}, which is {condition}",
-        task.service
-    );
-    let hint = format!("first run `stack node activate {name}`, or `stack node drain {name} --move-volumes --wait`");
+    let Some(BlockedHandover { task, successor, reason }) = blocked else { return Ok(()) };
+    let message = format!("this would stop {}, and {successor} could not start: {reason}", task.service);
+    let hint = format!("resolve that first, or accept the downtime: `stack stop {}`, then deploy again", task.service);
     Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
 }
 

@@ -5,7 +5,7 @@ use std::mem::discriminant;
 use stack_model::{Availability, DesiredState, Node, NodeId, Phase, ServiceKey, Slot, StackName, Task, TaskSpec};
 
 use super::groups::Member;
-use super::location;
+use super::location::{self, Hold};
 use super::mounts::{Access, accesses, is_alone};
 use crate::names::located;
 use crate::partners::{self, sibling};
@@ -63,8 +63,7 @@ pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, no
 pub struct BlockedHandover<'a> {
     pub task: &'a Task,
     pub successor: &'a ServiceKey,
-    /// It is paused or drained.
-    pub node: &'a Node,
+    pub reason: String,
 }
 
 /// Looks at the state right after a deploy. Unlike an update, a removal does not wait until a successor can be placed.
@@ -77,18 +76,48 @@ pub fn blocked_handover<'a>(state: &'a State, stack: &'a StackName) -> Option<Bl
         state.tasks_of(key).filter(ends).filter(move |_| !service.is_sidecar() && !service.spec.mode.is_job())
     });
     leaving.filter(|task| task.is_active() && task.status.ready && state.is_up(task.node)).find_map(|task| {
-        let node = state.nodes.get(&task.node).filter(|node| node.availability != Availability::Active)?;
-        let slot = if let Slot::Replica(_) = task.slot { task.slot } else { Slot::Replica(1) };
-        let (successor, _) = state.services_of(stack).find(|(key, service)| {
-            !(service.removing || service.is_idle() || service.spec.mode.is_job())
-                && service.spec.mode.slots() > Some(0)
-                && state.tasks_in(key, slot).next().is_none()
-                && accesses(&service.task_spec, slot)
-                    .any(|new| accesses(&task.spec, task.slot).any(|old| old.overlaps(&new)))
-                && location::bound(state, key, service, slot).is_some_and(|anchor| anchor.node == node.id)
-        })?;
-        Some(BlockedHandover { task, successor, node })
+        state.services_of(stack).find_map(|(successor, service)| {
+            let slot = match (service.spec.mode.slots(), task.slot) {
+                (None, _) => Slot::Node(task.node),
+                (Some(replicas), Slot::Replica(number)) if number <= replicas => task.slot,
+                (Some(1..), Slot::Node(_)) => Slot::Replica(1),
+                (Some(_), _) => return None,
+            };
+            let takes_over =
+                !(service.removing || service.is_idle() || service.is_sidecar() || service.spec.mode.is_job())
+                    && !state.tasks_in(successor, slot).any(Task::is_active)
+                    && accesses(&service.task_spec, slot)
+                        .any(|new| accesses(&task.spec, task.slot).any(|old| old.overlaps(&new)));
+            let reason = takes_over.then(|| obstacle(state, (successor, service), slot))??;
+            Some(BlockedHandover { task, successor, reason })
+        })
     })
+}
+
+/// What keeps a slot from its data until a user acts. A lack of resources does not count: the deploy may free them.
+fn obstacle(state: &State, (key, service): Member<'_>, slot: Slot) -> Option<String> {
+    let matches = |node: &Node| schedule::matches_constraints(node, &service.spec);
+    let problem = |node: &NodeId| {
+        let node = state.nodes.get(node)?;
+        let problem = match node.availability {
+            _ if !state.is_up(node.id) => "is down",
+            Availability::Pause => "is paused",
+            Availability::Drain => "is drained",
+            Availability::Active if matches(node) => return None,
+            Availability::Active => "its constraints exclude",
+        };
+        Some(format!("its data is on {}, which {problem}", node.name))
+    };
+    if let Slot::Node(node) = slot {
+        // A global service runs elsewhere if its constraints say so.
+        return problem(&node).filter(|_| state.nodes.get(&node).is_some_and(matches));
+    }
+    match location::bound(state, key, service, slot).filter(|anchor| anchor.hold <= Hold::HostPath) {
+        Some(anchor) => location::apart(state, (key, service), slot, &anchor).or_else(|| problem(&anchor.node)),
+        None => location::unrecorded(state, &[(key, service)], slot)
+            .iter()
+            .find_map(|(_, holders)| holders.iter().map(problem).collect::<Option<Vec<_>>>()?.pop()),
+    }
 }
 
 /// After a restore: the tasks that have ended on a node since the backup, each with the newer task of another stack or an unknown service that writes to its

@@ -702,3 +702,12 @@ fn a_replica_stays_with_its_copy_while_its_new_version_is_rejected() {
     }
     assert!(rejections > 2);
 }
+
+#[test]
+fn a_merge_of_services_is_blocked_while_their_volumes_are_apart() {
+    let mut cluster = deployed(shop([("a", mounting("a", &["x"])), ("b", mounting("b", &["y"]))]));
+    assert_ne!(number_of(&cluster, "shop/a"), number_of(&cluster, "shop/b"));
+    cluster.deploy(shop([("both", mounting("a", &["x", "y"]))]));
+    let reason = writers::blocked_handover(&cluster.state, &stack_name("shop")).expect("blocked").reason;
+    assert!(reason.contains("stack volume move"), "{reason}");
+}

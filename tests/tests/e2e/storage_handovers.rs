@@ -1,0 +1,46 @@
+//! A service gives its storage to another one, or to another mode of itself.
+
+use stack_testenv::namespaced::text;
+
+use crate::cluster;
+
+#[test]
+fn no_deploy_stops_a_task_whose_successor_cannot_reach_the_data() {
+    let cluster = cluster(2, 1, &[]);
+    let deploy = |[name, mode, node, path]: [&str; 4]| {
+        let file = format!(
+            r#"name: shop
+services:
+  {name}:
+    image: busybox:test
+    init: true
+    command: ["sh", "-c", "echo row >> {path}/rows; exec sleep 100000"]
+    volumes: ["rows:{path}"]
+    deploy: {{mode: {mode}, placement: {{constraints: [node.hostname=={node}]}}}}
+volumes: {{rows: {{}}}}
+"#
+        );
+        text(&cluster.stack(&["deploy", "--detach", &cluster.file("shop.yml", &file)]))
+    };
+    deploy(["db", "replicated", "node2", "/data"]);
+    let before = cluster.wait_ready("shop/db", 1);
+    for (availability, version, problem) in [
+        ("pause", ["database", "replicated", "node2", "/data"], "is paused"),
+        ("pause", ["db", "global", "node2", "/data"], "is paused"),
+        ("activate", ["database", "replicated", "node1", "/data"], "its constraints exclude"),
+    ] {
+        cluster.stack_ok(&["node", availability, "node2"]);
+        let output = deploy(version);
+        assert!(output.contains(&format!("could not start: its data is on node2, which {problem}")), "{output}");
+    }
+    assert_eq!(cluster.wait_ready("shop/db", 1)[0]["id"], before[0]["id"]);
+
+    let output = deploy(["db", "replicated", "node2", "/other"]);
+    assert!(output.contains("no longer has its data at /data"), "{output}");
+    cluster.stack_ok(&["stop", "shop/db"]);
+    deploy(["database", "replicated", "node1", "/other"]);
+    cluster.stack_ok(&["volume", "move", "shop_rows", "--to", "node1"]);
+    cluster.wait_ready("shop/database", 1);
+    assert!(cluster.stack_ok(&["exec", "shop/database", "cat", "/other/rows"]).lines().count() >= 2);
+    cluster.down();
+}
