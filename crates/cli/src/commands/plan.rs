@@ -78,8 +78,10 @@ fn plan_lines(stack: &str, plan: &PlanView) -> Vec<String> {
         for stop in &service.stops {
             lines.push(format!("    stop {stop}"));
         }
-        if service.replaces > 0 {
-            lines.push(format!("    {} tasks would be replaced, one after another", service.replaces));
+        match service.replaces {
+            0 => {}
+            1 => lines.push("    1 task would be replaced".to_owned()),
+            count => lines.push(format!("    {count} tasks would be replaced, one after another")),
         }
         lines.extend(service.notes.iter().map(|note| format!("    {note}")));
         if let Some(unplaced) = &service.unplaced {

@@ -150,7 +150,11 @@ pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Tim
         }
         last = Some(status);
     }
-    Err(timed_out(&follower, last.as_ref(), &[]).await)
+    let services = last.iter().flat_map(|status| &status.services);
+    let waiting: Vec<String> = services
+        .filter_map(|service| Some(format!("{}: {}", service.key.service, service.unplaced.as_ref()?.reason)))
+        .collect();
+    Err(timed_out(&follower, last.as_ref(), &waiting).await)
 }
 
 /// Waits for the leader's verdict. If the release is rolled back as a whole, also waits for that rollback.

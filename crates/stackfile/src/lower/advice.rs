@@ -2,13 +2,17 @@
 
 use stack_model::StackSpec;
 use stack_model::shipping::Shipment;
-use stack_model::spec::{MountSource, PublishMode, ServiceSpec, UpdateOrder};
+use stack_model::spec::{MountSource, PublishMode, ServiceSpec, UpdateOrder, VolumeSpec};
 
 use super::pre_start::KEY as PRE_START;
 use super::read::Fields;
 use super::releases::CANARY;
 use crate::code::Code;
 use crate::diagnostic::{Journal, Problem};
+
+fn is_per_replica(volume: &VolumeSpec) -> bool {
+    volume.per_replica || volume.name.as_ref().is_some_and(|name| name.contains(".Task.Slot"))
+}
 
 /// Warns about volumes that would not follow a task to another host, and about update orders that cannot be honored.
 pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
@@ -85,7 +89,7 @@ fn one_writer(spec: &StackSpec, service: &ServiceSpec) -> Option<&'static str> {
         // A volume with shipped files counts as having a writer only after a container first writes to it.
         !has_shipped_files(service, name)
             && spec.volumes.get(name).is_some_and(|volume| {
-                (is_alone || volume.per_replica) && volume.driver_options.is_empty() && !volume.start_empty
+                (is_alone || is_per_replica(volume)) && volume.driver_options.is_empty() && !volume.start_empty
             })
     };
     let mut written = service.container.mounts.iter().filter(|mount| !mount.read_only);
@@ -135,7 +139,7 @@ fn data_on_one_host(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
             if is_grouped(spec, name, service, key) {
                 continue;
             }
-            if volume.driver_options.is_empty() && !volume.start_empty && !volume.per_replica {
+            if volume.driver_options.is_empty() && !volume.start_empty && !is_per_replica(volume) {
                 let source = service.container.relative_mounts.get(key).map(|mount| format!("`{}`", mount.source));
                 let what = source.unwrap_or_else(|| format!("volume `{key}`"));
                 let message = format!("the replicas of `{name}` do not share {what}: each host has its own data");
