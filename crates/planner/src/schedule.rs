@@ -12,7 +12,7 @@ use std::fmt;
 use stack_model::capacity::GenericResource;
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::{Constraint, ServiceSpec};
-use stack_model::{Availability, Node, Readiness, ServiceKey, ServiceName, Task, TaskSpec};
+use stack_model::{Availability, Node, Readiness, ServiceKey, ServiceName, Slot, Task, TaskSpec};
 
 pub(crate) use self::load::Load;
 pub(crate) use self::scheduler::{Hints, Scheduler};
@@ -256,6 +256,26 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
             (!subnets::is_joinable(network, node)).then_some(Unschedulable::Outdated("networks of several subnets"));
         unable.map(Unschedulable::Encryption).or(outdated)
     })
+}
+
+/// What a node lacks for a task of the service, even after all other services have reached their latest version.
+pub(crate) fn shortage(state: &State, node: &Node, key: &ServiceKey, service: &Service) -> Option<String> {
+    let mut load = Load::default();
+    for task in state.tasks_on(node.id).filter(|task| task.is_active() && task.service != *key) {
+        let stays = |other: &&Service| {
+            let has_slot = match task.slot {
+                Slot::Replica(number) => other.spec.mode.slots() >= Some(number),
+                Slot::Node(_) => other.spec.mode.slots().is_none(),
+            };
+            has_slot && matches_constraints(node, &other.spec) && !(other.removing || other.spec.mode.is_job())
+        };
+        if let Some(other) = state.services.get(&task.service).filter(stays) {
+            load.add(load::Usage { spec: &other.task_spec, ..task.into() });
+        }
+    }
+    // The service that an affinity names may start with the same deploy.
+    let reason = rejection(state, node, &load, TaskRequest::new(key, service, None));
+    reason.filter(|reason| !matches!(reason, Unschedulable::Affinity(_))).map(|reason| reason.of(true))
 }
 
 /// The CPU and the memory that a task and its sidecars reserve.

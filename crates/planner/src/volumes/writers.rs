@@ -83,18 +83,18 @@ pub fn blocked_handover<'a>(state: &'a State, stack: &'a StackName) -> Option<Bl
                 (Some(1..), Slot::Node(_)) => Slot::Replica(1),
                 (Some(_), _) => return None,
             };
-            let takes_over =
-                !(service.removing || service.is_idle() || service.is_sidecar() || service.spec.mode.is_job())
-                    && !state.tasks_in(successor, slot).any(Task::is_active)
-                    && accesses(&service.task_spec, slot)
-                        .any(|new| accesses(&task.spec, task.slot).any(|old| old.overlaps(&new)));
+            let starts = !(service.removing || service.is_idle() || service.is_sidecar() || service.spec.mode.is_job());
+            let takes_over = starts
+                && !state.tasks_in(successor, slot).any(Task::is_active)
+                && accesses(&service.task_spec, slot)
+                    .any(|new| accesses(&task.spec, task.slot).any(|old| old.overlaps(&new)));
             let reason = takes_over.then(|| obstacle(state, (successor, service), slot))??;
             Some(BlockedHandover { task, successor, reason })
         })
     })
 }
 
-/// What keeps a slot from its data until a user acts. A lack of resources does not count: the deploy may free them.
+/// What keeps a slot from its data until a user acts.
 fn obstacle(state: &State, (key, service): Member<'_>, slot: Slot) -> Option<String> {
     let matches = |node: &Node| schedule::matches_constraints(node, &service.spec);
     let problem = |node: &NodeId| {
@@ -103,7 +103,7 @@ fn obstacle(state: &State, (key, service): Member<'_>, slot: Slot) -> Option<Str
             _ if !state.is_up(node.id) => "is down",
             Availability::Pause => "is paused",
             Availability::Drain => "is drained",
-            Availability::Active if matches(node) => return None,
+            Availability::Active if matches(node) => &schedule::shortage(state, node, key, service)?,
             Availability::Active => "its constraints exclude",
         };
         Some(format!("its data is on {}, which {problem}", node.name))

@@ -711,3 +711,15 @@ fn a_merge_of_services_is_blocked_while_their_volumes_are_apart() {
     let reason = writers::blocked_handover(&cluster.state, &stack_name("shop")).expect("blocked").reason;
     assert!(reason.contains("stack volume move"), "{reason}");
 }
+
+#[test]
+fn a_rename_is_blocked_if_the_successor_does_not_fit_beside_its_data() {
+    let all = Cluster::of_nodes(1).state.nodes[&node(1)].description.memory_bytes;
+    for (bytes, is_blocked) in [(all, false), (all + 1, true)] {
+        let mut cluster = deployed(shop([("db", mounting("db", &["x"]).reserve_memory(all))]));
+        cluster.deploy(shop([("database", mounting("db", &["x"]).reserve_memory(bytes))]));
+        assert_eq!(writers::blocked_handover(&cluster.state, &stack_name("shop")).is_some(), is_blocked);
+        cluster.settle_over_time();
+        assert_eq!(cluster.ready("shop/database") == 0, is_blocked);
+    }
+}

@@ -172,6 +172,10 @@ fn the_empty_copy_of_new_replicas_does_not_replace_the_standby_copy_of_a_lost_ho
     cluster.set_readiness(home, Readiness::Down);
     cluster.deploy(with_volumes(service("db").replicas(2), &["log", "rows"], &VolumeSpec::default()));
     cluster.settle_over_time();
+    assert_eq!(cluster.ready("shop/db"), 0);
+    let volume = VolumeSpec { start_empty: true, ..VolumeSpec::default() };
+    cluster.deploy(with_volumes(service("db").replicas(2), &["log", "rows"], &volume));
+    cluster.settle_over_time();
     let last = cluster.state.volumes[VOLUMES[0]].last();
     assert_ne!(last, node(home));
     let copy = StandbyCopy { volumes: identities("first", 1), taken_at: Some(cluster.state.time) };
