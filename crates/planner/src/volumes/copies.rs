@@ -60,6 +60,10 @@ fn set_aside_reason(name: &str) -> Option<&str> {
     (["replaced", "superseded", "standby"].contains(&reason) && time.parse::<u64>().is_ok()).then_some(reason)
 }
 
+pub(super) fn is_former_standby(name: &str, copy: &inventory::ReportedCopy) -> bool {
+    set_aside_reason(name) == Some("standby") && !copy.empty && !copy.outdated
+}
+
 fn is_set_aside(name: &str) -> bool {
     set_aside_reason(name).is_some()
 }
@@ -296,7 +300,7 @@ pub struct FormerStandby<'a> {
 pub fn former_standbys(state: &State) -> impl Iterator<Item = FormerStandby<'_>> {
     let reported = state.inventories.iter().flat_map(|(node, copies)| copies.iter().map(move |copy| (*node, copy)));
     reported.filter_map(move |(node, (name, copy))| {
-        let is_former = set_aside_reason(name) == Some("standby") && !copy.empty && !copy.outdated;
+        let is_former = is_former_standby(name, copy);
         let (original, _) = name.rsplit_once('.').filter(|_| is_former && deployed_users(state, name).is_empty())?;
         Some(FormerStandby { name, original, node })
     })

@@ -412,6 +412,9 @@ pub(crate) fn kept(state: &State, node: NodeId) -> Option<BTreeSet<String>> {
     is_reporting(state, node).then(|| {
         let (mut kept, keeps_stranded) = (BTreeSet::new(), state.controllers_support(PROTOCOL_0_4));
         let reported = state.inventories.get(&node);
+        let standbys =
+            reported.into_iter().flatten().filter(|(name, copy)| super::copies::is_former_standby(name, copy));
+        kept.extend(standbys.filter(|_| keeps_stranded).map(|(name, _)| name.clone()));
         let stable = state.services.iter().filter(|(_, service)| keeps_stranded && !service.removing);
         let stable: Vec<_> = stable.filter_map(|(key, service)| Some((key, service.as_stable()?))).collect();
         for (key, service) in state.services.iter().chain(stable.iter().map(|(key, service)| (*key, service))) {

@@ -184,3 +184,14 @@ fn the_empty_copy_of_new_replicas_does_not_replace_the_standby_copy_of_a_lost_ho
     report(&mut cluster, last, Inventory { volumes, standbys, ..Inventory::default() });
     assert_eq!(released(&cluster), [(node(standby), true)]);
 }
+
+#[test]
+fn a_host_keeps_a_former_standby_copy_from_a_prune() {
+    let (mut cluster, _, standby) = protected();
+    let (name, before) = ("shop_rows.standby-1".to_owned(), cluster.state.generations[&node(standby)]);
+    let volumes = [(name.clone(), VolumeIdentity::default())].into();
+    report(&mut cluster, node(standby), Inventory { volumes, ..Inventory::default() });
+    let assignment = stack_planner::assignment(&cluster.state, node(standby));
+    assert_eq!(assignment.kept_volumes, Some([name].into()));
+    assert!(assignment.generation > before);
+}
