@@ -24,7 +24,7 @@ pub mod location;
 pub mod losses;
 mod mounts;
 pub mod moves;
-pub(crate) mod protection;
+pub mod protection;
 pub mod reconciliation;
 mod record;
 pub mod standby;

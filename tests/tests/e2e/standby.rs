@@ -202,3 +202,22 @@ fn a_copy_follows_a_linked_directory_is_rebuilt_and_outlives_its_data() {
     assert!(home(&cluster) == standby && rows(&cluster, &standby, "shop_rows") >= written);
     cluster.down();
 }
+
+#[test]
+fn an_image_volume_within_a_protected_volume_is_a_problem_until_it_is_declared() {
+    let cluster = cluster(3, 1, &[]);
+    std::fs::create_dir(cluster.scratch().join("image")).unwrap();
+    let _ = cluster.file("image/Dockerfile", "FROM busybox:test\nVOLUME /data/inner\n");
+    let hidden = FILE.replace("image: busybox:test", "build: ./image");
+    let declared = hidden.replace(r#""log:/log""#, r#""log:/log", /data/inner"#);
+    for (file, is_reported) in [(hidden, true), (declared, false)] {
+        cluster.stack_ok(&["deploy", &cluster.file("shop.yml", &file), "--detach"]);
+        cluster.wait("the status", || {
+            let status = text(&cluster.stack(&["status"]));
+            (status.contains("writes to /data/inner is not in volume `rows`") == is_reported)
+                .then_some(())
+                .ok_or(status)
+        });
+    }
+    cluster.down();
+}

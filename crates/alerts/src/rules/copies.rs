@@ -8,6 +8,7 @@ use stack_planner::State;
 use stack_planner::names::node_name;
 use stack_planner::volumes::copies::{self, FormerStandby, Stranded};
 use stack_planner::volumes::losses::{self, Loss};
+use stack_planner::volumes::protection::{self, Gap};
 use stack_planner::volumes::{Volume, groups, is_host_path, location};
 
 use super::Finding;
@@ -18,6 +19,7 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
     findings.extend(copies::former_standbys(state).map(|found| former_standby(state, found)));
     findings.extend(copies::possibly_moved(state).iter().map(|(key, name)| possibly_moved(state, key, name)));
     findings.extend(losses::all(state).map(|loss| lost(state, loss)));
+    findings.extend(protection::gaps(state).into_iter().map(unprotected));
     for stack in state.stacks.keys() {
         for split in groups::splits(state, stack) {
             let name = &split.storage;
@@ -41,6 +43,18 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn unprotected(Gap { service, volume, path }: Gap<'_>) -> Finding {
+    let path = path.escape_debug();
+    let summary =
+        format!("what {service} writes to {path} is not in volume `{volume}`: its image has a `VOLUME` there");
+    let hint = format!(
+        "mount a named volume at exactly {path}, and `stack plan` shows how to carry the data over. If it needs no \
+         protection, add `{path}` to the `volumes` of the service"
+    );
+    Finding::new(format!("{DATA_KEY}unprotected:{service}:{path}"), AlertKind::MissingReplicas, volume, summary, hint)
+        .of_stack(Some(&service.stack))
 }
 
 fn lost(state: &State, Loss { name, node, service, is_rollback, noticed_at }: Loss<'_>) -> Finding {
