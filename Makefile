@@ -15,10 +15,11 @@ DIST_PACKAGES := $(BUILD_PACKAGES) git dpkg-dev rpm xz-utils
 BENCH_PACKAGES := dnsmasq-base iptables runc
 # Root's PATH for the scripts that use unpacked programs.
 CLIENTS_PATH := $(CURDIR)/target/clients/bin:$$PATH
-# The same for benchmarks beside Docker: its daemon and client, and runc, without the wrapper scripts that would slow them.
-BENCH_PATH := $(CURDIR)/target/release:$(CURDIR)/target/clients/new:$$PATH:/usr/sbin:$(CURDIR)/target/clients/bin
+# `make bench-builds RUNS=9 OPTIONS=--debian`. `stack-bench SUITE --help` lists the options.
+BENCH = $(SUDO) "$(TARGET)/release/stack-bench" --programs "$(or $(STACK_PROGRAMS),target/release)" $(if $(RUNS),--runs $(RUNS))
+BENCH_SUITES := $(addprefix bench-,containers phases services writes failover images builds swarm volumes ingress console idle)
 
-.PHONY: all build static install dist test-release demo-programs demo console console-bundle check test test-full differential soak bench benchmarks bench-hosts bench-quick bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress bench-access bench-scale bench-console profile fix lint preflight packages test-packages
+.PHONY: all build static install dist test-release demo-programs demo console console-bundle check test test-full differential soak bench bench-tool benchmarks $(BENCH_SUITES) bench-hosts bench-quick bench-networks bench-access bench-scale profile fix lint preflight packages test-packages
 
 all: build
 
@@ -106,71 +107,48 @@ soak: test-packages
 	@$(SUDO) "$(TARGET)/debug/stack-soak" --programs "$(or $(STACK_PROGRAMS),$(TARGET)/debug)" --output "$(TARGET)/soak" \
 		--seeds $(SEEDS) $(if $(MINUTES),--minutes $(MINUTES),--count $(COUNT)) $(OPTIONS)
 
-# The same work is given to the dockerd of scripts/test-clients in the same run.
-bench: bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes bench-ingress bench-access bench-scale bench-console
+bench: $(BENCH_SUITES) bench-networks bench-access bench-scale
 
+bench-tool: $(if $(STACK_PROGRAMS),,build) test-packages
+	@scripts/install-packages $(BENCH_PACKAGES)
+	@scripts/test-clients --benchmarks
+	@$(if $(filter --debian,$(OPTIONS)),scripts/test-images services)
+	$(CARGO) build --release -p stack-bench
+
+$(BENCH_SUITES): bench-%: bench-tool
+	@$(BENCH) $* $(OPTIONS)
+
+bench-hosts: bench-containers bench-services bench-writes bench-failover
+
+bench-quick: bench-tool
+	@$(BENCH) containers --quick
+	@$(BENCH) builds --quick
+
+bench-console: benchmarks
+
+profile: bench-phases
+
+# The benchmarks that link crates of the product.
 benchmarks: build test-packages
 	@scripts/install-packages $(BENCH_PACKAGES)
+	@scripts/console tests
 	@from=$$(scripts/build --benchmarks) && mkdir -p target/release/examples && \
-		cp --remove-destination "$$from"/examples/{{write,access,planner,agents,container,network,name_server}_benchmark,generated_image} target/release/examples
-
-bench-hosts: benchmarks
-	@$(SUDO) env PATH="$(BENCH_PATH)" \
-		CONTAINER_BENCHMARK="$(CURDIR)/target/release/examples/container_benchmark" \
-		WRITE_BENCHMARK="$(CURDIR)/target/release/examples/write_benchmark" scripts/bench
-
-# Only single containers, one replica, the idle daemon and a build of many steps.
-bench-quick: benchmarks
-	@$(SUDO) env PATH="$(BENCH_PATH)" QUICK=yes \
-		CONTAINER_BENCHMARK="$(CURDIR)/target/release/examples/container_benchmark" scripts/bench
-	@$(SUDO) env PATH="$(BENCH_PATH)" QUICK=yes scripts/bench-builds
-
-# Pulls and pushes of a large image.
-bench-images: benchmarks
-	@$(SUDO) env PATH="$(BENCH_PATH)" \
-		GENERATED_IMAGE="$(CURDIR)/target/release/examples/generated_image" scripts/bench-images
-
-# Image builds of Docker's client. `DEBIAN=yes` adds one with apt, pip and npm, which downloads packages first.
-bench-builds: benchmarks
-	@$(if $(DEBIAN),scripts/test-images services)
-	@$(SUDO) env PATH="$(BENCH_PATH)" DEBIAN="$(DEBIAN)" scripts/bench-builds
+		cp --remove-destination "$$from"/examples/{write,access,planner,agents,network,name_server}_benchmark target/release/examples
 
 # The share of authorisation in a request, with 1,000 credentials.
 bench-access: benchmarks
 	@target/release/examples/access_benchmark
 
-# The planner alone, then simulated agents with three controllers: `make bench-scale AGENTS="100 5000"`.
+# The log and the planner alone, then simulated agents with three controllers: `make bench-scale AGENTS="100 5000"`.
 bench-scale: benchmarks
+	@target/release/examples/write_benchmark 2
 	@target/release/examples/planner_benchmark
 	@ulimit -n "$$(ulimit -Hn)" && target/release/examples/agents_benchmark $(AGENTS)
-
-# The console with 1,000 services and with 100,000 log lines, and what history and alerts cost an idle host.
-bench-console: benchmarks
-	@scripts/console tests
-	@$(SUDO) scripts/bench-console target/release
-
-# Listings of the Swarm API with many services.
-bench-swarm: benchmarks
-	@$(SUDO) env PATH="$(BENCH_PATH)" RUNNING="$(RUNNING)" SERVICES="$(SERVICES)" scripts/bench-swarm
 
 # The networks between hosts beside what they are made of, and the name server beside a plain one.
 bench-networks: benchmarks
 	@$(SUDO) target/release/examples/network_benchmark
 	@$(SUDO) target/release/examples/name_server_benchmark
-
-# Moves, backups and standby copies on ext4 and XFS, beside rsync.
-bench-volumes: build test-packages
-	@$(SUDO) env PATH="$(CURDIR)/target/release:$(CLIENTS_PATH)" scripts/bench-volumes
-
-# The proxy beside nginx, Caddy and Traefik.
-bench-ingress: test-packages
-	@scripts/test-clients --benchmarks
-	@from=$$(scripts/build --proxy) && $(SUDO) env PATH="$(CLIENTS_PATH)" unshare --net scripts/bench-ingress "$$from/stack-proxy"
-
-# Where the time of a start goes.
-profile: benchmarks
-	@$(SUDO) env PATH="$(CURDIR)/target/release:$(CLIENTS_PATH)" \
-		CONTAINER_BENCHMARK="$(CURDIR)/target/release/examples/container_benchmark" scripts/profile-starts
 
 lint: packages
 	$(CARGO) fmt --all --check

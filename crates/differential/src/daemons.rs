@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, io, thread};
 
+use nix::mount::{MsFlags, mount};
 use serde_json::json;
+use stack_testenv::sandbox;
 
 use crate::client::{Client, poll};
-use crate::sandbox;
 
 pub struct Daemon {
     pub api: Client,
@@ -25,6 +26,7 @@ pub struct Daemons {
 
 impl Daemons {
     pub fn start(directory: &Path, programs: &Path, docker_programs: &Path) -> io::Result<Self> {
+        isolate(directory)?;
         let cgroup = sandbox::cgroup(directory);
         let (ours, docker) = (directory.join("stack"), directory.join("docker"));
         fs::create_dir(&ours)?;
@@ -117,4 +119,21 @@ impl Daemon {
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(15)..].join("\n")
     }
+}
+
+/// Must run in the sandbox. Hides the sockets of the machine's own daemons, and its DNS settings, which affect
+/// results.
+fn isolate(directory: &Path) -> io::Result<()> {
+    // Use tmpfs, because both daemons sync often and on a disk each sync would wait for other programs' writes.
+    mount(Some("tmpfs"), directory, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
+    let resolv_conf = fs::canonicalize("/etc/resolv.conf")?;
+    mount(Some("tmpfs"), "/run", Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
+    if let Some(parent) = resolv_conf.parent().filter(|parent| parent.starts_with("/run")) {
+        fs::create_dir_all(parent)?;
+        fs::write(&resolv_conf, "")?;
+    }
+    let fixed = directory.join("resolv.conf");
+    fs::write(&fixed, "nameserver 192.0.2.53\nsearch host.test\n")?;
+    mount(Some(&fixed), &resolv_conf, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+    Ok(())
 }

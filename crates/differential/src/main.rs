@@ -13,7 +13,6 @@ mod daemons;
 mod deliberate;
 mod random;
 mod runner;
-mod sandbox;
 mod shrink;
 
 use std::io;
@@ -67,7 +66,8 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let result = match &arguments.sandbox {
-        None => sandbox::run_self(),
+        // Avoid TMPDIR, which may be too long for socket paths.
+        None => stack_testenv::sandbox::run_self(Path::new("/var/tmp"), "differential"),
         Some(directory) => run(&arguments, directory),
     };
     result.unwrap_or_else(|error| {
@@ -77,7 +77,6 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &Arguments, directory: &Path) -> io::Result<ExitCode> {
-    sandbox::prepare(directory)?;
     let daemons = Daemons::start(directory, &arguments.programs, &arguments.docker_programs)?;
     daemons.both(base_image::import)?;
     let options = runner::Options {

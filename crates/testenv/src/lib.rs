@@ -9,6 +9,7 @@
 pub mod namespaced;
 pub mod registry;
 pub mod root;
+pub mod sandbox;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

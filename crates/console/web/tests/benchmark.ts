@@ -1,4 +1,4 @@
-// The browser's part of `scripts/bench-console`. LARGE_TOKEN is for a cluster with 1,000 services.
+// The browser's part of `stack-bench console`. LARGE_TOKEN is for a cluster with 1,000 services.
 
 import type { Page } from "playwright-core";
 import { deploy, inBrowser, see, shell, startConsole, variable } from "./harness";
@@ -6,12 +6,11 @@ import { deploy, inBrowser, see, shell, startConsole, variable } from "./harness
 const RUNS = 7;
 const FRAMES = 300;
 
-const row = (what: string, value: string) => console.log(`| ${what} | ${value} |`);
-const percentile = (values: number[], share: number) =>
-  values.toSorted((one, other) => one - other)[Math.floor((values.length - 1) * share)] ?? 0;
+const row = (work: string, values: number[], unit = "milliseconds") =>
+  console.log(JSON.stringify({ work, unit, values }));
 
 /** From the start of the navigation to the frame with the content, without the browser's cache. */
-async function timeToContent(page: Page, path: string, selector: string): Promise<string> {
+async function timeToContent(page: Page, path: string, selector: string): Promise<number[]> {
   const times: number[] = [];
   for (let run = 0; run < RUNS; run++) {
     await page.goto(new URL(path, page.url()).href, { waitUntil: "commit" });
@@ -21,7 +20,7 @@ async function timeToContent(page: Page, path: string, selector: string): Promis
       ).jsonValue(),
     );
   }
-  return `${Math.round(percentile(times, 0.5))} ms (at most ${Math.round(percentile(times, 1))})`;
+  return times;
 }
 
 await inBrowser(async (page) => {
@@ -33,7 +32,7 @@ await inBrowser(async (page) => {
   const size = await page.evaluate(() =>
     performance.getEntries().reduce((sum, entry) => sum + ((entry as PerformanceResourceTiming).transferSize ?? 0), 0),
   );
-  row("transferred for the first screen, with headers and data", `${Math.round(size / 1000)} kB`);
+  row("transferred for the first screen, with headers and data", [size / 1000], "kilobytes");
   row("first screen, 1,000 services and 5,000 tasks", await timeToContent(page, "/", ".tiles"));
   row("list of 1,000 stacks", await timeToContent(page, "/stacks", "tbody tr"));
   row("one of them, with its tasks", await timeToContent(page, "/stacks/app500", "[aria-label=Tasks] tbody tr"));
@@ -52,7 +51,7 @@ await inBrowser(async (page) => {
   const started = performance.now();
   await page.goto(new URL("/stacks/noisy/logs?tail=100000", page.url()).href);
   await page.waitForFunction(() => (document.querySelector(".lines")?.scrollHeight ?? 0) >= 100_000 * 20);
-  row("100,000 log lines loaded", `${Math.round(performance.now() - started)} ms`);
+  row("100,000 log lines loaded", [performance.now() - started]);
   for (const [how, step] of [
     ["5 lines", 100],
     ["300 lines", 6000],
@@ -68,9 +67,6 @@ await inBrowser(async (page) => {
       },
       [FRAMES, step] as const,
     );
-    row(
-      `time of a frame, scrolling them by ${how} each`,
-      `${percentile(frames, 0.5).toFixed(1)} ms (95 %: ${percentile(frames, 0.95).toFixed(1)})`,
-    );
+    row(`a frame while scrolling them by ${how}`, frames);
   }
 });

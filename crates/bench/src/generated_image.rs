@@ -1,15 +1,25 @@
-//! Generates a deterministic image for benchmarks: `generated_image DIRECTORY [LAYERS FILES MEGABYTES]`.
-//!
-//! Writes `layer1.tar.gz` and so on, `config.json` and `manifest.json`, and prints each name with its digest. Most
-//! files are small, a few are large, and the data compresses to about a third, like a typical application image.
-#![allow(clippy::print_stdout, reason = "its output is read by a script")]
+//! A deterministic image. Most files are small, a few are large, and the data compresses to about a third, like a typical application.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::Path;
 
+use anyhow::Result;
 use serde_json::json;
-use stack_oci::{Digest, Hasher};
+use sha2::{Digest, Sha256};
+
+#[derive(Clone, Copy, clap::Args)]
+pub struct Shape {
+    /// Layers of the image.
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..))]
+    pub layers: u64,
+    /// Its files.
+    #[arg(long, default_value_t = 17_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub files: u64,
+    /// Their size before compression.
+    #[arg(long, default_value_t = 867)]
+    pub megabytes: u64,
+}
 
 const WORDS: [&str; 16] = [
     "return ", "static ", "const ", "struct ", "value", "index", "error", " = ", "(", ");\n", "{\n", "}\n", "    ",
@@ -31,13 +41,13 @@ impl Rng {
 /// A writer that hashes the data passing through it.
 struct HashingWriter<W> {
     writer: W,
-    hasher: Hasher,
+    hasher: Sha256,
     bytes: u64,
 }
 
 impl<W: Write> HashingWriter<W> {
     fn new(writer: W) -> Self {
-        Self { writer, hasher: Hasher::new(), bytes: 0 }
+        Self { writer, hasher: Sha256::new(), bytes: 0 }
     }
 }
 
@@ -72,12 +82,14 @@ fn content(numbers: &mut Rng, size: usize) -> Vec<u8> {
     content
 }
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut arguments = std::env::args().skip(1);
-    let directory = PathBuf::from(arguments.next().ok_or("usage: generated_image DIRECTORY [LAYERS FILES MEGABYTES]")?);
-    let mut number = |default: u64| arguments.next().map_or(Ok(default), |text| text.parse());
-    let (layers, files, megabytes) = (number(8)?, number(17_000)?, number(867)?);
-    fs::create_dir_all(&directory)?;
+fn finish(hasher: Sha256) -> String {
+    format!("sha256:{}", hex::encode(hasher.finalize()))
+}
+
+/// Writes the blobs and `manifest.json`. Returns the name of each blob with its digest.
+pub fn write(directory: &Path, &Shape { layers, files, megabytes }: &Shape) -> Result<Vec<(String, String)>> {
+    fs::create_dir_all(directory)?;
+    let mut blobs = Vec::new();
     let mut numbers = Rng(42);
     // Log-uniform sizes between 100 bytes and a few megabytes.
     let mut sizes: Vec<u64> = (0..files).map(|_| 100 << (numbers.next() % 15)).collect();
@@ -101,11 +113,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             archive.append_data(&mut header, path, content(&mut numbers, *size as usize).as_slice())?;
         }
         let plain = archive.into_inner()?;
-        diff_ids.push(plain.hasher.finish().to_string());
+        diff_ids.push(finish(plain.hasher));
         let compressed = plain.writer.finish()?;
         compressed.writer.into_inner()?.sync_all()?;
-        let digest = compressed.hasher.finish().to_string();
-        println!("{name} {digest}");
+        let digest = finish(compressed.hasher);
+        blobs.push((name, digest.clone()));
         descriptors.push(json!({
             "mediaType": "application/vnd.docker.image.rootfs.diff.tar.gzip", "size": compressed.bytes, "digest": digest
         }));
@@ -116,8 +128,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "config": {},
         "rootfs": { "type": "layers", "diff_ids": diff_ids },
     }))?;
-    let digest = Digest::of(&config).to_string();
-    println!("config.json {digest}");
+    let digest = finish(Sha256::new_with_prefix(&config));
+    blobs.push(("config.json".to_owned(), digest.clone()));
     let manifest = json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.docker.distribution.manifest.v2+json",
@@ -128,5 +140,5 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     });
     fs::write(directory.join("config.json"), config)?;
     fs::write(directory.join("manifest.json"), serde_json::to_vec(&manifest)?)?;
-    Ok(())
+    Ok(blobs)
 }
