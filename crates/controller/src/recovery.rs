@@ -101,7 +101,8 @@ pub fn state_of(backup: &ClusterBackup) -> Result<State, BackupError> {
     if backup.format > FORMAT {
         return Err(BackupError::Newer { format: backup.format, release: backup.release.clone() });
     }
-    Ok(serde_json::from_str(backup.state.get())?)
+    // `from_str` would compile a second deserializer of the whole state.
+    Ok(serde_json::from_slice(backup.state.get().as_bytes())?)
 }
 
 /// Restores a backup with this host as the only controller. The identity is written last, so a host that crashes
