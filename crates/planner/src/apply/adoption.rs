@@ -47,6 +47,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     overtaken(state, node).into_iter().for_each(|task| lose(state, task));
     take_report(state, &host.report);
     reconciliation::dismiss(state, node);
+    behind_standbys(state).into_iter().for_each(|task| lose(state, task));
     true
 }
 
@@ -95,6 +96,23 @@ fn overtaken(state: &State, node: NodeId) -> Vec<TaskId> {
             && volumes::anonymous::of_slot(state, &task.service, &task.spec, task.slot).iter().any(is_newer)
     };
     state.tasks_on(node).chain(of_mounts).filter(is_overtaken).map(|task| task.id).collect()
+}
+
+/// The tasks whose copy is older than a standby copy. The source of that is on a host that has yet to report, and their slots wait for it.
+fn behind_standbys(state: &State) -> Vec<TaskId> {
+    if reconciliation::awaited_hosts(state).is_none() || !state.controllers_support(PROTOCOL_0_4) {
+        return Vec::new();
+    }
+    let copied = state.standbys.values().flat_map(BTreeMap::values).flat_map(|copy| &copy.volumes);
+    let behind = copied.filter(|(_, copied)| copied.generation <= state.revision).flat_map(|(name, copied)| {
+        volumes::tasks(state, name).filter(move |task| {
+            task.claim.as_ref().is_some_and(|claim| claim.expected.contains_key(name))
+                && !state.is_pending(task.node)
+                && inventory::reported(state, name, task.node)
+                    .is_some_and(|own| own.identity.generation < copied.generation)
+        })
+    });
+    behind.map(|task| task.id).collect()
 }
 
 fn is_running(assigned: &AssignedTask, status: &TaskStatus) -> bool {

@@ -295,6 +295,13 @@ pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) 
     let newest: Vec<String> = copies.filter(is_newest).map(|(name, _)| name.clone()).collect();
     for name in &newest {
         let previous = state.volumes.get(name).map(Volume::last).filter(|previous| is_reporting(state, *previous));
+        // Tasks may have written to it since the restore, which no promotion has discarded. It is stranded instead.
+        let may_have_diverged = |previous: NodeId| {
+            state.controllers_support(PROTOCOL_0_4)
+                && !state.is_pending(previous)
+                && reported(state, name, previous).is_some()
+        };
+        let previous = previous.filter(|previous| !may_have_diverged(*previous));
         settle(state, name, node);
         // A promotion left superseded data on this node.
         let until = expected(state, name, node).generation.saturating_sub(1);

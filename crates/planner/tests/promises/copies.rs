@@ -723,3 +723,28 @@ fn a_rename_is_blocked_if_the_successor_does_not_fit_beside_its_data() {
         assert_eq!(cluster.ready("shop/database") == 0, is_blocked);
     }
 }
+
+#[test]
+fn after_a_restore_a_copy_that_was_replaced_waits_or_is_reported() {
+    for has_standby in [false, true] {
+        let mut cluster = deployed(shop([("db", mounting("db", &["x"]))]));
+        let (old, now) = (number_of(&cluster, "shop/db"), cluster.state.time);
+        let (new, third) = (old % 3 + 1, (old + 1) % 3 + 1);
+        let (replaced, promoted) = (holding(old, "shop_x", 5), holding(new, "shop_x", cluster.state.revision + 9));
+        report(&mut cluster, old, replaced.clone());
+        cluster.deploy(shop([("db", mounting("db:2", &["x"]))]));
+        cluster.settle_over_time();
+        stack_planner::apply::recovery::recover_without_controllers(&mut cluster.state, now, None);
+        let copy = stack_model::inventory::StandbyCopy { volumes: promoted.volumes.clone(), taken_at: Some(now) };
+        let standbys = has_standby.then(|| ("shop_x".to_owned(), copy)).into_iter().collect();
+        reconcile(&mut cluster, third, Inventory { standbys, ..Inventory::default() });
+        reconcile(&mut cluster, old, replaced);
+        cluster.decide();
+        assert_eq!(cluster.active("shop/db").is_empty(), has_standby);
+        reconcile(&mut cluster, new, promoted);
+        cluster.settle_over_time();
+        assert_eq!(number_of(&cluster, "shop/db"), new);
+        assert_eq!(copies::stranded(&cluster.state).flat_map(|found| found.nodes).collect::<Vec<_>>(), [node(old)]);
+        assert_eq!(stack_planner::plan::volume_steps::steps(&cluster.state), []);
+    }
+}
