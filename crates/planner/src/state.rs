@@ -36,6 +36,7 @@ use crate::volumes::inventory::ReportedCopy;
 use crate::volumes::losses::LostCopy;
 use crate::volumes::moves::LastBackup;
 use crate::volumes::reconciliation::Reconciliation;
+use crate::volumes::unverified::Unverified;
 
 /// Hosts of a restored cluster that do not rejoin within this time are considered lost.
 pub const RETURN: Milliseconds = Milliseconds::from_seconds(600);
@@ -80,6 +81,7 @@ pub struct State {
     pub inventory_times: OrdMap<NodeId, Timestamp>,
     /// The copies that each node has lost, by name. A node without any has no entry.
     pub lost_copies: OrdMap<NodeId, OrdMap<String, LostCopy>>,
+    pub unverified: Unverified,
     /// The standby copies that each node has reported, by name. A node without any has no entry.
     pub standbys: OrdMap<NodeId, BTreeMap<String, StandbyCopy>>,
     /// The last scheduled backup of the cluster on each controller.

@@ -29,6 +29,7 @@ use crate::volumes::inventory::ReportedCopy;
 use crate::volumes::losses::LostCopy;
 use crate::volumes::moves::LastBackup;
 use crate::volumes::reconciliation::Reconciliation;
+use crate::volumes::unverified::Unverified;
 
 /// [`State`] as it is written into snapshots: without the indexes.
 #[derive(Clone, Serialize, Deserialize)]
@@ -73,6 +74,8 @@ pub(crate) struct StoredState {
     inventory_times: OrdMap<NodeId, Timestamp>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     lost_copies: OrdMap<NodeId, OrdMap<String, LostCopy>>,
+    #[serde(default, skip_serializing_if = "Unverified::is_empty")]
+    unverified: Unverified,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     cluster_backups: OrdMap<NodeId, LastBackup>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -126,6 +129,7 @@ impl TryFrom<StoredState> for State {
             inventories: stored.inventories,
             inventory_times: stored.inventory_times,
             lost_copies: stored.lost_copies,
+            unverified: stored.unverified,
             cluster_backups: stored.cluster_backups,
             standbys: stored.standbys,
             reconciliation: stored.reconciliation,
@@ -181,6 +185,7 @@ impl From<State> for StoredState {
             inventories: state.inventories,
             inventory_times: state.inventory_times,
             lost_copies: state.lost_copies,
+            unverified: state.unverified,
             cluster_backups: state.cluster_backups,
             standbys: state.standbys,
             reconciliation: state.reconciliation,

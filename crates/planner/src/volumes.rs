@@ -31,6 +31,7 @@ pub mod standby;
 mod stored;
 pub mod templates;
 pub(crate) mod tracking;
+pub mod unverified;
 pub mod writers;
 
 pub(crate) use mounts::{

@@ -176,3 +176,39 @@ fn a_global_service_keeps_its_anonymous_volume_on_the_restoring_host_and_starts_
     assert_eq!(shell(&cluster, "shop/db", "ls /data"), "");
     cluster.down();
 }
+
+#[test]
+fn a_restored_stack_file_deletes_neither_newer_backups_nor_newer_volumes() {
+    let cluster = crate::cluster(2, 1, &[]);
+    let target = cluster.scratch().join("backups");
+    std::fs::create_dir(&target).unwrap();
+    let keeping =
+        |keep: u32| format!("{{x-stack-backup: {{schedule: '0 0 29 2 *', keep: {keep}, to: {}}}}}", target.display());
+    // Backups within one second have one name.
+    let back_up_until = |count: usize| {
+        cluster.wait("a number of backups", || {
+            let output = cluster.stack(&["backup", "run", "shop_rows"]);
+            (output.status.success() && target.read_dir().unwrap().count() == count).then_some(()).ok_or(text(&output))
+        });
+    };
+    deploy(&cluster, "shop", "one", &keeping(1));
+    restore_after(&cluster, || {
+        deploy(&cluster, "shop", "one", &keeping(30));
+        back_up_until(2);
+        deploy(&cluster, "store", "two", "{}");
+        must(&cluster, &["stop", "store"]);
+    });
+    wait_for_text(&cluster, &["status"], "volume store_rows on node2 was used after the restored state");
+    wait_for_text(&cluster, &["status"], "no old backup of stack shop is deleted");
+    back_up_until(3);
+    must(&cluster, &["volume", "prune", "--yes"]);
+    deploy(&cluster, "store", "three", "{}");
+    assert_eq!(shell(&cluster, "store/db", "cat /data/starts"), "two three");
+    deploy(&cluster, "shop", "one", &keeping(1));
+    back_up_until(1);
+    must(&cluster, &["rm", "store"]);
+    assert!(!text(&cluster.stack(&["status"])).contains("restored"));
+    deploy(&cluster, "shop", "one", &keeping(30));
+    assert!(must(&cluster, &["rollback", "shop", "--detach"]).contains("falls from 30 to 1"));
+    cluster.down();
+}

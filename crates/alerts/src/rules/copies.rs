@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::ServiceKey;
 use stack_model::alert::{AlertKind, DATA_KEY};
+use stack_model::{NodeId, ServiceKey, StackName};
 use stack_planner::State;
 use stack_planner::names::node_name;
 use stack_planner::volumes::copies::{self, FormerStandby, Stranded};
 use stack_planner::volumes::losses::{self, Loss};
 use stack_planner::volumes::protection::{self, Gap};
-use stack_planner::volumes::{Volume, groups, is_host_path, location};
+use stack_planner::volumes::{self, Volume, backups, groups, is_host_path, location, unverified};
 
 use super::Finding;
 use super::hosts::lost_key;
@@ -20,6 +20,10 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
     findings.extend(copies::possibly_moved(state).iter().map(|(key, name)| possibly_moved(state, key, name)));
     findings.extend(losses::all(state).map(|loss| lost(state, loss)));
     findings.extend(protection::gaps(state).into_iter().map(unprotected));
+    let unmounted = unverified::orphans(state).filter(|(_, name)| volumes::tasks(state, name).next().is_none());
+    findings.extend(unmounted.map(|(node, name)| orphan(state, node, name)));
+    let unpruned = backups::scheduled(state).filter(|found| found.keeps_all(state)).map(|found| &found.stack.spec.name);
+    findings.extend(unpruned.collect::<BTreeSet<_>>().into_iter().map(paused_retention));
     for stack in state.stacks.keys() {
         for split in groups::splits(state, stack) {
             let name = &split.storage;
@@ -43,6 +47,20 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn orphan(state: &State, node: NodeId, name: &str) -> Finding {
+    let node = node_name(state, node);
+    let summary = format!("volume {name} on {node} was used after the restored state, and no service mounts it");
+    let hint = format!("deploy the current stack files; `stack volume rm {name} --node {node}` discards it");
+    Finding::new(format!("{DATA_KEY}orphan:{name}:{node}"), AlertKind::MissingReplicas, name, summary, hint)
+}
+
+fn paused_retention(stack: &StackName) -> Finding {
+    let summary = format!("no old backup of stack {stack} is deleted, because its restored `keep` may be outdated");
+    let hint = "deploy its current stack file, even if that is unchanged".to_owned();
+    Finding::new(format!("{DATA_KEY}retention:{stack}"), AlertKind::MissingReplicas, stack.as_str(), summary, hint)
+        .of_stack(Some(stack))
 }
 
 fn unprotected(Gap { service, volume, path }: Gap<'_>) -> Finding {

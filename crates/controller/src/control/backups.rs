@@ -8,6 +8,7 @@ use stack_api::volumes::SaveVolumeRequest;
 use stack_api::{ErrorBody, ErrorCode, routes};
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_model::schedule::Schedule;
+use stack_model::spec::BackupSpec;
 use stack_model::{Contents, Timestamp};
 use stack_planner::volumes::backups::{Scheduled, credentials, scheduled};
 use stack_planner::volumes::moves::{LastBackup, VolumeChange};
@@ -120,6 +121,7 @@ impl Control {
         if hosts.is_empty() {
             return Err(no_data());
         }
+        let keep = if found.keeps_all(&state) { u32::MAX } else { found.spec.keep };
         // A failure on one host does not prevent backups on the others.
         let mut result = Ok(());
         for node in &hosts {
@@ -131,7 +133,7 @@ impl Control {
                 // Replicas that share a volume have different data.
                 stem: if hosts.len() > 1 { format!("{volume}.{}", node.name) } else { volume.to_owned() },
                 due,
-                spec: found.spec.clone(),
+                spec: BackupSpec { keep, ..found.spec.clone() },
                 key: credentials(&state, &found.stack.spec, found.spec, &Contents::new()),
                 task: found.hook_task(&state, node.id).filter(|_| found.spec.has_hooks()),
                 expected: (node.description.protocol >= PROTOCOL_0_3).then(|| found.home.expected(node.id)),

@@ -335,6 +335,7 @@ pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure>
     // What `stack status` reports is removed only by name.
     let mut reported: BTreeSet<&str> = copies::stranded(&state).map(|found| found.name).collect();
     reported.extend(copies::former_standbys(&state).map(|found| found.name));
+    reported.extend(stack_planner::volumes::unverified::orphans(&state).map(|(_, name)| name));
     let mut unused = Vec::new();
     for (node, response) in ask_all(context, &state, None).await {
         for volume in response? {

@@ -22,6 +22,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     let node = host.assignment.node;
     let Some(found) = state.reconciliation.as_ref().filter(|found| found.pending.contains(&node)) else { return false };
     let is_ahead = host.assignment.generation > found.backup;
+    let known_copies = state.inventories.get(&node).cloned().unwrap_or_default();
     if let Some(inventory) = &host.report.inventory {
         for name in inventory::reconcile(state, node, inventory) {
             let elsewhere = volumes::tasks(state, &name).filter(|task| task.node != node);
@@ -46,6 +47,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     volumes::anonymous::record(state, node);
     overtaken(state, node).into_iter().for_each(|task| lose(state, task));
     take_report(state, &host.report);
+    volumes::unverified::record(state, node, &known_copies);
     reconciliation::dismiss(state, node);
     behind_standbys(state).into_iter().for_each(|task| lose(state, task));
     true

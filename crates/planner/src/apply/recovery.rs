@@ -55,6 +55,9 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
             &format!("from revision {backup}"),
         ));
     }
+    if survivor.is_none() {
+        state.unverified.stacks = state.stacks.keys().cloned().collect();
+    }
     crate::alerts::skip_ids(state, now);
     if reconciles {
         let until = Some(state.time + if survivor.is_some() { RECONNECT } else { RETURN });

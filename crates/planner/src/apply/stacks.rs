@@ -45,6 +45,16 @@ impl Deploy {
 }
 
 pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Applied, Rejected> {
+    let is_whole_file = deploy.options.kind == ReleaseKind::Deploy && deploy.services.is_none();
+    let stack = deploy.spec.name.clone();
+    let applied = store_stack(state, deploy, entry)?;
+    if is_whole_file {
+        crate::volumes::unverified::confirm(state, &stack);
+    }
+    Ok(applied)
+}
+
+fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Applied, Rejected> {
     let has_releases = state.controllers_support(PROTOCOL_0_3);
     let present = state.stacks.get(&deploy.spec.name).filter(|stack| !stack.removing);
     let only_scales = has_releases && present.is_some_and(|stack| deploy.only_scales(&stack.spec));

@@ -107,6 +107,12 @@ pub fn credentials(state: &State, stack: &StackSpec, spec: &BackupSpec, new: &Co
 }
 
 impl Scheduled<'_> {
+    /// See [`super::unverified`].
+    #[must_use]
+    pub fn keeps_all(&self, state: &State) -> bool {
+        state.unverified.stacks.contains(&self.stack.spec.name)
+    }
+
     /// The scheduled time of an overdue backup, if any.
     #[must_use]
     pub fn overdue(&self, now: Timestamp) -> Option<Timestamp> {

@@ -422,6 +422,8 @@ pub(crate) fn kept(state: &State, node: NodeId) -> Option<BTreeSet<String>> {
         let standbys =
             reported.into_iter().flatten().filter(|(name, copy)| super::copies::is_former_standby(name, copy));
         kept.extend(standbys.filter(|_| keeps_stranded).map(|(name, _)| name.clone()));
+        let orphans = volumes::unverified::orphans(state).filter(|(other, _)| *other == node);
+        kept.extend(orphans.map(|(_, name)| name.to_owned()));
         let stable = state.services.iter().filter(|(_, service)| keeps_stranded && !service.removing);
         let stable: Vec<_> = stable.filter_map(|(key, service)| Some((key, service.as_stable()?))).collect();
         for (key, service) in state.services.iter().chain(stable.iter().map(|(key, service)| (*key, service))) {

@@ -31,6 +31,7 @@ pub(super) fn of_stack(
         predecessors::still_writing(state, spec, &sees),
         unshared::separated(state, spec, contents),
         schedules::competing(state, spec, &sees),
+        schedules::shorter_retention(deployed, spec),
     ]
     .concat()
 }

@@ -22,3 +22,13 @@ pub(super) fn competing(state: &State, spec: &StackSpec, sees: &dyn Fn(&str) -> 
     };
     mounted(spec).iter().filter_map(warning).collect::<BTreeSet<_>>().into_iter().collect()
 }
+
+/// A rollback also brings an earlier `keep` back.
+pub(super) fn shorter_retention(deployed: Option<&StackSpec>, spec: &StackSpec) -> Vec<String> {
+    let warning = |key: &String| {
+        let [old, new] = [deployed?, spec].map(|spec| Some(spec.volumes.get(key)?.backup.as_ref()?.keep));
+        let (old, new) = old.zip(new).filter(|(old, new)| new < old)?;
+        Some(format!("`keep` of volume `{key}` falls from {old} to {new}: its next backup deletes the older ones"))
+    };
+    spec.volumes.keys().filter_map(warning).collect()
+}
