@@ -175,8 +175,8 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
             .map_err(|failure| failure.with_hint("the cluster is running; retry this step with `--images-only`"))?;
     }
     output::hint(
-        "rejoin the other hosts with `stack cluster token` and `stack cluster join`; their containers keep \
-         running, and `stack doctor` lists those that are newer than the backup. Tasks of missing hosts are \
+        "rejoin the hosts that do not return by themselves with `stack cluster token` and `stack cluster join`; their \
+         containers keep running, and `stack doctor` lists those that are newer than the backup. Tasks of missing hosts are \
          rescheduled after 10 minutes, or immediately with `stack node rm --force`",
     );
     Ok(member)

@@ -25,9 +25,13 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// Long enough for all of the host's retries.
 const LIST_TIMEOUT: Duration = Duration::from_secs(300);
 
-fn no_schedule(name: &str) -> Failure {
-    Failure::new(ErrorCode::NotFound, format!("no deployed stack backs up a volume `{name}`"))
-        .with_hint("add `x-stack-backup` to the volume, or specify a directory or bucket with `--from`")
+fn no_schedule(state: &stack_planner::State, name: &str) -> Failure {
+    let hint = if schedule_of(state, &format!("{name}.1")).is_some() {
+        format!("each replica has its own volume: name one, such as `{name}.1`")
+    } else {
+        "add `x-stack-backup` to the volume, or specify a directory or bucket with `--from`".to_owned()
+    };
+    Failure::new(ErrorCode::NotFound, format!("no deployed stack backs up a volume `{name}`")).with_hint(hint)
 }
 
 /// A host that can access the target: the volume's host or, for a bucket, any other.
@@ -39,7 +43,7 @@ fn host<'a>(context: &Context, state: &'a stack_planner::State, name: &str, spec
 
 async fn target(context: &Context, name: &str, node: Option<&str>) -> Result<(Node, BackupTargetRequest), Failure> {
     let state = context.read().await?;
-    let (stack, spec) = schedule_of(&state, name).ok_or_else(|| no_schedule(name))?;
+    let (stack, spec) = schedule_of(&state, name).ok_or_else(|| no_schedule(&state, name))?;
     let node = match node {
         Some(node) => find_node(&state, node)?,
         None => host(context, &state, name, spec).ok_or_else(|| {
@@ -81,7 +85,7 @@ pub async fn read(
 pub async fn run(context: &Context, name: String) -> Result<LastBackupView, Failure> {
     let state = context.read().await?;
     admission::require_on_controllers(&state, MinProtocol { version: PROTOCOL_0_3, feature: "on-demand backups" })?;
-    schedule_of(&state, &name).ok_or_else(|| no_schedule(&name))?;
+    schedule_of(&state, &name).ok_or_else(|| no_schedule(&state, &name))?;
     let due = context.control.back_up_now(&name).await.map_err(Failure)?;
     Ok(LastBackupView { due, problem: None, succeeded: None })
 }
