@@ -184,7 +184,6 @@ fn a_restored_stack_file_deletes_neither_newer_backups_nor_newer_volumes() {
     std::fs::create_dir(&target).unwrap();
     let keeping =
         |keep: u32| format!("{{x-stack-backup: {{schedule: '0 0 29 2 *', keep: {keep}, to: {}}}}}", target.display());
-    // Backups within one second have one name.
     let back_up_until = |count: usize| {
         cluster.wait("a number of backups", || {
             let output = cluster.stack(&["backup", "run", "shop_rows"]);

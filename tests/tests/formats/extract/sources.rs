@@ -11,8 +11,18 @@ use syn::{Attribute, Item, UseTree};
 use super::attributes::{Arguments, derives};
 
 /// Docker defines the formats of the first three. The others are not part of the product.
-const EXCLUDED_CRATES: [&str; 9] =
-    ["buildkit", "docker-api", "swarm", "base2histogram", "differential", "soak", "test-runner", "testenv", "testkit"];
+const EXCLUDED_CRATES: [&str; 10] = [
+    "buildkit",
+    "docker-api",
+    "swarm",
+    "base2histogram",
+    "bench",
+    "differential",
+    "soak",
+    "test-runner",
+    "testenv",
+    "testkit",
+];
 
 /// The exception: types serialized by this file are stored in container records.
 const STORED_DOCKER_TYPES: &str = "src/decode/create.rs";
