@@ -205,6 +205,7 @@ impl Changed {
                 concerned.extend(reporting.map(|(node, _)| *node));
             }
         }
+        concerned.extend([before, state].into_iter().flat_map(|state| state.unverified.nodes()));
         // Volume records on a node count only while it is a member.
         if before.nodes.diff(&state.nodes).any(|item| !matches!(item, DiffItem::Update { .. })) {
             concerned.extend(state.inventories.keys());

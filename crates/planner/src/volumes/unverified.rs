@@ -20,6 +20,10 @@ pub struct Unverified {
 }
 
 impl Unverified {
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.copies.iter().map(|(node, _)| *node)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.stacks.is_empty() && self.copies.is_empty()
     }
