@@ -542,3 +542,20 @@ fn the_removal_of_a_restored_copy_says_how_to_return_to_the_replaced_one() {
     assert_eq!(shell(&cluster, "shop/db", "ls /data"), "rows");
     cluster.down();
 }
+
+#[test]
+fn more_replicas_of_a_host_path_are_warned_about() {
+    let cluster = cluster(3, 1, &[]);
+    // The scratch directory may be on a tmpfs, which does not count as a local disk.
+    let directory = tempfile::tempdir_in("/var/tmp").unwrap();
+    let path = directory.path().display();
+    let (mount, warning) = (format!("volumes: ['{path}:/data']"), format!("do not share {path}"));
+    deploy(&cluster, &[("db", &mount)]);
+    let file = project(&cluster, &[("db", &format!("{mount}, deploy: {{replicas: 2}}"))]);
+    cluster.wait("the warning", || {
+        let plan = text(&cluster.stack(&["plan", &file]));
+        plan.contains(&warning).then_some(()).ok_or(plan)
+    });
+    assert!(must(&cluster, &["scale", "shop/db=2"]).contains(&warning));
+    cluster.down();
+}

@@ -301,6 +301,7 @@ pub async fn scale(
             wait_for(&client, &stack, Goal { ignores_updates: true, ..Goal::services(&asked) }, timeouts).await?;
             unconfirmed.warn_after_change(&client, &stack, |task| asked.contains(&task.service)).await;
             warn_about_data(&client, Some(&stack)).await;
+            super::host_paths::warn_if_spread(&client, &stack, &asked, timeouts.quick()).await;
         }
         // Older controllers cannot list volumes.
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], timeouts.quick()).await.unwrap_or_default();

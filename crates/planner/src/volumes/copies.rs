@@ -237,8 +237,11 @@ fn is_precious(state: &State, name: &str, copy: &VolumeCopy) -> bool {
             matches!(mount.slot, Slot::Node(_)) && copy.state != CopyState::Kept(KeptReason::Stranded)
         }
         _ if is_host_path(name) => {
-            kind != Some(&VolumeKind::HostPath { is_local: true })
-                || !deployed_users(state, name).iter().any(|(_, service, _)| is_alone(service))
+            let misses_it = |(_, service, _): &User<'_>| {
+                is_alone(service)
+                    || (service.spec.mode.slots() > Some(1) && copy.state == CopyState::Kept(KeptReason::Stranded))
+            };
+            kind != Some(&VolumeKind::HostPath { is_local: true }) || !deployed_users(state, name).iter().any(misses_it)
         }
         _ => spec(state, name).is_some_and(|volume| volume.start_empty),
     };

@@ -41,6 +41,7 @@ pub struct Anchor<'a> {
 }
 
 const FIRST: Slot = Slot::Replica(1);
+const LOCAL_PATH: VolumeKind = VolumeKind::HostPath { is_local: true };
 
 /// The record of a volume or a host path. A path without one may lie within, or around, one that the stack has written to.
 fn record<'a>(state: &'a State, key: &ServiceKey, name: &str) -> Option<(&'a String, &'a Volume)> {
@@ -129,15 +130,8 @@ pub(super) fn anchors<'a>(
                 .flatten()
                 .or_else(|| is_free.then(|| held_by_other_stack(state, (key, service), &name, volume))?);
             found.extend(node.map(|node| own(node, name, Hold::Volume)));
-        } else if writes && is_alone(service) && volume.kind == (VolumeKind::HostPath { is_local: true }) {
-            let is_of_stack = volume.services().any(|other| other.stack == key.stack);
-            let node = volume.node_of_service(key).or_else(|| is_of_stack.then(|| volume.first_node()));
-            // A constraint that excludes the node says that the user has taken care of the files.
-            let may_stay = |node: &NodeId| {
-                state.is_up(*node)
-                    && state.nodes.get(node).is_some_and(|node| schedule::matches_constraints(node, &service.spec))
-            };
-            found.extend(node.filter(may_stay).map(|node| own(node, name, Hold::HostPath)));
+        } else if writes {
+            found.extend(node_of_path(state, (key, service), volume).map(|node| own(node, name, Hold::HostPath)));
         }
     }
     if matches!(slot, Slot::Replica(_)) {
@@ -150,7 +144,23 @@ pub(super) fn anchors<'a>(
                 .map(|(node, path)| own(node, path.into(), Hold::Unreported)),
         );
     }
+    // Files that the stack has written also hold a service that now only reads them, or binds them through a volume.
+    if found.is_empty() && !is_grouped {
+        found.extend(accesses(&service.task_spec, slot).find_map(|access| {
+            let (path, volume) = record(state, key, access.directory())?;
+            Some(own(node_of_path(state, (key, service), volume)?, path.into(), Hold::HostPath))
+        }));
+    }
     found
+}
+
+/// The node on whose disk a single replica or its stack has written to a host path.
+fn node_of_path(state: &State, (key, service): Member<'_>, path: &Volume) -> Option<NodeId> {
+    let is_of_stack = || path.services().any(|other| other.stack == key.stack);
+    let node = state.nodes.get(&path.node_of_service(key).or_else(|| is_of_stack().then(|| path.first_node()))?)?;
+    // A constraint that excludes the node says that the user has taken care of the files.
+    let may_stay = state.is_up(node.id) && schedule::matches_constraints(node, &service.spec);
+    (path.kind == LOCAL_PATH && is_alone(service) && may_stay).then_some(node.id)
 }
 
 /// The paths of anonymous volumes that the slot's last task has in its status, but that no record has yet.
@@ -300,12 +310,21 @@ pub(crate) fn preferred(state: &State, key: &ServiceKey, service: &Service, slot
         let mut tasks = state.tasks_of(key).filter(|task| matches!(task.slot, Slot::Node(_)));
         tasks.find(|task| task.status.container.is_some()).map(|task| task.node)
     };
-    recorded.or_else(|| (is_alone(service) && !mounted.is_empty()).then(of_global)?).or_else(|| {
-        // The last task may have written what the leader does not know yet.
-        let started = state.tasks_in(key, slot).filter(|task| task.status.container.is_some());
-        let last = started.max_by_key(|task| task.revision)?;
-        (has_anonymous(state, last) || may_become_bound(state, service, last)).then_some(last.node)
-    })
+    recorded
+        .or_else(|| (is_alone(service) && !mounted.is_empty()).then(of_global)?)
+        .or_else(|| {
+            // The last task may have written what the leader does not know yet.
+            let started = state.tasks_in(key, slot).filter(|task| task.status.container.is_some());
+            let last = started.max_by_key(|task| task.revision)?;
+            (has_anonymous(state, last) || may_become_bound(state, service, last)).then_some(last.node)
+        })
+        .or_else(|| {
+            // Such as a backup tool in another stack.
+            let mut paths =
+                accesses(&service.task_spec, slot).filter_map(|access| record(state, key, access.directory()));
+            let (_, path) = paths.find(|(_, path)| path.kind == LOCAL_PATH && slot == FIRST)?;
+            Some(path.first_node()).filter(|node| state.nodes.contains_key(node))
+        })
 }
 
 /// The node of a replica's copy during an update. A task that fails there is more likely the fault of the new version than of the node,

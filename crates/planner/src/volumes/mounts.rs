@@ -130,7 +130,7 @@ impl Access<'_> {
     }
 
     /// The host path behind a volume that binds one, or else the name.
-    fn directory(&self) -> &str {
+    pub(super) fn directory(&self) -> &str {
         let options = self.volume.map(|volume| &volume.driver_options);
         let is_bind = |flags: &String| flags.split(',').any(|flag| matches!(flag, "bind" | "rbind"));
         let device =

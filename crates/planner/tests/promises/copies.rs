@@ -748,3 +748,47 @@ fn after_a_restore_a_copy_that_was_replaced_waits_or_is_reported() {
         assert_eq!(stack_planner::plan::volume_steps::steps(&cluster.state), []);
     }
 }
+
+/// A service that has written to `/srv/db` on a local disk, and the number of its node.
+fn with_host_path() -> (Cluster, u64) {
+    let mut cluster = deployed(shop([("db", mounting("db", &["/srv/db"]))]));
+    cluster.say(cluster.active("shop/db")[0].id, |status| status.host_paths = [("/srv/db".to_owned(), true)].into());
+    let home = number_of(&cluster, "shop/db");
+    (cluster, home)
+}
+
+#[test]
+fn a_written_host_path_holds_its_service_in_every_form_of_mount() {
+    for mount in ["/srv/db:ro", "x"] {
+        let (mut cluster, home) = with_host_path();
+        let mut spec = shop([("db", mounting("db", &[mount]))]);
+        let options = [("type", "none"), ("o", "bind"), ("device", "/srv/db")];
+        spec.volumes.get_mut("x").unwrap().driver_options =
+            options.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+        cluster.deploy(spec);
+        for availability in [Availability::Pause, Availability::Active, Availability::Drain] {
+            cluster.set_availability(home, availability);
+            cluster.settle_over_time();
+            assert_eq!((cluster.ready("shop/db"), number_of(&cluster, "shop/db")), (1, home), "{mount}");
+        }
+    }
+}
+
+#[test]
+fn a_reader_of_another_stack_starts_beside_a_written_host_path() {
+    let (mut cluster, home) = with_host_path();
+    cluster.deploy(stack_testkit::specs::stack("tools", [("backup", mounting("backup", &["/srv/db:ro"]))]));
+    cluster.settle_over_time();
+    assert_eq!(number_of(&cluster, "tools/backup"), home);
+}
+
+#[test]
+fn a_host_path_that_replicas_have_left_is_reported() {
+    let (mut cluster, home) = with_host_path();
+    cluster.scale("shop/db", 2);
+    cluster.settle_over_time();
+    assert!(stranded(&cluster).is_empty());
+    cluster.set_availability(home, Availability::Drain);
+    cluster.settle_over_time();
+    assert_eq!(stranded(&cluster), ["/srv/db"]);
+}

@@ -25,6 +25,7 @@ pub(super) fn of_stack(
     [
         unshared::relative_mounts(state, deployed, spec),
         unshared::volumes(state, deployed, spec),
+        unshared::host_paths(state, deployed, spec),
         origin.map(|origin| unshared::of_other_projects(state, spec, origin, &sees)).unwrap_or_default(),
         detached::warnings(state, spec, origin, &sees),
         predecessors::of_standby_copies(state, spec, &sees),

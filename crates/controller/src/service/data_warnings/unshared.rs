@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
-use stack_model::spec::ServiceSpec;
+use stack_model::spec::{MountSource, ServiceSpec};
 use stack_model::{Contents, Digest, Origin, ServiceKey, StackSpec};
 use stack_planner::volumes::{copies, groups};
 use stack_planner::{Command, Entry, State, matches_constraints};
@@ -87,6 +87,22 @@ pub(super) fn volumes(state: &State, old: Option<&StackSpec>, spec: &StackSpec) 
     };
     let common = all.iter().filter(|one| one.source.is_none() && !one.is_per_replica() && !one.volume.start_empty);
     common.filter_map(warning).collect()
+}
+
+/// Host paths that a single replica has written to, if its service gets further replicas that other hosts may run.
+pub(super) fn host_paths(state: &State, old: Option<&StackSpec>, spec: &StackSpec) -> Vec<String> {
+    let scaled = spec.services.iter().filter(|(name, service)| {
+        service.mode.slots() > Some(1) && old.and_then(|old| old.services.get(*name)?.mode.slots()) == Some(1)
+    });
+    let mounts =
+        scaled.flat_map(|(name, service)| service.container.mounts.iter().map(move |mount| (name, service, mount)));
+    let warnings = mounts.filter_map(|(name, service, mount)| {
+        let MountSource::Bind { path, .. } = &mount.source else { return None };
+        let holders = Some(copies::irreplaceable(state, path)).filter(|nodes| !nodes.is_empty())?;
+        state.nodes.values().find(|node| !holders.contains(&node.id) && matches_constraints(node, service))?;
+        Some(format!("the replicas of `{name}` do not share {path}: one on another host sees that host's directory"))
+    });
+    warnings.collect()
 }
 
 /// The path of a relative mount on the client.
