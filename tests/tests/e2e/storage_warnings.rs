@@ -559,3 +559,31 @@ fn more_replicas_of_a_host_path_are_warned_about() {
     assert!(must(&cluster, &["scale", "shop/db=2"]).contains(&warning));
     cluster.down();
 }
+
+#[test]
+fn a_docker_client_keeps_the_settings_of_a_volume_in_a_rollback_and_a_rename() {
+    let cluster = cluster(2, 1, &[]);
+    let file = |service: &str, volume: &str| {
+        let keys = format!(
+            "image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s, volumes: ['{volume}:/data']"
+        );
+        let settings = "x-stack-per-replica: true, x-stack-standby: {every: 1s}";
+        cluster.file(
+            "app.yml",
+            &format!("version: '3.8'\nservices: {{{service}: {{{keys}}}}}\nvolumes: {{{volume}: {{{settings}}}}}"),
+        )
+    };
+    for volume in ["rows", "other"] {
+        must(&cluster, &["deploy", "-n", "shop", &file("db", volume), "--stable", "0s"]);
+        shell(&cluster, "shop/db", &format!("echo {volume} >/data/name"));
+    }
+    with_docker(&cluster, "node1", "service rollback --detach shop_db");
+    with_docker(
+        &cluster,
+        "node1",
+        &format!("stack deploy --resolve-image never --prune -c {} shop", file("renamed", "rows")),
+    );
+    assert_eq!(shell(&cluster, "shop/renamed", "cat /data/name"), "rows");
+    wait_for_standby(&cluster, "shop_rows.1", now());
+    cluster.down();
+}

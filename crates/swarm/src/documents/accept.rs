@@ -151,6 +151,12 @@ pub fn forget_unused(stack: &mut StackSpec) {
         .flat_map(|kind| {
             services.iter().flat_map(move |service| service.file_keys(kind)).map(move |key| (kind, key.clone()))
         })
+        .chain(
+            stack
+                .volumes
+                .values()
+                .filter_map(|volume| Some((FileKind::Secret, volume.backup.as_ref()?.credentials.clone()?))),
+        )
         .collect();
     for kind in [FileKind::Secret, FileKind::Config] {
         stack

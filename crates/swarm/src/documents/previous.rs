@@ -1,9 +1,10 @@
 //! Pure. A service's previous specification, and rolling back to it.
 
-use stack_model::spec::{NetworkSpec, ServiceSpec};
+use stack_model::spec::{NetworkSpec, ServiceSpec, VolumeSpec};
 use stack_model::{ServiceKey, SharedFile, StackSpec, TaskSpec};
 use stack_planner::{Service, State, UpdateState};
 
+use super::types as docker;
 use crate::SwarmError;
 
 /// The service before its last change.
@@ -32,13 +33,19 @@ pub fn roll_back(state: &State, stack: &mut StackSpec, key: &ServiceKey) -> Resu
     Ok(())
 }
 
-/// Restores the networks, secrets and configs that a previous specification uses but the stack has dropped.
+/// Restores the volumes, networks, secrets and configs that a previous specification uses but the stack has dropped.
 pub fn restore_references(
     state: &State,
     stack: &mut StackSpec,
     spec: &ServiceSpec,
     task: &TaskSpec,
 ) -> Result<(), SwarmError> {
+    let versions = state.stacks.get(&stack.name).into_iter().flat_map(|stored| stored.versions.iter().rev());
+    for key in task.volumes.keys() {
+        if let Some(volume) = versions.clone().find_map(|version| version.spec.as_ref()?.volumes.get(key)) {
+            stack.volumes.entry(key.clone()).or_insert_with(|| volume.clone());
+        }
+    }
     // Entries added by Docker clients use their full name as the key.
     for name in spec.networks.keys().filter(|key| task.networks.contains_key(*key)) {
         let external = || NetworkSpec { name: Some(name.clone()), external: true, ..NetworkSpec::default() };
@@ -61,4 +68,24 @@ pub fn restore_references(
         }
     }
     Ok(())
+}
+
+/// Gives the volumes of a new service the settings that they had in a former stack, and that Docker's client cannot send.
+pub fn inherit_volumes(stack: &mut StackSpec, former: &StackSpec, service: &docker::ServiceSpec) {
+    let mounts = service.task_template.container_spec.iter().flat_map(|container| &container.mounts);
+    for mount in mounts {
+        let is_meant =
+            |(key, volume): &(&String, &VolumeSpec)| former.name.full_name(volume.name.as_ref(), key) == mount.source;
+        let Some((key, volume)) = former.volumes.iter().find(is_meant) else { continue };
+        let has_settings =
+            volume.per_replica || volume.start_empty || volume.standby.is_some() || volume.backup.is_some();
+        if !has_settings || stack.volumes.iter().any(|other| other.0 == key || is_meant(&other)) {
+            continue;
+        }
+        stack.volumes.insert(key.clone(), volume.clone());
+        let credentials = volume.backup.as_ref().and_then(|backup| backup.credentials.as_ref());
+        if let Some((key, secret)) = credentials.and_then(|key| former.secrets.get_key_value(key)) {
+            stack.secrets.entry(key.clone()).or_insert_with(|| secret.clone());
+        }
+    }
 }

@@ -97,6 +97,9 @@ pub async fn create(
         if spec.services.contains_key(&place.key.service) || named(state, &requested.name).is_some() {
             return Err(SwarmError::Exists { kind: "service", name: requested.name.clone() });
         }
+        if let Some(former) = swarm.departed.stack(&place.key.stack) {
+            crate::documents::previous::inherit_volumes(spec, &former, &requested);
+        }
         accept::put(state, spec, &place.key.service, &requested)?;
         if let Some(service) = spec.services.get_mut(&place.key.service).filter(|_| !place.marks.is_empty()) {
             service.labels.extend(place.marks.clone());
