@@ -585,5 +585,29 @@ fn a_docker_client_keeps_the_settings_of_a_volume_in_a_rollback_and_a_rename() {
     );
     assert_eq!(shell(&cluster, "shop/renamed", "cat /data/name"), "rows");
     wait_for_standby(&cluster, "shop_rows.1", now());
+
+    // The requests of that command, if the stack and its network end between them.
+    must(&cluster, &["deploy", "-n", "shop", &file("renamed", "rows"), "--stable", "0s"]);
+    with_docker(&cluster, "node1", "service rm shop_renamed");
+    cluster.wait("the end of the network", || {
+        let networks = with_docker(&cluster, "node1", "network ls");
+        (!networks.contains("shop_default")).then_some(()).ok_or(networks)
+    });
+    let service = serde_json::json!({
+        "Name": "shop_db",
+        "Labels": {"com.docker.stack.namespace": "shop"},
+        "TaskTemplate": {"ContainerSpec": {"Image": "busybox:test", "Args": ["sleep", "9999"]}, "Networks": [{"Target": "shop_default"}]},
+    });
+    let mut curl = std::process::Command::new("curl");
+    curl.args([
+        "-sS",
+        "--fail-with-body",
+        "--unix-socket",
+        cluster.host("node1").docker_host.trim_start_matches("unix://"),
+    ]);
+    curl.args(["-H", "Content-Type: application/json", "-d", &service.to_string(), "http://docker/services/create"]);
+    let output = curl.output().unwrap();
+    assert!(output.status.success(), "{}", text(&output));
+    cluster.wait_ready("shop/db", 1);
     cluster.down();
 }

@@ -319,8 +319,10 @@ impl ServiceUpdate<'_> {
             unsupported(is(&one.target, "bridge"), "a service on the network `bridge`")?;
             let missing = || SwarmError::NotFound { kind: "network", name: one.target.clone() };
             let known = self.state.networks.keys().find(|name| **name == one.target || overlay_id(name) == one.target);
-            let name = known.ok_or_else(missing)?;
             let full = |key: &str, given: &Option<String>| self.stack.name.full_name(given.as_ref(), key);
+            let is_declared =
+                self.stack.networks.iter().any(|(key, own)| !own.external && full(key, &own.name) == one.target);
+            let name = known.or(is_declared.then_some(&one.target)).ok_or_else(missing)?;
             let of_stack = self.stack.networks.iter().find(|(key, network)| full(key, &network.name) == *name);
             let network = match of_stack {
                 Some((key, _)) => key.clone(),

@@ -89,3 +89,19 @@ pub fn inherit_volumes(stack: &mut StackSpec, former: &StackSpec, service: &dock
         }
     }
 }
+
+/// Declares the networks of a former stack again. Docker's client may have seen them just before they ended with that stack.
+pub fn inherit_networks(state: &State, stack: &mut StackSpec, former: &StackSpec, service: &docker::ServiceSpec) {
+    let implicit = ("default".to_owned(), NetworkSpec::default());
+    for docker::NetworkAttachment { target, .. } in &service.task_template.networks {
+        let present = state.networks.get(target);
+        let mut known = former.networks.iter().chain(present.is_none().then_some((&implicit.0, &implicit.1)));
+        if let Some((key, network)) =
+            known.find(|(key, network)| former.name.full_name(network.name.as_ref(), key) == *target)
+            && !network.external
+            && present.is_none_or(|present| present.stack.as_ref() == Some(&former.name))
+        {
+            stack.networks.entry(key.clone()).or_insert_with(|| network.clone());
+        }
+    }
+}

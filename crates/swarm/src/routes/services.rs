@@ -17,6 +17,7 @@ use super::{Client, Manager, in_sequence};
 use crate::Swarm;
 use crate::SwarmError;
 use crate::documents::names::{NAMESPACE, OWN_NAME, place, service_name};
+use crate::documents::previous::{inherit_networks, inherit_volumes};
 use crate::documents::services::{Document, document, find, lister, named, version};
 use crate::documents::types::ServiceSpec;
 use crate::documents::{accept, previous};
@@ -98,7 +99,8 @@ pub async fn create(
             return Err(SwarmError::Exists { kind: "service", name: requested.name.clone() });
         }
         if let Some(former) = swarm.departed.stack(&place.key.stack) {
-            crate::documents::previous::inherit_volumes(spec, &former, &requested);
+            inherit_volumes(spec, &former, &requested);
+            inherit_networks(state, spec, &former, &requested);
         }
         accept::put(state, spec, &place.key.service, &requested)?;
         if let Some(service) = spec.services.get_mut(&place.key.service).filter(|_| !place.marks.is_empty()) {
