@@ -611,3 +611,19 @@ fn a_docker_client_keeps_the_settings_of_a_volume_in_a_rollback_and_a_rename() {
     cluster.wait_ready("shop/db", 1);
     cluster.down();
 }
+
+#[test]
+fn a_rename_names_the_stranded_anonymous_volume_of_its_service() {
+    let cluster = failover_cluster(3, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: [/data]")]);
+    shell(&cluster, "shop/db", "touch /data/row");
+    let volume = wait_for_volume(&cluster, |volume| volume["anonymous"]["path"] == "/data");
+    cluster.dev(&["kill", &host_of(&cluster, "shop/db")]);
+    let warning = format!("volume {} has earlier data of `db` at /data", volume["name"].as_str().unwrap());
+    let file = project(&cluster, &[("renamed", "volumes: [/data]")]);
+    cluster.wait("the warning", || {
+        let plan = text(&cluster.stack(&["plan", &file]));
+        plan.contains(&warning).then_some(()).ok_or(plan)
+    });
+    cluster.down();
+}

@@ -41,6 +41,7 @@ pub(super) fn warnings(
     let mut warnings = match deployed {
         Some(stack) => [
             anonymous(state, &stack.spec, spec),
+            no_longer_reported(state, spec),
             host_paths(state, &stack.spec, &after),
             changed_host_paths(state, &stack.spec, spec),
             hidden::named(state, (&stack.spec, &before), (spec, &after)),
@@ -251,4 +252,22 @@ fn anonymous(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<String> {
         }
     }
     warnings
+}
+
+/// Stranded anonymous volumes are reported and spared only while their service exists.
+fn no_longer_reported(state: &State, spec: &StackSpec) -> Vec<String> {
+    if state.services_of(&spec.name).all(|(key, _)| spec.services.contains_key(&key.service)) {
+        return Vec::new();
+    }
+    let warning = |copies::Stranded { name, service, .. }| {
+        let path = &state.volumes.get(name)?.anonymous()?.path;
+        (service.stack == spec.name && !spec.services.contains_key(&service.service)).then(|| {
+            format!(
+                "volume {name} has earlier data of `{}` at {path}, which a prune removes once that service is gone. {}",
+                service.service,
+                carry_over_anonymous(name)
+            )
+        })
+    };
+    copies::stranded(state).filter_map(warning).collect()
 }
