@@ -206,7 +206,7 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
     });
     fine(&cluster, "node2", &["rm", "-f", "zwei"]);
     fine(&cluster, "node1", &["rm", "-f", "one"]);
-    cluster.wait("nobody to be left", || match standalone(&cluster) {
+    cluster.wait("the removal of all standalone containers", || match standalone(&cluster) {
         left if left.is_empty() => Ok(()),
         left => Err(format!("{left:#?}")),
     });

@@ -538,6 +538,16 @@ fn replicas_are_warned_of_separate_data_unless_a_storage_group_keeps_them_togeth
 }
 
 #[test]
+fn a_volume_that_is_named_after_its_slot_is_not_meant_to_be_shared() {
+    let service = "services: {db: {image: 'db:1', volumes: ['data:/data'], deploy: {replicas: 2}}}";
+    for (name, is_warned) in [("data", true), ("data-{{.Task.Slot}}", false)] {
+        let text = format!("{service}\nvolumes: {{data: {{name: '{name}'}}}}");
+        let output = render_all(&parse_beside(&text, "/srv/shop").unwrap().warnings);
+        assert_eq!(output.contains("E0909"), is_warned, "{output}");
+    }
+}
+
+#[test]
 fn a_warning_about_data_differs_from_a_note() {
     let text = "version: '3'\nservices: {db: {image: 'db:1', volumes: ['data:/data'], deploy: {replicas: 2}}}\nvolumes: {data: }";
     let output = render_all(&parse_beside(text, "/srv/shop").unwrap().warnings);
