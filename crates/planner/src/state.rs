@@ -32,6 +32,7 @@ use crate::shared_map::SharedMap;
 use crate::stored_state::StoredState;
 use crate::volumes::Volume;
 use crate::volumes::anonymous::AnonymousIndex;
+use crate::volumes::departures::Departures;
 use crate::volumes::inventory::ReportedCopy;
 use crate::volumes::losses::LostCopy;
 use crate::volumes::moves::LastBackup;
@@ -82,6 +83,7 @@ pub struct State {
     /// The copies that each node has lost, by name. A node without any has no entry.
     pub lost_copies: OrdMap<NodeId, OrdMap<String, LostCopy>>,
     pub unverified: Unverified,
+    pub departures: Departures,
     /// The standby copies that each node has reported, by name. A node without any has no entry.
     pub standbys: OrdMap<NodeId, BTreeMap<String, StandbyCopy>>,
     /// The last scheduled backup of the cluster on each controller.

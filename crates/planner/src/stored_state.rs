@@ -25,6 +25,7 @@ use crate::networks::Network;
 use crate::networks::standalone::DeclarationId;
 use crate::state::{ControllerMember, Service, Stack, State, StoredFile};
 use crate::volumes::Volume;
+use crate::volumes::departures::Departures;
 use crate::volumes::inventory::ReportedCopy;
 use crate::volumes::losses::LostCopy;
 use crate::volumes::moves::LastBackup;
@@ -76,6 +77,8 @@ pub(crate) struct StoredState {
     lost_copies: OrdMap<NodeId, OrdMap<String, LostCopy>>,
     #[serde(default, skip_serializing_if = "Unverified::is_empty")]
     unverified: Unverified,
+    #[serde(default, skip_serializing_if = "Departures::is_empty")]
+    departures: Departures,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     cluster_backups: OrdMap<NodeId, LastBackup>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -130,6 +133,7 @@ impl TryFrom<StoredState> for State {
             inventory_times: stored.inventory_times,
             lost_copies: stored.lost_copies,
             unverified: stored.unverified,
+            departures: stored.departures,
             cluster_backups: stored.cluster_backups,
             standbys: stored.standbys,
             reconciliation: stored.reconciliation,
@@ -186,6 +190,7 @@ impl From<State> for StoredState {
             inventory_times: state.inventory_times,
             lost_copies: state.lost_copies,
             unverified: state.unverified,
+            departures: state.departures,
             cluster_backups: state.cluster_backups,
             standbys: state.standbys,
             reconciliation: state.reconciliation,

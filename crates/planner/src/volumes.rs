@@ -6,6 +6,7 @@
 //! | `tracking`, `anonymous` | how `apply` records them |
 //! | [`copies`] | which copies exist, and in which state |
 //! | [`losses`] | which copies their disks have lost |
+//! | [`departures`] | which volumes a rename has detached |
 //! | [`groups`] | which services must see the same copies |
 //! | [`location`] | on which node a slot must run |
 //! | [`claims`], `writers` | which copies a new task mounts, and when |
@@ -18,6 +19,7 @@ pub mod backups;
 pub mod carrying;
 pub mod claims;
 pub mod copies;
+pub mod departures;
 pub mod groups;
 pub mod inventory;
 pub mod location;

@@ -627,3 +627,34 @@ fn a_rename_names_the_stranded_anonymous_volume_of_its_service() {
     });
     cluster.down();
 }
+
+#[test]
+fn the_volumes_that_a_rename_by_a_docker_client_detaches_are_reported_and_not_pruned() {
+    let cluster = cluster(1, 1, &[]);
+    let deploy = |name: &str| {
+        let keys = "image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s";
+        let services = format!("{{{name}: {{{keys}, volumes: ['{name}:/named', /anonymous]}}}}");
+        let file = cluster.file("app.yml", &format!("version: '3.8'\nservices: {services}\nvolumes: {{{name}: {{}}}}"));
+        with_docker(&cluster, "node1", &format!("stack deploy --resolve-image never --prune -c {file} shop"));
+        cluster.wait_ready(&format!("shop/{name}"), 1);
+    };
+    let wait_for_problems = |count: usize| {
+        cluster.wait("the problems", || {
+            let status = must(&cluster, &["status"]);
+            (status.matches("shop/third runs without volume").count() == count).then_some(()).ok_or(status)
+        });
+    };
+    deploy("first");
+    shell(&cluster, "shop/first", "touch /named/row /anonymous/row");
+    let anonymous = wait_for_volume(&cluster, |volume| volume["anonymous"]["path"] == "/anonymous");
+    deploy("second");
+    deploy("third");
+    wait_for_problems(2);
+    with_docker(&cluster, "node1", "volume prune --all --force");
+    for name in ["shop_first", anonymous["name"].as_str().unwrap()] {
+        assert!(with_docker(&cluster, "node1", "volume ls").contains(name));
+        must(&cluster, &["volume", "rm", name]);
+    }
+    wait_for_problems(0);
+    cluster.down();
+}

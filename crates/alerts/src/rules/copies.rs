@@ -7,6 +7,7 @@ use stack_model::{NodeId, ServiceKey, StackName};
 use stack_planner::State;
 use stack_planner::names::node_name;
 use stack_planner::volumes::copies::{self, FormerStandby, Stranded};
+use stack_planner::volumes::departures::{self, Detached};
 use stack_planner::volumes::losses::{self, Loss};
 use stack_planner::volumes::protection::{self, Gap};
 use stack_planner::volumes::{self, Volume, backups, groups, is_host_path, location, unverified};
@@ -18,6 +19,7 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
     let mut findings: Vec<Finding> = copies::stranded(state).map(|found| stranded(state, &found)).collect();
     findings.extend(copies::former_standbys(state).map(|found| former_standby(state, found)));
     findings.extend(copies::possibly_moved(state).iter().map(|(key, name)| possibly_moved(state, key, name)));
+    findings.extend(departures::detached(state).map(|found| detached(state, found)));
     findings.extend(losses::all(state).map(|loss| lost(state, loss)));
     findings.extend(protection::gaps(state).into_iter().map(unprotected));
     let unmounted = unverified::orphans(state).filter(|(_, name)| volumes::tasks(state, name).next().is_none());
@@ -47,6 +49,21 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn detached(state: &State, found @ Detached { name, mount, successor }: Detached<'_>) -> Finding {
+    let nodes: Vec<String> = found.nodes(state).map(|node| node_name(state, node)).collect();
+    let (former, path, first) =
+        (&mount.service, mount.path.escape_debug(), nodes.first().map_or("NODE", String::as_str));
+    let summary =
+        format!("{successor} runs without volume {name} on {}, which {former} had at {path}", nodes.join(" and "));
+    let hint = format!(
+        "`stack volume backup {name} FILE --node {first}` saves that data, for `stack volume restore NEW FILE` while the service is \
+         stopped; `stack volume rm {name} --node {first}` discards it"
+    );
+    Finding::new(format!("{DATA_KEY}{name}"), AlertKind::MissingReplicas, name, summary, hint)
+        .of_stack(Some(&successor.stack))
+        .caused_by(found.nodes(state).filter_map(|node| lost_key(state, node)))
 }
 
 fn orphan(state: &State, node: NodeId, name: &str) -> Finding {

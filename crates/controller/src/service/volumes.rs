@@ -336,6 +336,7 @@ pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure>
     let mut reported: BTreeSet<&str> = copies::stranded(&state).map(|found| found.name).collect();
     reported.extend(copies::former_standbys(&state).map(|found| found.name));
     reported.extend(stack_planner::volumes::unverified::orphans(&state).map(|(_, name)| name));
+    reported.extend(stack_planner::volumes::departures::detached(&state).map(|found| found.name));
     let mut unused = Vec::new();
     for (node, response) in ask_all(context, &state, None).await {
         for volume in response? {

@@ -206,6 +206,11 @@ impl Changed {
             }
         }
         concerned.extend([before, state].into_iter().flat_map(|state| state.unverified.nodes()));
+        let [old, new] = [before, state].map(|state| -> BTreeSet<(NodeId, &str)> {
+            let detached = crate::volumes::departures::detached(state);
+            detached.flat_map(|found| found.nodes(state).map(move |node| (node, found.name))).collect()
+        });
+        concerned.extend(old.symmetric_difference(&new).map(|(node, _)| *node));
         // Volume records on a node count only while it is a member.
         if before.nodes.diff(&state.nodes).any(|item| !matches!(item, DiffItem::Update { .. })) {
             concerned.extend(state.inventories.keys());

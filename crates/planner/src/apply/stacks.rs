@@ -47,7 +47,9 @@ impl Deploy {
 pub(super) fn put_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Applied, Rejected> {
     let is_whole_file = deploy.options.kind == ReleaseKind::Deploy && deploy.services.is_none();
     let stack = deploy.spec.name.clone();
+    let departures = crate::volumes::departures::after(state, &deploy.spec, deploy.options.batch);
     let applied = store_stack(state, deploy, entry)?;
+    state.departures = departures;
     if is_whole_file {
         crate::volumes::unverified::confirm(state, &stack);
     }

@@ -424,6 +424,8 @@ pub(crate) fn kept(state: &State, node: NodeId) -> Option<BTreeSet<String>> {
         kept.extend(standbys.filter(|_| keeps_stranded).map(|(name, _)| name.clone()));
         let orphans = volumes::unverified::orphans(state).filter(|(other, _)| *other == node);
         kept.extend(orphans.map(|(_, name)| name.to_owned()));
+        let detached = volumes::departures::detached(state).filter(|found| found.nodes(state).any(|one| one == node));
+        kept.extend(detached.map(|found| found.name.to_owned()));
         let stable = state.services.iter().filter(|(_, service)| keeps_stranded && !service.removing);
         let stable: Vec<_> = stable.filter_map(|(key, service)| Some((key, service.as_stable()?))).collect();
         for (key, service) in state.services.iter().chain(stable.iter().map(|(key, service)| (*key, service))) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use stack_model::{DesiredState, FileKind, StackName, StackSpec};
+use stack_model::{DesiredState, FileKind, StackName};
 use stack_planner::State;
 
 use crate::{Consistency, Swarm};
@@ -24,13 +24,6 @@ const RETENTION: Duration = Duration::from_secs(600);
 pub struct Departed {
     /// By id. `docker stack rm` removes them after the services, and would fail on a missing one.
     networks: Arc<Mutex<HashMap<String, Instant>>>,
-    /// A stack ends with its last service, which `docker stack deploy --prune` removes before it creates the renamed one.
-    stacks: Arc<Mutex<Vec<DepartedStack>>>,
-}
-
-struct DepartedStack {
-    spec: Arc<StackSpec>,
-    since: Instant,
 }
 
 impl Departed {
@@ -40,17 +33,6 @@ impl Departed {
         ids.retain(|_, since| since.elapsed() < RETENTION);
         let own = state.networks.iter().filter(|(_, network)| network.stack.as_ref() == Some(stack));
         ids.extend(own.map(|(name, _)| (overlay_id(name), Instant::now())));
-        let mut stacks = self.stacks.lock();
-        stacks.retain(|known| known.since.elapsed() < RETENTION && known.spec.name != *stack);
-        stacks.extend(
-            state.stacks.get(stack).map(|stack| DepartedStack { spec: Arc::clone(&stack.spec), since: Instant::now() }),
-        );
-    }
-
-    /// The stack as it was before the recent removal of a service.
-    pub fn stack(&self, name: &StackName) -> Option<Arc<StackSpec>> {
-        let is_it = |known: &&DepartedStack| known.spec.name == *name && known.since.elapsed() < RETENTION;
-        self.stacks.lock().iter().find(is_it).map(|known| Arc::clone(&known.spec))
     }
 
     /// Whether a missing network was recorded here. Returns true only once.

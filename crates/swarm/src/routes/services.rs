@@ -98,9 +98,10 @@ pub async fn create(
         if spec.services.contains_key(&place.key.service) || named(state, &requested.name).is_some() {
             return Err(SwarmError::Exists { kind: "service", name: requested.name.clone() });
         }
-        if let Some(former) = swarm.departed.stack(&place.key.stack) {
-            inherit_volumes(spec, &former, &requested);
-            inherit_networks(state, spec, &former, &requested);
+        // A stack ends with its last service, which `docker stack deploy --prune` removes before it creates the renamed one.
+        if let Some(former) = stack_planner::volumes::departures::former_stack(state, &place.key.stack) {
+            inherit_volumes(spec, former, &requested);
+            inherit_networks(state, spec, former, &requested);
         }
         accept::put(state, spec, &place.key.service, &requested)?;
         if let Some(service) = spec.services.get_mut(&place.key.service).filter(|_| !place.marks.is_empty()) {

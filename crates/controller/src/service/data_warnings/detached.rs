@@ -254,7 +254,7 @@ fn anonymous(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<String> {
     warnings
 }
 
-/// Stranded anonymous volumes are reported and spared only while their service exists.
+/// Stranded anonymous volumes are reported and spared only while their service or its successor exists.
 fn no_longer_reported(state: &State, spec: &StackSpec) -> Vec<String> {
     if state.services_of(&spec.name).all(|(key, _)| spec.services.contains_key(&key.service)) {
         return Vec::new();
@@ -263,7 +263,7 @@ fn no_longer_reported(state: &State, spec: &StackSpec) -> Vec<String> {
         let path = &state.volumes.get(name)?.anonymous()?.path;
         (service.stack == spec.name && !spec.services.contains_key(&service.service)).then(|| {
             format!(
-                "volume {name} has earlier data of `{}` at {path}, which a prune removes once that service is gone. {}",
+                "volume {name} has earlier data of `{}` at {path}, which a prune removes unless a new service has a volume there. {}",
                 service.service,
                 carry_over_anonymous(name)
             )
