@@ -11,7 +11,7 @@ use crate::rollout::{self, Candidate, Start, gates};
 use crate::schedule::{self, Scheduler};
 use crate::state::{Service, State, Unplaced};
 use crate::volumes::carrying::{self, Carriage};
-use crate::volumes::{location, moves, writers};
+use crate::volumes::{groups, location, moves, writers};
 
 /// The part of a plan that concerns one service.
 pub(crate) struct ServicePlan<'a, 'p> {
@@ -69,6 +69,10 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
             needs.turn.candidates.clear();
         } else if has_gate {
             changes.push(Change::OpenGate { service: key.clone(), version });
+        }
+        if let Some(until) = groups::incomplete_until(state, key, service).filter(|until| *until > now) {
+            self.plan.wake(until);
+            needs.starts.clear();
         }
         let mut unplaceable = held.len();
         for reason in needs.awaits_data.into_iter().map(|(_slot, reason)| reason).chain(held).chain(handovers) {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::{NodeId, ServiceKey, Slot, StackName, Task};
+use stack_model::{Milliseconds, NodeId, ServiceKey, Slot, StackName, Task, Timestamp};
 
 use super::mounts::{Access, accesses, is_alone, is_shipped, is_unwritten};
 use super::record::VolumeKind;
@@ -14,6 +14,20 @@ use crate::state::{Service, State};
 pub(crate) type Member<'a> = (&'a ServiceKey, &'a Service);
 
 const FIRST: Slot = Slot::Replica(1);
+
+/// `docker stack deploy` gives its services this label.
+const DEPLOYED_BY_DOCKER: &str = "com.docker.stack.image";
+/// It looks up an image between two of its requests.
+const REQUEST_INTERVAL: Milliseconds = Milliseconds::from_seconds(5);
+
+/// `docker stack deploy` creates services one by one. The first task with new storage waits until this time for the rest of its group.
+pub(crate) fn incomplete_until(state: &State, key: &ServiceKey, service: &Service) -> Option<Timestamp> {
+    service.spec.labels.get(DEPLOYED_BY_DOCKER).filter(|_| state.nodes.len() > 1 && is_deployed(service))?;
+    let (version, release) = state.stacks.get(&key.stack)?.release_in_progress()?;
+    let is_new = |access: Access<'_>| !state.volumes.contains_key(access.name.as_ref());
+    (release.batch && state.tasks_of(key).next().is_none() && shared(state, service).any(is_new))
+        .then(|| version.time + REQUEST_INTERVAL)
+}
 
 /// The mounts of a service that others can share. Of a volume for each replica, that is only the one of a single replica.
 fn shared<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = Access<'a>> {

@@ -338,3 +338,24 @@ fn a_volume_that_binds_a_host_path_is_shared_with_the_mounts_of_that_path() {
     let cluster = deployed(spec);
     assert_eq!(["shop/b", "shop/c"].map(|name| number_of(&cluster, name)), [number_of(&cluster, "shop/a"); 2]);
 }
+
+#[test]
+fn services_that_a_docker_client_creates_one_by_one_are_placed_as_a_group() {
+    let (mut cluster, mut spec) = (Cluster::of_nodes(3), shop([]));
+    for (name, mounts) in [("db", &["x"][..]), ("files", &["y"]), ("backup", &["x:ro", "y:ro"])] {
+        let mut service = mounting(name, mounts).spec();
+        service.labels.insert("com.docker.stack.image".to_owned(), name.to_owned());
+        spec.services.insert(name.parse().unwrap(), service);
+        cluster.must(Command::Release {
+            spec: Box::new(spec.clone()),
+            expected_revision: None,
+            contents: Default::default(),
+            services: Some([name.parse().unwrap()].into()),
+            options: stack_planner::release::ReleaseOptions { batch: true, ..Default::default() },
+        });
+        cluster.pass(3000);
+        cluster.settle();
+    }
+    cluster.settle_over_time();
+    assert_eq!((nodes(&cluster).len(), cluster.ready("shop/backup")), (1, 1));
+}
