@@ -416,6 +416,18 @@ pub struct Written {
     pub changed: bool,
 }
 
+/// The response to `POST /v1/scale`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ScaleResponse {
+    /// The state revision.
+    pub revision: u64,
+    /// False if the write changed nothing.
+    pub changed: bool,
+    /// Storage that the new replicas do not share.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data_warnings: Vec<String>,
+}
+
 /// One image on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImageView {

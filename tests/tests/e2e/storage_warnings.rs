@@ -556,7 +556,7 @@ fn more_replicas_of_a_host_path_are_warned_about() {
         let plan = text(&cluster.stack(&["plan", &file]));
         plan.contains(&warning).then_some(()).ok_or(plan)
     });
-    assert!(must(&cluster, &["scale", "shop/db=2"]).contains(&warning));
+    assert!(must(&cluster, &["scale", "shop/db=2", "--detach"]).contains(&warning));
     cluster.down();
 }
 

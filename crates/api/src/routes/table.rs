@@ -63,8 +63,8 @@ use crate::usage_history::{HostHistory, HostHistoryRequest, HostLoad, NodeLoad, 
 use crate::views::{
     CheckedView, ClusterImageView, ClusterView, DeployResponse, FileView, HistoryView, HostNetworksView,
     ImageTokenView, ImageView, LocalView, MemberView, NetworkView, NodeView, PlanView, PrunedView, PullLine,
-    RegistryView, RemovedNodeView, ServiceView, StackDetail, StackStatus, StackView, TaskView, TokensView, TrustView,
-    VolumeView, Written,
+    RegistryView, RemovedNodeView, ScaleResponse, ServiceView, StackDetail, StackStatus, StackView, TaskView,
+    TokensView, TrustView, VolumeView, Written,
 };
 use crate::volumes::{
     BackupQuery, FetchVolumeRequest, HostBackupQuery, HostRemoveQuery, HostRestoreQuery, HostVolumeView,
@@ -366,7 +366,7 @@ routes! {
         HOST_TASK_ATTACH = "POST" "/v1/host/tasks/{task}/attach" Controller (Frames<AttachRequest>) => (Frames<Ended>), "Attach to the main process of a task on this host";
     }
     OF_CHANGES {
-        SCALE = "POST" "/v1/scale" Deploy ScaleRequest => Written, "Change replica counts";
+        SCALE = "POST" "/v1/scale" Deploy ScaleRequest => ScaleResponse, "Change replica counts";
         RESTART = "POST" "/v1/restart" Deploy RestartRequest => Written, "Replace the tasks of services with identical ones";
         STOP = "POST" "/v1/stop" Deploy ServicesRequest => Written, "Stop services until they are started or deployed";
         START = "POST" "/v1/start" Deploy ServicesRequest => Written, "Start stopped services";

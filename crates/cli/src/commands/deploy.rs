@@ -9,7 +9,7 @@ use stack_api::bodies::{DeployRequest, ScaleRequest};
 use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::routes::{self, Route};
 use stack_api::views::{
-    DeployResponse, ImageSource, NodeView, ResolvedImage, ServiceView, TaskView, VolumeView, Written,
+    DeployResponse, ImageSource, NodeView, ResolvedImage, ScaleResponse, ServiceView, TaskView, VolumeView, Written,
 };
 use stack_api::{Client, ClientError, ErrorBody, ErrorCode};
 use stack_model::node::PROTOCOL_0_3;
@@ -287,8 +287,9 @@ pub async fn scale(
     let asked: BTreeSet<ServiceKey> = replicas.keys().cloned().collect();
     let stacks: BTreeSet<String> = replicas.keys().map(|key| key.stack.to_string()).collect();
     let unconfirmed = futures::future::join_all(stacks.iter().map(|stack| Unconfirmed::of(&client, stack))).await;
-    let written: Written =
+    let written: ScaleResponse =
         client.call(routes::SCALE, &[], None::<&()>, Some(&ScaleRequest { replicas }), timeouts.quick()).await?;
+    written.data_warnings.iter().for_each(|warning| output::data_warning(warning));
     if !written.changed {
         output::progress("nothing to change");
     }
@@ -301,18 +302,6 @@ pub async fn scale(
             wait_for(&client, &stack, Goal { ignores_updates: true, ..Goal::services(&asked) }, timeouts).await?;
             unconfirmed.warn_after_change(&client, &stack, |task| asked.contains(&task.service)).await;
             warn_about_data(&client, Some(&stack)).await;
-            super::host_paths::warn_if_spread(&client, &stack, &asked, timeouts.quick()).await;
-        }
-        // Older controllers cannot list volumes.
-        let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], timeouts.quick()).await.unwrap_or_default();
-        for volume in volumes.iter().filter(|volume| volume.nodes.len() > 1 && !volume.only_on.is_empty()) {
-            if let Some(service) = volume.services.iter().find(|service| asked.contains(service)) {
-                output::data_warning(&format!(
-                    "the replicas of {service} do not share volume {}: {} each have their own data (`stack explain E0909`)",
-                    volume.name,
-                    volume.nodes.join(" and ")
-                ));
-            }
         }
     }
     Ok(ExitCode::Done)

@@ -30,7 +30,6 @@ mod exec;
 mod exits;
 pub mod files;
 mod history;
-mod host_paths;
 pub mod image;
 mod image_maintenance;
 mod image_push;

@@ -7,8 +7,10 @@ mod predecessors;
 mod schedules;
 mod unshared;
 
+use std::collections::BTreeMap;
+
 use stack_model::access::ObjectKind;
-use stack_model::{Contents, Origin, StackSpec};
+use stack_model::{Contents, Origin, ServiceKey, StackSpec};
 use stack_planner::State;
 
 use super::Context;
@@ -35,4 +37,21 @@ pub(super) fn of_stack(
         schedules::shorter_retention(deployed, spec),
     ]
     .concat()
+}
+
+pub(super) fn of_scaling(state: &State, replicas: &BTreeMap<ServiceKey, u32>) -> Vec<String> {
+    let warnings = replicas.iter().filter_map(|(key, count)| {
+        let old = &*state.stacks.get(&key.stack)?.spec;
+        let mut new = old.clone();
+        let mode = &mut new.services.get_mut(&key.service)?.mode;
+        *mode = mode.with_slots(*count)?;
+        let find = |spec| {
+            [unshared::relative_mounts, unshared::volumes, unshared::host_paths]
+                .map(|find| find(state, Some(old), spec))
+                .concat()
+        };
+        let known = find(old);
+        Some(find(&new).into_iter().filter(move |warning| !known.contains(warning)))
+    });
+    warnings.flatten().collect()
 }

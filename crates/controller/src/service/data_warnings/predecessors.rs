@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use stack_model::{Origin, ServiceKey, StackSpec};
+use stack_model::{Origin, ServiceKey, ServiceSpec, StackSpec};
 use stack_planner::volumes::copies::{self, FormerStandby};
 use stack_planner::{Stack, State};
 
@@ -82,7 +82,15 @@ fn former_stacks<'a>(state: &'a State, spec: &StackSpec, origin: Option<&Origin>
         // A renamed directory changes the origin, too.
         let is_renamed =
             ours.names_stack && ours.host == theirs.host && stack.spec.services.keys().eq(spec.services.keys());
-        let has_origin = ours.is_same_project(theirs);
+        // One directory may have the files of several applications.
+        let is_known = |(name, new): (_, &ServiceSpec)| {
+            let has_image = |old: &ServiceSpec| {
+                (&old.container.image.reference, &old.container.command)
+                    == (&new.container.image.reference, &new.container.command)
+            };
+            stack.spec.services.contains_key(name) || stack.spec.services.values().any(has_image)
+        };
+        let has_origin = ours.is_same_project(theirs) && spec.services.iter().any(is_known);
         (!stack.removing && (has_origin || is_renamed)).then_some((stack, has_origin))
     };
     state.stacks.values().filter_map(candidate).collect()

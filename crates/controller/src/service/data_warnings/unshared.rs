@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use stack_model::spec::{MountSource, ServiceSpec};
 use stack_model::{Contents, Digest, Origin, ServiceKey, StackSpec};
-use stack_planner::volumes::{copies, groups};
+use stack_planner::volumes::{VolumeKind, copies, groups};
 use stack_planner::{Command, Entry, State, matches_constraints};
 
 use super::mounted::{Mounted, mounted};
@@ -89,16 +89,18 @@ pub(super) fn volumes(state: &State, old: Option<&StackSpec>, spec: &StackSpec) 
     common.filter_map(warning).collect()
 }
 
-/// Host paths that a single replica has written to, if its service gets further replicas that other hosts may run.
+/// Host paths that a replica has written to, if its service gets further replicas that other hosts may run.
 pub(super) fn host_paths(state: &State, old: Option<&StackSpec>, spec: &StackSpec) -> Vec<String> {
     let scaled = spec.services.iter().filter(|(name, service)| {
-        service.mode.slots() > Some(1) && old.and_then(|old| old.services.get(*name)?.mode.slots()) == Some(1)
+        let former = old.and_then(|old| old.services.get(*name)?.mode.slots());
+        former.is_some() && service.mode.slots() > former.max(Some(1))
     });
     let mounts =
         scaled.flat_map(|(name, service)| service.container.mounts.iter().map(move |mount| (name, service, mount)));
     let warnings = mounts.filter_map(|(name, service, mount)| {
         let MountSource::Bind { path, .. } = &mount.source else { return None };
-        let holders = Some(copies::irreplaceable(state, path)).filter(|nodes| !nodes.is_empty())?;
+        let holders =
+            state.volumes.get(path).filter(|one| one.kind == VolumeKind::HostPath { is_local: true })?.nodes();
         state.nodes.values().find(|node| !holders.contains(&node.id) && matches_constraints(node, service))?;
         Some(format!("the replicas of `{name}` do not share {path}: one on another host sees that host's directory"))
     });
