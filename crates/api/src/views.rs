@@ -416,14 +416,14 @@ pub struct Written {
     pub changed: bool,
 }
 
-/// The response to `POST /v1/scale`.
+/// The response to a write that can affect data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ScaleResponse {
+pub struct WrittenWithWarnings {
     /// The state revision.
     pub revision: u64,
     /// False if the write changed nothing.
     pub changed: bool,
-    /// Storage that the new replicas do not share.
+    /// Such as storage that new replicas do not share, or an interrupted migration.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_warnings: Vec<String>,
 }

@@ -202,6 +202,9 @@ pub struct Task {
     /// When the task last became ready, in cluster time, if it has been ready ever since. Set by `apply`.
     #[serde(default)]
     pub ready_since: Option<Timestamp>,
+    /// How long it was ready before it last stopped being so. Set by `apply`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub was_ready_for: Option<crate::Milliseconds>,
     /// When it reached a terminal phase, in cluster time. Set by `apply`.
     #[serde(default)]
     pub ended_at: Option<Timestamp>,

@@ -126,7 +126,9 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
         Command::Release { spec, expected_revision, contents, services, options } => {
             release(state, Deploy { spec: *spec, expected_revision, contents, services, options }, &entry)
         }
-        Command::Rollout { stack, action, release } => control_rollout(state, &stack, action, release, &entry),
+        Command::Rollout { stack, action, release, target } => {
+            control_rollout(state, &stack, (action, target), release, &entry)
+        }
         Command::SetLock { stack, reason } => set_lock(state, &stack, reason, &entry),
         Command::Rebalance { moves, node_timeout } => {
             Ok(if crate::plan::rebalance::begin(state, moves, node_timeout) {

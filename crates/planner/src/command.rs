@@ -25,6 +25,7 @@ use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
 use crate::networks::standalone::DeclarationId;
 use crate::release::ReleaseOptions;
+use crate::release::rollback::Target;
 use crate::rollout::verdict::Verdict;
 use crate::state::{Unplaced, Update};
 use crate::volumes::claims::Chosen;
@@ -112,6 +113,9 @@ pub enum Command {
         action: RolloutAction,
         /// Reject the command unless this is the stack's latest release.
         release: Option<u64>,
+        /// What an abort restores.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        target: Option<Target>,
     },
     /// Locks a stack with a reason (`Some`), or unlocks it (`None`).
     SetLock { stack: StackName, reason: Option<String> },
@@ -451,7 +455,14 @@ pub enum Change {
     /// Deletes a removed stack that has no services left.
     ForgetStack { stack: StackName },
     /// Ends a release that is still in progress. A failed atomic release is rolled back.
-    DecideRelease { stack: StackName, revision: u64, verdict: Verdict },
+    DecideRelease {
+        stack: StackName,
+        revision: u64,
+        verdict: Verdict,
+        /// What the failure of an atomic release restores.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        target: Option<Target>,
+    },
     /// Starts or skips the run of a scheduled job, unless that due time was already handled.
     FireSchedule {
         service: ServiceKey,

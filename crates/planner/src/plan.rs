@@ -13,6 +13,7 @@ use stack_model::{Draining, StackName, TaskId, Timestamp};
 use crate::command::{Change, Plan};
 use crate::networks;
 use crate::plan::service_plan::ServicePlan;
+use crate::release::rollback;
 use crate::rollout::verdict::{Evaluation, evaluate};
 use crate::rollout::{runs, sidecars, start_order};
 use crate::schedule::Scheduler;
@@ -66,8 +67,16 @@ pub(crate) fn plan_stacks(
             }
             // A release is evaluated after the pending changes of its stack, one of which may be an automatic rollback.
             Some(stack) if own.is_empty() => match (stack.release_in_progress(), evaluate(state, stack, now)) {
-                (Some((version, _)), Some(Evaluation::Decided(verdict))) => {
-                    verdicts.push(Change::DecideRelease { stack: name.clone(), revision: version.revision, verdict });
+                (Some((version, release)), Some(Evaluation::Decided(verdict))) => {
+                    let target = (release.atomic && verdict.outcome.is_failure())
+                        .then(|| rollback::of_latest(state, stack))
+                        .flatten();
+                    verdicts.push(Change::DecideRelease {
+                        stack: name.clone(),
+                        revision: version.revision,
+                        verdict,
+                        target,
+                    });
                 }
                 (_, Some(Evaluation::Waiting { wake_at: Some(at), .. })) => own.wake(at),
                 _ => {}

@@ -63,7 +63,9 @@ impl Command {
             Self::Release { spec, expected_revision: _, contents: _, services: _, options: _ } => {
                 for_controllers(spec).max(needs(PROTOCOL_0_3, "atomic deploys or deploys of single services"))
             }
-            Self::Rollout { stack: _, action: _, release: _ } => needs(PROTOCOL_0_3, "controlling rollouts"),
+            Self::Rollout { stack: _, action: _, release: _, target } => {
+                needs(if target.is_some() { PROTOCOL_0_4 } else { PROTOCOL_0_3 }, "controlling rollouts")
+            }
             Self::SetLock { stack: _, reason: _ } => needs(PROTOCOL_0_3, "locking stacks"),
             Self::Rebalance { moves: _, node_timeout: _ } => REBALANCING,
             Self::RunJob { service: _ } => needs(PROTOCOL_0_3, "scheduled jobs"),
@@ -129,7 +131,9 @@ impl Change {
             Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if start.surge => {
                 needs(PROTOCOL_0_3, "surge tasks")
             }
-            Self::DecideRelease { .. } => needs(PROTOCOL_0_3, "releases"),
+            Self::DecideRelease { target, .. } => {
+                needs(if target.is_some() { PROTOCOL_0_4 } else { PROTOCOL_0_3 }, "releases")
+            }
             Self::FireSchedule { .. } | Self::EndRun { .. } => needs(PROTOCOL_0_3, "scheduled jobs"),
             Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if start.held => HELD_TASKS,
             Self::LaunchTask { .. } => HELD_TASKS,

@@ -5,6 +5,7 @@
 
 pub mod history;
 pub mod origin;
+pub(crate) mod replay;
 pub mod rollback;
 
 use std::collections::BTreeSet;

@@ -572,7 +572,8 @@ fn check_rollout(
         .filter(|task| task.spec_version == service.version && task.created_at >= update.started_at)
         .filter_map(|task| {
             partners::with_sidecars(state, task).find(|task| {
-                let proved = task.ready_since.is_some_and(|since| now.since(since) >= policy.monitor);
+                let proved = task.ready_since.is_some_and(|since| now.since(since) >= policy.monitor)
+                    || (!service.rollout.canary && has_outlasted(task, policy.monitor));
                 matches!(task.status.phase, Phase::Failed | Phase::Rejected) || (task.status.restarts > 0 && !proved)
             })
         })
@@ -604,6 +605,13 @@ fn check_rollout(
             true
         }
     }
+}
+
+/// Whether a task has restarted only after its time of monitoring, and not in a loop. A late report overstates how long it was ready.
+fn has_outlasted(task: &Task, monitor: Milliseconds) -> bool {
+    task.was_ready_for >= Some(monitor)
+        && task.status.restarts < verdict::CRASH_LOOP_RESTARTS
+        && task.status.exits.last().is_some_and(|exit| exit.time.since(exit.started_at) >= monitor)
 }
 
 /// Whether outdated tasks stay as they are.

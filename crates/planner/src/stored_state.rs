@@ -239,6 +239,8 @@ struct StoredTask {
     status: TaskStatus,
     #[serde(default)]
     ready_since: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    was_ready_for: Option<stack_model::Milliseconds>,
     #[serde(default)]
     ended_at: Option<Timestamp>,
 }
@@ -265,6 +267,7 @@ impl StoredTask {
             revision: task.revision,
             status: task.status,
             ready_since: task.ready_since,
+            was_ready_for: task.was_ready_for,
             ended_at: task.ended_at,
         }
     }
@@ -289,6 +292,7 @@ impl StoredTask {
             revision: self.revision,
             status: self.status,
             ready_since: self.ready_since,
+            was_ready_for: self.was_ready_for,
             ended_at: self.ended_at,
         }
     }

@@ -10,6 +10,7 @@ use stack_model::{
     StackSpec, Task, TaskId, TaskStatus, Timestamp,
 };
 use stack_planner::command::{ClusterIdentity, Secret};
+use stack_planner::release::rollback::{self, Choice, Scope};
 use stack_planner::{
     Applied, Command, Entry, Ids, Plan, Planner, Rejected, Service, ServiceStatus, State, apply,
     is_acknowledgement_awaited, plan, service_status,
@@ -361,4 +362,11 @@ impl Cluster {
         !tasks.is_empty()
             && tasks.iter().all(|task| task.spec.container.command.iter().flatten().any(|present| present == word))
     }
+}
+
+/// The revision and the specification that a rollback would restore, unless it would change nothing.
+#[must_use]
+pub fn rollback_of(stack: &stack_planner::Stack, scope: Scope<'_>) -> Option<(u64, StackSpec)> {
+    let Choice::Restore(target) = rollback::choose(stack, scope)? else { return None };
+    Some((target.revision, rollback::restored(stack, scope, &target)?))
 }

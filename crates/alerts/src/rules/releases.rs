@@ -6,6 +6,7 @@ use stack_model::alert::AlertKind;
 use stack_model::release::ReleaseOutcome;
 use stack_model::{ServiceKey, ServiceName, Timestamp};
 use stack_planner::release::Release;
+use stack_planner::release::rollback::{self, Scope};
 use stack_planner::{Stack, State, service_status};
 
 use super::{DAY, Finding, HOUR, service_key};
@@ -58,7 +59,7 @@ pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String,
             } else {
                 format!("`stack ps {failed}` shows its tasks")
             };
-            let has_no_target = release.is_first || stack.version(None).is_none();
+            let has_no_target = release.is_first || rollback::choose(stack, Scope::Stack).is_none();
             ("failed", if has_no_target { hint } else { format!("{hint}, and `stack rollback {name}` undoes it") })
         };
         let summary = format!("release {revision} of {name} {summary}");

@@ -63,8 +63,8 @@ use crate::usage_history::{HostHistory, HostHistoryRequest, HostLoad, NodeLoad, 
 use crate::views::{
     CheckedView, ClusterImageView, ClusterView, DeployResponse, FileView, HistoryView, HostNetworksView,
     ImageTokenView, ImageView, LocalView, MemberView, NetworkView, NodeView, PlanView, PrunedView, PullLine,
-    RegistryView, RemovedNodeView, ScaleResponse, ServiceView, StackDetail, StackStatus, StackView, TaskView,
-    TokensView, TrustView, VolumeView, Written,
+    RegistryView, RemovedNodeView, ServiceView, StackDetail, StackStatus, StackView, TaskView, TokensView, TrustView,
+    VolumeView, Written, WrittenWithWarnings,
 };
 use crate::volumes::{
     BackupQuery, FetchVolumeRequest, HostBackupQuery, HostRemoveQuery, HostRestoreQuery, HostVolumeView,
@@ -366,7 +366,7 @@ routes! {
         HOST_TASK_ATTACH = "POST" "/v1/host/tasks/{task}/attach" Controller (Frames<AttachRequest>) => (Frames<Ended>), "Attach to the main process of a task on this host";
     }
     OF_CHANGES {
-        SCALE = "POST" "/v1/scale" Deploy ScaleRequest => ScaleResponse, "Change replica counts";
+        SCALE = "POST" "/v1/scale" Deploy ScaleRequest => WrittenWithWarnings, "Change replica counts";
         RESTART = "POST" "/v1/restart" Deploy RestartRequest => Written, "Replace the tasks of services with identical ones";
         STOP = "POST" "/v1/stop" Deploy ServicesRequest => Written, "Stop services until they are started or deployed";
         START = "POST" "/v1/start" Deploy ServicesRequest => Written, "Start stopped services";
@@ -374,7 +374,7 @@ routes! {
         STACK_HISTORY = "GET" "/v1/stacks/{stack}/history" View none => [VersionView], "List a stack's recent versions";
         ROLLBACK = "POST" "/v1/stacks/{stack}/rollback" ?RollbackQuery Deploy RollbackRequest => RollbackResponse, "Roll back a stack or service to a previous version";
         RELEASE = "POST" "/v1/stacks/{stack}/releases" Deploy ReleaseRequest => DeployResponse, "Deploy a stack or some of its services, with the settings of a release";
-        ROLLOUT = "POST" "/v1/stacks/{stack}/rollout" Deploy RolloutRequest => Written, "Pause, resume, promote or abort a rollout";
+        ROLLOUT = "POST" "/v1/stacks/{stack}/rollout" Deploy RolloutRequest => WrittenWithWarnings, "Pause, resume, promote or abort a rollout";
         STACK_DIFF = "GET" "/v1/stacks/{stack}/diff" ?DiffQuery View none => DiffView, "Compare two versions of a stack";
         LOCK = "PUT" "/v1/stacks/{stack}/lock" Deploy LockRequest => Written, "Reject releases of a stack until it is unlocked";
         UNLOCK = "DELETE" "/v1/stacks/{stack}/lock" Deploy none => Written, "Unlock a stack";

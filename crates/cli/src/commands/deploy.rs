@@ -9,7 +9,8 @@ use stack_api::bodies::{DeployRequest, ScaleRequest};
 use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::routes::{self, Route};
 use stack_api::views::{
-    DeployResponse, ImageSource, NodeView, ResolvedImage, ScaleResponse, ServiceView, TaskView, VolumeView, Written,
+    DeployResponse, ImageSource, NodeView, ResolvedImage, ServiceView, TaskView, VolumeView, Written,
+    WrittenWithWarnings,
 };
 use stack_api::{Client, ClientError, ErrorBody, ErrorCode};
 use stack_model::node::PROTOCOL_0_3;
@@ -116,6 +117,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         restart_rest(&client, &name, &response, timeout).await?;
     }
     if !arguments.detach {
+        super::interrupt::explain_release(name.as_str());
         let stable = if response.changed || arguments.force { arguments.stable.into() } else { Milliseconds(0) };
         let keys: BTreeSet<_> =
             services.into_iter().map(|service| ServiceKey { stack: name.clone(), service }).collect();
@@ -287,7 +289,7 @@ pub async fn scale(
     let asked: BTreeSet<ServiceKey> = replicas.keys().cloned().collect();
     let stacks: BTreeSet<String> = replicas.keys().map(|key| key.stack.to_string()).collect();
     let unconfirmed = futures::future::join_all(stacks.iter().map(|stack| Unconfirmed::of(&client, stack))).await;
-    let written: ScaleResponse =
+    let written: WrittenWithWarnings =
         client.call(routes::SCALE, &[], None::<&()>, Some(&ScaleRequest { replicas }), timeouts.quick()).await?;
     written.data_warnings.iter().for_each(|warning| output::data_warning(warning));
     if !written.changed {

@@ -132,8 +132,16 @@ pub async fn rollback(
         .await?;
     let what = service.as_ref().map_or_else(|| format!("stack {stack}"), |key| format!("service {key}"));
     done.data_warnings.iter().for_each(|warning| output::data_warning(warning));
-    output::progress(&format!("{what} is rolled back to revision {}", done.to));
+    if done.changed {
+        output::progress(&format!("{what} is rolled back to revision {}", done.to));
+    } else {
+        output::warning(&format!("nothing changes: {what} is already rolled back to revision {}", done.to));
+        output::hint(&format!(
+            "`stack rollback {stack} --to REVISION` restores another one of `stack history {stack}`"
+        ));
+    }
     if !detach {
+        super::interrupt::explain_release(stack);
         let asked: Option<BTreeSet<_>> = service.map(|key| [key].into());
         let goal = Goal { is_own: done.changed, services: asked.as_ref(), ..Goal::release(done.revision) };
         wait_for(&client, stack, goal, timeouts).await?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use stack_api::bodies::StatusQuery;
 use stack_api::releases::{LockRequest, ReleaseView, RolloutRequest};
-use stack_api::views::{StackStatus, Written};
+use stack_api::views::{StackStatus, Written, WrittenWithWarnings};
 use stack_api::{Client, routes};
 use stack_model::release::{ReleaseOutcome, RolloutAction};
 
@@ -38,11 +38,12 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
     };
     let known_volumes = AnonymousVolumes::of(&client, stack).await;
     let unconfirmed = Unconfirmed::among(known_volumes.tasks());
-    let written: Written =
+    let written: WrittenWithWarnings =
         match client.call(routes::ROLLOUT, &[stack], None::<&()>, Some(&request), timeouts.quick()).await {
             Ok(written) => written,
             Err(error) => return Err(suggest_stack(&client, error.into(), stack).await),
         };
+    written.data_warnings.iter().for_each(|warning| output::data_warning(warning));
     before.warn_if_detached(&client, stack).await;
     output::progress(&match action {
         RolloutAction::Pause => {
@@ -50,11 +51,15 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
         }
         RolloutAction::Resume => format!("the rollout of {stack} continues"),
         RolloutAction::Promote => format!("the canaries of {stack} are promoted"),
+        RolloutAction::Abort if !written.changed => {
+            format!("nothing changes: the release of {stack} was already given up")
+        }
         RolloutAction::Abort => format!("the release is aborted, and stack {stack} is being rolled back"),
     });
     if detach {
         return Ok(ExitCode::Done);
     }
+    super::interrupt::explain_release(stack);
     // The command started a release, or continued the one in progress. A paused restart has none.
     let releases = fetch(&client, stack).await?.releases;
     let release = releases.iter().rfind(|release| release.revision <= written.revision);

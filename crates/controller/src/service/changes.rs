@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use stack_api::ErrorCode;
 use stack_api::bodies::{RestartRequest, ScaleRequest, SetRegistryRequest};
 use stack_api::changes::{EditStackRequest, ServicesRequest};
-use stack_api::views::{ScaleResponse, Written};
+use stack_api::views::{Written, WrittenWithWarnings};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::release::ReleaseKind;
 use stack_model::{Contents, RegistryCredential, ServiceName, ServiceSpec, StackName, StackSpec, TaskId};
@@ -145,11 +145,11 @@ fn listed<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
     names.into_iter().map(|name| name.to_string()).collect::<Vec<_>>().join(",")
 }
 
-pub async fn scale(context: &Context, body: ScaleRequest) -> Result<ScaleResponse, Failure> {
+pub async fn scale(context: &Context, body: ScaleRequest) -> Result<WrittenWithWarnings, Failure> {
     tracing::info!(services = listed(body.replicas.iter().map(|(key, count)| format!("{key}={count}"))), "scale");
     let before = context.store.state();
     let Written { revision, changed } = context.write(Command::Scale { replicas: body.replicas.clone() }).await?;
-    Ok(ScaleResponse { revision, changed, data_warnings: data_warnings::of_scaling(&before, &body.replicas) })
+    Ok(WrittenWithWarnings { revision, changed, data_warnings: data_warnings::of_scaling(&before, &body.replicas) })
 }
 
 pub async fn restart(context: &Context, body: RestartRequest) -> Result<Written, Failure> {

@@ -12,7 +12,7 @@ use stack_model::{Contents, ServiceKey, ServiceName, StackName, StackSpec};
 use stack_planner::Stack;
 use stack_planner::release::ReleaseOptions;
 use stack_planner::release::history::resource_differences;
-use stack_planner::release::rollback::runs_once;
+use stack_planner::release::rollback::{Choice, Scope, choose, restored, runs_once};
 use stack_planner::volumes::reconciliation::check_replaceable;
 
 use super::{Context, Failure, partial_deploy, preview, releases, signed};
@@ -77,8 +77,8 @@ pub async fn diff(context: &Context, name: StackName, query: DiffQuery) -> Resul
     Ok(DiffView { from, to, services: services.collect(), resources: resource_differences(before, after) })
 }
 
-/// The specification to roll back to, and its revision.
-fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u64, StackSpec), Failure> {
+/// The revision to roll back to, and its specification unless the rollback is a repetition.
+fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u64, Option<StackSpec>), Failure> {
     let missing = |message: String| match stack.rollback_limit().filter(|_| asked.to.is_none()) {
         Some(limit) => Failure::new(
             ErrorCode::NotFound,
@@ -94,6 +94,10 @@ fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u
     let has_failures =
         stack.versions.iter().rev().skip(1).flat_map(|version| &version.release).any(|one| one.outcome.is_failure());
     let except = if has_failures { ", except for failed ones" } else { "" };
+    let chosen = |scope| match choose(stack, scope)? {
+        Choice::Restore(target) => Some((target.revision, Some(restored(stack, scope, &target)?))),
+        Choice::Repeated(revision) => Some((revision, None)),
+    };
     match (&asked.service, asked.to) {
         (Some(_), Some(_)) => Err(Failure::new(
             ErrorCode::BadRequest,
@@ -102,11 +106,13 @@ fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u
         (Some(service), None) if !stack.spec.services.contains_key(service) => {
             Err(not_in_history(name, format!("there is no service `{name}/{service}`")))
         }
-        (Some(service), None) => stack.with_previous_service(service).ok_or_else(|| {
+        (Some(service), None) => chosen(Scope::Service(service)).ok_or_else(|| {
             missing(format!("there is no previous version of `{name}/{service}` in the history{except}"))
         }),
         (None, to) => {
-            let found = stack.version(to).map(|(revision, spec)| (revision, spec.clone()));
+            let named =
+                |to| Some((to, Some(stack.versions.iter().find(|one| one.revision == to)?.spec.as_deref()?.clone())));
+            let found = to.map_or_else(|| chosen(Scope::Stack), named);
             found.ok_or_else(|| {
                 missing(match to {
                     Some(to) => format!("there is no previous version {to} of stack `{name}` in the history"),
@@ -130,7 +136,9 @@ pub async fn rollback(
         |key: &&ServiceKey| asked.to.is_none() && asked.service.as_ref().is_none_or(|one| *one == key.service);
     let mut newer = state.newer_tasks().map(|task| &task.service).filter(|key| key.stack == name).filter(is_meant);
     newer.try_for_each(|key| check_replaceable(&state, key))?;
-    let (to, mut spec) = former(stack, &name, &asked)?;
+    let (to, spec) = former(stack, &name, &asked)?;
+    // A repetition still starts stopped services, and a lock still rejects it.
+    let mut spec = spec.unwrap_or_else(|| StackSpec::clone(&stack.spec));
     // The signing rules may have changed since that version was deployed.
     let images = spec.services.values().flat_map(|service| service.container.images()).filter_map(|image| {
         let digest = image.digest.clone()?;
@@ -147,14 +155,22 @@ pub async fn rollback(
         retry: true,
         ..ReleaseOptions::default()
     };
+    let is_skipped = |(key, job): &(&ServiceKey, &stack_planner::Service)| {
+        job.rollout.skipped && asked.service.as_ref().is_none_or(|one| *one == key.service)
+    };
+    if let Some((job, _)) = state.services_of(&name).find(is_skipped).filter(|_| run_jobs && spec == *stack.spec) {
+        let message = format!("the stack is already rolled back to revision {to}, without running {job}");
+        return Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!("`stack restart {job}` runs it")));
+    }
     let services = asked.service.map(|service| partial_deploy::with_steps(&[service].into(), [&spec, &*stack.spec]));
     super::stacks::harden(context, &state, &mut spec, services.as_ref());
     let merged = services.as_ref().map(|scope| partial_deploy::merge(&stack.spec, &spec, scope)).transpose()?;
     let after = (merged.as_ref().unwrap_or(&spec), &Contents::new());
-    let data_warnings = super::data_warnings::of_stack(context, &state, after, None);
+    let mut data_warnings = super::data_warnings::of_stack(context, &state, after, None);
     let revision = stack.revision;
     let command = releases::command(&state, (spec, Contents::new()), Some(revision), services, options);
     let applied = context.propose(command).await?;
+    data_warnings.extend(releases::interrupted_jobs(context, &state, &name).await);
     let changed = applied.changed && applied.revision != revision;
     Ok(RollbackResponse { revision: applied.revision, changed, to, data_warnings })
 }

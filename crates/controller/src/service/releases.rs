@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use stack_api::releases::{LockRequest, ReleaseView, RolloutRequest};
-use stack_api::views::Written;
+use stack_api::views::{Written, WrittenWithWarnings};
 use stack_model::node::PROTOCOL_0_3;
-use stack_model::{Contents, ServiceName, StackName, StackSpec};
+use stack_model::{Contents, ServiceName, StackName, StackSpec, Task};
 use stack_planner::release::ReleaseOptions;
+use stack_planner::release::rollback::{rollout_command, runs_once};
 use stack_planner::rollout::verdict::{Evaluation, evaluate};
-use stack_planner::{Command, Stack, State};
+use stack_planner::{Command, Stack, State, is_current};
 
 use super::{Context, Failure};
 
@@ -61,9 +62,45 @@ pub(super) fn views(state: &State, stack: &Stack) -> Vec<ReleaseView> {
     views.collect()
 }
 
-pub async fn control_rollout(context: &Context, stack: StackName, body: RolloutRequest) -> Result<Written, Failure> {
+pub async fn control_rollout(
+    context: &Context,
+    stack: StackName,
+    body: RolloutRequest,
+) -> Result<WrittenWithWarnings, Failure> {
     tracing::info!(%stack, action = ?body.action, "rollout");
-    context.write(Command::Rollout { stack, action: body.action, release: body.release }).await
+    let state = context.read().await?;
+    let Written { revision, changed } = match rollout_command(&state, stack.clone(), body.action, body.release) {
+        Some(command) => context.write(command).await?,
+        None => Written { revision: state.revision, changed: false },
+    };
+    Ok(WrittenWithWarnings { revision, changed, data_warnings: interrupted_jobs(context, &state, &stack).await })
+}
+
+/// Warnings about the jobs that were running before a change, and that it stops.
+pub(super) async fn interrupted_jobs(context: &Context, before: &State, name: &StackName) -> Vec<String> {
+    let is_job = |service| before.stacks.get(name).is_some_and(|stack| runs_once(&stack.spec, service));
+    let jobs = before.services_of(name).filter(|(key, _)| is_job(&key.service));
+    let tasks = jobs.flat_map(|(key, _)| before.tasks_of(key));
+    let running: Vec<&Task> = tasks.filter(|task| task.is_active() && task.status.pid.is_some()).collect();
+    if running.is_empty() {
+        return Vec::new();
+    }
+    // The change has succeeded, so an error must not fail the request.
+    let after = context.read().await.unwrap_or_else(|_| context.store.state());
+    let continues = |task: &Task| {
+        after.services.get(&task.service).is_some_and(|job| !job.removing && !job.is_idle() && is_current(job, task))
+            || after
+                .tasks
+                .get(&task.id)
+                .is_some_and(|now| now.status.exit_code == Some(0) && now.desired == task.desired)
+    };
+    let stopped: BTreeSet<_> = running.into_iter().filter(|task| !continues(task)).map(|task| &task.service).collect();
+    let warning = |job| {
+        format!(
+            "the job {job} is still running and is being stopped, so its work may be incomplete: see `stack logs {job}`"
+        )
+    };
+    stopped.into_iter().map(warning).collect()
 }
 
 pub async fn lock(context: &Context, stack: StackName, body: LockRequest) -> Result<Written, Failure> {

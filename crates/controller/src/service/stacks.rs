@@ -174,7 +174,7 @@ async fn commit(
     let options = ReleaseOptions { message, commit, atomic, force, min_ready, retry, ..ReleaseOptions::default() };
     let scope = (!named.is_empty()).then(|| partial_deploy::with_steps(&named, [&body.spec]));
     let hardened = harden(context, state, &mut body.spec, scope.as_ref());
-    let (contents, data_warnings) = prepare(context, state, &name, &mut body, &named).await?;
+    let (contents, mut data_warnings) = prepare(context, state, &name, &mut body, &named).await?;
     let images = images::pin(context, state, &mut body.spec, &digests, deadline).await?;
     let (spec, _) = merged(state, &body.spec, &named)?;
     super::ingress_checks::preflight(context, state, &spec).await?;
@@ -210,7 +210,9 @@ async fn commit(
         let is_conflict = outcome.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Conflict);
         let may_retry = is_conflict && reads_stack && attempts < MAX_ATTEMPTS;
         if !may_retry || Some(preview::revision(&*context.read().await?, &name)) == expected_revision {
-            break outcome?;
+            let applied = outcome?;
+            data_warnings.extend(releases::interrupted_jobs(context, &state, &name).await);
+            break applied;
         }
     };
     let notes =

@@ -275,6 +275,7 @@ fn adopted(
         revision: host.assignment.generation,
         status: TaskStatus::assigned(state.time),
         ready_since: None,
+        was_ready_for: None,
         ended_at: None,
     }
 }

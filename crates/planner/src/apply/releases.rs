@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction, StackLock};
 use stack_model::{
     Content, ContentId, Contents, DesiredState, FileKind, Phase, ServiceKey, ServiceName, StackName, StackSpec, Task,
@@ -11,9 +12,9 @@ use super::stacks::{Deploy, put_stack, services_of};
 use super::{Applied, Entry, adoption, changed, stamps, unchanged};
 use crate::apply::secrets;
 use crate::rejected::Rejected;
-use crate::release::ReleaseOptions;
 use crate::release::history::is_same_service;
-use crate::release::rollback::runs_once;
+use crate::release::rollback::{Target, runs_once};
+use crate::release::{ReleaseOptions, replay};
 use crate::rollout::status::status_of;
 use crate::rollout::verdict::{self, Verdict};
 use crate::rollout::{is_current, stable};
@@ -114,7 +115,13 @@ pub(super) fn prepare_service(state: &mut State, key: &ServiceKey, stack: &Stack
 }
 
 /// Applies the leader's verdict, unless the release has ended in the meantime.
-pub(super) fn decide(state: &mut State, name: &StackName, revision: u64, mut verdict: Verdict) -> bool {
+pub(super) fn decide(
+    state: &mut State,
+    name: &StackName,
+    revision: u64,
+    mut verdict: Verdict,
+    target: Option<Target>,
+) -> bool {
     let found = state.stacks.get(name).and_then(Stack::release_in_progress);
     let Some((version, release)) = found.filter(|(version, _)| version.revision == revision) else { return false };
     if release.atomic && verdict.outcome.is_failure() {
@@ -123,47 +130,42 @@ pub(super) fn decide(state: &mut State, name: &StackName, revision: u64, mut ver
             request: version.request.clone(),
             ..Entry::new(state.revision, state.time)
         };
-        let Err(rejected) = roll_back(state, name, verdict.clone(), &entry) else { return true };
+        let Err(rejected) = roll_back(state, name, verdict.clone(), target, &entry) else { return true };
         verdict.reason = verdict.reason.map(|reason| format!("{reason}; {rejected}"));
     }
     let release = state.stacks.get_mut(name).and_then(Stack::release_in_progress_mut);
     release.map(|release| release.end(verdict, state.time)).is_some()
 }
 
-/// Ends the release in progress, if any, and restores the last successful one. Changes nothing if that is not possible.
-fn roll_back(state: &mut State, name: &StackName, verdict: Verdict, entry: &Entry) -> Result<Applied, Rejected> {
+/// Ends the release in progress, if any, and restores the target. Changes nothing if that is not possible.
+fn roll_back(
+    state: &mut State,
+    name: &StackName,
+    verdict: Verdict,
+    target: Option<Target>,
+    entry: &Entry,
+) -> Result<Applied, Rejected> {
     let stack = find(state, name)?;
     let reject =
         |reason: &str| Rejected::NotPossible { action: format!("roll back stack `{name}`"), reason: reason.to_owned() };
     let (version, latest) = stack.latest_release().ok_or_else(|| reject("it has no release"))?;
-    // An older version would undo more than this release, so the preceding one is used if these services worked in it.
-    let limit = stack.rollback_limit();
-    let before =
-        stack.versions.iter().rfind(|other| other.revision < version.revision && Some(other.revision) >= limit);
-    let is_good =
-        |revision| stack.release_at(revision).is_none_or(|(_, one)| one.unproven.is_disjoint(&latest.services));
-    let before =
-        before.filter(|before| is_good(before.revision)).and_then(|before| Some((before, before.spec.as_deref()?)));
-    let (target, spec) = before.or_else(|| stack.last_successful()).ok_or_else(|| match limit {
+    let is_replayed = !state.controllers_support(PROTOCOL_0_4);
+    let target = if is_replayed { replay::target(stack, version.revision, latest) } else { target };
+    let found = target.and_then(|target| Some((target.spec(stack)?, target)));
+    let (spec, target) = found.ok_or_else(|| match stack.rollback_limit() {
         Some(_) => reject("the version that ran before is newer than the restored backup; deploy its files"),
         None => reject("no earlier release has succeeded"),
     })?;
     let all = spec.services.keys().chain(stack.spec.services.keys());
     let services =
-        all.filter(|name| !is_same_service(spec, &stack.spec, name)).chain(&latest.services).cloned().collect();
+        all.filter(|name| !is_same_service(&spec, &stack.spec, name)).chain(&latest.services).cloned().collect();
     let options = ReleaseOptions {
         kind: ReleaseKind::Rollback,
         target: Some(target.revision),
         retry: true,
         ..ReleaseOptions::default()
     };
-    let deploy = Deploy {
-        spec: spec.clone(),
-        expected_revision: None,
-        contents: Contents::new(),
-        services: Some(services),
-        options,
-    };
+    let deploy = Deploy { spec, expected_revision: None, contents: Contents::new(), services: Some(services), options };
     let mut next = state.clone();
     if let Some(release) = next.stacks.get_mut(name).and_then(Stack::release_in_progress_mut) {
         release.end(Verdict { outcome: ReleaseOutcome::RolledBack, ..verdict }, state.time);
@@ -177,7 +179,7 @@ fn roll_back(state: &mut State, name: &StackName, verdict: Verdict, entry: &Entr
 pub(super) fn control_rollout(
     state: &mut State,
     name: &StackName,
-    action: RolloutAction,
+    (action, target): (RolloutAction, Option<Target>),
     expected: Option<u64>,
     entry: &Entry,
 ) -> Result<Applied, Rejected> {
@@ -240,6 +242,7 @@ pub(super) fn control_rollout(
                 state,
                 name,
                 Verdict { outcome: ReleaseOutcome::RolledBack, reason, failed_service: None, unproven },
+                target,
                 entry,
             );
         }

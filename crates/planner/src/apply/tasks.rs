@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{
     Availability, DesiredState, Draining, NodeId, Phase, Readiness, Report, RequestId, Task, TaskId, TaskStatus,
 };
@@ -70,6 +70,7 @@ fn changes_status(task: &Task, status: &TaskStatus) -> bool {
 pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
     let now = state.time;
     let with_paths = state.controllers_support(PROTOCOL_0_2);
+    let records_readiness = state.controllers_support(PROTOCOL_0_4);
     let mut any = inventory::is_changed(state, report);
     if any {
         for name in inventory::take_report(state, report) {
@@ -86,6 +87,10 @@ pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
             continue;
         }
         any = true;
+        let is_interrupted = task.is_active() && (!status.ready || task.status.restarts != status.restarts);
+        if let Some(since) = task.ready_since.filter(|_| is_interrupted && records_readiness) {
+            task.was_ready_for = Some(now.since(since));
+        }
         if !status.ready || status.phase.is_terminal() {
             task.ready_since = None;
         } else if !task.status.ready || task.status.restarts != status.restarts {
@@ -185,7 +190,9 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
             _ => false,
         },
         Change::RollBack { service, version, reason } => roll_back(state, &service, version, reason),
-        Change::DecideRelease { stack, revision, verdict } => super::releases::decide(state, &stack, revision, verdict),
+        Change::DecideRelease { stack, revision, verdict, target } => {
+            super::releases::decide(state, &stack, revision, verdict, target)
+        }
         Change::FireSchedule { service, due, skip } => runs::fire(state, &service, due, skip),
         Change::EndRun { service, run, outcome, reason } => runs::end(state, &service, run, outcome, reason),
         Change::EndMove { service, task } => {
@@ -378,6 +385,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         revision: state.revision,
         status: TaskStatus::assigned(state.time),
         ready_since: None,
+        was_ready_for: None,
         ended_at: None,
     };
     if let (None, Some(previous)) = (sidecars::start(state, service, &task, &start.copies), previous) {

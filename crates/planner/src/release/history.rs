@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use stack_model::node::PROTOCOL_0_2;
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::spec::{Image, ServiceSpec};
 use stack_model::{ContentId, FileKind, RequestId, ServiceName, StackName, StackSpec, Timestamp};
 
@@ -99,13 +99,24 @@ fn trim(state: &mut State, name: &StackName) {
     let kept = specs.take(MAX_VERSIONS).map(fits).take_while(|fits| *fits).count();
     let first_kept = stack.versions.get(previous.saturating_sub(kept)).map_or(0, |version| version.revision);
     let latest = stack.latest_release().map(|(version, _)| version.revision);
-    let target = stack.last_successful().filter(|_| latest.is_some()).map(|(version, _)| version.revision);
-    // A scaled version has the outcome of the release before it.
-    let release_of_target = target.and_then(|target| stack.release_at(target)).map(|(version, _)| version.revision);
+    let [target, other] = if state.controllers_support(PROTOCOL_0_4) {
+        last_good(stack)
+    } else {
+        let target = super::replay::last_successful(stack).filter(|_| latest.is_some());
+        [target, target.and_then(|target| stack.release_at(target)).map(|(version, _)| version.revision)]
+    };
     if let Some(stack) = state.stacks.get_mut(name) {
-        let protected = [latest, target, release_of_target];
+        let protected = [latest, target, other];
         stack.versions.retain(|version| version.revision >= first_kept || protected.contains(&Some(version.revision)));
     }
+}
+
+/// The last good release before the latest one, and the last that also differs from it.
+fn last_good(stack: &Stack) -> [Option<u64>; 2] {
+    let mut releases = stack.versions.iter().rev().filter(|version| !version.scaled);
+    let latest = releases.next().map(|version| version.spec.as_ref().unwrap_or(&stack.spec));
+    let mut good = releases.filter(|version| version.release.as_ref().is_none_or(Release::is_good));
+    [good.clone().next(), good.find(|version| version.spec.as_ref() != latest)].map(|found| Some(found?.revision))
 }
 
 /// The secret and config contents that a specification references.

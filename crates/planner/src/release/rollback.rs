@@ -1,12 +1,59 @@
-//! Pure. Selects the version that a rollback restores. A release that failed is restored only if the user names it.
+//! Pure. Selects the release that a rollback restores. The target travels in the command, so these rules need no protocol gate.
+//!
+//! Scaling is no release, and so never a target. A release that failed or was undone is restored only if the user names it.
 
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
 use stack_model::lifecycle::DependencyCondition;
-use stack_model::release::ReleaseOutcome;
-use stack_model::{FileKind, ServiceName, StackSpec};
+use stack_model::node::PROTOCOL_0_4;
+use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction};
+use stack_model::{FileKind, ServiceName, ServiceSpec, StackName, StackSpec};
 
+use crate::command::Command;
 use crate::release::Release;
 use crate::release::history::{Version, is_same_service};
-use crate::state::Stack;
+use crate::state::{Stack, State};
+
+/// What is to be undone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope<'a> {
+    /// `stack rollback STACK`.
+    Stack,
+    /// `stack rollback STACK/SERVICE`.
+    Service(&'a ServiceName),
+    /// Only the latest release: an abort, or the failure of an atomic one.
+    Latest,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Choice {
+    Restore(Target),
+    /// A rollback has already restored this revision, or is restoring it.
+    Repeated(u64),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Target {
+    pub revision: u64,
+    /// The counts that were set by scaling.
+    pub replicas: BTreeMap<ServiceName, u32>,
+}
+
+impl Target {
+    /// `None` if the revision has left the history.
+    #[must_use]
+    pub fn spec(&self, stack: &Stack) -> Option<StackSpec> {
+        let mut spec = stack.spec_at(self.revision)?.clone();
+        for (name, service) in &mut spec.services {
+            let name = service.container.sidecar.as_ref().map_or(name, |sidecar| &sidecar.partner);
+            service.mode =
+                self.replicas.get(name).and_then(|count| service.mode.with_slots(*count)).unwrap_or(service.mode);
+        }
+        Some(spec)
+    }
+}
 
 /// Whether a service runs once for each version: a job, or a service whose completion another one awaits.
 #[must_use]
@@ -24,87 +71,252 @@ impl Stack {
         let follows_restore = |version: &&Version| version.release.as_ref().is_some_and(|one| one.follows_restore);
         self.versions.iter().rfind(follows_restore).map(|version| version.revision)
     }
+}
 
-    /// The previous versions that a rollback may choose by itself.
-    fn candidates(&self) -> impl Iterator<Item = (&Version, &StackSpec, Option<&Release>)> {
-        let limit = self.rollback_limit();
-        self.previous_versions().filter(move |(version, ..)| Some(version.revision) >= limit)
+/// A version that is more than a change of replica counts. One without a record is assumed to work.
+#[derive(Clone, Copy)]
+struct Released<'a> {
+    revision: u64,
+    spec: &'a StackSpec,
+    record: Option<&'a Release>,
+}
+
+impl Released<'_> {
+    fn is(&self, kind: ReleaseKind) -> bool {
+        self.record.is_some_and(|record| record.kind == kind)
     }
 
-    /// The previous versions, newest first, each with the release whose outcome applies to it.
-    fn previous_versions(&self) -> impl Iterator<Item = (&Version, &StackSpec, Option<&Release>)> {
-        self.versions.iter().rev().filter_map(|version| {
-            let release = self.release_at(version.revision).map(|(_, release)| release);
-            Some((version, version.spec.as_deref()?, release))
+    fn has_failed(&self) -> bool {
+        self.record.is_some_and(|record| record.outcome.is_failure())
+    }
+}
+
+/// The releases of a stack, newest first.
+struct History<'a> {
+    all: Vec<Released<'a>>,
+    latest: Released<'a>,
+    scope: Scope<'a>,
+}
+
+impl<'a> History<'a> {
+    fn new(stack: &'a Stack, scope: Scope<'a>) -> Option<Self> {
+        let versions = stack.versions.iter().rev().filter(|version| !version.scaled);
+        let released = |version: &'a Version| Released {
+            revision: version.revision,
+            spec: version.spec.as_deref().unwrap_or(&stack.spec),
+            record: version.release.as_ref(),
+        };
+        let all: Vec<Released<'a>> = versions.map(released).collect();
+        Some(Self { latest: *all.first()?, all, scope })
+    }
+
+    /// Whether a release has what the latest one has.
+    fn is_current(&self, one: &Released<'_>) -> bool {
+        match self.scope {
+            Scope::Stack | Scope::Latest => one.spec == self.latest.spec,
+            // The release of another service carries the count that this one was scaled to.
+            Scope::Service(name) => {
+                is_same_service(&with_counts_of(one.spec, self.latest.spec), self.latest.spec, name)
+                    && !self.has_set_count(one, name)
+            }
+        }
+    }
+
+    /// Whether a release of the service itself has changed its count after `one`.
+    fn has_set_count(&self, one: &Released<'_>, name: &ServiceName) -> bool {
+        let mode = |released: &Released<'_>| released.spec.services.get(name).map(|service| service.mode);
+        let own = self.all.iter().find(|later| later.record.is_none_or(|record| record.services.contains(name)));
+        own.is_some_and(|own| own.revision > one.revision && mode(own) != mode(one))
+    }
+
+    fn is_proven(&self, record: &Release) -> bool {
+        match self.scope {
+            Scope::Stack => record.is_good(),
+            Scope::Service(name) => !record.unproven.contains(name),
+            // An older release would undo more than the latest one.
+            Scope::Latest => self.latest.record.is_none_or(|latest| record.unproven.is_disjoint(&latest.services)),
+        }
+    }
+
+    /// Whether a release was superseded before anything was known against it.
+    fn may_work(&self, record: &Release) -> bool {
+        !record.outcome.is_failure()
+            && match self.scope {
+                // A partial release still contains the services that failed before it.
+                Scope::Stack => record.unproven.is_subset(&record.services),
+                Scope::Service(name) => record.services.contains(name),
+                Scope::Latest => false,
+            }
+    }
+
+    /// The revision that a rollback has restored. That of a Docker client names none.
+    fn restored_by(&self, one: &Released<'_>) -> Option<u64> {
+        let mut older = self.all.iter().filter(|other| other.revision < one.revision);
+        let record = one.record.filter(|record| record.kind == ReleaseKind::Rollback)?;
+        record.target.or_else(|| Some(older.find(|other| other.spec == one.spec)?.revision))
+    }
+
+    fn was_undone(&self, one: &Released<'_>) -> bool {
+        let mut later = self.all.iter().filter(|later| later.revision > one.revision && !later.has_failed());
+        later.any(|later| {
+            let is_affected = match self.scope {
+                Scope::Stack => true,
+                Scope::Service(name) => later.record.is_some_and(|record| record.services.contains(name)),
+                Scope::Latest => false,
+            };
+            is_affected && self.restored_by(later).is_some_and(|restored| restored < one.revision)
         })
     }
 
-    /// The newest previous version that differs from the current one and is known to work. A version without a release record
-    /// is assumed to work.
-    #[must_use]
-    pub fn last_successful(&self) -> Option<(&Version, &StackSpec)> {
-        let is_good = |release: &Release| release.outcome == ReleaseOutcome::Succeeded && release.unproven.is_empty();
-        let found = self.candidates().find(|(_, spec, release)| release.is_none_or(is_good) && **spec != *self.spec);
-        found.map(|(version, spec, _)| (version, spec))
+    /// The rollback that the scope owes its present definition to, and the revision that it has restored.
+    fn last_rollback(&self) -> Option<(Released<'a>, u64)> {
+        let mut current = self.all.iter().take_while(|one| self.is_current(one));
+        let arrival = match self.scope {
+            Scope::Stack | Scope::Latest => current.find(|one| !one.is(ReleaseKind::Retry)),
+            Scope::Service(_) => current.last(),
+        };
+        Some((*arrival?, self.restored_by(arrival?)?))
     }
 
-    /// The rollback target and its revision: the given revision, or else the last successful version, or else the last one that
-    /// has not failed.
-    #[must_use]
-    pub fn version(&self, revision: Option<u64>) -> Option<(u64, &StackSpec)> {
-        // A partial release still contains the services that failed before it.
-        let may_work =
-            |release: &Release| !release.outcome.is_failure() && release.unproven.is_subset(&release.services);
-        let found = match revision {
-            Some(revision) => self.previous_versions().find(|(version, ..)| version.revision == revision),
-            None => self.candidates().find(|(_, spec, release)| **spec != *self.spec && release.is_none_or(may_work)),
-        };
-        let successful = self.last_successful().filter(|_| revision.is_none());
-        let found = successful.or(found.map(|(version, spec, _)| (version, spec)));
-        found.map(|(version, spec)| (version.revision, spec))
+    /// Whether a rollback has left nothing to undo in the scope.
+    fn is_complete(&self, rollback: &Released<'_>, restored: u64) -> bool {
+        let (Some(record), Some(latest)) = (rollback.record, self.latest.record) else { return false };
+        let is_restored =
+            |one: &Released<'_>| one.revision == restored && with_counts_of(one.spec, rollback.spec) == *rollback.spec;
+        match self.scope {
+            Scope::Stack => {
+                let is_whole = rollback.spec.services.keys().all(|name| record.services.contains(name));
+                latest.unproven.is_empty() && (is_whole || self.all.iter().any(is_restored))
+            }
+            Scope::Service(name) => !latest.unproven.contains(name),
+            Scope::Latest => false,
+        }
     }
+}
 
-    /// Returns the current specification with one service reverted to its last working definition, and the revision that
-    /// this definition comes from.
-    #[must_use]
-    pub fn with_previous_service(&self, name: &ServiceName) -> Option<(u64, StackSpec)> {
-        self.spec.services.get(name)?;
-        let find = |is_good: &dyn Fn(&Release) -> bool| {
-            self.candidates().find(|(_, spec, release)| {
-                spec.services.contains_key(name)
-                    && !is_same_service(spec, &self.spec, name)
-                    && release.is_none_or(is_good)
-            })
+fn with_counts_of(spec: &StackSpec, other: &StackSpec) -> StackSpec {
+    let mut spec = spec.clone();
+    for (name, service) in &mut spec.services {
+        let count = other.services.get(name).and_then(|other| other.mode.slots());
+        service.mode = count.and_then(|count| service.mode.with_slots(count)).unwrap_or(service.mode);
+    }
+    spec
+}
+
+/// `None` if no earlier release is fit.
+#[must_use]
+pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
+    let history = History::new(stack, scope)?;
+    let rollback = history.last_rollback();
+    if let Some((_, restored)) = rollback.filter(|(rollback, restored)| history.is_complete(rollback, *restored)) {
+        return Some(Choice::Repeated(restored));
+    }
+    // A rollback that has failed is tried again, rather than one to an even older release.
+    let may_be_current = scope == Scope::Latest || rollback.is_some_and(|(rollback, _)| rollback.has_failed());
+    let limit = stack.rollback_limit();
+    let candidates = || {
+        history.all.iter().skip(1).filter(|one| {
+            let has_service = !matches!(scope, Scope::Service(name) if !one.spec.services.contains_key(name));
+            Some(one.revision) >= limit
+                && has_service
+                && (may_be_current || !history.is_current(one))
+                && !history.was_undone(one)
+        })
+    };
+    let proven = candidates().find(|one| one.record.is_none_or(|record| history.is_proven(record)));
+    let found =
+        proven.or_else(|| candidates().find(|one| one.record.is_some_and(|record| history.may_work(record))))?;
+    if scope == Scope::Latest
+        && !history.latest.has_failed()
+        && rollback.is_some_and(|(_, restored)| restored == found.revision)
+    {
+        return Some(Choice::Repeated(found.revision));
+    }
+    Some(Choice::Restore(Target { revision: found.revision, replicas: replicas(stack, found, &history.latest) }))
+}
+
+/// Scaling since the latest release stays, except to 0. Otherwise a service gets the count that it last had in the target.
+fn replicas(stack: &Stack, target: &Released<'_>, latest: &Released<'_>) -> BTreeMap<ServiceName, u32> {
+    let next = stack.versions.iter().find(|version| version.revision > target.revision);
+    let scaled = next.filter(|next| next.scaled).and_then(|next| next.spec.as_deref());
+    let scaled = scaled.filter(|scaled| with_counts_of(target.spec, scaled) == **scaled);
+    let count = |(name, old): (&ServiceName, &ServiceSpec)| {
+        // With other storage, ports or placement rules, the old definition may not work with that count.
+        let fits = |new: &&ServiceSpec| {
+            (&new.container.mounts, &new.ports, &new.networks, &new.placement)
+                == (&old.container.mounts, &old.ports, &old.networks, &old.placement)
         };
-        let proven = find(&|release| release.outcome != ReleaseOutcome::InProgress && !release.unproven.contains(name));
-        let may_work = |release: &Release| !release.outcome.is_failure() && release.services.contains(name);
-        let (version, previous, _) = proven.or_else(|| find(&may_work))?;
-        let mut spec = StackSpec::clone(&self.spec);
-        spec.services.insert(name.clone(), previous.services.get(name)?.clone());
-        // Its `pre_start` steps are part of its definition.
-        spec.services.retain(|_, service| service.pre_start_of() != Some(name.as_str()));
-        let steps = previous.services.iter().filter(|(_, service)| service.pre_start_of() == Some(name.as_str()));
-        spec.services.extend(steps.map(|(step, service)| (step.clone(), service.clone())));
-        // The service may need resources that were since removed from the stack. Resources that still exist keep their
-        // current definition for the other services, except for files that only this service reads.
-        let others = |kind: FileKind, key: &str| {
-            let all = self.spec.services.iter();
-            let mut others = all.filter(|(other, spec)| *other != name && spec.pre_start_of() != Some(name.as_str()));
-            others.any(|(_, other)| other.file_keys(kind).any(|used| used == key))
-        };
-        for (key, network) in &previous.networks {
-            spec.networks.entry(key.clone()).or_insert_with(|| network.clone());
-        }
-        for (key, volume) in &previous.volumes {
-            spec.volumes.entry(key.clone()).or_insert_with(|| volume.clone());
-        }
-        for kind in [FileKind::Secret, FileKind::Config] {
-            for (key, file) in previous.files(kind) {
-                if !spec.files(kind).contains_key(key) || !others(kind, key) {
-                    spec.files_mut(kind).insert(key.clone(), file.clone());
-                }
+        let is_scaled =
+            |new: &&ServiceSpec| latest.spec.services.get(name).is_some_and(|released| released.mode != new.mode);
+        let positive = |service: &ServiceSpec| service.mode.slots().filter(|count| *count > 0);
+        let present = stack.spec.services.get(name).filter(is_scaled).filter(fits).and_then(positive);
+        let count = present.or_else(|| scaled?.services.get(name)?.mode.slots())?;
+        (old.mode.slots()? != count).then(|| (name.clone(), count))
+    };
+    target.spec.services.iter().filter_map(count).collect()
+}
+
+/// The target for [`Scope::Latest`], if all controllers can read it.
+pub(crate) fn of_latest(state: &State, stack: &Stack) -> Option<Target> {
+    match choose(stack, Scope::Latest).filter(|_| state.controllers_support(PROTOCOL_0_4))? {
+        Choice::Restore(target) => Some(target),
+        Choice::Repeated(_) => None,
+    }
+}
+
+/// The command for an operator's action. `None` if it would repeat an abort.
+#[must_use]
+pub fn rollout_command(
+    state: &State,
+    name: StackName,
+    action: RolloutAction,
+    expected: Option<u64>,
+) -> Option<Command> {
+    let stack = state.stacks.get(&name).filter(|stack| action == RolloutAction::Abort && !stack.removing);
+    let latest = stack.and_then(Stack::latest_release).map(|(version, _)| version.revision);
+    let release = expected.or(latest);
+    if release == latest && matches!(stack.and_then(|stack| choose(stack, Scope::Latest)), Some(Choice::Repeated(_))) {
+        return None;
+    }
+    Some(Command::Rollout { stack: name, action, release, target: stack.and_then(|stack| of_latest(state, stack)) })
+}
+
+impl Release {
+    pub(crate) fn is_good(&self) -> bool {
+        self.outcome == ReleaseOutcome::Succeeded && self.unproven.is_empty()
+    }
+}
+
+/// The specification after a rollback of this scope.
+#[must_use]
+pub fn restored(stack: &Stack, scope: Scope<'_>, target: &Target) -> Option<StackSpec> {
+    let (current, previous) = (&*stack.spec, target.spec(stack)?);
+    let Scope::Service(name) = scope else { return Some(previous) };
+    let mut spec = current.clone();
+    spec.services.insert(name.clone(), previous.services.get(name)?.clone());
+    // Its `pre_start` steps are part of its definition.
+    spec.services.retain(|_, service| service.pre_start_of() != Some(name.as_str()));
+    let steps = previous.services.iter().filter(|(_, service)| service.pre_start_of() == Some(name.as_str()));
+    spec.services.extend(steps.map(|(step, service)| (step.clone(), service.clone())));
+    // The service may need resources that were since removed from the stack. Resources that still exist keep their
+    // current definition for the other services, except for files that only this service reads.
+    let others = |kind: FileKind, key: &str| {
+        let all = current.services.iter();
+        let mut others = all.filter(|(other, spec)| *other != name && spec.pre_start_of() != Some(name.as_str()));
+        others.any(|(_, other)| other.file_keys(kind).any(|used| used == key))
+    };
+    for (key, network) in &previous.networks {
+        spec.networks.entry(key.clone()).or_insert_with(|| network.clone());
+    }
+    for (key, volume) in &previous.volumes {
+        spec.volumes.entry(key.clone()).or_insert_with(|| volume.clone());
+    }
+    for kind in [FileKind::Secret, FileKind::Config] {
+        for (key, file) in previous.files(kind) {
+            if !spec.files(kind).contains_key(key) || !others(kind, key) {
+                spec.files_mut(kind).insert(key.clone(), file.clone());
             }
         }
-        Some((version.revision, spec))
     }
+    Some(spec)
 }

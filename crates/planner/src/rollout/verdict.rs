@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use stack_model::lifecycle::DependencyCondition;
 use stack_model::release::ReleaseOutcome;
 use stack_model::spec::RestartCondition;
-use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, ServiceName, Task, Timestamp};
+use stack_model::{DesiredState, Exit, Milliseconds, Phase, ServiceKey, ServiceName, Task, Timestamp};
 
 use crate::names::{because, located, node_name, task_name};
 use crate::rollout::status::{ServiceStatus, status_of};
@@ -15,6 +15,7 @@ use crate::state::{Service, Stack, State, UpdateState};
 
 /// The number of restarts after which a container that is not ready counts as crash-looping.
 pub(crate) const CRASH_LOOP_RESTARTS: u32 = 3;
+const MIN_STEADY_RUN: Milliseconds = Milliseconds::from_seconds(10);
 /// How long a rejected task is retried, possibly on other nodes, before its release fails.
 const PLACEMENT_TIMEOUT: Milliseconds = Milliseconds::from_seconds(3);
 
@@ -68,7 +69,7 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
         } else {
             failed_update(name, service, release.atomic)
                 .or_else(|| former_version(stack, name, service))
-                .or_else(|| failed_tasks(state, key, service, &status))
+                .or_else(|| failed_since(state, (key, service), &status, version.time))
                 .or_else(|| failed_dependency(state, key, service, &release.services))
                 .or_else(|| rejected_task(state, key, service, now, &mut wake_times))
         };
@@ -152,14 +153,29 @@ pub(crate) fn failed_tasks(
     service: &Service,
     status: &ServiceStatus,
 ) -> Option<String> {
+    failed_since(state, (key, service), status, Timestamp(0))
+}
+
+/// The restarts before `start` count only while the task is in the backoff of a tight loop.
+fn failed_since(
+    state: &State,
+    (key, service): (&ServiceKey, &Service),
+    status: &ServiceStatus,
+    start: Timestamp,
+) -> Option<String> {
     if status.failed > 0 {
         return Some(format!("{} of {} tasks of {} failed permanently", status.failed, status.desired, key.service));
     }
     let restart = service.spec.restart;
     let has_retry_limit =
         service.spec.mode.is_job() && (restart.max_attempts.is_some() || restart.condition == RestartCondition::None);
-    let is_crash_looping =
-        |task: &&Task| task.is_active() && !task.status.ready && task.status.restarts >= CRASH_LOOP_RESTARTS;
+    let is_crash_looping = |task: &&Task| {
+        let counts = |exit: &Exit| {
+            exit.time >= start || (task.status.pid.is_none() && exit.time.since(exit.started_at) < MIN_STEADY_RUN)
+        };
+        let is_recent = task.created_at >= start || task.status.exits.iter().all(counts);
+        task.is_active() && !task.status.ready && task.status.restarts >= CRASH_LOOP_RESTARTS && is_recent
+    };
     let task = current_tasks(state, key, service).filter(|_| !has_retry_limit).find(is_crash_looping)?;
     let starts = task.status.restarts + 1;
     Some(format!("{} has been started {starts} times and keeps exiting{}", located(state, task), because(task)))

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use stack_model::{Content, ContentId, FileReference, NodeDescription, SharedFile, StackSpec};
+use stack_planner::release::rollback::Scope;
 use stack_planner::{Command, Entry, Stack, State, apply};
-use stack_testkit::cluster::{Cluster, node};
+use stack_testkit::cluster::{Cluster, node, rollback_of};
 use stack_testkit::specs::{key, service, stack, stack_name};
 
 fn app(cluster: &Cluster) -> &Stack {
@@ -63,30 +64,6 @@ fn each_deploy_records_its_author_and_changes() {
 }
 
 #[test]
-fn a_second_rollback_undoes_the_first() {
-    let mut cluster = Cluster::of_nodes(1);
-    for image in ["web:1", "web:2", "web:3"] {
-        cluster.deploy(stack("app", [("web", service(image))]));
-        cluster.settle_over_time();
-    }
-    for image in ["web:2", "web:3"] {
-        let (_, spec) =
-            app(&cluster).version(None).map(|(revision, spec)| (revision, spec.clone())).expect("a version");
-        return_to(&mut cluster, spec);
-        cluster.settle_over_time();
-        assert!(cluster.all_run_image("app/web", image), "{image}");
-    }
-    let first = app(&cluster).versions[0].revision;
-    let (found, spec) =
-        app(&cluster).version(Some(first)).map(|(found, spec)| (found, spec.clone())).expect("the first");
-    assert_eq!(found, first);
-    return_to(&mut cluster, spec);
-    cluster.settle_over_time();
-    assert!(cluster.all_run_image("app/web", "web:1"));
-    assert_eq!(app(&cluster).version(Some(first + 10_000)), None);
-}
-
-#[test]
 fn one_service_rolls_back_with_the_resources_it_needs() {
     let mut cluster = Cluster::of_nodes(1);
     let mut old = stack("app", [("web", service("web:1")), ("db", service("db:1"))]);
@@ -94,12 +71,12 @@ fn one_service_rolls_back_with_the_resources_it_needs() {
     cluster.deploy(old);
     cluster.deploy(stack("app", [("web", service("web:2")), ("db", service("db:1"))]));
     cluster.deploy(stack("app", [("web", service("web:2")), ("db", service("db:2"))]));
-    let (_, spec) = app(&cluster).with_previous_service(&"web".parse().expect("a name")).expect("a former one");
+    let (_, spec) = rollback_of(app(&cluster), Scope::Service(&"web".parse().expect("a name"))).expect("a former one");
     assert!(spec.volumes.contains_key("data"));
     return_to(&mut cluster, spec);
     cluster.settle_over_time();
     assert!(cluster.all_run_image("app/web", "web:1") && cluster.all_run_image("app/db", "db:2"));
-    assert!(app(&cluster).with_previous_service(&"none".parse().expect("a name")).is_none());
+    assert!(rollback_of(app(&cluster), Scope::Service(&"none".parse().expect("a name"))).is_none());
 }
 
 #[test]
@@ -110,7 +87,7 @@ fn a_secret_is_kept_while_a_version_references_it() {
     cluster.settle_over_time();
     assert_eq!(cluster.state.contents.len(), 2);
     let (_, spec) =
-        app(&cluster).with_previous_service(&"web".parse().expect("a name")).expect("another secret counts");
+        rollback_of(app(&cluster), Scope::Service(&"web".parse().expect("a name"))).expect("another secret counts");
     return_to(&mut cluster, spec);
     for number in 0..12 {
         cluster.deploy(stack("app", [("web", service(&format!("web:{number}")))]));

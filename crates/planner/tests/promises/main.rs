@@ -33,6 +33,7 @@ mod rebalance;
 mod recovery;
 mod relative;
 mod releases;
+mod rollbacks;
 mod schedules;
 mod services;
 mod sidecars;

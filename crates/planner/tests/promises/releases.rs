@@ -6,9 +6,10 @@ use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction};
 use stack_model::spec::FailureAction;
 use stack_model::{Content, ContentId, FileKind, Milliseconds, Phase, SharedFile, StackSpec};
 use stack_planner::release::ReleaseOptions;
+use stack_planner::release::rollback::{Scope, rollout_command};
 use stack_planner::rollout::verdict::{Evaluation, evaluate};
 use stack_planner::{Applied, Command, Rejected, Stack};
-use stack_testkit::cluster::Cluster;
+use stack_testkit::cluster::{Cluster, rollback_of};
 use stack_testkit::specs::{Service, digest, key, service, stack, stack_name};
 
 pub fn app(cluster: &Cluster) -> &Stack {
@@ -43,11 +44,12 @@ pub fn release(
 }
 
 pub fn control(cluster: &mut Cluster, action: RolloutAction) -> Result<Applied, Rejected> {
-    cluster.apply(Command::Rollout { stack: stack_name("app"), action, release: None })
+    rollout_command(&cluster.state, stack_name("app"), action, None)
+        .map_or(Ok(Applied::default()), |command| cluster.apply(command))
 }
 
 fn roll_back(cluster: &mut Cluster, run_jobs: bool) {
-    let spec = app(cluster).version(None).unwrap().1.clone();
+    let spec = rollback_of(app(cluster), Scope::Stack).unwrap().1;
     release(cluster, spec, None, ReleaseOptions { kind: ReleaseKind::Rollback, run_jobs, ..ReleaseOptions::default() })
         .unwrap();
     cluster.settle_over_time();
@@ -124,7 +126,7 @@ fn an_automatic_rollback_is_a_failure_and_is_never_a_rollback_target() {
     cluster.deploy(two("web:3", "api:1"));
     cluster.settle_over_time();
     assert_eq!(outcomes(&cluster), [Succeeded, RolledBack, Succeeded]);
-    assert_eq!(app(&cluster).with_previous_service(&key("app/web").service).unwrap().1, two("web:1", "api:1"));
+    assert_eq!(rollback_of(app(&cluster), Scope::Service(&key("app/web").service)).unwrap().1, two("web:1", "api:1"));
     roll_back(&mut cluster, false);
     assert!(cluster.all_run_image("app/web", "web:1"));
 }
@@ -161,7 +163,7 @@ fn a_version_with_a_failed_service_is_no_target_even_if_a_later_partial_release_
     let mut cluster = partial_release_beside_a_failed_service();
     cluster.deploy(two("web:3", "api:3"));
     cluster.settle_over_time();
-    assert_eq!(*app(&cluster).version(None).unwrap().1, two("web:1", "api:1"));
+    assert_eq!(rollback_of(app(&cluster), Scope::Stack).unwrap().1, two("web:1", "api:1"));
 }
 
 #[test]
@@ -175,7 +177,7 @@ fn a_partial_atomic_release_undoes_only_itself_beside_a_failed_service() {
 
     roll_back(&mut cluster, false);
     assert_eq!(*app(&cluster).spec, two("web:1", "api:1"));
-    assert_eq!(app(&cluster).version(None), None, "every other version contains `web:bad`");
+    assert_eq!(rollback_of(app(&cluster), Scope::Stack), None, "every other version contains `web:bad`");
 }
 
 #[test]
@@ -212,7 +214,7 @@ fn the_last_successful_release_outlives_any_number_of_failures() {
         end_newest(&mut cluster, "app/web", Phase::Failed);
         cluster.settle_over_time();
     }
-    assert_eq!(*app(&cluster).version(None).unwrap().1, two("web:1", "api:1"));
+    assert_eq!(rollback_of(app(&cluster), Scope::Stack).unwrap().1, two("web:1", "api:1"));
 }
 
 #[test]
@@ -260,10 +262,10 @@ fn the_requests_of_one_docker_stack_deploy_form_one_release() {
     edit(&mut cluster, two("web:2", "api:2"), "api");
     cluster.settle_over_time();
     assert_eq!(outcomes(&cluster), [Succeeded, Succeeded]);
-    assert_eq!(*app(&cluster).version(None).unwrap().1, two("web:1", "api:1"));
+    assert_eq!(rollback_of(app(&cluster), Scope::Stack).unwrap().1, two("web:1", "api:1"));
     cluster.pass(10_000);
     edit(&mut cluster, two("web:3", "api:2"), "web");
-    assert_eq!(*app(&cluster).version(None).unwrap().1, two("web:2", "api:2"));
+    assert_eq!(rollback_of(app(&cluster), Scope::Stack).unwrap().1, two("web:2", "api:2"));
 }
 
 #[test]

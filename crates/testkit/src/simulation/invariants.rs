@@ -300,7 +300,7 @@ impl World {
                 Change::ForgetService { service } => format!("forget {service}"),
                 Change::StopWaitingForHosts { .. } => "stop waiting for hosts".to_owned(),
                 Change::ForgetStack { stack } => format!("forget {stack}"),
-                Change::DecideRelease { stack, revision, verdict } => {
+                Change::DecideRelease { stack, revision, verdict, .. } => {
                     format!("release {revision} of {stack}: {verdict:?}")
                 }
                 Change::FireSchedule { service, due, skip } => {

@@ -10,6 +10,8 @@ use stack_model::{Availability, DesiredState, Milliseconds, NodeId, Phase, Servi
 use stack_planner::ingress::IngressChange;
 use stack_planner::ingress::certificates::{CertificateChange, Issuer};
 use stack_planner::release::ReleaseOptions;
+use stack_planner::release::history::Version;
+use stack_planner::release::rollback::{self, Scope};
 use stack_planner::rollout::verdict::{Evaluation, evaluate};
 use stack_planner::{Change, Command, Plan, State, is_current};
 
@@ -31,7 +33,8 @@ impl World {
             3..=7 => return self.node_command(node, Some(Availability::Active)),
             8..=13 => {
                 let action = self.dice.pick(&actions).copied().unwrap_or(RolloutAction::Resume);
-                Command::Rollout { stack, action, release: None }
+                let Some(command) = rollback::rollout_command(&self.state, stack, action, None) else { return Ok(()) };
+                command
             }
             14 => Command::SetLock { stack, reason: Some("maintenance".to_owned()) },
             15..=17 => Command::SetLock { stack, reason: None },
@@ -39,11 +42,13 @@ impl World {
             20 => Command::RunJob { service: specs::key("app/report") },
             21 => Command::Restart { services: [specs::key("app/web")].into(), before: None },
             22 | 23 => {
-                let Some((target, spec)) = self.state.stacks.get(&stack).and_then(|stack| stack.version(None)) else {
+                let Some((target, spec)) =
+                    self.state.stacks.get(&stack).and_then(|stack| crate::cluster::rollback_of(stack, Scope::Stack))
+                else {
                     return Ok(());
                 };
                 release(
-                    spec.clone(),
+                    spec,
                     ReleaseOptions { kind: ReleaseKind::Rollback, target: Some(target), ..ReleaseOptions::default() },
                 )
             }
@@ -241,6 +246,16 @@ pub(super) fn check_transition(before: &State, after: &State) -> Result<(), Stri
         {
             if release.outcome == ReleaseOutcome::InProgress && latest != Some(revision) {
                 return Err(format!("release {revision} of {name} is in progress beside a later one"));
+            }
+            let target = release.target.and_then(|target| stack.versions.iter().find(|one| one.revision == target));
+            let is_unfit = |target: &Version| {
+                target
+                    .release
+                    .as_ref()
+                    .is_none_or(|one| one.outcome.is_failure() && !one.unproven.is_disjoint(&release.services))
+            };
+            if target.is_some_and(is_unfit) {
+                return Err(format!("release {revision} of {name} restores a scaling or a failed release"));
             }
             let earlier = before
                 .stacks

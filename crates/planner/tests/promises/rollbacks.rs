@@ -1,0 +1,144 @@
+//! A rollback goes to the last good release, whatever was scaled or repeated, and a release is judged by its own time.
+
+use stack_model::release::ReleaseOutcome::{Failed, InProgress, Succeeded};
+use stack_model::release::{ReleaseKind, RolloutAction};
+use stack_model::spec::FailureAction;
+use stack_model::{Exit, Milliseconds, Phase, StackSpec, TaskId};
+use stack_planner::release::ReleaseOptions;
+use stack_planner::release::rollback::Scope;
+use stack_testkit::cluster::{Cluster, rollback_of};
+use stack_testkit::specs::{key, service, stack};
+
+use crate::releases::{app, control, deployed, end_newest, outcomes, release};
+
+fn version(image: &str) -> StackSpec {
+    stack("app", [("web", service(image).start_first()), ("worker", service("worker"))])
+}
+
+fn at_version_3() -> Cluster {
+    let mut cluster = deployed(1, version("web:1"));
+    for image in ["web:2", "web:3"] {
+        cluster.deploy(version(image));
+        cluster.settle_over_time();
+    }
+    cluster
+}
+
+/// Returns whether it has started a release.
+fn roll_back(cluster: &mut Cluster, scope: Scope<'_>) -> bool {
+    let Some((target, spec)) = rollback_of(app(cluster), scope) else { return false };
+    let options =
+        ReleaseOptions { kind: ReleaseKind::Rollback, target: Some(target), retry: true, ..Default::default() };
+    release(cluster, spec, (scope != Scope::Stack).then_some("web"), options).unwrap().changed
+}
+
+fn running(cluster: &mut Cluster) -> Vec<String> {
+    cluster.settle_over_time();
+    cluster.active("app/web").iter().map(|task| task.spec.container.image.reference.clone()).collect()
+}
+
+#[test]
+fn a_rollback_after_scaling_undoes_the_release_once_and_keeps_the_count() {
+    let web = key("app/web").service;
+    for (scope, scaled, expected) in [(Scope::Stack, 3, 3), (Scope::Service(&web), 3, 3), (Scope::Stack, 0, 1)] {
+        let mut cluster = at_version_3();
+        cluster.scale("app/web", scaled);
+        assert!(roll_back(&mut cluster, scope));
+        for repeated in [Scope::Stack, Scope::Service(&web), Scope::Stack] {
+            assert!(!roll_back(&mut cluster, repeated));
+            assert_eq!(running(&mut cluster), vec!["web:2"; expected]);
+        }
+    }
+}
+
+#[test]
+fn an_abort_or_a_rollback_after_an_abort_or_an_atomic_failure_changes_nothing() {
+    for atomic in [false, true] {
+        let mut cluster = at_version_3();
+        release(&mut cluster, version("web:bad"), None, ReleaseOptions { atomic, ..Default::default() }).unwrap();
+        end_newest(&mut cluster, "app/web", Phase::Failed);
+        assert_eq!(control(&mut cluster, RolloutAction::Abort).unwrap().changed, !atomic);
+        for _ in 0..2 {
+            assert!(
+                !control(&mut cluster, RolloutAction::Abort).unwrap().changed && !roll_back(&mut cluster, Scope::Stack)
+            );
+            assert_eq!(running(&mut cluster), ["web:3"]);
+        }
+    }
+}
+
+#[test]
+fn a_rollback_from_a_good_release_can_be_aborted_or_undone_after_its_failure() {
+    for fails in [false, true] {
+        let mut cluster = at_version_3();
+        roll_back(&mut cluster, Scope::Stack);
+        if fails {
+            end_newest(&mut cluster, "app/web", Phase::Failed);
+            assert!(roll_back(&mut cluster, Scope::Stack));
+        } else {
+            control(&mut cluster, RolloutAction::Abort).unwrap();
+        }
+        assert_eq!(running(&mut cluster), ["web:3"]);
+    }
+}
+
+#[test]
+fn a_scaled_failure_is_no_target_at_any_length_of_the_history() {
+    let mut cluster = at_version_3();
+    for attempt in 0..14 {
+        cluster.deploy(version(&format!("web:bad{attempt}")));
+        end_newest(&mut cluster, "app/web", Phase::Failed);
+        if attempt == 0 {
+            cluster.scale("app/web", 2);
+        } else {
+            assert_eq!(rollback_of(app(&cluster), Scope::Stack).unwrap().1, version("web:3"));
+        }
+    }
+}
+
+/// The container exits after `run` milliseconds, and is not ready yet after its restart.
+fn restart_after(cluster: &mut Cluster, task: TaskId, run: u64) {
+    cluster.pass(run);
+    let time = cluster.now;
+    cluster.say(task, |status| {
+        status.exits.push(Exit {
+            started_at: time - Milliseconds(run),
+            time,
+            code: 1,
+            out_of_memory: false,
+            reason: String::new(),
+        });
+        status.exits.drain(..status.exits.len().saturating_sub(Exit::MAX_KEPT));
+        (status.restarts, status.ready) = (status.restarts + 1, false);
+    });
+    cluster.pass(1);
+    cluster.decide();
+}
+
+#[test]
+fn only_restarts_during_a_release_fail_it() {
+    let mut cluster = at_version_3();
+    let worker = cluster.active("app/worker")[0].id;
+    (0..3).for_each(|_| restart_after(&mut cluster, worker, 60_000));
+    cluster.deploy(version("web:4"));
+    for expected in [InProgress, InProgress, Failed] {
+        restart_after(&mut cluster, worker, 60_000);
+        assert_eq!(outcomes(&cluster).last(), Some(&expected));
+    }
+}
+
+#[test]
+fn a_restart_fails_an_update_only_within_monitor() {
+    for (run, succeeds) in [(1_000, false), (12_000, true)] {
+        let web =
+            |image| service(image).replicas(2).monitor(2_000).update_delay(25_000).on_failure(FailureAction::Rollback);
+        let mut cluster = deployed(1, stack("app", [("web", web("web:1"))]));
+        cluster.deploy(stack("app", [("web", web("web:2"))]));
+        cluster.settle();
+        let new = cluster.active("app/web").into_iter().max_by_key(|task| task.revision).unwrap().id;
+        restart_after(&mut cluster, new, run);
+        cluster.say(new, |status| status.ready = true);
+        cluster.settle_over_time();
+        assert_eq!(outcomes(&cluster).last() == Some(&Succeeded), succeeds);
+    }
+}
