@@ -3,6 +3,7 @@
 pub mod conversion;
 pub mod log;
 pub mod machine;
+mod messages;
 pub mod network;
 pub mod renewed;
 pub mod server;

@@ -12,8 +12,8 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -23,6 +23,7 @@ use stack_faults::Backoff;
 use stack_model::NodeId;
 use tokio_util::io::ReaderStream;
 
+use super::messages::{AppendResponse, VoteMessage};
 use super::snapshot::SnapshotFile;
 use super::types::{Member, RaftId, Snapshot, Types, Vote};
 use crate::log_throttle::{LogDecision, LogThrottle};
@@ -293,18 +294,19 @@ impl RaftNetworkV2<Types> for Connection {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let (body, cut) =
             super::wire::encode(&request).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
         // A late heartbeat is useless, but entries get more time: the receiver's disk may be briefly slow, and
         // resending would only make it slower.
         let timeout = if request.entries.is_empty() { option.soft_ttl() } else { ENTRIES_TIMEOUT };
         let bytes = self.post(RPCTypes::AppendEntries, APPEND, http::HeaderMap::new(), body.into(), timeout).await?;
-        let response = serde_json::from_slice(&bytes).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-        Ok(match (response, cut) {
-            (AppendEntriesResponse::Success, Some(last)) => AppendEntriesResponse::PartialSuccess(Some(last)),
-            (response, _) => response,
-        })
+        let response: AppendResponse =
+            serde_json::from_slice(&bytes).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+        let last = cut.or(request.entries.last().map(|entry| entry.log_id)).or(request.prev_log_id);
+        response
+            .into_result(request.prev_log_id, last)
+            .ok_or_else(|| RPCError::Network(NetworkError::from_string("a conflict before the first entry")))
     }
 
     async fn vote(
@@ -312,7 +314,7 @@ impl RaftNetworkV2<Types> for Connection {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.call(RPCTypes::Vote, VOTE, &request, &option).await
+        self.call(RPCTypes::Vote, VOTE, &VoteMessage::from(request), &option).await
     }
 
     async fn pre_vote(

@@ -10,12 +10,14 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stack_api::{ErrorBody, ErrorCode};
 use stack_routing::post;
 
+use super::messages::{AppendResponse, VoteMessage};
 use super::types::{Snapshot, Types, Vote};
 use super::{Raft, network, snapshot, wire};
 
@@ -62,14 +64,18 @@ fn read<Q: DeserializeOwned>(body: &[u8]) -> Result<Q, Response> {
 
 async fn append(State(served): State<Served>, body: Bytes) -> Response {
     match wire::decode(body) {
-        Ok(request) => respond(served.raft.append_entries(request).await),
+        Ok(request) => {
+            let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+            respond(served.raft.append_entries(request).await.map(|result| AppendResponse::new(result, last)))
+        }
         Err(error) => reject(ErrorCode::BadRequest, error),
     }
 }
 
 async fn vote(State(served): State<Served>, body: Bytes) -> Response {
-    match read::<VoteRequest<Types>>(&body) {
-        Ok(request) => respond(served.raft.vote(request).await),
+    let own = served.raft.metrics().borrow_watched().vote;
+    match read::<VoteMessage>(&body) {
+        Ok(message) => respond(served.raft.vote(message.into_request(own)).await),
         Err(rejection) => rejection,
     }
 }
