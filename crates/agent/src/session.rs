@@ -616,13 +616,18 @@ impl Session {
         Ok(response.document)
     }
 
-    /// Tells the leader how full the disk is, and which tasks have had an OOM kill.
+    /// Tells the leader how full the disk is, which tasks have had an OOM kill, and which services had failed requests.
     ///
     /// # Errors
     /// Fails if no leader responds, or it rejects or does not support the request.
-    pub async fn report_resources(&self, disk: Option<DiskUsage>, oom_kills: Vec<TaskId>) -> Result<(), ClientError> {
+    pub async fn report_resources(
+        &self,
+        disk: Option<DiskUsage>,
+        oom_kills: Vec<TaskId>,
+        failing_services: Vec<String>,
+    ) -> Result<(), ClientError> {
         self.until_admitted().await;
-        let report = ResourceReport { node: self.config.node, disk, oom_kills };
+        let report = ResourceReport { node: self.config.node, disk, oom_kills, failing_services };
         self.call(routes::NODE_RESOURCES, None::<&()>, Some(&report), WATCH_TIMEOUT).await
     }
 

@@ -1,11 +1,14 @@
 //! Sends messages to one receiver. No error contains its URL or password.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
 
+use lettre::address::Envelope;
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{Certificate, Tls, TlsParameters};
+use lettre::transport::smtp::extension::ClientId;
 use lettre::{AsyncSmtpTransport, AsyncTransport as _, Tokio1Executor};
 use reqwest::Url;
 use rustls_pki_types::CertificateDer;
@@ -18,6 +21,8 @@ use crate::one_line;
 
 /// For a whole attempt, including DNS.
 const TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_REQUESTED_DELAY: Duration = Duration::from_secs(3600);
+const DELETED_WEBHOOK_DELAY: Duration = Duration::from_secs(24 * 3600);
 const MAX_ERROR_CHARACTERS: usize = 300;
 const MAX_URL_BYTES: usize = 2048;
 const MAX_RECIPIENTS: usize = 50;
@@ -26,11 +31,42 @@ const MAX_HEARTBEAT_INTERVAL: Milliseconds = Milliseconds::from_seconds(24 * 360
 
 /// One printable line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct DeliveryError(String);
+#[error("{text}")]
+pub struct DeliveryError {
+    text: String,
+    pub retry: Retry,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retry {
+    /// Not before this delay, which the receiver has asked for.
+    After(Duration),
+    /// Some recipients have the message, and the others were rejected for good.
+    Never,
+}
 
 fn error(text: impl AsRef<str>) -> DeliveryError {
-    DeliveryError(one_line(text.as_ref(), MAX_ERROR_CHARACTERS))
+    DeliveryError { text: one_line(text.as_ref(), MAX_ERROR_CHARACTERS), retry: Retry::After(Duration::ZERO) }
+}
+
+/// The value of `Retry-After`: seconds, which Discord gives with a fraction, or a date.
+fn requested_delay(text: &str) -> Option<Duration> {
+    let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    seconds.or_else(|| httpdate::parse_http_date(text).ok()?.duration_since(SystemTime::now()).ok())
+}
+
+async fn rejection(mut response: reqwest::Response, format: Option<WebhookFormat>) -> DeliveryError {
+    let (status, header) = (response.status(), response.headers().get(reqwest::header::RETRY_AFTER));
+    let requested = header.and_then(|value| requested_delay(value.to_str().ok()?)).unwrap_or_default();
+    // Discord restricts clients that keep calling a deleted webhook.
+    let is_deleted =
+        matches!(status.as_u16(), 404 | 410) && matches!(format, Some(WebhookFormat::Slack | WebhookFormat::Discord));
+    let delay = if is_deleted { DELETED_WEBHOOK_DELAY } else { requested.min(MAX_REQUESTED_DELAY) };
+    // Error pages often repeat the URL, so only Slack's one word is quoted.
+    let body = if format == Some(WebhookFormat::Slack) { response.chunk().await.ok().flatten() } else { None };
+    let word = body.filter(|body| body.iter().all(|byte| byte.is_ascii_lowercase() || *byte == b'_'));
+    let reason = word.map(|word| format!(": {}", String::from_utf8_lossy(&word))).unwrap_or_default();
+    DeliveryError { retry: Retry::After(delay), ..error(format!("it responded with status {status}{reason}")) }
 }
 
 /// The outer errors of an HTTP client only name its layers.
@@ -103,12 +139,14 @@ pub struct Sender {
     receiver: AlertReceiver,
     /// Kept, because it takes long to load the host's CAs.
     http: Option<reqwest::Client>,
+    /// The last notification that each recipient has got in a mail of its own.
+    mailed: BTreeMap<String, Option<u64>>,
 }
 
 impl Sender {
     #[must_use]
     pub const fn new(receiver: AlertReceiver) -> Self {
-        Self { receiver, http: None }
+        Self { receiver, http: None, mailed: BTreeMap::new() }
     }
 
     /// Makes one attempt. A heartbeat ignores the message.
@@ -127,7 +165,7 @@ impl Sender {
 
     async fn attempt(&mut self, message: &Message) -> Result<(), DeliveryError> {
         let (url, format) = match &self.receiver {
-            AlertReceiver::Mail(settings) => return send_mail(settings, message).await,
+            AlertReceiver::Mail(settings) => return send_mail(settings, message, &mut self.mailed).await,
             AlertReceiver::Webhook { url, format } => (parse_url(url)?, Some(*format)),
             AlertReceiver::Heartbeat { url, .. } => (parse_url(url)?, None),
         };
@@ -146,9 +184,8 @@ impl Sender {
                 client.post(url).query(&query).body(body)
             }
         };
-        let status = request.send().await.map_err(|failure| root_cause(&failure.without_url()))?.status();
-        // The body of the response is not quoted, because error pages often repeat the URL.
-        if status.is_success() { Ok(()) } else { Err(error(format!("it responded with status {status}"))) }
+        let response = request.send().await.map_err(|failure| root_cause(&failure.without_url()))?;
+        if response.status().is_success() { Ok(()) } else { Err(rejection(response, format).await) }
     }
 }
 
@@ -164,14 +201,20 @@ fn http_client() -> Result<reqwest::Client, DeliveryError> {
         .map_err(|failure| root_cause(&failure))
 }
 
-async fn send_mail(settings: &MailSettings, message: &Message) -> Result<(), DeliveryError> {
+async fn send_mail(
+    settings: &MailSettings,
+    message: &Message,
+    mailed: &mut BTreeMap<String, Option<u64>>,
+) -> Result<(), DeliveryError> {
     let failed = |failure: lettre::transport::smtp::Error| error(failure.to_string());
     let from = mailbox(&settings.from)?;
     // With the same id, mail programs hide a repeated delivery.
     let id = message.notifications.first().zip(message.notifications.last());
-    let id =
-        id.map(|(first, last)| format!("<{}.{}.{}@{}>", first.id, last.id, message.cluster_id, from.email.domain()));
-    let mut mail = lettre::Message::builder().from(from).message_id(id).subject(&message.title);
+    let unique = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos().to_string();
+    let (id, domain) =
+        (id.map_or_else(unique, |(first, last)| format!("{}.{}", first.id, last.id)), from.email.domain());
+    let id = format!("<{id}.{}@{domain}>", message.cluster_id);
+    let mut mail = lettre::Message::builder().from(from.clone()).message_id(Some(id)).subject(&message.title);
     for address in &settings.to {
         mail = mail.to(mailbox(address)?);
     }
@@ -192,5 +235,35 @@ async fn send_mail(settings: &MailSettings, message: &Message) -> Result<(), Del
     if let (Some(username), Some(ReceiverSecret(password))) = (&settings.username, &settings.password) {
         transport = transport.credentials(Credentials::new(username.clone(), password.clone()));
     }
-    transport.build::<Tokio1Executor>().send(mail).await.map(drop).map_err(failed)
+    let transport = transport.hello_name(ClientId::Domain(domain.to_owned())).build::<Tokio1Executor>();
+    let (body, last) = (mail.formatted(), message.notifications.last().map(|last| last.id));
+    if mailed.values().all(|id| *id != last) {
+        match transport.send_raw(mail.envelope(), &body).await {
+            // One rejected recipient ends the whole transaction. Other codes than x5x are not about a recipient.
+            Err(failure)
+                if settings.to.len() > 1 && failure.status().is_some_and(|code| u16::from(code) / 10 % 10 == 5) => {}
+            result => return result.map(drop).map_err(failed),
+        }
+    }
+    let (mut rejections, mut is_final) = (Vec::new(), true);
+    for to in mail.envelope().to() {
+        if mailed.get(&to.to_string()) == Some(&last) {
+            continue;
+        }
+        let envelope =
+            Envelope::new(Some(from.email.clone()), vec![to.clone()]).map_err(|failure| error(failure.to_string()))?;
+        match transport.send_raw(&envelope, &body).await {
+            Ok(_) => drop(mailed.insert(to.to_string(), last)),
+            Err(failure) => {
+                is_final &= failure.is_permanent();
+                rejections.push(format!("{to}: {failure}"));
+            }
+        }
+    }
+    let failure = error(rejections.join("; "));
+    match rejections.len() {
+        0 => Ok(()),
+        count if is_final && count < settings.to.len() => Err(DeliveryError { retry: Retry::Never, ..failure }),
+        _ => Err(failure),
+    }
 }

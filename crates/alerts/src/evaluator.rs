@@ -4,9 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stack_model::alert::{AlertKind, Severity};
+use stack_model::alert::{AlertKind, Problem, Severity};
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Milliseconds, Timestamp};
-use stack_planner::alerts::{AlertChange, Alerts};
+use stack_planner::State;
+use stack_planner::alerts::{AlertChange, AlertUpdate};
 
 use crate::rules::Finding;
 
@@ -24,6 +26,19 @@ struct Timers {
     /// Since when it has been more than a slow start.
     failing: Option<Timestamp>,
     critical: Option<Timestamp>,
+    /// Since when it has differed from its open alert, at its present severity.
+    changed: Option<Timestamp>,
+}
+
+/// Details such as a count of restarts change all the time, and are not worth a log entry.
+fn is_changed(old: &Problem, new: &Problem) -> bool {
+    let count = |problem: &Problem| problem.consequences.len() + problem.omitted as usize;
+    (old.severity, old.kind, &old.summary, count(old)) != (new.severity, new.kind, &new.summary, count(new))
+}
+
+/// Whether it is a further failure under the same key.
+fn is_recurrence(old: &Problem, new: &Problem) -> bool {
+    new.kind == AlertKind::ReleaseFailed && new.since > old.since
 }
 
 #[derive(Debug, Clone, Default)]
@@ -41,7 +56,8 @@ impl Evaluator {
     }
 
     /// The change to propose, if any. It is repeated until the state has it.
-    pub fn evaluate(&mut self, alerts: &Alerts, findings: Vec<Finding>, now: Timestamp) -> Option<AlertChange> {
+    pub fn evaluate(&mut self, state: &State, findings: Vec<Finding>, now: Timestamp) -> Option<AlertChange> {
+        let (alerts, can_update) = (&state.alerts, state.controllers_support(PROTOCOL_0_4));
         let has_lasted =
             |since: Timestamp, factor: u64| now.since(since) >= Milliseconds(alerts.settings.delay.0 * factor);
         // An alert stays open while its problem is the consequence of another one.
@@ -52,12 +68,17 @@ impl Evaluator {
         let resolved = self.absent.iter().filter(|(_, since)| has_lasted(**since, 1));
         let resolved: Vec<String> = resolved.map(|(key, _)| key.clone()).collect();
 
-        let (before, mut firing) = (std::mem::take(&mut self.present), Vec::new());
+        let (before, mut firing, mut updated) = (std::mem::take(&mut self.present), Vec::new(), Vec::new());
         for Finding { problem, starting, .. } in findings {
             let known = before.get(&problem.key);
             let progress = starting.unwrap_or(0).max(known.map_or(0, |known| known.progress));
             let continued = |since: Option<Timestamp>| since.map_or(now, |since| since.min(now));
+            let outdated = alerts.open.get(&problem.key).map(|open| &open.alert.problem);
+            let outdated =
+                outdated.filter(|old| can_update && old.severity >= problem.severity && is_changed(old, &problem));
+            let steady = known.filter(|known| known.critical.is_some() == (problem.severity == Severity::Critical));
             let timers = Timers {
+                changed: outdated.map(|_| continued(steady.and_then(|known| known.changed))),
                 since: continued(known.filter(|known| known.progress == progress).map(|known| known.since)),
                 progress,
                 failing: starting.is_none().then(|| continued(known.and_then(|known| known.failing))),
@@ -84,12 +105,18 @@ impl Evaluator {
             };
             if is_due && firing.len() < MAX_FIRING {
                 firing.push(problem.truncated());
+            } else if let Some(old) = outdated.filter(|_| timers.changed.is_some_and(|since| has_lasted(since, 1))) {
+                let notify = is_recurrence(old, &problem);
+                if !(notify && is_silenced) && updated.len() < MAX_FIRING {
+                    updated.push(AlertUpdate { problem: problem.truncated(), notify });
+                }
             }
         }
-        (!firing.is_empty() || !resolved.is_empty()).then_some(AlertChange::Evaluate {
+        (!firing.is_empty() || !resolved.is_empty() || !updated.is_empty()).then_some(AlertChange::Evaluate {
             generation: alerts.generation,
             firing,
             resolved,
+            updated,
         })
     }
 }

@@ -6,7 +6,7 @@ mod evaluator;
 pub mod message;
 pub mod rules;
 
-pub use delivery::{DeliveryError, Sender, check_receiver, destination};
+pub use delivery::{DeliveryError, Retry, Sender, check_receiver, destination};
 pub use evaluator::Evaluator;
 
 /// One line of at most `max` characters. Texts from containers and other servers end up in terminals and headers.

@@ -81,11 +81,15 @@ impl Message {
     /// Discord always reads Markdown.
     pub(crate) fn for_discord(&self) -> Value {
         let mut content = String::new();
-        for character in format!("{}\n{}", self.title, self.text).chars() {
-            if "\\*_~`|<>[]#".contains(character) {
-                content.push('\\');
+        for line in format!("{}\n{}", self.title, self.text).split_inclusive('\n') {
+            // Only the console's URL has a line of its own, and a backslash would become part of it.
+            let is_url = line.starts_with("https://") || line.starts_with("http://");
+            for character in line.chars() {
+                if !is_url && "\\*_~`|<>[]#".contains(character) {
+                    content.push('\\');
+                }
+                content.push(character);
             }
-            content.push(character);
         }
         json!({"content": shortened(content, MAX_DISCORD_BYTES), "allowed_mentions": {"parse": []}})
     }

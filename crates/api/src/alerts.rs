@@ -104,4 +104,7 @@ pub struct ResourceReport {
     pub disk: Option<DiskUsage>,
     /// The tasks in which the OOM killer has killed a process in the last 10 minutes.
     pub oom_kills: Vec<TaskId>,
+    /// The services for which its proxy has counted errors since the last report.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failing_services: Vec<String>,
 }

@@ -119,9 +119,9 @@ impl Controller {
                 }
             }
         });
-        let (control, task) = Control::start(store.clone(), &directory, Arc::clone(&metrics), stop.clone());
-        let service = ServiceLayer::new(store.clone(), config.resolver, control);
-        tokio::spawn(stop.clone().run_until_cancelled_owned(image_updates::watch(service.clone())));
+        let (control, reports) = Control::new(store.clone(), &directory, Arc::clone(&metrics));
+        let service = ServiceLayer::new(store.clone(), config.resolver, control.clone());
+        let task = control.start(reports, image_updates::step(service.clone()), stop.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(service.write_audit_log()));
         let router = http::router(&service);
         Ok(Self { store, service, router, metrics, stop, control: Mutex::new(Some(task)) })

@@ -8,6 +8,16 @@
 //! | `reached` | gets a line for each point reached |
 //! | `armed` | `start.spawned 1`: the process kills itself the first time it reaches this point |
 //! | `held` | the same format: the process writes `holding` and waits until `held` is removed, while the test kills another process |
+//! | `panic.NAME` | `panic_point!` of that name removes the file and panics |
+
+/// Marks a place at which tests can cause a panic.
+#[macro_export]
+macro_rules! panic_point {
+    ($name:expr) => {
+        #[cfg(debug_assertions)]
+        $crate::panic_if_armed($name);
+    };
+}
 
 /// Marks the point right after a step that changes this host's state.
 #[macro_export]
@@ -19,7 +29,7 @@ macro_rules! crash_point {
 }
 
 #[cfg(debug_assertions)]
-pub use debug::reached;
+pub use debug::{panic_if_armed, reached};
 
 #[cfg(debug_assertions)]
 mod debug {
@@ -57,6 +67,15 @@ mod debug {
                 }
             }
         }
+    }
+
+    /// The implementation of [`panic_point!`](crate::panic_point).
+    ///
+    /// # Panics
+    /// If a test has asked for that.
+    pub fn panic_if_armed(name: &str) {
+        let is_armed = |place: &Path| fs::remove_file(place.join(format!("panic.{name}"))).is_ok();
+        assert!(!CONTROL_DIRECTORY.as_deref().is_some_and(is_armed), "injected by a test");
     }
 
     fn note(place: &Path, name: &str) {

@@ -7,5 +7,5 @@ mod text;
 pub use backoff::Backoff;
 #[cfg(debug_assertions)]
 #[doc(hidden)]
-pub use crash_point::reached;
+pub use crash_point::{panic_if_armed, reached};
 pub use text::full_text;

@@ -315,3 +315,11 @@ pub struct DiskUsage {
     pub of_inodes: bool,
     pub free_bytes: u64,
 }
+
+impl DiskUsage {
+    /// Whether a new container is likely to fail. One percent of a large disk is still much room.
+    #[must_use]
+    pub const fn is_full(&self) -> bool {
+        if self.of_inodes { self.percent >= 100 } else { self.percent >= 98 && self.free_bytes < 64 << 20 }
+    }
+}

@@ -29,6 +29,12 @@ pub struct Alerts {
     pub receivers: BTreeMap<String, Receiver>,
     pub silences: Vec<Silence>,
     pub observations: Observations,
+    /// The steps of the leader that fail or have panicked, each with the reason.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub failed_steps: BTreeMap<String, String>,
+    /// The backends of routes that accept no connections, as `stack/service:port`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub refusing_upstreams: BTreeSet<String>,
     /// By the key of their problem.
     pub open: BTreeMap<String, Arc<OpenAlert>>,
     /// The revision that last changed `open`.
@@ -75,6 +81,9 @@ pub struct Observations {
     pub oom_kills: BTreeSet<TaskId>,
     /// Their nodes are up, but they do not respond to Raft.
     pub silent_controllers: BTreeSet<NodeId>,
+    /// Their nodes are up, and the group has fewer voters than it should.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub missing_votes: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,11 +105,15 @@ pub enum AlertChange {
         id: u64,
     },
     Observe(Observations),
+    FailedSteps(BTreeMap<String, String>),
+    RefusingUpstreams(BTreeSet<String>),
     /// The leader's decisions. They are ignored if the open alerts have changed since `generation`.
     Evaluate {
         generation: u64,
         firing: Vec<Problem>,
         resolved: Vec<String>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        updated: Vec<AlertUpdate>,
     },
     /// The result of an attempt to send the notifications up to an id.
     Delivery {
@@ -110,13 +123,39 @@ pub enum AlertChange {
     },
 }
 
+/// The present state of an open alert's problem.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AlertUpdate {
+    pub problem: Problem,
+    pub notify: bool,
+}
+
 impl AlertChange {
+    /// Whether release 0.3 can read it.
+    pub(crate) fn is_in_0_3(&self) -> bool {
+        match self {
+            Self::FailedSteps(_) | Self::RefusingUpstreams(_) => false,
+            Self::Observe(observations) => observations.missing_votes.is_empty(),
+            Self::Evaluate { updated, .. } => updated.is_empty(),
+            Self::Settings(_)
+            | Self::Receiver { .. }
+            | Self::Silence { .. }
+            | Self::EndSilence { .. }
+            | Self::Delivery { .. } => true,
+        }
+    }
+
     /// Whether an operator makes it. The others are the leader's.
     #[must_use]
     pub const fn is_by_operator(&self) -> bool {
         match self {
             Self::Settings(_) | Self::Receiver { .. } | Self::Silence { .. } | Self::EndSilence { .. } => true,
-            Self::Observe(_) | Self::Evaluate { .. } | Self::Delivery { .. } => false,
+            Self::Observe(_)
+            | Self::FailedSteps(_)
+            | Self::RefusingUpstreams(_)
+            | Self::Evaluate { .. }
+            | Self::Delivery { .. } => false,
         }
     }
 }
@@ -179,6 +218,16 @@ impl Alerts {
         Ok(())
     }
 
+    fn update(&mut self, AlertUpdate { problem, notify }: AlertUpdate, now: Timestamp) {
+        let Some(open) = self.open.get_mut(&problem.key).map(Arc::make_mut) else { return };
+        open.alert.problem = problem;
+        if notify {
+            (open.alert.notified, open.was_sent) = (true, true);
+            let alert = open.alert.clone();
+            self.notify(AlertStatus::Firing, alert, now, None);
+        }
+    }
+
     fn fire(&mut self, problem: Problem, now: Timestamp) {
         let known = self.open.get(&problem.key).cloned();
         if known.as_ref().is_some_and(|open| open.alert.notified && open.alert.problem.severity >= problem.severity) {
@@ -222,8 +271,11 @@ pub(crate) fn change(state: &mut State, change: AlertChange, by: Option<&String>
             alerts.silences.remove(index.ok_or(Rejected::UnknownSilence { id })?);
         }
         AlertChange::Observe(observations) => alerts.observations = observations,
+        AlertChange::FailedSteps(steps) => alerts.failed_steps = steps,
+        AlertChange::RefusingUpstreams(upstreams) => alerts.refusing_upstreams = upstreams,
         AlertChange::Evaluate { generation, .. } if generation != alerts.generation => return Ok(false),
-        AlertChange::Evaluate { firing, resolved, .. } => {
+        AlertChange::Evaluate { firing, resolved, updated, .. } => {
+            updated.into_iter().for_each(|update| alerts.update(update, now));
             firing.into_iter().for_each(|problem| alerts.fire(problem, now));
             for key in resolved {
                 if let Some(open) = alerts.open.remove(&key).filter(|open| open.was_sent) {

@@ -105,7 +105,9 @@ impl Command {
             Self::SetTrust { name: _, rule: _ } => needs(PROTOCOL_0_2, "verifying image signatures"),
             Self::ChangeIngress { change: _ } | Self::ChangeCertificate { change: _ } => ROUTES,
             Self::ChangeAccess { change: _ } | Self::Audit { entries: _ } => USERS,
-            Self::ChangeAlerts { change: _ } => needs(PROTOCOL_0_3, "alerts"),
+            Self::ChangeAlerts { change } => {
+                needs(if change.is_in_0_3() { PROTOCOL_0_3 } else { PROTOCOL_0_4 }, "alerts")
+            }
             Self::LabelFile { kind: _, name: _, labels: _, expected_revision: _ } => {
                 needs(PROTOCOL_0_2, "changing the labels of secrets and configs")
             }

@@ -4,7 +4,7 @@ mod archive;
 pub(crate) mod disk;
 mod history;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs;
 use std::io;
@@ -73,6 +73,8 @@ struct Samples {
     tasks: BTreeMap<TaskId, (Subject, History)>,
     /// The recent OOM kills. The exit of a container shows only those that have ended it, and not that of a worker process.
     oom_kills: BTreeMap<TaskId, Instant>,
+    /// The services with failed requests since the last report.
+    failing_services: BTreeSet<String>,
 }
 
 /// The samples of this host. Cheap to clone.
@@ -176,6 +178,9 @@ impl Usage {
             let last = std::mem::replace(&mut known.counters, counters);
             known.host = HostUsage { cpu_millis: busy(&last, &counters, usage.processors), ..usage };
         }
+        known
+            .failing_services
+            .extend(requests.iter().filter(|(_, counts)| counts.errors > 0).map(|(service, _)| service.clone()));
         drop(known);
         for (service, counts) in requests {
             if let Ok(service) = service.parse() {
@@ -191,7 +196,8 @@ impl Usage {
         loop {
             let disk = disk::measure(self.state_directory.clone()).await;
             let oom_kills = self.known().oom_kills.keys().copied().collect();
-            if let Err(error) = session.report_resources(disk, oom_kills).await {
+            let failing = std::mem::take(&mut self.known().failing_services).into_iter().collect();
+            if let Err(error) = session.report_resources(disk, oom_kills, failing).await {
                 tracing::debug!(%error, "could not report the disk and OOM kills");
             }
             tokio::time::sleep(REPORT_INTERVAL).await;

@@ -8,7 +8,11 @@ use stack_planner::volumes::copies;
 use super::{Finding, host_key};
 
 /// The same limit as that of the Raft group.
-const MAX_VOTERS: usize = 5;
+pub const MAX_VOTERS: usize = 5;
+/// The prefix of the keys for failed steps of the leader.
+pub const STEP_KEY: &str = "step:";
+pub const STEP_HINT: &str =
+    "the leader keeps trying; `journalctl -u stackd` there has the details. A panic is a defect of stack";
 /// From here on, a full disk is critical.
 const CRITICAL_DISK_PERCENT: u8 = 98;
 
@@ -19,12 +23,19 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
         let risk = risk.as_ref().filter(|_| state.controllers.contains_key(&node.id) && !is_voting(state, node.id));
         if is_lost(state, node) {
             findings.push(down(state, node).critical_if(risk.is_some()).details(risk.cloned()));
-        } else if let Some(risk) = risk {
+        } else if risk.is_some()
+            || (state.controllers.contains_key(&node.id) && state.is_up(node.id) && !is_voting(state, node.id))
+        {
             findings.push(missing_controller(state, node, risk));
         }
         let disk = state.alerts.observations.full_disks.get(&node.id);
         findings.extend(disk.map(|disk| full_disk(node, disk)));
     }
+    findings.extend(state.alerts.failed_steps.iter().map(|(step, failure)| {
+        let summary = format!("the leader's step {step} has failed");
+        Finding::new(format!("{STEP_KEY}{step}"), AlertKind::QuorumAtRisk, step, summary, STEP_HINT.to_owned())
+            .details([failure.clone()])
+    }));
     findings
 }
 
@@ -39,13 +50,19 @@ pub(super) fn lost_key(state: &State, node: NodeId) -> Option<String> {
     state.nodes.get(&node).filter(|node| is_lost(state, node)).map(|node| host_key(&node.name))
 }
 
-fn is_voting(state: &State, node: NodeId) -> bool {
-    state.is_up(node) && !state.alerts.observations.silent_controllers.contains(&node)
+/// Whether a controller takes part in decisions, or could as a spare one.
+#[must_use]
+pub fn is_voting(state: &State, node: NodeId) -> bool {
+    let seen = &state.alerts.observations;
+    state.is_up(node) && !seen.silent_controllers.contains(&node) && !seen.missing_votes.contains(&node)
 }
 
 fn quorum_risk(state: &State) -> Option<String> {
     let total = state.controllers.len();
     let available = state.controllers.keys().filter(|node| is_voting(state, **node)).count();
+    if !state.alerts.observations.missing_votes.is_empty() {
+        return Some(format!("the quorum is at risk: only {available} of {total} controllers can vote"));
+    }
     // The number of voters is odd, and spare controllers replace those that are down.
     let quorum = total.min(MAX_VOTERS).saturating_sub(1) / 2 + 1;
     (total >= 3 && available <= quorum).then(|| {
@@ -81,16 +98,21 @@ fn down(state: &State, node: &Node) -> Finding {
     down.details([silent]).details(replaced).details(unverified).details(inherited).details(global)
 }
 
-fn missing_controller(state: &State, node: &Node, risk: &str) -> Finding {
+fn missing_controller(state: &State, node: &Node, risk: Option<&String>) -> Finding {
     let name = &node.name;
-    let (summary, hint) = if state.is_up(node.id) {
+    let (summary, hint) = if state.is_up(node.id) && !state.alerts.observations.silent_controllers.contains(&node.id) {
+        (
+            format!("the controller on {name} has no vote"),
+            "`stack cluster info` shows the voters; a controller votes once it has caught up".to_owned(),
+        )
+    } else if state.is_up(node.id) {
         (format!("the controller on {name} does not respond"), "`stack doctor` shows why".to_owned())
     } else {
         (format!("the drained controller {name} is down"), "start it, or promote a worker".to_owned())
     };
     Finding::new(format!("quorum:{name}"), AlertKind::QuorumAtRisk, name, summary, hint)
-        .critical_if(true)
-        .details([risk.to_owned()])
+        .critical_if(risk.is_some())
+        .details(risk.cloned())
         .caused_by([disk_key(name)])
 }
 
@@ -105,9 +127,15 @@ fn full_disk(node: &Node, disk: &DiskUsage) -> Finding {
     } else {
         format!("the file system of {path} has {} MiB left", disk.free_bytes >> 20)
     };
-    let hint = format!("`stack image prune --node {name}` and `stack builder prune --node {name}` free space");
+    let remedy = if path.ends_with("/volumes") {
+        "`stack volume prune` and `stack volume move`".to_owned()
+    } else {
+        format!("`stack image prune --node {name}` and `stack builder prune --node {name}`")
+    };
+    let hint = format!("`stack doctor` names what uses it; {remedy} may free space");
     Finding::new(disk_key(name), AlertKind::DiskFull, name, format!("the disk of {name} is {percent} % full"), hint)
         .critical_if(*percent >= CRITICAL_DISK_PERCENT)
         .details([detail])
+        .details(disk.is_full().then(|| "it gets no new tasks, except those that need its data".to_owned()))
         .caused_by([host_key(name)])
 }

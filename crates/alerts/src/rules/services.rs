@@ -7,6 +7,7 @@ use stack_model::job::RunOutcome;
 use stack_model::spec::RestartCondition;
 use stack_model::{DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, Task, Timestamp};
 use stack_planner::names::{because, located};
+use stack_planner::release::rollback::runs_once;
 use stack_planner::{Service, ServiceStatus, State, desired_slots, is_current, service_status, volumes};
 
 use super::hosts::lost_key;
@@ -16,15 +17,21 @@ use super::{Finding, service_key};
 const MAX_SHORT_RUN: Milliseconds = Milliseconds::from_seconds(300);
 /// A container has recovered once it has run for this long, and twice as long as before any of its last exits.
 const MIN_STEADY_RUN: Milliseconds = Milliseconds::from_seconds(10);
+/// A run without a timeout counts as hung once this many later ones were due.
+const MAX_BLOCKED_RUNS: usize = 3;
 
 pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
     let services = state.services.iter().filter(|(_, service)| !service.removing && !service.stopped);
     let findings = services.filter_map(|(key, service)| {
         let subject = Subject { state, key, service, status: service_status(state, key)?, now };
         let finding = if service.spec.mode.is_job() {
-            subject.failed_job().or_else(|| subject.crash_loop().filter(|_| retries_forever(service)))
+            subject
+                .failed_job()
+                .or_else(|| subject.hung_job())
+                .or_else(|| subject.crash_loop().filter(|_| retries_forever(service)))
         } else {
             let failure = subject.crash_loop().or_else(|| subject.missing_replicas());
+            let failure = failure.or_else(|| subject.without_host()).or_else(|| subject.refused_route());
             failure.or_else(|| subject.out_of_memory()).or_else(|| subject.blocked_update())
         }?;
         let is_oom = finding.problem.kind == AlertKind::OutOfMemory;
@@ -32,6 +39,17 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         Some(finding.caused_by(dependencies.map(|name| service_key(&subject.sibling(name)))))
     });
     findings.collect()
+}
+
+/// Whether clients expect a service to keep running, so that even a successful exit is a problem.
+#[must_use]
+pub fn is_server(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let spec = &service.spec;
+    let has_clients = !spec.ingress.is_empty() || !spec.ports.is_empty();
+    let has_check = spec.container.healthcheck.as_ref().is_some_and(|check| !check.is_disabled());
+    (has_clients || has_check)
+        && !service.is_sidecar()
+        && state.stacks.get(&key.stack).is_some_and(|stack| !runs_once(&stack.spec, &key.service))
 }
 
 fn retries_forever(service: &Service) -> bool {
@@ -135,7 +153,9 @@ impl Subject<'_> {
     }
 
     fn missing_slots(&self) -> BTreeSet<Slot> {
-        let is_done = |task: &Task| task.desired == DesiredState::Running && task.status.phase == Phase::Complete;
+        let may_end = !is_server(self.state, self.key, self.service);
+        let is_done =
+            |task: &Task| may_end && task.desired == DesiredState::Running && task.status.phase == Phase::Complete;
         let mut slots = desired_slots(self.state, self.key, self.service);
         slots.retain(|slot| {
             let is_away = matches!(slot, Slot::Node(node) if !self.state.is_up(*node));
@@ -172,7 +192,8 @@ impl Subject<'_> {
 
     fn missing_replicas(&self) -> Option<Finding> {
         let ServiceStatus { desired, ready, completed, updated, converged, .. } = self.status;
-        if converged || ready + completed >= desired {
+        let has_ended = completed > 0 && is_server(self.state, self.key, self.service);
+        if !has_ended && (converged || ready + completed >= desired) {
             return None;
         }
         let slots = self.missing_slots();
@@ -185,6 +206,10 @@ impl Subject<'_> {
                 format!("{} has not passed its health check yet", located(self.state, task))
             }
             Phase::Running => format!("{} is not ready{}", located(self.state, task), because(task)),
+            Phase::Complete => format!(
+                "{} has ended with exit code 0, and its restart policy does not start it again",
+                located(self.state, task)
+            ),
             phase => format!("{} is {phase}{}", located(self.state, task), because(task)),
         };
         let summary = format!("has {ready} of {desired} replicas ready");
@@ -204,6 +229,40 @@ impl Subject<'_> {
             .details(self.service.waits.then(|| "it waits for its dependencies".to_owned()))
             .details(tasks.iter().map(describe));
         Some(finding.caused_by(hosts.into_iter().flatten().chain(group)))
+    }
+
+    fn without_host(&self) -> Option<Finding> {
+        let service = self.service;
+        let is_global = service.spec.mode.slots().is_none() && !service.is_sidecar() && !service.is_idle();
+        (is_global && self.status.desired == 0).then_some(())?;
+        let hint = "`stack node ls` shows the hosts; one must be active and match its placement constraints".to_owned();
+        let hosts = desired_slots(self.state, self.key, service).into_iter().filter_map(|slot| match slot {
+            Slot::Node(node) => lost_key(self.state, node),
+            Slot::Replica(_) => None,
+        });
+        Some(self.finding(AlertKind::MissingReplicas, "has no host to run on", hint).caused_by(hosts))
+    }
+
+    fn refused_route(&self) -> Option<Finding> {
+        let refusing = &self.state.alerts.refusing_upstreams;
+        let route = self.service.spec.ingress.iter().find(|route| refusing.contains(&route.upstream(self.key)))?;
+        let hint =
+            format!("see `stack logs {}`; it must listen on 0.0.0.0, and a health check would restart it", self.key);
+        let summary = format!("accepts no connections for {}", route.host);
+        Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true))
+    }
+
+    fn hung_job(&self) -> Option<Finding> {
+        let run = self.service.runs.as_ref()?.active()?;
+        let times = self.service.spec.schedule.as_ref().filter(|schedule| schedule.timeout.is_none())?.times()?;
+        let mut due = std::iter::successors(Some(run.started_at), |time| times.next(*time));
+        let since = due.nth(MAX_BLOCKED_RUNS).filter(|time| *time <= self.now)?;
+        let hint = format!(
+            "see `stack job logs {}`; a `timeout` in its schedule ends such a run, or permits a long one",
+            self.key
+        );
+        let detail = format!("run {} has been active for {}", run.id, self.now.since(run.started_at));
+        Some(self.finding(AlertKind::JobFailed, "misses its schedule", hint).since(Some(since)).details([detail]))
     }
 
     /// The old tasks keep serving, so no replica is missing.

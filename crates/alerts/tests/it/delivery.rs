@@ -4,7 +4,7 @@
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use serde_json::{Value, json};
 use stack_alerts::message::Message;
-use stack_alerts::{Sender, check_receiver, destination};
+use stack_alerts::{Retry, Sender, check_receiver, destination};
 use stack_model::Milliseconds;
 use stack_model::alert::{AlertReceiver, AlertSettings, MailSettings, MailTls, ReceiverSecret, WebhookFormat};
 use tokio::sync::mpsc;
@@ -17,7 +17,7 @@ async fn server(status: StatusCode) -> (String, mpsc::UnboundedReceiver<Received
     let url = format!("http://:tk_secret@{}/hooks/secret", listener.local_addr().unwrap());
     let respond = async move |method: Method, uri: Uri, headers: HeaderMap, body: String| {
         sender.send((method, uri.clone(), headers, body)).unwrap();
-        (status, [(header::LOCATION, "/login")], uri.to_string())
+        (status, [(header::LOCATION, "/login"), (header::RETRY_AFTER, "120")], uri.to_string())
     };
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
     (url, received)
@@ -101,5 +101,64 @@ fn invalid_receivers_are_rejected() {
         MailSettings { ca_certificate: Some("no".to_owned()), ..valid },
     ] {
         assert!(check_receiver(&AlertReceiver::Mail(invalid.clone())).is_err(), "{invalid:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_receiver_gets_the_pause_that_it_asks_for() {
+    for (status, seconds) in [(StatusCode::TOO_MANY_REQUESTS, 120), (StatusCode::NOT_FOUND, 86_400)] {
+        let (url, mut received) = server(status).await;
+        let settings =
+            AlertSettings { console_url: Some("https://a.test/my_cluster".to_owned()), ..Default::default() };
+        let error =
+            Sender::new(webhook(WebhookFormat::Discord, &url)).send(&Message::test("", &settings)).await.unwrap_err();
+        assert_eq!(error.retry, Retry::After(std::time::Duration::from_secs(seconds)));
+        assert!(received.recv().await.unwrap().3.contains("/my_cluster"));
+    }
+}
+
+/// Answers one recipient with `code`, and sends the commands of each completed transaction.
+async fn mail_server(listener: tokio::net::TcpListener, code: u16, delivered: mpsc::UnboundedSender<String>) {
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    while let Ok((stream, _)) = listener.accept().await {
+        let (reader, mut writer) = stream.into_split();
+        let (mut lines, mut commands) = (BufReader::new(reader).lines(), String::new());
+        writer.write_all(b"220 ready\r\n").await.unwrap();
+        while let Ok(Some(line)) = lines.next_line().await {
+            commands.push_str(&line);
+            if line == "DATA" {
+                writer.write_all(b"354 go on\r\n").await.unwrap();
+                while lines.next_line().await.unwrap().unwrap() != "." {}
+                delivered.send(commands.clone()).unwrap();
+            }
+            let _ = writer
+                .write_all(format!("{} done\r\n", if line.contains("left@") { code } else { 250 }).as_bytes())
+                .await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_rejected_address_neither_stops_nor_repeats_the_mail_of_the_others() {
+    for code in [550, 450] {
+        let (listener, (sender, mut delivered)) =
+            (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), mpsc::unbounded_channel());
+        let mut client = Sender::new(AlertReceiver::Mail(MailSettings {
+            host: "127.0.0.1".to_owned(),
+            port: listener.local_addr().unwrap().port(),
+            tls: MailTls::None,
+            ca_certificate: None,
+            username: None,
+            password: None,
+            from: "stack@a.test".to_owned(),
+            to: ["ops@a.test", "left@a.test", "dev@a.test"].map(str::to_owned).into(),
+        }));
+        tokio::spawn(mail_server(listener, code, sender));
+        for _ in 0..2 {
+            let error = client.send(&message(1)).await.unwrap_err();
+            assert!(error.to_string().starts_with("left@a.test: "), "{error}");
+            assert_eq!((error.retry == Retry::Never, delivered.len()), (code == 550, 2));
+        }
+        assert_eq!(delivered.recv().await.unwrap(), "EHLO a.testMAIL FROM:<stack@a.test>RCPT TO:<ops@a.test>DATA");
     }
 }

@@ -68,7 +68,7 @@ impl Watched {
         for second in 0..seconds {
             act(&mut self.cluster, second);
             let (state, now) = (&self.cluster.state, self.cluster.now);
-            if let Some(change) = self.evaluator.evaluate(&state.alerts, rules::find(state, now), now) {
+            if let Some(change) = self.evaluator.evaluate(state, rules::find(state, now), now) {
                 self.change(change);
             }
             self.cluster.pass(1000);
@@ -450,4 +450,65 @@ fn an_update_that_cannot_be_placed_is_a_problem_while_the_old_task_serves() {
     let [problem] = watched.problems().try_into().unwrap();
     assert_eq!(problem.summary, "shop/web cannot replace its outdated tasks");
     assert_eq!(problem.details, [watched.cluster.unplaced("shop/web")]);
+}
+
+#[test]
+fn a_second_total_outage_is_sent_and_the_alert_follows_its_problem() {
+    let mut watched = Watched::with(1, shop("web:1", 2));
+    for _ in 0..2 {
+        crash(&mut watched.cluster, "shop/web", 600_000, false);
+        assert_eq!(watched.wait(70), ["critical: shop/web has 0 of 2 replicas ready"]);
+        let task = watched.cluster.active("shop/web")[0].id;
+        watched.cluster.say(task, |status| status.ready = true);
+        assert_eq!(watched.wait(40), NONE);
+        assert_eq!(
+            watched.cluster.state.alerts.open["service:shop/web"].alert.problem.summary,
+            "shop/web has 1 of 2 replicas ready"
+        );
+    }
+}
+
+#[test]
+fn each_failed_release_is_sent() {
+    let version = |image| {
+        stack("shop", [("web", service(image).start_first().on_failure(stack_model::spec::FailureAction::Rollback))])
+    };
+    let mut watched = Watched::with(1, version("web:1"));
+    for image in ["web:2", "web:3"] {
+        let revision = watched.cluster.deploy(version(image)).revision;
+        watched.cluster.decide();
+        crash(&mut watched.cluster, "shop/web", 5, false);
+        assert_eq!(watched.heal(100), [format!("warning: release {revision} of shop failed and was rolled back")]);
+    }
+}
+
+#[test]
+fn work_that_is_absent_without_any_failure_is_a_problem() {
+    let schedule = JobSchedule { cron: "* * * * *".to_owned(), ..JobSchedule::default() };
+    let mut watched = Watched::new(3);
+    watched.promote(&[2, 3]);
+    watched.cluster.deploy(stack(
+        "shop",
+        [
+            ("dump", service("dump").job(1, 0).with(|spec| spec.schedule = Some(schedule))),
+            ("logs", service("logs").global().only_where("node.labels.missing", "1")),
+            ("once", service("once")),
+            ("web", service("web").publish(80, None)),
+        ],
+    ));
+    watched.heal(250);
+    for name in ["shop/once", "shop/web"] {
+        let task = watched.cluster.active(name)[0].id;
+        watched.cluster.report_phase(task, Phase::Complete, "ended");
+    }
+    watched.change(AlertChange::Observe(Observations { missing_votes: [node(3)].into(), ..Observations::default() }));
+    assert_eq!(
+        watched.problems().into_iter().map(|problem| problem.summary).collect::<Vec<_>>(),
+        [
+            "the controller on node-3 has no vote",
+            "shop/web has 0 of 1 replicas ready",
+            "shop/logs has no host to run on",
+            "shop/dump misses its schedule"
+        ]
+    );
 }

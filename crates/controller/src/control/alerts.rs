@@ -6,16 +6,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use stack_alerts::message::Message;
-use stack_alerts::{Evaluator, Sender, rules};
+use stack_alerts::{Evaluator, Retry, Sender, rules};
 use stack_api::alerts::ResourceReport;
 use stack_faults::Backoff;
 use stack_model::alert::{AlertReceiver, DiskUsage};
-use stack_model::node::PROTOCOL_0_3;
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{NodeId, TaskId};
 use stack_planner::alerts::{AlertChange, Observations};
 use stack_planner::{Command, State};
-use tokio::task::{AbortHandle, JoinSet};
 
+use super::driver::{Next, Pass, Step, compute};
+use super::jobs::Jobs;
 use super::{Control, RETRY};
 
 const EVALUATION_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,6 +26,8 @@ const IDLE_EVALUATION_INTERVAL: Duration = Duration::from_secs(60);
 const PAUSE_FACTOR: u32 = 100;
 /// A controller must be silent for this long while its node is up. A host that dies is silent to both, but not at the same moment.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A new controller needs time to catch up before it gets its vote.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A disk stays nearly full until it is this far below the threshold.
 const DISK_HYSTERESIS_PERCENT: u8 = 2;
 /// The number of notifications in one message.
@@ -39,9 +42,11 @@ fn full_disks(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTr
     let disks = state.nodes.keys().filter_map(|node| {
         let known = known.get(node);
         let disk = reported.get(node).and_then(|report| report.disk.as_ref());
-        let disk = disk.filter(|disk| known.is_none_or(|known| known.percent != disk.percent)).or(known)?;
+        let disk = disk
+            .filter(|disk| known.is_none_or(|known| (known.percent, known.is_full()) != (disk.percent, disk.is_full())))
+            .or(known)?;
         let margin = if known.is_some() { DISK_HYSTERESIS_PERCENT } else { 0 };
-        (disk.percent.saturating_add(margin) >= threshold).then(|| (*node, disk.clone()))
+        (disk.percent.saturating_add(margin) >= threshold || disk.is_full()).then(|| (*node, disk.clone()))
     });
     disks.collect()
 }
@@ -56,7 +61,120 @@ fn oom_kills(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTre
     kept.chain(new).copied().collect()
 }
 
+/// Since when each node has had a condition.
+#[derive(Default)]
+struct Debounce(BTreeMap<NodeId, Instant>);
+
+impl Debounce {
+    /// Those of `present` that have lasted, or are `known` from the previous leader.
+    fn lasting(&mut self, present: Vec<NodeId>, known: &BTreeSet<NodeId>, timeout: Duration) -> BTreeSet<NodeId> {
+        self.0 =
+            present.into_iter().map(|node| (node, self.0.get(&node).copied().unwrap_or_else(Instant::now))).collect();
+        self.0
+            .iter()
+            .filter(|(node, since)| known.contains(node) || since.elapsed() >= timeout)
+            .map(|(node, _)| *node)
+            .collect()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Evaluation {
+    evaluator: Evaluator,
+    silent: Debounce,
+    without_vote: Debounce,
+    /// The revision and the time of the last evaluation.
+    last: Option<(u64, Instant)>,
+}
+
+impl Evaluation {
+    pub(super) fn new(control: &Control) -> Self {
+        control.inner.resources.lock().clear();
+        Self::default()
+    }
+
+    fn observe(&mut self, control: &Control, state: &State) -> Observations {
+        let (membership, known) = (control.inner.store.membership(), &state.alerts.observations);
+        let outside = |ids: &BTreeSet<u64>| -> Vec<NodeId> {
+            let others =
+                state.controllers.iter().filter(|(node, one)| state.is_up(**node) && !ids.contains(&one.raft_id));
+            others.map(|(node, _)| *node).collect()
+        };
+        // The number of voters is odd, so one spare controller is normal.
+        let lacks_voters = membership.voters.len() + 1 < state.controllers.len().min(rules::MAX_VOTERS);
+        let learners = if lacks_voters && state.controllers_support(PROTOCOL_0_4) {
+            outside(&membership.voters)
+        } else {
+            Vec::new()
+        };
+        let reported = control.inner.resources.lock();
+        Observations {
+            full_disks: full_disks(state, &reported),
+            oom_kills: oom_kills(state, &reported),
+            silent_controllers: self.silent.lasting(
+                outside(&membership.heard),
+                &known.silent_controllers,
+                SILENCE_TIMEOUT,
+            ),
+            missing_votes: self.without_vote.lasting(learners, &known.missing_votes, VOTE_TIMEOUT),
+        }
+    }
+}
+
+impl Step for Evaluation {
+    async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
+        let store = &control.inner.store;
+        if !state.controllers_support(PROTOCOL_0_3) {
+            return Ok(Next::after(EVALUATION_INTERVAL));
+        }
+        let observations = self.observe(control, &state);
+        if observations != state.alerts.observations {
+            store.propose(&Command::ChangeAlerts { change: AlertChange::Observe(observations) }).await?;
+        }
+        let is_current =
+            |(revision, at): (u64, Instant)| revision == state.revision && at.elapsed() < IDLE_EVALUATION_INTERVAL;
+        if self.evaluator.is_idle() && self.last.is_some_and(is_current) {
+            return Ok(Next::after(EVALUATION_INTERVAL));
+        }
+        let (started, now) = (Instant::now(), store.time());
+        self.last = Some((state.revision, started));
+        let (findings, state) = compute(move || (rules::find(&state, now), state)).await?;
+        let pause = (started.elapsed() * PAUSE_FACTOR).clamp(EVALUATION_INTERVAL, IDLE_EVALUATION_INTERVAL / 4);
+        if let Some(change) = self.evaluator.evaluate(&state, findings, now) {
+            store.propose(&Command::ChangeAlerts { change }).await?;
+        }
+        Ok(Next::after(pause))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Delivery {
+    jobs: Jobs<(String, AlertReceiver)>,
+}
+
+impl Step for Delivery {
+    async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
+        let receivers = state.alerts.receivers.iter().map(|(name, receiver)| (name.clone(), receiver.target.clone()));
+        self.jobs.reconcile(receivers.collect(), |(name, target)| control.clone().deliver(name, target));
+        Ok(Next::on_change(None))
+    }
+
+    async fn job_ended(&mut self) {
+        self.jobs.ended().await;
+    }
+}
+
 impl Control {
+    async fn deliver(self, name: String, target: AlertReceiver) {
+        let sender = Sender::new(target.clone());
+        match target {
+            AlertReceiver::Heartbeat { interval, .. } => {
+                self.send_heartbeats(name, sender, interval.to_duration()).await
+            }
+            AlertReceiver::Webhook { .. } | AlertReceiver::Mail(_) => self.send_notifications(name, sender).await,
+        }
+    }
+
     /// Records a node's report. Only counts while this controller is the leader.
     pub(crate) fn note_resources(&self, report: ResourceReport) {
         self.inner.resources.lock().insert(report.node, report);
@@ -65,88 +183,6 @@ impl Control {
     async fn change_alerts(&self, change: AlertChange) -> bool {
         let result = self.inner.store.propose(&Command::ChangeAlerts { change }).await;
         result.inspect_err(|error| tracing::debug!(%error, "could not commit a change of alerts")).is_ok()
-    }
-
-    fn observe(&self, state: &State, silent_since: &mut BTreeMap<NodeId, Instant>) -> Observations {
-        let heard = self.inner.store.membership().heard;
-        let silent =
-            state.controllers.iter().filter(|(node, one)| state.is_up(**node) && !heard.contains(&one.raft_id));
-        *silent_since =
-            silent.map(|(node, _)| (*node, silent_since.get(node).copied().unwrap_or_else(Instant::now))).collect();
-        let known = &state.alerts.observations.silent_controllers;
-        let silent =
-            silent_since.iter().filter(|(node, since)| known.contains(node) || since.elapsed() >= SILENCE_TIMEOUT);
-        let silent_controllers: BTreeSet<NodeId> = silent.map(|(node, _)| *node).collect();
-        let reported = self.inner.resources.lock();
-        Observations {
-            full_disks: full_disks(state, &reported),
-            oom_kills: oom_kills(state, &reported),
-            silent_controllers,
-        }
-    }
-
-    pub(super) async fn evaluate_alerts(self) {
-        self.inner.resources.lock().clear();
-        let (mut evaluator, mut silent_since) = (Evaluator::default(), BTreeMap::new());
-        let (mut pause, mut last) = (EVALUATION_INTERVAL, None::<(u64, Instant)>);
-        loop {
-            tokio::time::sleep(pause).await;
-            let (state, now) = (self.inner.store.state(), self.inner.store.time());
-            if !state.controllers_support(PROTOCOL_0_3) {
-                continue;
-            }
-            let observations = self.observe(&state, &mut silent_since);
-            if observations != state.alerts.observations {
-                self.change_alerts(AlertChange::Observe(observations)).await;
-            }
-            let is_current =
-                |(revision, at): (u64, Instant)| revision == state.revision && at.elapsed() < IDLE_EVALUATION_INTERVAL;
-            if evaluator.is_idle() && last.is_some_and(is_current) {
-                continue;
-            }
-            let (started, alerts) = (Instant::now(), Arc::clone(&state.alerts));
-            last = Some((state.revision, started));
-            let findings = tokio::task::spawn_blocking(move || rules::find(&state, now)).await;
-            pause = (started.elapsed() * PAUSE_FACTOR).clamp(EVALUATION_INTERVAL, IDLE_EVALUATION_INTERVAL / 4);
-            let Ok(findings) = findings.inspect_err(|error| {
-                tracing::error!(error = stack_api::error::full_text(&error), "the alert rules failed")
-            }) else {
-                continue;
-            };
-            if let Some(change) = evaluator.evaluate(&alerts, findings, now) {
-                self.change_alerts(change).await;
-            }
-        }
-    }
-
-    pub(super) async fn deliver_alerts(self) {
-        let (mut states, mut tasks) = (self.inner.store.watch(), JoinSet::new());
-        let mut running: BTreeMap<String, (AlertReceiver, AbortHandle)> = BTreeMap::new();
-        loop {
-            let alerts = Arc::clone(&states.borrow_and_update().alerts);
-            let is_outdated = |name: &String, (target, _): &mut (AlertReceiver, AbortHandle)| {
-                alerts.receivers.get(name).is_none_or(|receiver| receiver.target != *target)
-            };
-            running.extract_if(.., is_outdated).for_each(|(_, (_, task))| task.abort());
-            while tasks.try_join_next().is_some() {}
-            for (name, receiver) in &alerts.receivers {
-                running.entry(name.clone()).or_insert_with(|| {
-                    let (control, name, sender) = (self.clone(), name.clone(), Sender::new(receiver.target.clone()));
-                    let task = match receiver.target {
-                        AlertReceiver::Heartbeat { interval, .. } => {
-                            tasks.spawn(control.send_heartbeats(name, sender, interval.to_duration()))
-                        }
-                        AlertReceiver::Webhook { .. } | AlertReceiver::Mail(_) => {
-                            tasks.spawn(control.send_notifications(name, sender))
-                        }
-                    };
-                    (receiver.target.clone(), task)
-                });
-            }
-            if states.wait_for(|state| !Arc::ptr_eq(&state.alerts, &alerts)).await.is_err() {
-                return;
-            }
-        }
     }
 
     /// The state with all entries of the previous leader, unless this controller has lost its quorum.
@@ -166,14 +202,17 @@ impl Control {
             let Some(up_to) = batch.last().map(|last| last.id) else { continue };
             let message = Message::new(cluster_id(&state), &state.alerts.settings, batch);
             drop(state);
-            let error = sender.send(&message).await.err().map(|error| error.to_string());
-            let pause = if error.is_some() {
-                backoff.next_delay()
+            let error = sender.send(&message).await.err();
+            let pause = if let Some(Retry::After(requested)) = error.as_ref().map(|error| error.retry) {
+                backoff.next_delay().max(requested)
             } else {
                 backoff.reset();
+                self.record_delivery(&name, up_to, None).await;
                 MESSAGE_INTERVAL
             };
-            self.record_delivery(&name, up_to, error).await;
+            if let Some(error) = error {
+                self.record_delivery(&name, up_to, Some(error.to_string())).await;
+            }
             tokio::time::sleep(pause).await;
         }
     }
@@ -185,7 +224,10 @@ impl Control {
             ticks.tick().await;
             let Some(state) = self.confirmed_state().await else { continue };
             let result = sender.send(&Message::test(cluster_id(&state), &state.alerts.settings)).await;
-            self.record_delivery(&name, 0, result.err().map(|error| error.to_string())).await;
+            self.record_delivery(&name, 0, result.as_ref().err().map(ToString::to_string)).await;
+            if let Err(Retry::After(requested)) = result.map_err(|error| error.retry) {
+                tokio::time::sleep(requested).await;
+            }
         }
     }
 

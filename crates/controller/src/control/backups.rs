@@ -1,26 +1,34 @@
 //! Scheduled volume backups. The leader triggers each one on the volume's host, and the last result is recorded in the
-//! state. A missed backup runs late rather than being skipped.
+//! state. A backup stays due until it has succeeded.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use stack_api::volumes::SaveVolumeRequest;
 use stack_api::{ErrorBody, ErrorCode, routes};
+use stack_faults::Backoff;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_model::schedule::Schedule;
 use stack_model::spec::BackupSpec;
 use stack_model::{Contents, Timestamp};
 use stack_planner::volumes::backups::{Scheduled, credentials, scheduled};
+use stack_planner::volumes::copies::current_nodes;
 use stack_planner::volumes::moves::{LastBackup, VolumeChange};
 use stack_planner::{Command, State};
-use tokio::task::{AbortHandle, JoinSet};
 
 use super::Control;
+use super::driver::{Next, Pass, Step};
+use super::jobs::Jobs;
 
 /// The delay before a failed backup is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
-/// The maximum number of attempts.
+/// The number of attempts before a failure is recorded.
 const ATTEMPTS: u32 = 3;
+/// For the attempts after that. Each may run hooks and pause the containers.
+const LATE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(3600));
+/// Schedules rarely change.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum interval between schedule checks, because the clock can be changed.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -38,42 +46,62 @@ fn due(state: &State, now: Timestamp) -> (Vec<(String, Timestamp)>, Option<Times
     (found, next)
 }
 
-impl Control {
-    /// Runs due backups, at most one per volume at a time.
-    pub(super) async fn back_up_volumes(self) {
-        let mut states = self.inner.store.watch();
-        let mut running: JoinSet<()> = JoinSet::new();
-        let mut busy: BTreeMap<String, AbortHandle> = BTreeMap::new();
-        loop {
-            let state = std::sync::Arc::clone(&states.borrow_and_update());
-            let now = self.inner.store.time();
-            let (found, next) =
-                if state.controllers_support(PROTOCOL_0_2) { due(&state, now) } else { (Vec::new(), None) };
-            busy.retain(|_volume, task| !task.is_finished());
-            for (volume, due) in found {
-                busy.entry(volume.clone()).or_insert_with(|| running.spawn(self.clone().back_up(volume, due)));
-            }
-            let wait = next.map_or(MAX_CHECK_INTERVAL, |next| next.since(now).to_duration().min(MAX_CHECK_INTERVAL));
-            tokio::select! {
-                // Schedules rarely change, so do not recheck on every state change.
-                () = tokio::time::sleep(wait.max(Duration::from_millis(200))) => {}
-                changed = async {
-                    tokio::time::sleep(Duration::from_secs(5)).await;
-                    states.changed().await
-                } => if changed.is_err() { return },
-                Some(_) = running.join_next() => {}
-            }
+/// Pure. The volumes whose last scheduled backup has failed and whose hosts are up, each with the time of the failed one.
+fn failed(state: &State, now: Timestamp) -> BTreeMap<String, Timestamp> {
+    let failed = scheduled(state).filter_map(|Scheduled { name, home, stack, spec }| {
+        let last = home.backup.as_ref().filter(|last| last.problem.is_some())?;
+        let is_owed =
+            spec.schedule.parse::<Schedule>().ok()?.last(now)? > last.last_success().unwrap_or(stack.created_at);
+        (is_owed && current_nodes(state, name).iter().all(|node| state.is_up(*node)))
+            .then(|| (name.to_owned(), last.due))
+    });
+    failed.collect()
+}
+
+/// Runs due backups, at most one per volume at a time.
+#[derive(Default)]
+pub(super) struct Backups {
+    jobs: Jobs<String>,
+    /// The next attempt for each of [`failed`].
+    retries: BTreeMap<String, (Instant, Backoff)>,
+}
+
+impl Step for Backups {
+    async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
+        let now = control.inner.store.time();
+        let (found, next) = if state.controllers_support(PROTOCOL_0_2) { due(&state, now) } else { (Vec::new(), None) };
+        for (volume, due) in found {
+            self.jobs.start(volume, |volume| control.clone().back_up(volume, due, ATTEMPTS));
         }
+        let mut wait = next.map_or(MAX_CHECK_INTERVAL, |next| next.since(now).to_duration().min(MAX_CHECK_INTERVAL));
+        let (failed, instant) = (failed(&state, now), Instant::now());
+        self.retries.retain(|volume, _| failed.contains_key(volume));
+        for (volume, due) in failed {
+            let (at, backoff) =
+                self.retries.entry(volume.clone()).or_insert_with(|| (instant + LATE_BACKOFF.delay(0), LATE_BACKOFF));
+            if *at <= instant {
+                *at = instant + backoff.next_delay();
+                self.jobs.start(volume, |volume| control.clone().back_up(volume, due, 1));
+            }
+            wait = wait.min(at.duration_since(instant));
+        }
+        Ok(Next { earliest: MIN_CHECK_INTERVAL, latest: Some(wait.max(Duration::from_millis(200))) })
     }
 
+    async fn job_ended(&mut self) {
+        self.jobs.ended().await;
+    }
+}
+
+impl Control {
     /// Runs a backup, and returns once the state has recorded its result.
-    async fn back_up(self, volume: String, due: Timestamp) {
+    async fn back_up(self, volume: String, due: Timestamp, attempts: u32) {
         let mut problem = None;
-        for attempt in 1..=ATTEMPTS {
+        for attempt in 1..=attempts {
             problem = self.save(&volume, due).await.err();
             let Some(problem) = &problem else { break };
             tracing::error!(volume, attempt, problem = problem.message, "a volume backup failed");
-            if attempt == ATTEMPTS || problem.code == ErrorCode::Unprocessable {
+            if attempt == attempts || problem.code == ErrorCode::Unprocessable {
                 break;
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -114,10 +142,7 @@ impl Control {
         let error = |message: String| ErrorBody::new(ErrorCode::Conflict, message);
         let no_data = || error(format!("no host has the data of volume `{volume}`"));
         let found = scheduled(&state).find(|found| found.name == volume).ok_or_else(no_data)?;
-        let hosts: Vec<_> = stack_planner::volumes::copies::current_nodes(&state, volume)
-            .iter()
-            .filter_map(|node| state.nodes.get(node))
-            .collect();
+        let hosts: Vec<_> = current_nodes(&state, volume).iter().filter_map(|node| state.nodes.get(node)).collect();
         if hosts.is_empty() {
             return Err(no_data());
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rand::Rng as _;
 use stack_api::ingress::{ProxyRequest, ProxyStatus};
@@ -15,9 +15,10 @@ use stack_planner::ingress::AcmeAccount;
 use stack_planner::ingress::certificates::{
     CertificateChange, CertificateRecord, Issued, Issuer, Order, Work, schedule,
 };
-use stack_planner::{Command, Rejected};
-use tokio::task::{AbortHandle, JoinSet};
+use stack_planner::{Command, Rejected, State};
 
+use super::driver::{Next, Pass, Step};
+use super::jobs::Jobs;
 use super::{Control, RETRY, proxies};
 use crate::store::{ProposeError, Store};
 
@@ -53,54 +54,53 @@ impl<E: Into<AcmeError>> From<E> for JobError {
     }
 }
 
-impl Control {
-    pub(super) async fn keep_certificates(self) {
-        let store = &self.inner.store;
-        let mut states = store.watch();
-        let mut jobs: JoinSet<Option<(String, Timestamp)>> = JoinSet::new();
-        let mut busy: BTreeMap<(Issuer, String), AbortHandle> = BTreeMap::new();
-        let mut next_ari_checks: BTreeMap<String, Timestamp> = BTreeMap::new();
-        loop {
-            // A new leader may not have applied the last steps of its predecessor yet.
-            if !store.state().ingress.services.is_empty() && store.read_barrier().await.is_err() {
-                tokio::time::sleep(RETRY).await;
-                continue;
-            }
-            busy.retain(|_, job| !job.is_finished());
-            let (state, now) = (store.state(), store.time());
-            next_ari_checks.retain(|host, _| state.ingress.acme.contains_key(host));
-            let mut wait = MAX_CHECK_INTERVAL;
-            for ((issuer, host), (work, due)) in schedule(&state.ingress) {
-                let record = state.ingress.records(issuer).get(host);
-                let has_ari = issuer == Issuer::Acme
-                    && work != Work::Forget
-                    && record.is_some_and(|record| record.issued.is_some());
-                let at = if has_ari { due.min(next_ari_checks.get(host).copied().unwrap_or_default()) } else { due };
-                let key = (issuer, host.to_owned());
-                if at > now {
-                    wait = wait.min(at.since(now).to_duration());
-                } else if busy.len() < MAX_CONCURRENT_JOBS && !busy.contains_key(&key) {
-                    let job = Job {
-                        store: store.clone(),
-                        issuer,
-                        host: host.to_owned(),
-                        record: record.cloned().unwrap_or_default(),
-                    };
-                    if due > now {
-                        // Also covers a check that has finished, but whose result is not collected yet.
-                        next_ari_checks.insert(host.to_owned(), now + MIN_ARI_INTERVAL.into());
-                    }
-                    busy.insert(key, jobs.spawn(job.run((due <= now).then_some(work))));
-                }
-            }
-            let generation = state.ingress.generation;
-            drop(state);
-            tokio::select! {
-                is_closed = async { states.wait_for(|state| state.ingress.generation != generation).await.is_err() } => if is_closed { return },
-                () = tokio::time::sleep(wait) => {}
-                Some(ended) = jobs.join_next() => next_ari_checks.extend(ended.ok().flatten()),
+#[derive(Default)]
+pub(super) struct Certificates {
+    jobs: Jobs<(Issuer, String), Option<(String, Timestamp)>>,
+    next_ari_checks: BTreeMap<String, Timestamp>,
+    /// The generation of the ingress at the last pass, and until when that leaves nothing to do.
+    idle: Option<(u64, Instant)>,
+}
+
+impl Step for Certificates {
+    async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
+        let (Self { jobs, next_ari_checks, idle }, store) = (self, &control.inner.store);
+        let unchanged = idle.filter(|(generation, _)| *generation == state.ingress.generation);
+        if let Some(left) = unchanged.and_then(|(_, until)| until.checked_duration_since(Instant::now())) {
+            return Ok(Next::on_change(Some(left)));
+        }
+        // A new leader may not have applied the last steps of its predecessor yet.
+        if !state.ingress.services.is_empty() {
+            store.read_barrier().await?;
+        }
+        let (state, now) = (store.state(), store.time());
+        next_ari_checks.retain(|host, _| state.ingress.acme.contains_key(host));
+        let mut wait = MAX_CHECK_INTERVAL;
+        for ((issuer, host), (work, due)) in schedule(&state.ingress) {
+            let record = state.ingress.records(issuer).get(host);
+            let has_ari =
+                issuer == Issuer::Acme && work != Work::Forget && record.is_some_and(|record| record.issued.is_some());
+            let at = if has_ari { due.min(next_ari_checks.get(host).copied().unwrap_or_default()) } else { due };
+            let key = (issuer, host.to_owned());
+            if at > now {
+                wait = wait.min(at.since(now).to_duration());
+            } else if jobs.len() < MAX_CONCURRENT_JOBS {
+                let job = Job {
+                    store: store.clone(),
+                    issuer,
+                    host: host.to_owned(),
+                    record: record.cloned().unwrap_or_default(),
+                };
+                jobs.start(key, |_| job.run((due <= now).then_some(work)));
             }
         }
+        *idle = Some((state.ingress.generation, Instant::now() + wait));
+        Ok(Next::on_change(Some(wait)))
+    }
+
+    async fn job_ended(&mut self) {
+        self.next_ari_checks.extend(self.jobs.ended().await);
+        self.idle = None;
     }
 }
 

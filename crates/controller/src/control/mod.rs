@@ -4,12 +4,17 @@
 pub(crate) mod alerts;
 mod backups;
 mod certificates;
+pub(crate) mod driver;
 mod event_files;
 pub(crate) mod events;
+mod images;
 pub mod incarnations;
+mod jobs;
 pub mod liveness;
+mod members;
 mod moves;
 mod pace;
+mod planning;
 pub(crate) mod proxies;
 pub mod sources;
 mod standby;
@@ -17,36 +22,27 @@ pub(crate) mod wakeups;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use rand::Rng as _;
 use stack_api::alerts::ResourceReport;
 use stack_api::session::Life;
-use stack_model::node::PROTOCOL_0_2;
-use stack_model::{Digest, NodeId, Readiness, Report, Timestamp};
-use stack_planner::access::{AccessChange, ca};
-use stack_planner::{Applied, Command, Ids, Planner};
+use stack_model::{NodeId, Report};
+use stack_planner::{Applied, Command};
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::driver::{Health, NamedStep};
 pub use self::event_files::EVENTS_DIRECTORY;
 use self::events::Recent;
 use self::incarnations::{ClonedHost, Incarnations};
-use self::liveness::Liveness;
 use self::pace::Pace;
 use self::sources::Sources;
 use self::wakeups::Wakeups;
-use crate::log_throttle::{LogDecision, LogThrottle};
 use crate::metrics::Metrics;
 use crate::store::{MAX_COMMAND, ProposeError, Store};
 
-/// How long a rejoining host may be silent after a restore.
-const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The liveness check interval.
-const TICK: Duration = Duration::from_millis(100);
 /// The delay before a failed proposal is retried.
 const RETRY: Duration = Duration::from_millis(200);
 /// The maximum number of node reports in one proposal.
@@ -54,22 +50,9 @@ const MAX_REPORTS: usize = 512;
 /// The approximate maximum size of the reports in one proposal, in bytes. A few large reports could otherwise exceed
 /// the log entry limit.
 const REPORT_BYTES: usize = MAX_COMMAND / 4;
-/// The maximum number of plan changes in one proposal. They are applied in order, and the rest is replanned from the
-/// result.
-const MAX_CHANGES: usize = 5_000;
-
-/// The interval for checking image copies while a host is down or a copy is incomplete.
-const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// After this time plus the transfer time at the minimum rate, an extra host is chosen for a copy.
-const COPY_TIMEOUT: Duration = Duration::from_secs(10);
-const MIN_COPY_BYTES_PER_SECOND: u64 = 10 << 20;
-
-/// The interval for pruning old images.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
-/// How long untagged images are kept, in milliseconds: one week.
-const UNTAGGED_RETENTION: u64 = 7 * 24 * 3600 * 1000;
 
 type Responder = oneshot::Sender<Result<Applied, ProposeError>>;
+pub(crate) type Reports = mpsc::Receiver<(Report, Responder)>;
 
 struct Inner {
     store: Store,
@@ -86,6 +69,8 @@ struct Inner {
     /// Recent events. Every controller records them, not only the leader.
     recent: Arc<Recent>,
     wakeups: Wakeups,
+    step_names: OnceLock<Vec<&'static str>>,
+    health: Mutex<BTreeMap<&'static str, Health>>,
 }
 
 /// The handlers' interface to the leader's tasks. Cheap to clone.
@@ -101,13 +86,7 @@ impl std::fmt::Debug for Control {
 }
 
 impl Control {
-    /// Runs the leader's tasks whenever this controller is the leader, until it is stopped.
-    pub(crate) fn start(
-        store: Store,
-        directory: &std::path::Path,
-        metrics: Arc<Metrics>,
-        stop: CancellationToken,
-    ) -> (Self, tokio::task::JoinHandle<()>) {
+    pub(crate) fn new(store: Store, directory: &std::path::Path, metrics: Arc<Metrics>) -> (Self, Reports) {
         let (reports, receiver) = mpsc::channel(1024);
         let incarnations = Mutex::new(Incarnations::new(store.tuning().node_timeout));
         let inner = Arc::new(Inner {
@@ -120,20 +99,31 @@ impl Control {
             resources: Mutex::default(),
             recent: Arc::new(Recent::open(directory.join(EVENTS_DIRECTORY))),
             wakeups: Wakeups::default(),
+            step_names: OnceLock::new(),
+            health: Mutex::default(),
         });
-        let control = Self { inner };
-        let followed = control.clone();
-        let task = tokio::spawn(async move {
+        (Self { inner }, receiver)
+    }
+
+    /// Runs the leader's steps and `extra` whenever this controller is the leader, until it is stopped.
+    pub(crate) fn start(
+        &self,
+        receiver: Reports,
+        extra: NamedStep,
+        stop: CancellationToken,
+    ) -> tokio::task::JoinHandle<()> {
+        let (followed, steps) = (self.clone(), [steps(), vec![extra]].concat());
+        self.inner.step_names.get_or_init(|| steps.iter().map(|step| step.name).collect());
+        tokio::spawn(async move {
             tokio::select! {
-                () = followed.clone().follow_leadership(receiver, stop) => {}
+                () = followed.clone().follow_leadership(steps, receiver, stop) => {}
                 () = followed.inner.recent.follow(&followed.inner.store) => {}
                 () = followed.inner.recent.maintain(&followed.inner.store) => {}
                 () = followed.inner.wakeups.follow(&followed.inner.store) => {}
             }
             followed.inner.wakeups.close();
             let _ = tokio::task::spawn_blocking(move || followed.inner.recent.save()).await;
-        });
-        (control, task)
+        })
     }
 
     pub(crate) fn recent(&self) -> Arc<Recent> {
@@ -173,27 +163,15 @@ impl Control {
         receiver.await.unwrap_or(Err(ProposeError::NoLeader))
     }
 
-    async fn follow_leadership(self, mut reports: mpsc::Receiver<(Report, Responder)>, stop: CancellationToken) {
+    async fn follow_leadership(self, steps: Vec<NamedStep>, mut reports: Reports, stop: CancellationToken) {
         loop {
             let leads = self.inner.store.is_leader();
             self.inner.wakeups.wake_all();
             // Dropping the set at the end of the iteration aborts all leader-only tasks.
-            let mut tasks = JoinSet::new();
-            if leads {
+            let _tasks = leads.then(|| {
                 tracing::info!("this controller is the leader");
-                tasks.spawn(self.clone().plan_forever());
-                tasks.spawn(self.clone().watch_liveness());
-                tasks.spawn(self.clone().keep_membership());
-                tasks.spawn(self.clone().keep_copies());
-                tasks.spawn(self.clone().prune_images());
-                tasks.spawn(self.clone().move_volumes());
-                tasks.spawn(self.clone().keep_standbys());
-                tasks.spawn(self.clone().back_up_volumes());
-                tasks.spawn(self.clone().keep_certificates());
-                tasks.spawn(self.clone().finish_ca_rotations());
-                tasks.spawn(self.clone().evaluate_alerts());
-                tasks.spawn(self.clone().deliver_alerts());
-            }
+                self.spawn_steps(&steps)
+            });
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = self.inner.store.leadership_change(leads) => {
@@ -211,7 +189,8 @@ impl Control {
 
     /// Proposes the waiting reports as one command: at once, or under load after a short time. On a follower, rejects them
     /// instead.
-    async fn take_reports(&self, leads: bool, reports: &mut mpsc::Receiver<(Report, Responder)>) {
+    async fn take_reports(&self, leads: bool, reports: &mut Reports) {
+        let mut log = crate::log_throttle::LogThrottle::default();
         let mut pace = Pace::new(self.inner.store.tuning().report_delay);
         while let Some((first, response)) = reports.recv().await {
             if !leads {
@@ -241,7 +220,10 @@ impl Control {
             let mut result = Ok(Applied { revision: state.revision, changed: false, skipped: 0 });
             for reports in batches(changed_reports, REPORT_BYTES) {
                 result = self.inner.store.propose(&Command::Report { reports }).await;
-                if result.is_err() {
+                if let Err(error) = &result {
+                    if log.failed(Instant::now()).is_some() {
+                        tracing::warn!(error = stack_faults::full_text(error), "could not commit reports");
+                    }
                     break;
                 }
             }
@@ -249,238 +231,36 @@ impl Control {
                 let copy = match &result {
                     Ok(applied) => Ok(*applied),
                     Err(ProposeError::Rejected(rejected)) => Err(ProposeError::Rejected(rejected.clone())),
-                    Err(error) => {
-                        tracing::debug!(%error, "could not commit reports");
-                        Err(ProposeError::NoLeader)
-                    }
+                    // The node sends its report again.
+                    Err(_) => Err(ProposeError::NoLeader),
                 };
                 let _ = response.send(copy);
             }
         }
     }
 
-    /// The planning loop. It plans after every state change, timer or failed attempt.
-    async fn plan_forever(self) {
-        let mut states = self.inner.store.watch();
-        let mut problem = LogThrottle::default();
-        let mut cache = Planner::default();
-        loop {
-            let state = Arc::clone(&states.borrow_and_update());
-            // After a panic its indexes may be inconsistent, so an empty one is left behind.
-            let mut planner = std::mem::take(&mut cache);
-            let started = Instant::now();
-            let at = self.inner.store.time();
-            let planned = tokio::task::spawn_blocking(move || {
-                let mut random = rand::rng();
-                let mut draw = || random.random();
-                (planner.plan(&state, at, &mut Ids(&mut draw), MAX_CHANGES), planner)
-            })
-            .await;
-            self.inner.metrics.plan_seconds.observe(started.elapsed().as_secs_f64());
-            let plan = match planned {
-                Ok((plan, planner)) => {
-                    cache = planner;
-                    plan
-                }
-                Err(error) => {
-                    tracing::error!(
-                        error = stack_api::error::full_text(&error),
-                        "the planner failed; retrying when the state changes"
-                    );
-                    if states.changed().await.is_err() {
-                        return;
-                    }
-                    continue;
-                }
-            };
-            let wake_at = plan.wake_at;
-            let mut wait = wake_at.map(|wake_at| wake_at.since(at).to_duration().max(Duration::from_millis(1)));
-            if !plan.is_empty() {
-                let changes = plan.changes.len() as u64;
-                let (starts, stops) = plan.starts_and_stops();
-                let result = self.inner.store.propose(&Command::Commit { plan }).await;
-                log_failures(&mut problem, result.as_ref().err(), "could not commit a plan");
-                match result {
-                    Ok(applied) => {
-                        self.inner.metrics.changes.inc_by(changes.saturating_sub(u64::from(applied.skipped)));
-                        tracing::info!(changes, starts, stops, skipped = applied.skipped, "committed a plan");
-                        if applied.changed {
-                            // The commit may enable further changes, so plan again immediately.
-                            continue;
-                        }
-                        tracing::debug!("the plan was stale; no changes were applied");
-                        wait = Some(RETRY);
-                    }
-                    Err(_told) => wait = Some(RETRY),
-                }
-            }
-            tokio::select! {
-                changed = states.changed() => if changed.is_err() { return },
-                () = sleep_or_never(wait) => {}
-            }
-        }
-    }
-
-    async fn watch_liveness(self) {
-        let tuning = self.inner.store.tuning();
-        let ticks = |span: Duration| u64::try_from(span.as_millis() / TICK.as_millis()).unwrap_or(u64::MAX);
-        let mut problem = LogThrottle::default();
-        let mut liveness =
-            Liveness::new(ticks(tuning.node_timeout), ticks(tuning.leader_grace.max(tuning.node_timeout)));
-        // Discard heartbeats from before this controller became leader.
-        self.take_heard();
-        let mut interval = tokio::time::interval(TICK);
-        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            interval.tick().await;
-            liveness.heard(self.take_heard());
-            if !self.inner.store.is_in_touch() {
-                liveness.restart_grace();
-            }
-            let state = self.inner.store.state();
-            let mut nodes = liveness.tick(state.nodes.values().map(|node| (node.id, node.readiness)));
-            let now = self.inner.store.time();
-            nodes.retain(|node, readiness| {
-                *readiness == Readiness::Ready
-                    || !liveness::may_be_rejoining(&state, *node, now)
-                    || liveness.is_lost(*node, ticks(REJOIN_TIMEOUT))
-            });
-            if nodes.is_empty() {
-                continue;
-            }
-            let result = self.inner.store.propose(&Command::SetReadiness { nodes: nodes.clone() }).await;
-            log_failures(&mut problem, result.as_ref().err(), "could not commit readiness changes");
-            if result.is_ok() {
-                for (id, readiness) in &nodes {
-                    let name = state.nodes.get(id).map_or("", |node| node.name.as_str());
-                    tracing::info!(node = %id, name, ?readiness, "a node's readiness has changed");
-                }
-            }
-        }
-    }
-
-    /// Retires the previous CA once all hosts that are up have a certificate of the new one.
-    async fn finish_ca_rotations(self) {
-        let mut states = self.inner.store.watch();
-        let mut problem = LogThrottle::default();
-        while let Ok(number) =
-            states.wait_for(|state| ca::can_finish(state)).await.map(|state| state.access.ca.rotations)
-        {
-            let result = self
-                .inner
-                .store
-                .propose(&Command::ChangeAccess { change: AccessChange::FinishCaRotation { number } })
-                .await;
-            log_failures(&mut problem, result.as_ref().err(), "could not finish the rotation of the CA");
-            match result {
-                Ok(_) => tracing::info!(number, "the rotation of the CA is complete"),
-                Err(_) => tokio::time::sleep(TICK).await,
-            }
-        }
-    }
-
-    fn take_heard(&self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut *self.inner.heard.lock())
-    }
-
-    /// Chooses hosts for copies of the cluster's images.
-    async fn keep_copies(self) {
-        let copies = self.inner.store.tuning().image_copies;
-        let mut states = self.inner.store.watch();
-        let mut problem = LogThrottle::default();
-        // Skip unchanged inputs: most state changes affect neither images nor hosts.
-        let mut seen = None;
-        let mut begun: BTreeMap<(Digest, NodeId), Instant> = BTreeMap::new();
-        loop {
-            let state = Arc::clone(&states.borrow_and_update());
-            let hosts: Vec<_> = state.nodes.values().map(|node| (node.id, node.readiness, node.availability)).collect();
-            let is_restarting = hosts.iter().any(|(_, readiness, _)| *readiness == Readiness::Down);
-            let look = (state.images.clone(), hosts, state.reconciliation.clone());
-            let is_due = is_restarting || !begun.is_empty() || seen.as_ref() != Some(&look);
-            if is_due && state.controllers_support(PROTOCOL_0_2) {
-                let deadline = |(copy, bytes): (_, u64)| {
-                    let timeout = COPY_TIMEOUT + Duration::from_secs(bytes / MIN_COPY_BYTES_PER_SECOND);
-                    let deadline = begun.get(&copy).copied().unwrap_or_else(|| Instant::now() + timeout);
-                    (copy, deadline)
-                };
-                begun = stack_planner::images::unfinished(&state).map(deadline).collect();
-                let stalled = begun.iter().filter(|(_, deadline)| **deadline <= Instant::now());
-                let stalled = stalled.map(|(copy, _)| copy.clone()).collect();
-                let copies = stack_planner::images::place(&state, copies, &stalled, self.inner.store.time());
-                if !copies.is_empty() {
-                    let result = self.inner.store.propose(&Command::PlaceCopies { copies }).await;
-                    log_failures(&mut problem, result.as_ref().err(), "could not assign image replicas to nodes");
-                    if result.is_err() {
-                        tokio::time::sleep(RETRY).await;
-                    }
-                    continue;
-                }
-                seen = Some(look);
-            }
-            tokio::select! {
-                changed = states.changed() => if changed.is_err() { return },
-                () = sleep_or_never((is_restarting || !begun.is_empty()).then_some(COPY_CHECK_INTERVAL)) => {}
-            }
-        }
-    }
-
-    /// Removes old untagged cluster images that no service needs.
-    async fn prune_images(self) {
-        loop {
-            tokio::time::sleep(PRUNE_INTERVAL).await;
-            let state = self.inner.store.state();
-            if state.images.repositories.is_empty() || !state.controllers_support(PROTOCOL_0_2) {
-                continue;
-            }
-            let before = Timestamp(self.inner.store.time().0.saturating_sub(UNTAGGED_RETENTION));
-            if let Err(error) = self.inner.store.propose(&Command::PruneImages { before, all: false }).await {
-                tracing::debug!(%error, "could not prune old images");
-            }
-        }
-    }
-
-    async fn keep_membership(self) {
-        let mut states = self.inner.store.watch();
-        loop {
-            states.borrow_and_update();
-            let rejected = match self.inner.store.reconcile_membership().await {
-                Ok(true) => continue,
-                Ok(false) => false,
-                Err(error) => {
-                    tracing::debug!(error, "could not change the Raft membership");
-                    true
-                }
-            };
-            // Poll, because a new leader becomes ready and learners catch up without any state change.
-            let membership = self.inner.store.membership();
-            let settled = !rejected && membership.members.len() == membership.voters.len();
-            tokio::select! {
-                changed = states.changed() => if changed.is_err() { return },
-                () = sleep_or_never((!settled).then_some(RETRY)) => {}
-            }
-        }
+    /// The names of the leader's steps.
+    pub(crate) fn step_names(&self) -> &[&'static str] {
+        self.inner.step_names.get().map_or(&[], Vec::as_slice)
     }
 }
 
-/// Logs failing proposals when they start failing, once a minute, and when they recover.
-fn log_failures(problem: &mut LogThrottle, error: Option<&ProposeError>, what: &str) {
-    let now = Instant::now();
-    let telling = if error.is_some() { problem.failed(now) } else { problem.worked(now) };
-    match telling {
-        Some(LogDecision::Begins | LogDecision::Lasts { .. }) => {
-            let error = error.map(|error| stack_api::error::full_text(error)).unwrap_or_default();
-            tracing::warn!(error, "{what}");
-        }
-        Some(LogDecision::Ends { span, .. }) => tracing::info!(seconds = span.as_secs(), "resolved: {what}"),
-        None => {}
-    }
-}
-
-async fn sleep_or_never(span: Option<Duration>) {
-    match span {
-        Some(span) => tokio::time::sleep(span).await,
-        None => std::future::pending().await,
-    }
+fn steps() -> Vec<NamedStep> {
+    vec![
+        NamedStep::new("planning", |_| planning::Planning::default()),
+        NamedStep::new("liveness", members::Heartbeats::new),
+        NamedStep::new("membership", |_| members::Voters),
+        NamedStep::new("ca-rotation", |_| members::CaRotation),
+        NamedStep::new("image-copies", |_| images::Copies::default()),
+        NamedStep::new("image-pruning", |_| images::Pruning(Instant::now())),
+        NamedStep::new("volume-moves", |_| moves::Moves::default()),
+        NamedStep::new("standby-copies", |_| standby::Standbys::default()),
+        NamedStep::new("backups", |_| backups::Backups::default()),
+        NamedStep::new("certificates", |_| certificates::Certificates::default()),
+        NamedStep::new("route-probes", |_| proxies::RouteProbes),
+        NamedStep::new("alert-rules", alerts::Evaluation::new),
+        NamedStep::new("alert-delivery", |_| alerts::Delivery::default()),
+    ]
 }
 
 /// Merges reports into one per node. A later task status replaces an earlier one.
@@ -537,7 +317,7 @@ fn batches(reports: Vec<Report>, max_bytes: usize) -> Vec<Vec<Report>> {
 #[cfg(test)]
 mod tests {
     use stack_model::Phase;
-    use stack_model::{TaskId, TaskStatus};
+    use stack_model::{TaskId, TaskStatus, Timestamp};
 
     use super::*;
 

@@ -17,9 +17,10 @@ use stack_planner::volumes::Volume;
 use stack_planner::volumes::moves::{Transfer, VolumeChange, VolumeMove, of_generation};
 use stack_planner::volumes::standby::{self, Group, Promotion};
 use stack_planner::{Command, State};
-use tokio::task::{AbortHandle, JoinSet};
 
 use super::Control;
+use super::driver::{Next, Pass, Step};
+use super::jobs::Jobs;
 use super::standby::Round;
 use crate::mesh::MeshError;
 
@@ -32,35 +33,25 @@ const ATTEMPTS: u32 = 6;
 
 type Named = (String, VolumeStep);
 
-impl Control {
-    /// Runs the steps of all volumes, and cancels those that are no longer needed.
-    pub(super) async fn move_volumes(self) {
-        let mut states = self.inner.store.watch();
-        let mut running: JoinSet<()> = JoinSet::new();
-        let mut begun: Vec<(Named, AbortHandle)> = Vec::new();
-        loop {
-            let state = Arc::clone(&states.borrow_and_update());
-            let desired = if state.controllers_support(PROTOCOL_0_2) { steps(&state) } else { Vec::new() };
-            begun.retain(|(step, task)| {
-                let is_wanted = desired.contains(step);
-                if !is_wanted {
-                    task.abort();
-                }
-                is_wanted && !task.is_finished()
-            });
-            for step in desired {
-                if begun.iter().all(|(other, _)| *other != step) {
-                    let task = running.spawn(self.clone().make(step.clone()));
-                    begun.push((step, task));
-                }
-            }
-            tokio::select! {
-                changed = states.changed() => if changed.is_err() { return },
-                Some(_) = running.join_next() => {}
-            }
-        }
+/// Runs the steps of all volumes, and cancels those that are no longer needed.
+#[derive(Default)]
+pub(super) struct Moves {
+    jobs: Jobs<Named>,
+}
+
+impl Step for Moves {
+    async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
+        let desired = if state.controllers_support(PROTOCOL_0_2) { steps(&state) } else { Vec::new() };
+        self.jobs.reconcile(desired, |step| control.clone().make(step));
+        Ok(Next::on_change(None))
     }
 
+    async fn job_ended(&mut self) {
+        self.jobs.ended().await;
+    }
+}
+
+impl Control {
     /// Retries a step until its result is committed.
     async fn make(self, (name, step): Named) {
         let mut failures = 0;

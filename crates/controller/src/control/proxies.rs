@@ -1,5 +1,7 @@
 //! Queries the proxies of all hosts.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -8,12 +10,16 @@ use serde::de::DeserializeOwned;
 use stack_api::ingress::{ProxyRequest, ProxyStatus, ProxyView};
 use stack_api::routes::{self, Route};
 use stack_model::Readiness;
-use stack_model::node::PROTOCOL_0_3;
-use stack_planner::State;
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
+use stack_planner::alerts::AlertChange;
+use stack_planner::{Command, State};
 
+use super::Control;
+use super::driver::{Next, Pass, Step};
 use crate::store::Store;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The responses of the nodes that are up, sorted by their names.
 pub(crate) async fn ask_all<R: DeserializeOwned>(
@@ -61,4 +67,36 @@ pub(crate) async fn statuses(store: &Store, state: &State, stack: Option<&str>) 
         ProxyView { node_name: node.name.clone(), down: true, status }
     });
     up.chain(down).collect()
+}
+
+/// Probes the backends of services whose requests fail, until they accept connections. Working ones get no connections from this.
+pub(super) struct RouteProbes;
+
+impl Step for RouteProbes {
+    async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
+        let (store, known) = (&control.inner.store, &state.alerts.refusing_upstreams);
+        let failing: BTreeSet<String> = control
+            .inner
+            .resources
+            .lock()
+            .values_mut()
+            .flat_map(|report| std::mem::take(&mut report.failing_services))
+            .collect();
+        let upstreams = state.ingress.routes().map(|(key, _, route)| (key.to_string(), route.upstream(key)));
+        let suspects = upstreams.filter(|(service, upstream)| failing.contains(service) || known.contains(upstream));
+        let suspects: BTreeSet<String> = suspects.map(|(_, upstream)| upstream).collect();
+        let mut refusing = BTreeSet::new();
+        for upstream in suspects {
+            let request = ProxyRequest { preflight: false, probe: Some(upstream.clone()) };
+            let responses = ask_all::<ProxyStatus>(store, &state, routes::HOST_INGRESS, &request).await;
+            let accepts = responses.iter().filter_map(|(_, status)| status.as_ref().ok()?.accepts.get(&upstream));
+            if accepts.max() == Some(&false) {
+                refusing.insert(upstream);
+            }
+        }
+        if refusing != *known && state.controllers_support(PROTOCOL_0_4) {
+            store.propose(&Command::ChangeAlerts { change: AlertChange::RefusingUpstreams(refusing) }).await?;
+        }
+        Ok(Next::after(PROBE_INTERVAL))
+    }
 }

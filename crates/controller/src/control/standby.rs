@@ -12,9 +12,10 @@ use stack_planner::volumes::inventory;
 use stack_planner::volumes::moves::VolumeChange;
 use stack_planner::volumes::standby::{Group, StandbyStep, steps};
 use stack_planner::{Command, State};
-use tokio::task::{AbortHandle, JoinSet};
 
 use super::Control;
+use super::driver::{Next, Pass, Step};
+use super::jobs::Jobs;
 use super::moves::find;
 
 /// Avoids recomputing the steps on every state change.
@@ -44,29 +45,31 @@ fn backoff(failures: u32) -> Duration {
     Backoff::new(MIN_GAP, MAX_BACKOFF).delay(failures)
 }
 
-impl Control {
-    /// Runs the standby steps, and cancels those that are no longer needed.
-    pub(super) async fn keep_standbys(self) {
-        let mut states = self.inner.store.watch();
-        let mut running: JoinSet<()> = JoinSet::new();
-        let mut begun: Vec<(StandbyStep, AbortHandle)> = Vec::new();
-        loop {
-            let state = Arc::clone(&states.borrow_and_update());
-            let desired = steps(&state, self.inner.store.time());
-            begun.extract_if(.., |(step, _)| !desired.contains(step)).for_each(|(_, task)| task.abort());
-            while running.try_join_next().is_some() {}
-            for step in desired {
-                if begun.iter().all(|(other, _)| *other != step) {
-                    begun.push((step.clone(), running.spawn(self.clone().run_standby_step(step))));
-                }
+/// Runs the standby steps, and cancels those that are no longer needed.
+#[derive(Default)]
+pub(super) struct Standbys {
+    jobs: Jobs<StandbyStep>,
+}
+
+impl Step for Standbys {
+    async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
+        self.jobs.reconcile(steps(&state, control.inner.store.time()), |step| {
+            let control = control.clone();
+            async move {
+                control.run_standby_step(step).await;
+                // The step remains desired until its host reports the result.
+                std::future::pending().await
             }
-            tokio::time::sleep(DEBOUNCE).await;
-            if let Ok(Err(_)) = tokio::time::timeout(MAX_IDLE, states.changed()).await {
-                return;
-            }
-        }
+        });
+        Ok(Next { earliest: DEBOUNCE, latest: Some(MAX_IDLE) })
     }
 
+    async fn job_ended(&mut self) {
+        self.jobs.ended().await;
+    }
+}
+
+impl Control {
     async fn run_standby_step(self, step: StandbyStep) {
         match step {
             StandbyStep::Update { group, target } => self.update_standby(&group, target).await,

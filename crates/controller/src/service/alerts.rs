@@ -28,6 +28,8 @@ const MAX_PATH_BYTES: usize = 4096;
 /// A problem without what the caller may not see. All users see the nodes.
 fn visible(context: &Context, mut problem: Problem) -> Option<Problem> {
     let is_of_node = matches!(problem.kind, AlertKind::HostDown | AlertKind::QuorumAtRisk | AlertKind::DiskFull);
+    // The text of an error may name any stack.
+    let is_of_node = is_of_node && !problem.key.starts_with(rules::STEP_KEY);
     problem.consequences.retain(|consequence| context.sees(consequence.stack.as_ref()));
     (is_of_node || context.sees(problem.stack.as_ref())).then(|| problem.truncated())
 }
@@ -77,12 +79,13 @@ fn status_view(context: &Context, state: &State) -> StatusView {
     for (key, service) in state.services.iter().filter(|(key, _)| context.sees(Some(&key.stack))) {
         services += 1;
         if let Some(status) = service_status(state, key).filter(|_| !service.spec.mode.is_job()) {
-            replicas.ready += (status.ready + status.completed).min(status.desired);
+            let completed = if rules::is_server(state, key, service) { 0 } else { status.completed };
+            replicas.ready += (status.ready + completed).min(status.desired);
             replicas.total += status.desired;
         }
     }
-    let tally = |nodes: Vec<&NodeId>| Tally {
-        ready: count(nodes.iter().filter(|node| state.is_up(***node)).count()),
+    let tally = |nodes: Vec<&NodeId>, is_ready: fn(&State, NodeId) -> bool| Tally {
+        ready: count(nodes.iter().filter(|node| is_ready(state, ***node)).count()),
         total: count(nodes.len()),
     };
     StatusView {
@@ -92,8 +95,8 @@ fn status_view(context: &Context, state: &State) -> StatusView {
         problems,
         problem_count,
         releases: releases.take(MAX_RELEASES).collect(),
-        nodes: tally(state.nodes.keys().collect()),
-        controllers: tally(state.controllers.keys().collect()),
+        nodes: tally(state.nodes.keys().collect(), State::is_up),
+        controllers: tally(state.controllers.keys().collect(), rules::is_voting),
         stacks: count(stacks().count()),
         services,
         replicas,

@@ -60,12 +60,33 @@ pub async fn examine(context: &Context) -> Result<ExaminationView, Failure> {
     for (examined, node) in view.nodes.iter_mut().zip(&nodes) {
         examined.findings.extend(doctor_volumes::of_node(&state, node, context.store.time()));
         examined.findings.extend(of_proxies.remove(&node.name).into_iter().flatten());
+        if state.alerts.observations.silent_controllers.contains(&node.id) {
+            let remedy = "free space on its disk if that is full, and see `journalctl -u stackd` there";
+            examined.findings.push(Finding::of(
+                "controller",
+                Verdict::Failure,
+                "its controller does not respond to the leader",
+                remedy,
+            ));
+        }
         if node.id == context.store.node() {
+            examined.findings.extend(of_leader(context.control.step_names(), &state).filter(|_| !is_old));
             examined.findings.extend(of_routes.iter().cloned());
             examined.findings.extend(doctor_volumes::of_cluster(&state, context.store.time()));
         }
     }
     Ok(view)
+}
+
+/// Pure. The last results of the leader's steps. An older leader records none.
+fn of_leader(steps: &[&str], state: &stack_planner::State) -> impl Iterator<Item = Finding> {
+    let failed = &state.alerts.failed_steps;
+    let working: Vec<&str> = steps.iter().copied().filter(|step| !failed.contains_key(*step)).collect();
+    let is_known = !working.is_empty() && state.controllers_support(stack_model::node::PROTOCOL_0_4);
+    let failures = failed.iter().map(|(step, failure)| {
+        Finding::of("leader", Verdict::Failure, format!("step {step}: {failure}"), stack_alerts::rules::STEP_HINT)
+    });
+    failures.chain(is_known.then(|| Finding::fine("leader", format!("these steps work: {}", working.join(", ")))))
 }
 
 /// Pure. Combines the hosts' responses into findings for every node and connection. `all_are_heard` is true if the

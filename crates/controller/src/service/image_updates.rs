@@ -1,6 +1,7 @@
 //! Timed pull policies: the leader looks up the tags of such services, and releases new digests atomically.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use stack_api::routes;
@@ -11,21 +12,31 @@ use stack_planner::release::ReleaseOptions;
 use stack_planner::{Command, Service, Stack, State};
 
 use super::{Actor, Context, Deadline, Failure, ServiceLayer, images};
+use crate::control::Control;
+use crate::control::driver::{NamedStep, Next, Pass, Step};
 
 const TICK: Duration = Duration::from_secs(1);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A failed check is repeated after this time, if the service's own interval is longer.
 const RETRY_INTERVAL: Milliseconds = Milliseconds::from_seconds(900);
 
-/// Checks the images that are due, whenever this controller is the leader. A new leader repeats a check at most once.
-pub(crate) async fn watch(layer: ServiceLayer) {
-    let mut next_checks: BTreeMap<(StackName, String), Timestamp> = BTreeMap::new();
-    loop {
-        tokio::time::sleep(TICK).await;
-        let (state, now) = (layer.store.state(), layer.store.time());
-        if !layer.store.is_leader() || !state.controllers_support(PROTOCOL_0_3) {
-            continue;
+/// Checks the images that are due. A new leader repeats a check at most once.
+struct ImageUpdates {
+    layer: ServiceLayer,
+    next_checks: BTreeMap<(StackName, String), Timestamp>,
+}
+
+pub(crate) fn step(layer: ServiceLayer) -> NamedStep {
+    NamedStep::new("image-updates", move |_| ImageUpdates { layer: layer.clone(), next_checks: BTreeMap::new() })
+}
+
+impl Step for ImageUpdates {
+    async fn pass(&mut self, _: &Control, state: Arc<State>) -> Pass {
+        let Self { layer, next_checks } = self;
+        if !state.controllers_support(PROTOCOL_0_3) {
+            return Ok(Next::after(TICK));
         }
+        let now = layer.store.time();
         next_checks.retain(|_, time| *time > now);
         for ((stack, reference), interval) in due(&state, now) {
             if next_checks.contains_key(&(stack.clone(), reference.clone())) {
@@ -42,6 +53,7 @@ pub(crate) async fn watch(layer: ServiceLayer) {
             let delay = if checked.is_ok() { interval } else { interval.min(RETRY_INTERVAL) };
             next_checks.insert((stack, reference), now + delay);
         }
+        Ok(Next::after(TICK))
     }
 }
 

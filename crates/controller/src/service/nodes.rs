@@ -202,7 +202,12 @@ fn keep_unmovable(
 /// Rejects the removal of a controller that is needed for quorum.
 pub(super) fn keep_quorum(context: &Context, state: &stack_planner::State, node: &Node) -> Result<(), Failure> {
     if let Some(controller) = state.controllers.get(&node.id) {
-        let (_, ready) = context.store.desired_members();
+        let (_, mut ready) = context.store.desired_members();
+        // A full disk stops the controller of a host that still sends heartbeats.
+        for silent in state.alerts.observations.silent_controllers.iter().filter_map(|node| state.controllers.get(node))
+        {
+            ready.remove(&silent.raft_id);
+        }
         if !survives_removal(&context.store.membership(), controller.raft_id, &ready) {
             let message = format!(
                 "without `{}` the controllers would lose quorum, and the cluster could not accept changes",

@@ -133,6 +133,8 @@ fn alert_change(change: &AlertChange) -> Result<(), Failure> {
         AlertChange::Receiver { target: None, .. }
         | AlertChange::EndSilence { .. }
         | AlertChange::Observe(_)
+        | AlertChange::FailedSteps(_)
+        | AlertChange::RefusingUpstreams(_)
         | AlertChange::Evaluate { .. }
         | AlertChange::Delivery { .. } => Ok(()),
     }

@@ -182,7 +182,11 @@ fn describe(state: &State, command: &Command) -> (String, Vec<Object>) {
                 ("alert silence", of_cluster(&format!("{} for {duration}", subject.as_deref().unwrap_or("all"))))
             }
             AlertChange::EndSilence { id } => ("alert unsilence", of_cluster(&id.to_string())),
-            AlertChange::Observe(_) | AlertChange::Evaluate { .. } | AlertChange::Delivery { .. } => ("", Vec::new()),
+            AlertChange::Observe(_)
+            | AlertChange::FailedSteps(_)
+            | AlertChange::RefusingUpstreams(_)
+            | AlertChange::Evaluate { .. }
+            | AlertChange::Delivery { .. } => ("", Vec::new()),
         },
         // Steps of other operations, and those of the cluster itself.
         Command::AdmitOneOff { .. }

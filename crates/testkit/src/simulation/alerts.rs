@@ -1,13 +1,15 @@
 //! Alerts with the real rules. The leader's decisions may be lost or late, like its plans.
 //!
-//! Invariants: the notifications of one cause alternate between firing and resolved, except that an alert may become critical once.
+//! Invariants: the notifications of one cause alternate between firing and resolved, except for a worsening.
 //! In the end each problem has an open alert, each open alert has a problem, and the receiver lacks nothing.
 
 use std::collections::BTreeMap;
 
 use stack_alerts::rules;
-use stack_model::Milliseconds;
-use stack_model::alert::{AlertReceiver, AlertSettings, AlertStatus, ReceiverSecret, Severity, WebhookFormat};
+use stack_model::alert::{
+    AlertKind, AlertReceiver, AlertSettings, AlertStatus, ReceiverSecret, Severity, WebhookFormat,
+};
+use stack_model::{Milliseconds, Timestamp};
 use stack_planner::Command;
 use stack_planner::alerts::AlertChange;
 
@@ -20,7 +22,8 @@ const EVALUATION_INTERVAL: u64 = 1_000;
 #[derive(Debug, Default)]
 pub(super) struct Pager {
     last_id: u64,
-    firing: BTreeMap<String, Severity>,
+    /// With the time of a failed release.
+    firing: BTreeMap<String, (Severity, Option<Timestamp>)>,
     evaluated_at: u64,
 }
 
@@ -62,13 +65,20 @@ impl World {
             let problem = &notification.alert.problem;
             let is_new = match notification.status {
                 AlertStatus::Firing => {
-                    pager.firing.insert(problem.key.clone(), problem.severity) < Some(problem.severity)
+                    let failed_at = problem.since.filter(|_| problem.kind == AlertKind::ReleaseFailed);
+                    let known = pager.firing.insert(problem.key.clone(), (problem.severity, failed_at));
+                    known.is_none_or(|(severity, time)| severity < problem.severity || time < failed_at)
                 }
                 AlertStatus::Resolved => pager.firing.remove(&problem.key).is_some(),
             };
             if !is_new {
                 return Err(format!("the receiver is told twice: {notification:?}"));
             }
+        }
+        // An improvement is not sent.
+        for (key, (severity, _)) in &mut pager.firing {
+            *severity =
+                self.state.alerts.open.get(key).map_or(*severity, |open| open.alert.problem.severity.min(*severity));
         }
         if let Some(up_to) = up_to {
             self.propose_alerts(AlertChange::Delivery { receiver: RECEIVER.to_owned(), up_to, error: None });
@@ -78,7 +88,7 @@ impl World {
             self.propose_alerts(AlertChange::Silence { kind: None, subject: None, duration, comment: None });
         }
         let now = self.leader_clock();
-        if let Some(change) = self.leader.alerts.evaluate(&self.state.alerts, rules::find(&self.state, now), now) {
+        if let Some(change) = self.leader.alerts.evaluate(&self.state, rules::find(&self.state, now), now) {
             self.propose_alerts(change);
         }
         Ok(())
