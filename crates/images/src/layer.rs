@@ -308,11 +308,11 @@ impl LayerStore {
     pub fn discard(&self, diff_id: &Digest) -> Result<(), LayerError> {
         let from = self.layers.join(diff_id.hex());
         self.mounts.end(&from).map_err(LayerError::io("unmount", &from))?;
-        let trash = TempDir::with_prefix_in("layer-", &self.trash)
-            .map_err(LayerError::io("create a temporary directory in", &self.trash))?;
-        match fs::rename(&from, trash.path()) {
+        // A full disk has no room for a temporary directory.
+        let trash = self.trash.join(format!("layer-{:016x}", rand::random::<u64>()));
+        match fs::rename(&from, &trash) {
             Ok(()) => {
-                self.discarded().push(trash.keep());
+                self.discarded().push(trash);
                 crash_point!("layer.discarded");
                 Ok(())
             }

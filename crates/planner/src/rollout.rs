@@ -405,6 +405,7 @@ pub(crate) fn stand<'a>(
             node.availability != Availability::Drain && schedule::matches_constraints(node, &service.spec)
         }) && !affinity::is_violated(state, service, task)
             && !location::is_displaced(state, service, task)
+            && !is_stuck_on_full_disk(state, task)
     };
     let active: Vec<&'a Task> = tasks.iter().copied().filter(|task| task.is_active()).collect();
     let good = |task: &&&'a Task| is_current(service, task) && fits(task) && !is_down(task.node);
@@ -448,6 +449,16 @@ pub(crate) fn stand<'a>(
         // The task exited, and its restart policy does not restart it.
         _ => SlotState::Settled(None),
     }
+}
+
+/// Whether a task fails on a full disk, and has no data there.
+fn is_stuck_on_full_disk(state: &State, task: &Task) -> bool {
+    schedule::is_full(state, task.node)
+        && matches!(task.slot, Slot::Replica(_))
+        && task.status.pid.is_none()
+        && task.status.has_had_failure()
+        && !volumes::has_anonymous(state, task)
+        && !task.spec.with_sidecars().any(|spec| volumes::has_local_data(state, spec))
 }
 
 /// Handles a slot whose new task is held. The predecessor is stopped once the new task is ready to start.

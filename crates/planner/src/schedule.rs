@@ -28,6 +28,7 @@ pub(crate) enum Unschedulable {
     Pending,
     Drained,
     Paused,
+    Full,
     Constraint(String),
     Platform(String),
     Cpu(u64),
@@ -57,6 +58,7 @@ impl Unschedulable {
             Self::Pending => format!("{} not reported since the cluster was restored", verb("has", "have")),
             Self::Drained => format!("{} drained", verb("is", "are")),
             Self::Paused => format!("{} paused", verb("is", "are")),
+            Self::Full => format!("{} a full disk", verb("has", "have")),
             Self::Constraint(constraint) => format!("{} not match `{constraint}`", verb("does", "do")),
             Self::Platform(platform) => format!("{} the unsupported platform {platform}", verb("has", "have")),
             Self::Cpu(millis) => format!("{} {} free CPUs", verb("lacks", "lack"), Cpus(*millis)),
@@ -170,6 +172,8 @@ pub(crate) struct TaskRequest<'a> {
     pub(crate) instead_of: Option<&'a Task>,
     /// See [`crate::command::NewTask::resumes`].
     pub(crate) resumes: bool,
+    /// The slot can run nowhere else, and has no working task to lose.
+    pub(crate) tolerates_full_disk: bool,
 }
 
 impl<'a> TaskRequest<'a> {
@@ -181,6 +185,7 @@ impl<'a> TaskRequest<'a> {
             version: service.version,
             instead_of,
             resumes: false,
+            tolerates_full_disk: false,
         }
     }
 }
@@ -207,6 +212,9 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
     if !has_platform(node, service) {
         let host = &node.description;
         return Some(Unschedulable::Platform(format!("{}/{}", host.operating_system, host.architecture)));
+    }
+    if !desired.tolerates_full_disk && is_full(state, node.id) {
+        return Some(Unschedulable::Full);
     }
     let leaving = desired.instead_of.filter(|leaving| leaving.node == node.id);
     if !task.sidecars.is_empty() && node.description.protocol < PROTOCOL_0_3 {
@@ -324,4 +332,8 @@ pub(crate) fn depends_on_load(node: &Node, TaskRequest { service, task, .. }: Ta
 
 pub(crate) fn is_on_drained_node(state: &State, task: &Task) -> bool {
     state.nodes.get(&task.node).is_some_and(|node| node.availability == Availability::Drain)
+}
+
+pub(crate) fn is_full(state: &State, node: stack_model::NodeId) -> bool {
+    state.alerts.observations.full_disks.get(&node).is_some_and(stack_model::alert::DiskUsage::is_full)
 }

@@ -4,6 +4,7 @@
 //! packets with a raw socket, because the kernel owns the port and drops everything except VXLAN.
 
 mod networks;
+mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -80,8 +81,10 @@ pub async fn examine(
         };
         Reached { node: host.node, failure }
     }));
-    let directory = context.state_directory.clone();
-    let looking = tokio::task::spawn_blocking(move || check_host(&directory));
+    let (directory, own_engine) = (context.state_directory.clone(), engine.clone());
+    let looking = tokio::task::spawn_blocking(move || {
+        check_host(&directory).into_iter().chain(space::largest(&own_engine, &directory)).collect::<Vec<_>>()
+    });
     let daemons: BTreeMap<NodeId, SocketAddr> = others.iter().map(|host| (host.node, host.address)).collect();
     let on_networks = networks::examine(networks, &daemons);
     let (probed, reached, looked, on_networks) = tokio::join!(probing, connecting, looking, on_networks);

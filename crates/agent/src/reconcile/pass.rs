@@ -68,6 +68,9 @@ pub fn pass(want: &Assignment, have: &Observed, inputs: PlanInputs<'_>) -> Pass 
     }
     let known: BTreeSet<TaskId> = want.tasks.keys().chain(have.containers.keys()).chain(inputs.busy).copied().collect();
     memory.retain(&known);
+    for (task, assigned) in &want.tasks {
+        memory.tasks.get_mut(task).into_iter().for_each(|memory| memory.forget_restarts(&assigned.spec.restart));
+    }
     Pass { steps: steps.steps, report, memory, wake_at: steps.wake_at }
 }
 

@@ -16,8 +16,6 @@ pub const STEADY: Milliseconds = Milliseconds::from_seconds(10);
 const INITIAL_BACKOFF: Milliseconds = Milliseconds(100);
 const MAX_BACKOFF: Milliseconds = Milliseconds::from_seconds(60);
 const MAX_RETRY_BACKOFF: Milliseconds = Milliseconds::from_seconds(15);
-/// The number of restart times kept for a policy's window; more than any sensible `max_attempts`.
-const REMEMBERED_RESTARTS: usize = 100;
 
 /// The agent's state, by task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +31,7 @@ pub struct TaskMemory {
     /// How many times its container was restarted.
     #[serde(default)]
     pub restarts: u32,
-    /// The times of the last hundred restarts.
+    /// The times of the restarts within the window of its policy.
     #[serde(default)]
     pub restarted_at: Vec<Timestamp>,
     /// The exit code before the last restart.
@@ -138,10 +136,18 @@ impl TaskMemory {
         desired && !self.is_spent(policy, finished)
     }
 
+    /// Drops the times that can no longer count.
+    pub(super) fn forget_restarts(&mut self, policy: &RestartPolicy) {
+        let (window, last) = (policy.max_attempts.and(policy.window), self.restarted_at.last().copied());
+        self.restarted_at
+            .retain(|at| window.zip(last).is_some_and(|(window, last)| *at <= last && last.since(*at) < window));
+    }
+
     fn is_spent(&self, policy: &RestartPolicy, now: Timestamp) -> bool {
         let Some(limit) = policy.max_attempts else { return false };
+        let Some(window) = policy.window else { return self.restarts >= limit };
         // The clock was set back after a restart with a future timestamp, so the age of that restart is unknown.
-        let counts = |at: &&Timestamp| policy.window.is_none_or(|window| **at <= now && now.since(**at) < window);
+        let counts = |at: &&Timestamp| **at <= now && now.since(**at) < window;
         let counted = self.restarted_at.iter().filter(counts).count();
         u32::try_from(counted).unwrap_or(u32::MAX) >= limit
     }
@@ -216,8 +222,6 @@ impl Memory {
                         memory.restarts = memory.restarts.saturating_add(1);
                         memory.quick_ends = if *ran_steady { 1 } else { memory.quick_ends.saturating_add(1) };
                         memory.restarted_at.push(now);
-                        let surplus = memory.restarted_at.len().saturating_sub(REMEMBERED_RESTARTS);
-                        memory.restarted_at.drain(..surplus);
                     }
                     Step::Start { restart: None, .. } => memory.attempts = 0,
                     Step::Pull { .. } | Step::Create { .. } | Step::Stop { .. } | Step::Remove { .. } => {}
@@ -267,6 +271,21 @@ mod tests {
             Timestamp(2),
         );
         assert!(!memory.of(task).restarts_after(&policy(RestartCondition::OnFailure), 0, Timestamp(3)));
+    }
+
+    #[test]
+    fn any_number_of_attempts_is_a_limit() {
+        for window in [None, Some(Milliseconds(1000))] {
+            let (task, mut memory) = (TaskId::from_bits(1), Memory::default());
+            let policy =
+                RestartPolicy { condition: RestartCondition::Any, delay: None, max_attempts: Some(101), window };
+            let restart = Step::Start { task, container: "c".to_owned(), hooks: Vec::new(), restart: Some(false) };
+            for count in 1..=101 {
+                memory.end(&restart, Ok(()), Timestamp(count));
+                memory.tasks.entry(task).or_default().forget_restarts(&policy);
+                assert_eq!(memory.of(task).restarts_after(&policy, 1, Timestamp(count)), count < 101);
+            }
+        }
     }
 
     #[test]

@@ -46,7 +46,8 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
 pub fn is_server(state: &State, key: &ServiceKey, service: &Service) -> bool {
     let spec = &service.spec;
     let has_clients = !spec.ingress.is_empty() || !spec.ports.is_empty();
-    let has_check = spec.container.healthcheck.as_ref().is_some_and(|check| !check.is_disabled());
+    let has_check =
+        spec.container.healthcheck.as_ref().is_some_and(|check| check.test.first().is_none_or(|word| word != "NONE"));
     (has_clients || has_check)
         && !service.is_sidecar()
         && state.stacks.get(&key.stack).is_some_and(|stack| !runs_once(&stack.spec, &key.service))

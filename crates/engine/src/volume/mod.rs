@@ -364,6 +364,12 @@ impl Volumes {
         tempfile::Builder::new().prefix(NEW).permissions(fs::Permissions::from_mode(0o700)).tempdir_in(&self.root)
     }
 
+    /// Renames a directory to a name that the next start deletes. A full disk has no room for a temporary one.
+    pub fn discard(&self, directory: &Path) -> io::Result<PathBuf> {
+        let trash = self.root.join(format!("{GONE}{:08x}", rand::random::<u32>()));
+        fs::rename(directory, &trash).map(|()| trash)
+    }
+
     /// The directory of all volumes.
     #[must_use]
     pub fn root(&self) -> &Path {
@@ -513,8 +519,7 @@ impl Volumes {
             _ => VolumeError::Disk { what: "remove", name: name.to_owned(), source },
         };
         // Rename it first, so that a volume is never visible with partial data.
-        let aside = tempfile::Builder::new().prefix(GONE).tempdir_in(&self.root).map_err(failed)?;
-        fs::rename(self.root.join(name), aside.path()).map_err(failed)?;
+        let aside = self.discard(&self.root.join(name)).map_err(failed)?;
         crash_point!("volume.discarded");
         // Symlinks in the data are removed, not followed.
         remove_tree(&aside.keep()).map_err(failed)

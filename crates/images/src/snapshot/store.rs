@@ -214,15 +214,14 @@ impl Snapshots {
     pub fn remove(&self, id: &str) -> Result<(), SnapshotError> {
         check(id)?;
         let home = self.containers.join(id);
-        let trash = tempfile::TempDir::with_prefix_in("snapshot-", &self.trash)
-            .map_err(SnapshotError::io("create a temporary directory in", &self.trash))?;
-        match fs::rename(&home, trash.path()) {
+        // A full disk has no room for a temporary directory.
+        let trash = self.trash.join(format!("snapshot-{:016x}", rand::random::<u64>()));
+        match fs::rename(&home, &trash) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(SnapshotError::io("remove", home)(error)),
         }
         crash_point!("snapshot.discarded");
-        let trash = trash.keep();
         let project = self.quotas.of_snapshot(&trash).map_err(SnapshotError::io("examine", &trash))?;
         if let Some(project) = project {
             self.quotas.release(project).map_err(SnapshotError::io("release the size limit of", &trash))?;

@@ -352,7 +352,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         return false;
     }
     let requested = TaskRequest::new(&start.service, service, in_slot.first().copied().filter(|_| start.held));
-    let requested = TaskRequest { resumes: start.resumes, ..requested };
+    let requested = TaskRequest { resumes: start.resumes, tolerates_full_disk: true, ..requested };
     // Summing the load visits all tasks of the node.
     let idle = Load::default();
     let load = if schedule::depends_on_load(node, requested) { loads.of(state, start.node) } else { &idle };

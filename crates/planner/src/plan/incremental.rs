@@ -10,7 +10,7 @@ use stack_model::{Node, NodeId, StackName, Task, Timestamp};
 
 use crate::command::Plan;
 use crate::plan::{Ids, StackOutcome, plan_stacks};
-use crate::schedule::Scheduler;
+use crate::schedule::{Scheduler, is_full};
 use crate::shared_map::sides;
 use crate::state::State;
 
@@ -149,6 +149,8 @@ impl Planner {
                 }
             }
         }
+        let reported = [before, state].into_iter().flat_map(|state| state.alerts.observations.full_disks.keys());
+        changed.extend(reported.filter(|node| is_full(before, **node) != is_full(state, **node)));
         changed
     }
 }

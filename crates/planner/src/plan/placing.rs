@@ -6,7 +6,7 @@ use stack_model::{Availability, Node, NodeId, Phase, ServiceKey, Slot, Task};
 
 use crate::command::NewTask;
 use crate::plan::Ids;
-use crate::schedule::{Hints, Scheduler, TaskRequest, affinity, matches_constraints};
+use crate::schedule::{Hints, Scheduler, TaskRequest, affinity, is_full, matches_constraints};
 use crate::state::{Service, State};
 use crate::volumes::groups::{self, Member};
 use crate::volumes::{self, claims, location, moves, reconciliation, writers};
@@ -50,8 +50,10 @@ impl<'a> Placing<'a, '_, '_> {
     fn choose(&mut self, slot: Slot, avoid: &[NodeId], instead_of: Option<&Task>) -> Result<NodeId, String> {
         let (state, desired) = (self.state, TaskRequest::new(self.key, self.service, instead_of));
         let only = |node| Hints { only: Some(node), ..Hints::default() };
+        let is_working = state.tasks_in(self.key, slot).any(|task| task.is_active() && task.status.ready);
+        let pinned = TaskRequest { tolerates_full_disk: !is_working, ..desired };
         if let Slot::Node(node) = slot {
-            return self.scheduler.choose(state, desired, only(node));
+            return self.scheduler.choose(state, pinned, only(node));
         }
         let (group, bound) = (self.group(), location::bound(state, self.key, self.service, slot));
         let apart = bound.as_ref().and_then(|anchor| location::apart(state, (self.key, self.service), slot, anchor));
@@ -81,7 +83,7 @@ impl<'a> Placing<'a, '_, '_> {
             });
         }
         if let Some(anchor) = bound {
-            let desired = TaskRequest { resumes: moves::has_interrupted(state, (self.key, slot), &anchor), ..desired };
+            let desired = TaskRequest { resumes: moves::has_interrupted(state, (self.key, slot), &anchor), ..pinned };
             return self.scheduler.choose(state, desired, only(anchor.node)).map_err(|reason| {
                 self.scheduler
                     .problem(state, desired, anchor.node)
@@ -103,6 +105,15 @@ impl<'a> Placing<'a, '_, '_> {
                 self.scheduler.sharing_node(&self.service.task_spec).filter(|_| volumes::is_alone(self.service))
             })
             .or_else(|| affinity::followed_node(state, self.key, slot));
+        // Elsewhere, the replica would start on an empty copy.
+        let has_data = self.service.task_spec.with_sidecars().any(|spec| volumes::has_local_data(state, spec));
+        let is_only_full = |node: &NodeId| {
+            is_full(state, *node)
+                && self.scheduler.problem(state, TaskRequest { tolerates_full_disk: true, ..desired }, *node).is_none()
+        };
+        if let Some(node) = home.filter(|_| has_data).filter(is_only_full) {
+            return self.scheduler.choose(state, pinned, only(node));
+        }
         let copy = location::during_update(state, self.key, self.service, slot);
         let avoid: Vec<NodeId> = avoid.iter().copied().filter(|node| Some(*node) != copy).collect();
         let (mut excluded, mut tight) = self.unfit_nodes(&group, slot);

@@ -15,6 +15,7 @@ mod edits;
 mod encryption;
 mod events;
 mod files;
+mod full_disks;
 mod gates;
 mod groups;
 mod healing;

@@ -69,13 +69,12 @@ impl<'a> Stored<'a> {
 
     pub fn remove(&self) -> Result<(), CopyError> {
         // A crash must not leave partial data with a valid record.
-        let trash = self.volumes.scratch_directory()?;
-        match std::fs::rename(&self.directory, trash.path().join(DIRECTORY)) {
+        let trash = match self.volumes.discard(&self.directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             renamed => renamed?,
-        }
+        };
         self.volumes.note_standby_change();
-        Ok(trash.close()?)
+        Ok(std::fs::remove_dir_all(trash)?)
     }
 
     /// Keeps a consistent copy as volumes `NAME.standby-TIME`, and removes the rest.
