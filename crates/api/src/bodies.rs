@@ -149,6 +149,18 @@ pub struct CreateFileRequest {
     pub labels: BTreeMap<String, String>,
 }
 
+/// `POST /v1/stacks/{stack}/authorize`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AuthorizeRequest {
+    /// What is to be deployed. Its digests and contents may be missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spec: Option<StackSpec>,
+    /// The images that are to be built. Those that are new and named after the stack become its own.
+    #[serde(default)]
+    pub builds: Vec<String>,
+}
+
 /// `POST /v1/scale`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -10,6 +10,12 @@ use utoipa::ToSchema;
 use crate::ErrorBody;
 use crate::views::ImageView;
 
+/// Stands in a plan for the digest of an image that a deploy would build. It matches no image.
+#[must_use]
+pub fn planned_digest() -> Digest {
+    Digest::of(b"a new build")
+}
+
 /// The first protocol in which hosts accept hard links in a build context listing.
 pub const LISTS_HARD_LINKS: u32 = 8;
 /// Part of every build identity. Increment it with the builder's cache key version, so that older images are rebuilt.

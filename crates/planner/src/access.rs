@@ -3,6 +3,7 @@
 pub mod audit;
 pub mod ca;
 pub mod owners;
+pub mod volume_names;
 
 use std::sync::Arc;
 
@@ -29,6 +30,12 @@ pub struct Access {
     pub generation: u64,
     pub directory: Arc<Directory>,
     pub owners: Owners,
+    /// The owners of volumes are no longer stored as in release 0.3. See [`volume_names`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_full_volume_names: bool,
+    /// The volumes that had [`owners::Owner::had_options`] when they lost their owner.
+    #[serde(default, skip_serializing_if = "imbl::OrdSet::is_empty")]
+    pub unowned_with_options: imbl::OrdSet<String>,
     /// Who has uploaded which shipped files, and when. A viewer can see their digest, so it is no proof.
     pub uploads: OrdMap<Digest, OrdMap<String, Timestamp>>,
     pub worker_token_expires_at: Option<Timestamp>,

@@ -5,6 +5,7 @@
 //! do not reach a new owner. In a network that has grown, the offsets continue from one IPv4 subnet to the next.
 
 pub(crate) mod adoption;
+pub mod dns_names;
 pub(crate) mod encryption;
 mod index;
 pub(crate) mod network_document;

@@ -18,10 +18,10 @@ use crate::access::{
 use crate::alerts::{AlertsView, ReceiverView, ResourceReport, SilenceRequest, StatusView};
 use crate::backups::{BackupTargetRequest, RestoredImagesView, StoredBackupView, VerifiedBackupView};
 use crate::bodies::{
-    CertificateRequest, CertificateResponse, CheckImagesRequest, CreateFileRequest, CreateImageTokenRequest,
-    DeployRequest, ImageQuery, ImportQuery, InitRequest, JoinClusterRequest, JoinRequest, JoinResponse, LogQuery,
-    PruneImagesRequest, PullRequest, PutNetworkRequest, RemoveNodeQuery, RestartRequest, ScaleRequest,
-    SetRegistryRequest, SetTrustRequest, StackQuery, StatusQuery, TaskQuery, UpdateNodeRequest,
+    AuthorizeRequest, CertificateRequest, CertificateResponse, CheckImagesRequest, CreateFileRequest,
+    CreateImageTokenRequest, DeployRequest, ImageQuery, ImportQuery, InitRequest, JoinClusterRequest, JoinRequest,
+    JoinResponse, LogQuery, PruneImagesRequest, PullRequest, PutNetworkRequest, RemoveNodeQuery, RestartRequest,
+    ScaleRequest, SetRegistryRequest, SetTrustRequest, StackQuery, StatusQuery, TaskQuery, UpdateNodeRequest,
 };
 use crate::builds::{
     AgentAnswer, BuildCacheView, BuildContextView, BuildFilesView, BuildImageRequest, BuildLine, KeptImageView,
@@ -211,6 +211,7 @@ routes! {
         DEPLOY = "PUT" "/v1/stacks/{stack}" Deploy DeployRequest => DeployResponse, "Deploy a stack";
         REMOVE_STACK = "DELETE" "/v1/stacks/{stack}" Deploy none => Written, "Remove a stack";
         PREVIEW_MOUNT = "POST" "/v1/stacks/{stack}/mounts/preview" Deploy MountRequest => MountPreview, "Compare the files of a relative mount with the cluster";
+        AUTHORIZE = "POST" "/v1/stacks/{stack}/authorize" Deploy AuthorizeRequest => Written, "Check the rights for a deploy before its uploads, and reserve the names of its builds";
         PLAN = "POST" "/v1/stacks/{stack}/plan" Deploy DeployRequest => PlanView, "Preview a deploy";
         STACK_STATUS = "GET" "/v1/stacks/{stack}/status" ?StatusQuery View none => StackStatus, "Get a stack's status, optionally as a long poll";
         SERVICES = "GET" "/v1/services" ?StackQuery View none => [ServiceView], "List services, optionally filtered by stack";

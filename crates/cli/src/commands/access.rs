@@ -43,10 +43,17 @@ impl From<KindName> for ObjectKind {
 }
 
 fn grants(GrantArguments { role, mut stacks, exec, allow }: GrantArguments) -> Vec<Grant> {
+    warn_about_exceptions(&allow);
     stacks.sort();
     stacks.dedup();
     let grant = |stack| Grant { role: role.into(), stack, exec, allow: allow.iter().cloned().collect() };
     stacks.into_iter().map(grant).collect()
+}
+
+fn warn_about_exceptions(allow: &[Exception]) {
+    for (exception, expected) in allow.iter().filter_map(|one| Some((one, one.never_matches()?))) {
+        output::warning(&format!("the exception `{exception}` permits nothing: its value must be {expected}"));
+    }
 }
 
 fn listed(grants: &[Grant]) -> String {
@@ -107,7 +114,20 @@ pub async fn user(session: &Session, command: UserCommand) -> Result<ExitCode, F
             output::progress(&format!("revoked {what}"));
         }
         UserCommand::Grant { name, role, stack, exec, allow } => {
-            let grant = extended(present(&client, &name).await?.grants, stack, role.map(Role::from), exec, allow)?;
+            let before = present(&client, &name).await?.grants;
+            warn_about_exceptions(&allow);
+            let grant = extended(before.clone(), stack, role.map(Role::from), exec, allow)?;
+            match before.iter().find(|old| old.stack == grant.stack) {
+                Some(old) if old.role > grant.role => {
+                    output::warning(&format!("this lowers the role of the grant `{old}`"))
+                }
+                None if grant.stack.to_string() == "*" => {
+                    output::warning(&format!(
+                        "{name} gets this role on all stacks; `stack user revoke {name}` undoes that"
+                    ));
+                }
+                Some(_) | None => {}
+            }
             set_grant(&client, &name, &grant).await?;
         }
         UserCommand::Revoke { name, stack, exec: false, allow } if allow.is_empty() => {

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use stack_api::access::CallerView;
+use stack_api::bodies::AuthorizeRequest;
 use stack_api::bodies::DeployRequest;
+use stack_api::views::Written;
 use stack_api::views::{ImageSource, PlanView};
 use stack_api::{Client, ClientError, ErrorCode, routes};
 use stack_model::access::Role;
@@ -56,11 +58,25 @@ pub async fn build(session: &Session, mut arguments: BuildArguments) -> Result<E
     };
     let mut host = Host::choose(&client, &read.request.spec, &only_needed(builds.clone())).await?;
     let builds = only_needed(host.in_order(builds)?);
+    let request = AuthorizeRequest { spec: None, builds: builds.iter().map(|build| build.image.clone()).collect() };
+    // The right to write an image may come from an exception on another stack.
+    let _ = authorize(&client, &read.request.spec.name, &request).await;
     for build in &builds {
         host.build(build, forces_rebuild(build)).await?;
         output::data(&build.image);
     }
     Ok(ExitCode::Done)
+}
+
+/// Reports a missing right before anything is uploaded. Other errors, such as those of an older controller, are left to later requests.
+pub(super) async fn authorize(client: &Client, stack: &StackName, request: &AuthorizeRequest) -> Result<(), Failure> {
+    match client
+        .call::<_, _, Written>(routes::AUTHORIZE, &[stack.as_str()], None::<&()>, Some(request), crate::request::QUICK)
+        .await
+    {
+        Err(ClientError::Refused(body)) if body.code == ErrorCode::Forbidden => Err(ClientError::Refused(body).into()),
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 /// Pure. Whether to rebuild even if the cluster already has the image.
@@ -189,7 +205,7 @@ pub async fn for_plan(
         let needs = |source: &NamedSource| matches!(source, NamedSource::Service(name) if changed.contains_key(name));
         let is_changed = build.contexts.values().any(needs) || build.no_cache || !host.is_built(build).await?;
         // This digest matches no image, so the plan shows an image change.
-        let reference = format!("{}@{}", build.image, Digest::of(b"a new build"));
+        let reference = format!("{}@{}", build.image, stack_api::builds::planned_digest());
         for service in users_of(spec, build) {
             service.container.pull_policy = PullPolicy::Missing;
             if is_changed {

@@ -165,6 +165,9 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
     let request = RestoreRequest { advertise, backup: opened.backup };
     let member = client.call(routes::RESTORE, &[], None::<&()>, Some(&request), STATE_TIMEOUT).await?;
     output::progress(&format!("restored the cluster state from {made} ago"));
+    output::warning(
+        "users and tokens that were revoked since then are valid again: check `stack user ls` and `stack token ls`",
+    );
     output::note(
         "later changes of that state are lost, but newer tasks and volumes stay: deploy the current files. Stacks that were \
          removed since are back; a service whose storage or subnet a newer one has taken over is stopped",

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use stack_api::bodies::{DeployRequest, ScaleRequest};
+use stack_api::bodies::{AuthorizeRequest, DeployRequest, ScaleRequest};
 use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::routes::{self, Route};
 use stack_api::views::{
@@ -62,6 +62,10 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         (false, true) => Choice::None,
         (false, false) => Choice::Missing,
     };
+    if services.is_empty() && !(asked.builds.is_empty() && asked.mounted_paths.is_empty()) {
+        build::authorize(&client, &name, &AuthorizeRequest { spec: Some(request.spec.clone()), builds: Vec::new() })
+            .await?;
+    }
     let mounts = Mounts::preview(&client, &request.spec, asked.mounted_paths).await?;
     mounts.warn()?;
     mounts.upload(&client, &mut request.spec).await?;

@@ -105,6 +105,7 @@ fn stacks_and_tasks() -> Vec<Endpoint<()>> {
         json!(STACKS => stacks::list),
         json!(STACK => stacks::inspect, Named(name)),
         json!(DEPLOY => stacks::deploy, Named(name), Timeout(deadline), Body(body)).max_body(MAX_COMMAND),
+        json!(AUTHORIZE => stacks::authorize, Named(name), Body(body)).max_body(MAX_COMMAND),
         json!(PLAN => stacks::plan, Named(name), Timeout(deadline), Body(body)).max_body(MAX_COMMAND),
         json!(EDIT_STACK => changes::edit, Named(name), Timeout(deadline), Body(body)).max_body(MAX_COMMAND),
         json!(REMOVE_STACK => stacks::remove, Named(name)),

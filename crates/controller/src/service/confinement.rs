@@ -2,7 +2,7 @@
 //!
 //! The patterns name all fields, without `..`, so a new field does not compile until it is classified here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use stack_api::ErrorCode;
@@ -15,11 +15,12 @@ use stack_model::spec::{
     AppArmorProfile, BackupSpec, ContainerSpec, Logging, Mount, MountSource, NamespaceMode, NetworkAttachment,
     NetworkMode, NetworkSpec, PublishedPort, Resources, SeccompProfile, SelinuxOptions, UserNamespaceMode, VolumeSpec,
 };
-use stack_model::swarm::{NAMESPACE, READ_ONLY_SOCKET, service_name};
+use stack_model::swarm::{NAMESPACE, READ_ONLY_SOCKET};
 use stack_model::{
     Contents, FileKind, ServiceKey, ServiceName, ServiceSpec, SharedFile, StackName, StackSpec, TaskSpec,
 };
-use stack_planner::access::owners;
+use stack_planner::access::{owners, volume_names};
+use stack_planner::networks::dns_names;
 use stack_planner::{State, partners};
 
 use super::{Failure, image_access};
@@ -158,9 +159,14 @@ impl Limits<'_> {
         let pattern =
             principal.grants_for(Some(stack.as_str())).max_by_key(|grant| grant.role).map(|grant| &grant.stack);
         let pattern = pattern.map_or_else(|| stack.to_string(), ToString::to_string);
+        let flags: BTreeSet<String> = violations
+            .iter()
+            .map(|one| format!(" --allow '{}'", one.needs.to_string().replace('\'', r"'\''")))
+            .collect();
+        let flags: String = flags.into_iter().collect();
         Err(Failure::new(ErrorCode::Forbidden, message).with_hint(format!(
-            "an admin can grant each one: `stack user grant {} --stack '{pattern}' --allow EXCEPTION`. Many of them give root on \
-             the hosts: see docs/secure/access.md",
+"an admin can grant them: `stack user grant {} --stack '{pattern}'{flags}`. Many exceptions give root on the hosts: \
+             see docs/secure/access.md",
             principal.name
         )))
     }
@@ -286,7 +292,11 @@ impl Limits<'_> {
 
     /// The exception that using an object needs. `None` for one of the caller's stacks, and for a free name of this stack.
     fn object(&self, kind: ObjectKind, name: &str, is_external: bool) -> Option<Exception> {
-        if owners::key(kind, name).contains("{{") {
+        // A volume may have placeholders after a dot. `volume` checks the names that they can give.
+        let start = name.split_once("{{").map(|(start, _)| start);
+        if start.is_some_and(|start| {
+            kind != ObjectKind::Volume || !start.contains('.') || owners::has_unowned_volume(self.state, start)
+        }) {
             return Some(Exception::any(kind.exception()));
         }
         let is_permitted = match owners::owner(self.state, kind, name) {
@@ -294,7 +304,10 @@ impl Limits<'_> {
             None if owners::exists(self.state, kind, name) => false,
             // A missing external object fails later, with a better message. Only a volume may exist without being known.
             None if is_external => kind != ObjectKind::Volume,
-            None => name.starts_with(&format!("{}_", self.stack)),
+            None => {
+                name.starts_with(&format!("{}_", self.stack))
+                    || owners::claimants(self.state, kind, name).contains(self.stack)
+            }
         };
         (!is_permitted).then(|| Exception::of(kind.exception(), name))
     }
@@ -319,11 +332,12 @@ impl Limits<'_> {
             driver: _,
             driver_options: _,
             start_empty: _,
-            per_replica: _,
+            per_replica,
             standby: _,
         } = volume;
-        found.add("", self.object(ObjectKind::Volume, name, *external));
-        let had_options = owners::record(self.state, ObjectKind::Volume, name).is_some_and(|owner| owner.had_options);
+        let names = || std::iter::once(name).chain(volume_names::reachable(self.state, name, *per_replica));
+        found.add("", names().filter_map(|name| self.object(ObjectKind::Volume, name, *external)));
+        let had_options = names().any(|name| owners::had_options(self.state, name));
         found.add_if(had_options || owners::has_options(volume), ".driver_opts", Kind::VolumeOptions, None);
         self.labels(found, labels);
         if let Some(BackupSpec {
@@ -396,7 +410,7 @@ impl Limits<'_> {
         let implicit = networks.is_empty().then(|| ("default".to_owned(), NetworkAttachment::default()));
         for (key, attachment) in networks.iter().chain(implicit.iter().map(|(key, attachment)| (key, attachment))) {
             let network = spec.name.full_name(spec.networks.get(key).and_then(|network| network.name.as_ref()), key);
-            self.attachment(&mut found, name, &network, attachment);
+            self.attachment(&mut found, (spec, name), &network, attachment);
         }
         // What an admin has deployed may stay as it is: these limits protect resources, and isolate nothing.
         let stored = self.state.stacks.get(self.stack).and_then(|stack| stack.spec.services.get(name));
@@ -410,17 +424,20 @@ impl Limits<'_> {
     }
 
     /// On a shared network, a name or an address could attract the connections of another stack.
-    fn attachment(&self, found: &mut Found, service: &ServiceName, network: &str, attachment: &NetworkAttachment) {
+    fn attachment(
+        &self,
+        found: &mut Found,
+        (spec, service): (&StackSpec, &ServiceName),
+        network: &str,
+        attachment: &NetworkAttachment,
+    ) {
         let NetworkAttachment { aliases, address, ipv6_address, interface_name: _, priority: _, gateway_priority: _ } =
             attachment;
         if self.object(ObjectKind::Network, network, true).is_none() {
             return;
         }
-        let is_taken = |name: &&str| {
-            let mut others = self.state.services.iter().filter(|(key, _)| key.stack != *self.stack);
-            others.any(|(key, other)| service_name(key, &other.spec.labels).eq_ignore_ascii_case(name))
-        };
-        let names = aliases.iter().map(String::as_str).chain(Some(service.as_str()).filter(is_taken));
+        let contested = dns_names::contested(self.state, spec, service, network);
+        let names = aliases.iter().chain(&contested);
         found.add(".networks.aliases", names.map(|name| Exception::of(Kind::Alias, name)));
         let addresses = address.iter().map(ToString::to_string).chain(ipv6_address.iter().map(ToString::to_string));
         found.add(".networks", addresses.map(|address| Exception::of(Kind::Subnet, address)));
@@ -493,7 +510,7 @@ fn memory(found: &mut Found, resources: &Resources, limits: &FineLimits) {
     } = limits;
     // By default a container may swap as much as its limit.
     let needed = memory_limit_bytes
-        .filter(|bytes| *bytes > 0)
+        .filter(|bytes| *bytes > 0 && *memory_and_swap_bytes != Some(u64::MAX))
         .map(|bytes| bytes.max(*memory_reservation_bytes).max(memory_and_swap_bytes.unwrap_or(0) / 2));
     let needs = needed.map_or(Some(Exception::any(Kind::Memory)), |bytes| {
         (bytes > DEFAULT_MAX_MEMORY_BYTES).then(|| Exception::of(Kind::Memory, format!("{}m", bytes.div_ceil(1 << 20))))

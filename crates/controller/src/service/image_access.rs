@@ -56,6 +56,12 @@ pub(super) fn needed_for_name(limits: &Limits<'_>, text: &str) -> Option<Excepti
     (is_private && !owns(limits.principal, state, &repository) && !limits.allows(&full)).then_some(short)
 }
 
+/// The repository that a build with this name is stored in.
+fn written_name(state: &State, reference: &Reference) -> String {
+    let name = reference.name();
+    images::own_path(state, &name).and_then(|path| images::names_of_path(path).into_iter().next()).unwrap_or(name)
+}
+
 fn denied(principal: &Principal, what: &str, needs: &Exception) -> Failure {
     Failure::new(ErrorCode::Forbidden, format!("{principal} lacks the exception `{needs}`, which {what} needs"))
         .with_hint(format!(
@@ -122,6 +128,33 @@ impl Context {
         claimed.map_err(|failure| if failure.0.code == ErrorCode::Forbidden { denial } else { failure })
     }
 
+    /// Gives a stack the new images that an admin builds for it. A deployer's build claims its names itself.
+    pub(super) async fn reserve_images(
+        &self,
+        state: &State,
+        stack: &StackName,
+        images: &[String],
+    ) -> Result<bool, Failure> {
+        if self.restricted().is_some() || !state.controllers_support(protocol::USERS.version) {
+            return Ok(false);
+        }
+        let kind = ObjectKind::Image;
+        let is_free = |name: &String| {
+            owners::owner(state, kind, name).is_none()
+                && !owners::exists(state, kind, name)
+                && owners::claimants(state, kind, name).contains(stack)
+        };
+        let names = images.iter().filter_map(|image| Some(written_name(state, &image.parse().ok()?)));
+        let names: BTreeSet<String> = names.filter(is_free).collect();
+        for name in &names {
+            self.propose(Command::ChangeAccess {
+                change: AccessChange::Claim { kind, name: name.clone(), stack: stack.clone() },
+            })
+            .await?;
+        }
+        Ok(!names.is_empty())
+    }
+
     /// Checks the digests that no registry has just returned. A host would run any digest that it has cached, whatever the name.
     pub(super) async fn confirm_images(
         &self,
@@ -172,6 +205,20 @@ impl Context {
         if request.ulimits.keys().any(|name| ["rtprio", "nice"].contains(&name.as_str())) {
             require("`build.ulimits`", Exception::any(Kind::Priority))?;
         }
+        let mut namespace = None;
+        for name in &request.names {
+            let reference: Reference =
+                name.parse().map_err(|error| Failure::new(ErrorCode::BadRequest, format!("{name}: {error}")))?;
+            let repository = written_name(&self.store.state(), &reference);
+            self.claim_image(&repository).await?;
+            let state = self.store.state();
+            let owner = owners::owner(&state, ObjectKind::Image, &repository);
+            namespace = namespace.or_else(|| Some(owner.filter(|_| owns(principal, &state, &repository))?.to_string()));
+        }
+        let state = self.store.state();
+        let is_own = |name: &str| {
+            name.parse().is_ok_and(|name: Reference| owns(principal, &state, &written_name(&state, &name)))
+        };
         let cache_name = |option: &String| {
             let mut references = option.split(',').filter_map(|part| part.trim().strip_prefix("ref="));
             Some(references.next_back().unwrap_or(option).to_owned()).filter(|_| option != "type=inline")
@@ -179,19 +226,12 @@ impl Context {
         for (what, kind, options) in
             [("`cache_from`", Kind::Image, &request.cache_from), ("`cache_to`", Kind::Push, &request.cache_to)]
         {
-            options.iter().filter_map(cache_name).try_for_each(|name| require(what, Exception::of(kind, name)))?;
+            options
+                .iter()
+                .filter_map(cache_name)
+                .filter(|name| !is_own(name))
+                .try_for_each(|name| require(what, Exception::of(kind, name)))?;
         }
-        let mut namespace = None;
-        for name in &request.names {
-            let reference: Reference =
-                name.parse().map_err(|error| Failure::new(ErrorCode::BadRequest, format!("{name}: {error}")))?;
-            self.claim_image(&reference.name()).await?;
-            let state = self.store.state();
-            let owner = owners::owner(&state, ObjectKind::Image, &reference.name());
-            namespace =
-                namespace.or_else(|| Some(owner.filter(|_| owns(principal, &state, &reference.name()))?.to_string()));
-        }
-        let state = self.store.state();
         let mut readable = BTreeSet::new();
         for context in request.contexts.values() {
             let BuildContext::Image { reference } = context else { continue };

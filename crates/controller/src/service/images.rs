@@ -240,11 +240,13 @@ pub(super) async fn pin(
     let mut images: Vec<ResolvedImage> = resolved.into_values().collect();
     // Entries for the same reference are adjacent.
     images.dedup();
-    context.confirm_images(state, &spec.name, &images).await?;
+    let planned = (context.route.name == stack_api::routes::PLAN.name).then(stack_api::builds::planned_digest);
+    let existing: Vec<_> = images.iter().filter(|image| Some(&image.digest) != planned.as_ref()).cloned().collect();
+    context.confirm_images(state, &spec.name, &existing).await?;
     for image in images.iter_mut().filter(|image| image.warning.is_none()) {
         image.warning = foreign_owner(state, &spec.name, &image.reference);
     }
-    signed::check(context, state, &images).await?;
+    signed::check(context, state, &existing).await?;
     Ok(images)
 }
 

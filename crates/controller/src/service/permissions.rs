@@ -145,7 +145,8 @@ impl Context {
         };
         // With options, the data of a volume can be any directory of its host.
         let needs = Exception::any(ExceptionKind::VolumeOptions);
-        let violation = owner.had_options.then(|| Violation { place: format!("volume `{name}`"), needs });
+        let violation =
+            owners::had_options(state, name).then(|| Violation { place: format!("volume `{name}`"), needs });
         self.require_exceptions(state, &owner.stack, |_| violation.into_iter().collect())?;
         if self.route.name == routes::RESTORE_VOLUME.name { self.require_confined(state, &owner.stack) } else { Ok(()) }
     }
@@ -187,12 +188,9 @@ impl Context {
         if owners::owner(&state, kind, name).is_some() || owners::exists(&state, kind, name) {
             return self.require_object(&state, Right::Deploy, kind, name);
         }
-        let prefixes = owners::prefixes(kind, name);
-        // The first deploy of `shop-eu` builds `shop-eu-web` before that stack exists, and `shop` may belong to another team.
-        let existing = prefixes.iter().rposition(|stack| state.stacks.contains_key(stack));
-        let mut candidates = prefixes.iter().skip(existing.unwrap_or(0));
-        let own = candidates.find(|stack| principal.may(Right::Deploy, Some(stack.as_str())));
-        let Some(stack) = own.or_else(|| prefixes.get(existing?)) else {
+        let claimants = owners::claimants(&state, kind, name);
+        let own = claimants.iter().find(|stack| principal.may(Right::Deploy, Some(stack.as_str())));
+        let Some(stack) = own.or_else(|| claimants.first().filter(|stack| state.stacks.contains_key(*stack))) else {
             let message =
                 format!("{principal} lacks the right `deploy` on a stack whose name begins that of {kind} `{name}`");
             return Err(Failure::new(ErrorCode::Forbidden, message).with_hint("name it STACK_NAME"));

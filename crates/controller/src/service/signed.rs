@@ -86,7 +86,12 @@ pub(super) async fn check(context: &Context, state: &State, resolved: &[Resolved
             true => kept(context, state, &name, digest).await,
             false => context.resolver.signatures(reference, digest, state.registry_credential(reference)).await,
         };
-        let signatures = signatures.map_err(&rejected)?;
+        let signatures = signatures.map_err(|reason| {
+            let message =
+                format!("image `{reference}` requires a signature, and its signatures cannot be read: {reason}");
+            Failure::new(ErrorCode::Forbidden, message)
+                .with_hint("check its registry and the login for it, and try again")
+        })?;
         let signed = rules
             .iter()
             .find(|(_, rule)| VerifyingKey::read(&rule.key).is_ok_and(|key| key.signed(digest, &signatures)));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use stack_api::ErrorCode;
-use stack_api::bodies::{DeployRequest, StackQuery, StatusQuery};
+use stack_api::bodies::{AuthorizeRequest, DeployRequest, StackQuery, StatusQuery};
 use stack_api::releases::{ReleaseRequest, ReleaseSettings};
 use stack_api::views::{DeployResponse, PlanView, ServiceView, StackDetail, StackStatus, StackView, Written};
 use stack_model::node::PROTOCOL_0_3;
@@ -224,6 +224,18 @@ async fn commit(
         data_warnings,
         notes: notes.chain(hardened).filter(|_| applied.changed).collect(),
     })
+}
+
+/// The deploy repeats the checks.
+pub async fn authorize(context: &Context, name: StackName, body: AuthorizeRequest) -> Result<Written, Failure> {
+    let state = context.read().await?;
+    if let Some(mut spec) = body.spec {
+        same_name(&name, &spec)?;
+        harden(context, &state, &mut spec, None);
+        context.require_exceptions(&state, &name, |limits| limits.of_stack(&spec))?;
+    }
+    let changed = context.reserve_images(&state, &name, &body.builds).await?;
+    Ok(Written { revision: context.store.state().revision, changed })
 }
 
 pub async fn plan(

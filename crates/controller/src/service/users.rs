@@ -206,7 +206,7 @@ pub async fn owners(context: &Context) -> Result<Vec<Ownership>, Failure> {
         .chain(state.configs.keys().map(|name| (ObjectKind::Config, name)))
         .chain(images.map(|name| (ObjectKind::Image, name)))
         .chain(state.access.owners.iter().flat_map(|(kind, names)| names.keys().map(|name| (*kind, name))));
-    let all: std::collections::BTreeSet<_> = all.map(|(kind, name)| (kind, owners::key(kind, name))).collect();
+    let all: std::collections::BTreeSet<_> = all.map(|(kind, name)| (kind, owners::key(&state, kind, name))).collect();
     let view = |(kind, name): (ObjectKind, &str)| Ownership {
         kind,
         name: name.to_owned(),

@@ -125,6 +125,24 @@ impl Exception {
         if self.kind.values() == Values::Size { stack_units::size::binary(value).ok() } else { value.parse().ok() }
     }
 
+    /// Describes the possible values, if no specification can need this one.
+    #[must_use]
+    pub fn never_matches(&self) -> Option<String> {
+        let value = self.value.as_deref()?;
+        let is_among = |names: &[&str]| names.iter().any(|name| matches_glob(value, name));
+        let one_of = |names: &[&str]| (!is_among(names)).then(|| format!("one of {}", names.join(", ")));
+        if self.kind == ExceptionKind::Capability && !is_among(&crate::linux::CAPABILITIES) && value != "ALL" {
+            Some("in capitals and without `CAP_`, such as NET_ADMIN".to_owned())
+        } else if self.kind == ExceptionKind::HostNamespace {
+            one_of(&["network", "pid", "ipc", "uts", "cgroup", "user"])
+        } else if self.kind == ExceptionKind::SecurityOption {
+            one_of(&["seccomp", "apparmor", "label", "systempaths"])
+        } else {
+            (matches!(self.kind, ExceptionKind::Bind | ExceptionKind::ReadOnlyBind) && !value.starts_with('/'))
+                .then(|| "an absolute path".to_owned())
+        }
+    }
+
     /// Whether granting this exception permits `needed`.
     #[must_use]
     pub fn covers(&self, needed: &Self) -> bool {

@@ -4,12 +4,13 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 use stack_model::access::ObjectKind;
-use stack_model::node::PROTOCOL_0_3;
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::VolumeSpec;
 use stack_model::{Reference, StackName, StackSpec};
 
-use super::not_possible;
+use super::{not_possible, volume_names};
 use crate::images::path_of_name;
+use crate::volumes::inventory;
 use crate::{Rejected, State};
 
 /// By kind and name. A network of a stack has its owner in [`crate::Network::stack`], a secret or config is in its specification.
@@ -25,13 +26,26 @@ pub struct Owner {
 
 /// The name under which an owner is stored. The volumes of replicas, `NAME.1`, share that of `NAME`.
 #[must_use]
-pub fn key(kind: ObjectKind, name: &str) -> &str {
-    name.split_once('.').filter(|_| kind == ObjectKind::Volume).map_or(name, |(base, _)| base)
+pub fn key<'a>(state: &'a State, kind: ObjectKind, name: &'a str) -> &'a str {
+    if kind != ObjectKind::Volume {
+        name
+    } else if state.access.has_full_volume_names {
+        state.access.owners.get(&kind).and_then(|all| volume_names::declared(all, name)).unwrap_or(name)
+    } else {
+        volume_names::truncated(name)
+    }
+}
+
+/// See [`Owner::had_options`].
+#[must_use]
+pub fn had_options(state: &State, volume: &str) -> bool {
+    record(state, ObjectKind::Volume, volume).is_some_and(|owner| owner.had_options)
+        || volume_names::origins(volume).any(|name| state.access.unowned_with_options.contains(name))
 }
 
 #[must_use]
 pub fn record<'a>(state: &'a State, kind: ObjectKind, name: &str) -> Option<&'a Owner> {
-    state.access.owners.get(&kind)?.get(key(kind, name))
+    state.access.owners.get(&kind)?.get(key(state, kind, name))
 }
 
 #[must_use]
@@ -46,14 +60,17 @@ pub fn owner<'a>(state: &'a State, kind: ObjectKind, name: &str) -> Option<&'a S
 /// Whether the cluster knows an object of this name.
 #[must_use]
 pub fn exists(state: &State, kind: ObjectKind, name: &str) -> bool {
-    fn has_volume<T>(volumes: &OrdMap<String, T>, base: &str) -> bool {
+    fn has_volume<T>(state: &State, volumes: &OrdMap<String, T>, base: &str) -> bool {
         let similar = volumes.range(base.to_owned()..).take_while(|(name, _)| name.starts_with(base));
-        similar.into_iter().any(|(name, _)| key(ObjectKind::Volume, name) == base)
+        similar.into_iter().any(|(name, _)| {
+            key(state, ObjectKind::Volume, name) == base || volume_names::origins(name).any(|name| name == base)
+        })
     }
     match kind {
         ObjectKind::Volume => {
-            let base = key(kind, name);
-            has_volume(&state.volumes, base) || state.inventories.values().any(|volumes| has_volume(volumes, base))
+            let base = key(state, kind, name);
+            has_volume(state, &state.volumes, base)
+                || state.inventories.values().any(|volumes| has_volume(state, volumes, base))
         }
         ObjectKind::Network => state.networks.contains_key(name),
         ObjectKind::Secret => state.secrets.contains_key(name),
@@ -62,10 +79,29 @@ pub fn exists(state: &State, kind: ObjectKind, name: &str) -> bool {
     }
 }
 
+/// Whether a volume whose name has this start belongs to no stack.
+#[must_use]
+pub fn has_unowned_volume(state: &State, start: &str) -> bool {
+    let similar = state
+        .inventories
+        .values()
+        .flat_map(|all| all.range(start.to_owned()..).take_while(|(name, _)| name.starts_with(start)));
+    similar.into_iter().any(|(name, _)| owner(state, ObjectKind::Volume, name).is_none())
+}
+
 /// The stacks that a name could belong to, shortest first: `shop` and `shop-eu` for `shop-eu-web`.
 pub fn prefixes(kind: ObjectKind, name: &str) -> Vec<StackName> {
     let name = if kind == ObjectKind::Image { path_of_name(name) } else { name.to_owned() };
     name.match_indices(['-', '_', '/']).filter_map(|(end, _)| name[..end].parse().ok()).collect()
+}
+
+/// The stacks that may claim a free name: the longest existing one of its [`prefixes`], and longer ones. The first deploy of
+/// `shop-eu` builds `shop-eu-web` before that stack exists, and `shop` may belong to another team.
+#[must_use]
+pub fn claimants(state: &State, kind: ObjectKind, name: &str) -> Vec<StackName> {
+    let mut all = prefixes(kind, name);
+    let existing = all.iter().rposition(|stack| state.stacks.contains_key(stack));
+    all.split_off(existing.unwrap_or(0))
 }
 
 /// Whether a volume's data may be somewhere else than in its own directory.
@@ -75,12 +111,14 @@ pub fn has_options(volume: &VolumeSpec) -> bool {
 }
 
 fn insert(state: &mut State, kind: ObjectKind, name: &str, owner: Owner) {
-    state.access.owners.entry(kind).or_default().insert(key(kind, name).to_owned(), owner);
+    let key = key(state, kind, name).to_owned();
+    state.access.owners.entry(kind).or_default().insert(key, owner);
 }
 
 fn remove(state: &mut State, kind: ObjectKind, name: &str) {
     if record(state, kind, name).is_some() {
-        state.access.owners.entry(kind).or_default().remove(key(kind, name));
+        let key = key(state, kind, name).to_owned();
+        state.access.owners.entry(kind).or_default().remove(&key);
     }
 }
 
@@ -94,8 +132,13 @@ pub(super) fn set(state: &mut State, kind: ObjectKind, name: &str, stack: Option
     if !exists(state, kind, name) && record(state, kind, name).is_none() {
         return Err(not_possible(action(), format!("there is no such {kind} outside of stack files")));
     }
+    let had_options = kind == ObjectKind::Volume && state.access.has_full_volume_names && had_options(state, name);
+    if had_options && stack.is_none() {
+        let key = key(state, kind, name).to_owned();
+        state.access.unowned_with_options.insert(key);
+    }
     match stack {
-        Some(stack) => insert(state, kind, name, Owner { stack, had_options: false }),
+        Some(stack) => insert(state, kind, name, Owner { stack, had_options }),
         None => remove(state, kind, name),
     }
     Ok(())
@@ -113,6 +156,12 @@ pub(super) fn claim(state: &mut State, kind: ObjectKind, name: &str, stack: Stac
 /// Records the owners of new objects, and forgets those of removed ones. Volumes keep theirs, because a host that is down may
 /// still have their data.
 pub(super) fn track(before: &State, state: &mut State) {
+    // A controller of release 0.3 may still join a cluster without stacks.
+    if !state.access.has_full_volume_names && !state.stacks.is_empty() && state.controllers_support(PROTOCOL_0_4) {
+        let records = volume_names::split_records(state);
+        state.access.owners.insert(ObjectKind::Volume, records);
+        state.access.has_full_volume_names = true;
+    }
     let has_same_stacks = before.stacks.ptr_eq(&state.stacks);
     let has_same_nodes = before.nodes.ptr_eq(&state.nodes) && before.controllers.ptr_eq(&state.controllers);
     // An earlier release records nothing, and all controllers must compute the same state.
@@ -166,6 +215,12 @@ fn removed_keys<'a, T: 'a>(diff: impl Iterator<Item = DiffItem<'a, 'a, String, T
 fn adopt(state: &mut State, spec: &StackSpec) {
     for (key, volume) in spec.volumes.iter().filter(|(_, volume)| !volume.external) {
         let name = spec.name.full_name(volume.name.as_ref(), key);
+        // A new volume `a.1` is no replica of another stack's `a`.
+        let is_new = !state.volumes.contains_key(&name) && inventory::copies(state, &name).next().is_none();
+        if is_new && state.access.has_full_volume_names {
+            let owner = Owner { stack: spec.name.clone(), had_options: false };
+            state.access.owners.entry(ObjectKind::Volume).or_default().entry(name.clone()).or_insert(owner);
+        }
         let present = record(state, ObjectKind::Volume, &name).cloned();
         let mut owner = present.unwrap_or_else(|| Owner { stack: spec.name.clone(), had_options: false });
         owner.had_options |= has_options(volume);

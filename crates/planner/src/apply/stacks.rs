@@ -350,7 +350,7 @@ fn task_spec(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec) -> Resu
     let mut sidecars = BTreeMap::new();
     for (name, sidecar) in own_sidecars() {
         if sidecar.container.sidecar.as_ref().is_some_and(|sidecar| sidecar.network) {
-            let aliases = [name.to_string(), format!("{name}.{}", stack.name), format!("{}_{name}", stack.name)];
+            let aliases = networks::dns_names::spellings(&stack.name, name);
             networks.values_mut().for_each(|attachment| attachment.aliases.extend(aliases.clone()));
         }
         sidecars.insert(name.clone(), Arc::new(task_spec(stack, &crate::partners::sibling(key, name), sidecar)?));

@@ -69,14 +69,13 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
     };
     let service = |(key, number): (&ServiceKey, &u32)| {
         let service = state.services.get(key)?;
-        let attachment = service.task_spec.networks.get(name)?;
         // A per-task host name is not a name of the service.
-        let hostname = service.task_spec.container.hostname.clone().filter(|hostname| !hostname.contains("{{"));
+        let names = super::dns_names::additional(&service.task_spec, name)?.filter(|name| !name.contains("{{"));
         let service = NetworkService {
             addresses: network.addresses(*number),
             endpoint_mode: service.spec.endpoint_mode,
             sticky: service.spec.sticky,
-            names: attachment.aliases.iter().cloned().chain(hostname).collect(),
+            names: names.cloned().collect(),
             published: published(state, name, key),
         };
         Some((key.clone(), service))

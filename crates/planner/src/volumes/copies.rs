@@ -64,7 +64,7 @@ pub(super) fn is_former_standby(name: &str, copy: &inventory::ReportedCopy) -> b
     set_aside_reason(name) == Some("standby") && !copy.empty && !copy.outdated
 }
 
-pub(super) fn is_set_aside(name: &str) -> bool {
+pub(crate) fn is_set_aside(name: &str) -> bool {
     set_aside_reason(name).is_some()
 }
 

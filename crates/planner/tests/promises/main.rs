@@ -28,6 +28,7 @@ mod limits;
 mod losses;
 mod moves;
 mod networks;
+mod owners;
 mod placement;
 mod properties;
 mod rebalance;

@@ -5,6 +5,7 @@ mod confinement;
 mod credentials;
 mod encryption_at_rest;
 mod matrix;
+mod names;
 
 use std::process::Output;
 use std::sync::atomic::{AtomicBool, Ordering};
