@@ -15,6 +15,7 @@ pub mod service;
 pub mod signatures;
 pub mod store;
 pub mod tuning;
+mod workload_metrics;
 
 pub use controller::{
     BootstrapError, Controller, ControllerConfig, FirstHost, JoinClusterError, StartError, bootstrap, join_cluster,

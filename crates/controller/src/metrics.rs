@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
 use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::text::{encode, encode_registry};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -130,6 +130,7 @@ impl Metrics {
         self.set_backups(&state, store.time());
         self.set_standbys(&state, store.time());
         let mut text = String::new();
+        encode_registry(&mut text, &crate::workload_metrics::of(&state))?;
         encode(&mut text, &self.registry)?;
         Ok(text)
     }

@@ -9,6 +9,8 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 
 use crate::{Milliseconds, Timestamp};
 
+const MIDNIGHT: &str = "@midnight";
+
 /// A cron pattern: `0 3 * * *`, `@daily`.
 #[derive(Debug, Clone)]
 pub struct Schedule(Cron);
@@ -16,19 +18,29 @@ pub struct Schedule(Cron);
 /// An invalid cron pattern.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{text}` is not a valid cron pattern: expected minute, hour, day of the month, month and weekday, as in `0 3 \
-     * * *`"
+    "`{text}` is not a valid cron pattern: expected minute, hour, day of the month, month and weekday, as in `0 3 * * *` ({reason})"
 )]
 pub struct ScheduleError {
     text: String,
+    reason: String,
+}
+
+/// Whether a pattern has a form that release 0.3 rejects: `@midnight`, or a step without a range as in `0/15`.
+#[must_use]
+pub fn is_extended(text: &str) -> bool {
+    let mut steps = text.split([' ', '\t', ',']).filter_map(|part| part.split_once('/'));
+    text.trim() == MIDNIGHT || steps.any(|(range, _)| !range.contains(['*', '?', '-']))
 }
 
 impl FromStr for Schedule {
     type Err = ScheduleError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).build();
-        parser.parse(text).map(Self).map_err(|_| ScheduleError { text: text.chars().take(80).collect() })
+        let parser =
+            CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).sloppy_ranges(true).build();
+        let short = |text: &str| text.chars().take(80).collect();
+        let parsed = parser.parse(if text.trim() == MIDNIGHT { "@daily" } else { text });
+        parsed.map(Self).map_err(|error| ScheduleError { text: short(text), reason: short(&error.to_string()) })
     }
 }
 
@@ -158,6 +170,16 @@ mod tests {
 
     fn at(text: &str) -> Timestamp {
         timestamp(&text.parse().expect("a time")).expect("after 1970")
+    }
+
+    #[test]
+    fn the_forms_of_kubernetes_are_understood() {
+        for (text, minutes, is_new) in
+            [("5/15 * * * *", 20, true), ("*/15 * * * *", 15, false), ("@midnight", 1440, true)]
+        {
+            let next = text.parse::<Schedule>().unwrap().next(Timestamp(600_000));
+            assert_eq!((next, is_extended(text)), (Some(Timestamp(minutes * 60_000)), is_new));
+        }
     }
 
     #[test]

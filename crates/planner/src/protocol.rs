@@ -189,7 +189,12 @@ fn for_controllers(spec: &StackSpec) -> MinProtocol {
     let has_affinities = services()
         .any(|service| !(service.placement.affinity.is_empty() && service.placement.anti_affinity.is_empty()));
     let affinities = has_affinities.then_some(needs(PROTOCOL_0_3, "affinities"));
-    highest([jobs, platforms, releases, affinities, Some(for_nodes(spec))].into_iter().flatten())
+    let of_backups = spec.volumes.values().filter_map(|volume| Some(&volume.backup.as_ref()?.schedule));
+    let mut patterns = services().filter_map(|service| Some(&service.schedule.as_ref()?.cron)).chain(of_backups);
+    let cron = patterns
+        .any(|text| stack_model::schedule::is_extended(text))
+        .then_some(needs(PROTOCOL_0_4, "this cron pattern"));
+    highest([cron, jobs, platforms, releases, affinities, Some(for_nodes(spec))].into_iter().flatten())
 }
 
 /// The minimum protocol that workers must support as well, because any of them may get a task of the stack.

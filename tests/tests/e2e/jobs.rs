@@ -95,8 +95,9 @@ fn jobs_rollbacks_and_stopped_services() {
     wait_written(&cluster, "batch/web", "read one", 2);
     let unknown = cluster.stack(&["rollback", "batch", "--to", "1"]);
     assert_eq!(unknown.status.code(), Some(6), "{}", text(&unknown));
-    // A single service is rolled back, including what it read. Neither rollback ran the job.
-    cluster.stack_ok(&["rollback", "batch/web"]);
+    assert!(text(&cluster.stack(&["rollback", "batch/web"])).contains("is already rolled back"));
+    // A rollback is undone by its revision. Neither ran the job.
+    cluster.stack_ok(&["rollback", "batch", "--to", &versions[0]["revision"].to_string()]);
     wait_written(&cluster, "batch/web", "read two", 2);
     wait_written(&cluster, "batch/migrate", "migrated 1", 3);
 

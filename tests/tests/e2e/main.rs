@@ -24,6 +24,7 @@ mod guestbook;
 mod hosts;
 mod identities;
 mod images;
+mod incidents;
 mod ingress;
 mod inventory;
 mod jobs;

@@ -86,6 +86,7 @@ fn service_state(service: &ServiceView) -> String {
         _ if service.schedule.is_some() => "scheduled".to_owned(),
         (Some(update), ..) => update.clone(),
         (None, _, _) if service.job.is_some() => job_state(service).to_owned(),
+        (None, _, true) if service.ready == 0 && service.desired > 0 => "completed".to_owned(),
         (None, _, true) => "running".to_owned(),
         (None, _, false) => "converging".to_owned(),
     };

@@ -68,7 +68,7 @@ pub(super) struct Pruning(pub(super) Instant);
 impl Step for Pruning {
     async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
         if let Some(left) = PRUNE_INTERVAL.checked_sub(self.0.elapsed()) {
-            return Ok(Next::after(left));
+            return Ok(Next::on_change(Some(left)));
         }
         if !state.images.repositories.is_empty() && state.controllers_support(PROTOCOL_0_2) {
             let before = Timestamp(control.inner.store.time().0.saturating_sub(UNTAGGED_RETENTION));

@@ -19,6 +19,8 @@ function State({ service }: { service: Service }) {
   if (service.failed) return <Badge tone="critical">failed</Badge>;
   if (service.update)
     return <Badge tone={service.update.startsWith("rolling") ? "busy" : "warning"}>{service.update}</Badge>;
+  if (service.converged && !service.job && service.desired && !service.ready)
+    return <Badge tone="neutral">completed</Badge>;
   if (service.converged) return <Badge tone="good">{service.job ? "complete" : "running"}</Badge>;
   return service.unplaced ? <Badge tone="warning">pending</Badge> : <Badge tone="busy">not ready</Badge>;
 }

@@ -1,0 +1,87 @@
+//! What an operator is told when things go wrong: panics of the leader, dead servers, and interrupted releases.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Command, Stdio};
+
+use stack_testenv::namespaced::{NamespacedCluster, programs, text};
+
+use crate::{cluster, failover_cluster};
+
+fn file(cluster: &NamespacedCluster, keys: &str) -> String {
+    let idle = "image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s";
+    cluster.file("app.yml", &format!("name: shop\nservices: {{web: {{{idle}, {keys}}}}}"))
+}
+
+fn wait_for_status(cluster: &NamespacedCluster, expected: &str) {
+    cluster.wait(expected, || {
+        let status = cluster.stack_ok(&["status"]);
+        status.contains(expected).then_some(()).ok_or(status)
+    });
+}
+
+#[test]
+fn a_panic_of_each_step_of_the_leader_is_reported_and_a_lost_host_is_still_healed() {
+    let directory = tempfile::tempdir().unwrap();
+    let stackd = directory.path().join("stackd");
+    let script =
+        format!("#!/bin/sh\nSTACK_CRASH_POINTS=${{0%/*}} exec '{}' \"$@\"\n", programs().join("stackd").display());
+    fs::write(&stackd, script).unwrap();
+    fs::set_permissions(&stackd, fs::Permissions::from_mode(0o755)).unwrap();
+    std::os::unix::fs::symlink(programs().join("stack-shim"), directory.path().join("stack-shim")).unwrap();
+    let cluster = failover_cluster(2, 1, &["--stackd", stackd.to_str().unwrap()]);
+    cluster.stack_ok(&["deploy", &file(&cluster, "deploy: {replicas: 2}"), "--stable", "0s"]);
+    let doctor = || text(&cluster.stack(&["doctor", "--format", "json"]));
+    let before = doctor();
+    let steps: Vec<&str> =
+        before.split_once("these steps work: ").unwrap().1.split('"').next().unwrap().split(", ").collect();
+    assert!(steps.contains(&"liveness") && steps.contains(&"planning"), "{steps:?}");
+    steps.iter().for_each(|step| fs::write(directory.path().join(format!("panic.{step}")), "").unwrap());
+    cluster.dev(&["kill", "node2"]);
+    steps.iter().for_each(|step| wait_for_status(&cluster, &format!("step {step} has failed")));
+    wait_for_status(&cluster, "hosts 1/2, controllers 1/1, replicas 2/2");
+    assert_eq!(doctor().matches("it has panicked: injected by a test").count(), steps.len());
+    cluster.down();
+}
+
+#[test]
+fn a_route_without_a_server_is_a_problem_until_one_listens() {
+    let cluster = cluster(1, 1, &[]);
+    cluster.stack_ok(&[
+        "deploy",
+        "--detach",
+        &file(&cluster, "x-stack-ingress: [{host: shop.test, port: 8080, tls: none, hold: 0s}]"),
+    ]);
+    cluster.wait("the problem", || {
+        let response = crate::ingress::curl(&cluster, "node1", &["http://shop.test/"]);
+        cluster
+            .stack_ok(&["status"])
+            .contains("critical: shop/web accepts no connections for shop.test")
+            .then_some(())
+            .ok_or(response)
+    });
+    cluster.stack_ok(&["exec", "shop/web", "httpd", "-p", "8080"]);
+    wait_for_status(&cluster, "no problems");
+    cluster.down();
+}
+
+#[test]
+fn ctrl_c_says_that_the_release_goes_on_and_an_abort_names_its_migration() {
+    let cluster = cluster(1, 1, &[]);
+    cluster.stack_ok(&["deploy", &file(&cluster, "init: true"), "--stable", "0s"]);
+    let migrating = file(&cluster, "pre_start: [{command: [sleep, '9999']}]");
+    let mut deploy = cluster.command(&["deploy", &migrating]).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(deploy.stderr.take().unwrap()).lines().map(Result::unwrap);
+    lines.find(|line| line.contains("is at revision")).and(lines.next()).unwrap();
+    assert!(Command::new("sh").args(["-c", &format!("kill -INT {}", deploy.id())]).status().unwrap().success());
+    assert!(lines.any(|line| line.contains("the release of shop goes on")));
+    assert_eq!(deploy.wait().unwrap().signal(), Some(2));
+    cluster.wait_ready("shop/web-pre-start-1", 1);
+    for expected in ["the job shop/web-pre-start-1 is still running", "nothing changes"] {
+        let output = cluster.stack(&["rollout", "abort", "shop"]);
+        assert!(output.status.success() && text(&output).contains(expected), "{}", text(&output));
+    }
+    cluster.down();
+}
