@@ -11,6 +11,7 @@ mod operator;
 mod oracle;
 mod rows;
 mod runner;
+mod scenario;
 mod shrink;
 mod transcript;
 
@@ -25,6 +26,7 @@ use clap::Parser;
 use crate::case::Case;
 use crate::operator::{Options, Programs};
 use crate::runner::Runner;
+use crate::scenario::Scenario;
 
 /// Operates generated projects on clusters of `stack dev`. Needs root and jq. Exits with 1 if a rule was violated, and
 /// with 2 if a case could not be carried out.
@@ -42,6 +44,9 @@ struct Arguments {
     /// Instead of seeds: runs saved cases.
     #[arg(long, value_name = "FILE.json", num_args = 1.., conflicts_with = "minutes")]
     replay: Vec<PathBuf>,
+    /// Generates failing releases, outages and replaced controllers, instead of work on storage.
+    #[arg(long)]
+    incidents: bool,
     /// Number of clusters at once.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
@@ -78,7 +83,9 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments) -> io::Result<ExitCode> {
     let cases = cases(arguments)?;
     if arguments.list_commands {
-        let commands = cases.flat_map(|(_, case)| case.steps).flat_map(|step| step.action.commands());
+        let commands = cases
+            .flat_map(|(_, case)| if let Scenario::Storage(case) = case { case.steps } else { Vec::new() })
+            .flat_map(|step| step.action.commands());
         BTreeSet::from_iter(commands).iter().for_each(|command| println!("{command}"));
         return Ok(ExitCode::SUCCESS);
     }
@@ -104,7 +111,7 @@ fn existing(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// The cases with their names.
-fn cases(arguments: &Arguments) -> io::Result<Box<dyn Iterator<Item = (String, Case)> + Send + '_>> {
+fn cases(arguments: &Arguments) -> io::Result<Box<dyn Iterator<Item = (String, Scenario)> + Send + '_>> {
     if !arguments.replay.is_empty() {
         let read = |path: &PathBuf| {
             let name = path.file_prefix().unwrap_or_default().to_string_lossy();
@@ -115,5 +122,11 @@ fn cases(arguments: &Arguments) -> io::Result<Box<dyn Iterator<Item = (String, C
     let end = arguments.minutes.map(|minutes| Instant::now() + Duration::from_secs(60 * minutes));
     let offsets = (0..).take_while(move |offset| end.map_or(*offset < arguments.count, |end| Instant::now() < end));
     let seeds = offsets.flat_map(|offset: u64| arguments.seeds.iter().map(move |first| first.wrapping_add(offset)));
-    Ok(Box::new(seeds.map(|seed| (format!("seed-{seed}"), Case::generate(seed)))))
+    Ok(Box::new(seeds.map(|seed| {
+        if arguments.incidents {
+            (format!("incidents-{seed}"), Scenario::Incidents(case::incidents::generate(seed)))
+        } else {
+            (format!("seed-{seed}"), Scenario::Storage(Case::generate(seed)))
+        }
+    })))
 }

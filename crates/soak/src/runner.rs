@@ -6,8 +6,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
-use crate::case::Case;
 use crate::operator::{self, Options};
+use crate::scenario::Scenario;
 use crate::shrink::shrink;
 use crate::transcript::{Tallies, Transcript};
 
@@ -26,7 +26,7 @@ pub struct Summary {
     rows: usize,
     commands: Tallies,
     /// The cases with each signature, by name.
-    failures: BTreeMap<String, Vec<(String, Case)>>,
+    failures: BTreeMap<String, Vec<(String, Scenario)>>,
     /// The cases that could not be carried out.
     errors: Vec<String>,
 }
@@ -40,7 +40,7 @@ impl Summary {
         !self.errors.is_empty()
     }
 
-    fn add(&mut self, name: &str, case: &Case, transcript: &Transcript) {
+    fn add(&mut self, name: &str, case: &Scenario, transcript: &Transcript) {
         self.cases += 1;
         self.rows += transcript.rows;
         for (command, tally) in &transcript.commands {
@@ -68,7 +68,7 @@ impl Summary {
 }
 
 impl Runner {
-    pub fn run(&self, cases: impl Iterator<Item = (String, Case)> + Send) -> io::Result<Summary> {
+    pub fn run(&self, cases: impl Iterator<Item = (String, Scenario)> + Send) -> io::Result<Summary> {
         let (start, summary) = (Instant::now(), Mutex::new(Summary::default()));
         let result = self.in_parallel(cases, |(name, case)| {
             let transcript = self.run_case(&name, &case)?;
@@ -80,7 +80,7 @@ impl Runner {
         result?;
         if !self.shrink_time.is_zero() {
             self.in_parallel(summary.failures.iter(), |(signature, cases)| {
-                let shortest = cases.iter().min_by_key(|(_, case)| case.steps.len());
+                let shortest = cases.iter().min_by_key(|(_, case)| case.steps());
                 shortest.map_or(Ok(()), |(name, case)| self.shrink_case(name, case, signature))
             })?;
         }
@@ -102,10 +102,10 @@ impl Runner {
         })
     }
 
-    fn run_case(&self, name: &str, case: &Case) -> io::Result<Transcript> {
+    fn run_case(&self, name: &str, case: &Scenario) -> io::Result<Transcript> {
         let start = Instant::now();
-        let transcript = operator::run(case, &self.options, None)?;
-        let mut report = format!("{name}: {} steps, {} s", case.steps.len(), start.elapsed().as_secs());
+        let transcript = case.run(&self.options, None)?;
+        let mut report = format!("{name}: {} steps, {} s", case.steps(), start.elapsed().as_secs());
         for defect in transcript.explained.iter().filter(|_| transcript.findings.is_empty()) {
             report += &format!("\n  `stack status` explains: {defect}");
         }
@@ -124,15 +124,15 @@ impl Runner {
         Ok(transcript)
     }
 
-    fn shrink_case(&self, name: &str, case: &Case, signature: &str) -> io::Result<()> {
-        let attempt = |case: &Case| {
-            let transcript = operator::run(case, &self.options, Some(signature))?;
+    fn shrink_case(&self, name: &str, case: &Scenario, signature: &str) -> io::Result<()> {
+        let attempt = |case: &Scenario| {
+            let transcript = case.run(&self.options, Some(signature))?;
             Ok(transcript.find(signature).is_some().then_some(Some(transcript)))
         };
-        match shrink((case.clone(), None), Instant::now() + self.shrink_time, attempt)? {
+        match shrink((case.clone(), None), Scenario::simplifications, Instant::now() + self.shrink_time, attempt)? {
             (small, Some(transcript)) => {
                 let script = self.save(&format!("{name}-shrunk"), &small, &transcript, signature)?;
-                println!("{signature}: {name} shrinks to {} steps: {}", small.steps.len(), script.display());
+                println!("{signature}: {name} shrinks to {} steps: {}", small.steps(), script.display());
             }
             (_, None) => println!("{signature}: no smaller variant of {name} failed in time"),
         }
@@ -140,7 +140,7 @@ impl Runner {
     }
 
     /// Writes the script of a finding, with its log and its case. Returns the path of the script.
-    fn save(&self, name: &str, case: &Case, transcript: &Transcript, signature: &str) -> io::Result<PathBuf> {
+    fn save(&self, name: &str, case: &Scenario, transcript: &Transcript, signature: &str) -> io::Result<PathBuf> {
         let path = |extension: &str| self.output.join(format!("{name}.{signature}.{extension}"));
         fs::create_dir_all(&self.output)?;
         operator::write_library(&self.output)?;

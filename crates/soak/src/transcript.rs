@@ -65,15 +65,18 @@ impl Transcript {
         self.findings.iter().find(|finding| finding.violation.signature() == signature)
     }
 
-    /// It needs `lib.sh` and `service.sh` beside it.
+    /// It needs the files of `write_library` beside it.
     pub fn script(&self, Finding { violation, lines }: &Finding) -> String {
         let check = match violation.breach {
             Breach::Lost | Breach::LeftBehind | Breach::Unreported => Some("expect_rows"),
             Breach::TwoWriters => Some("expect_one_writer"),
             Breach::Split => Some("expect_sharing"),
-            Breach::Detached | Breach::Outdated | Breach::FalseSuccess(_) | Breach::NeverRan | Breach::Unexplained => {
-                None
-            }
+            Breach::Detached
+            | Breach::Outdated
+            | Breach::FalseSuccess(_)
+            | Breach::NeverRan
+            | Breach::Unexplained
+            | Breach::Incident(_) => None,
         };
         let check = check.zip(violation.store.as_ref()).map(|(check, store)| format!("{check} {store}\n"));
         format!(

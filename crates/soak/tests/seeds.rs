@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-fn keep_their_data(first: u64, count: u64) {
+fn soak(first: u64, count: u64, options: &[&str]) {
     let soak = Path::new(env!("CARGO_BIN_EXE_stack-soak"));
     let programs = std::env::var_os("STACK_PROGRAMS").unwrap_or_else(|| soak.parent().unwrap().into());
     // The checkout is read-only, and shrinking could exceed the timeout.
@@ -12,6 +12,7 @@ fn keep_their_data(first: u64, count: u64) {
     let status = Command::new(soak)
         .args(["--seeds", &first.to_string(), "--count", &count.to_string(), "--shrink", "0"])
         .args([Path::new("--output"), output.path()])
+        .args(options)
         .env("STACK_PROGRAMS", programs)
         .env("BUSYBOX", stack_testenv::busybox())
         .status()
@@ -20,15 +21,20 @@ fn keep_their_data(first: u64, count: u64) {
     for log in files.filter(|path| !status.success() && path.extension().is_some_and(|end| end == "log")) {
         println!("\n{}:\n{}", log.display(), std::fs::read_to_string(&log).unwrap());
     }
-    assert!(status.success(), "for a short script: make soak SEEDS=SEED COUNT=1");
+    assert!(status.success(), "for a short script: make soak SEEDS=SEED COUNT=1 OPTIONS={}", options.join(" "));
 }
 
 #[test]
 fn two_minutes_of_cases_keep_their_data() {
-    keep_their_data(1, 10);
+    soak(1, 10, &[]);
 }
 
 #[test]
 fn twenty_minutes_of_cases_keep_their_data() {
-    keep_their_data(11, 100);
+    soak(11, 100, &[]);
+}
+
+#[test]
+fn incidents_end_with_the_last_good_release_and_the_right_alerts() {
+    soak(1, 8, &["--incidents"]);
 }

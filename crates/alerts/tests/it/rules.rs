@@ -433,7 +433,12 @@ fn the_outbox_is_bounded_while_a_receiver_fails() {
     for round in 0..2100 {
         let (firing, resolved) =
             if round % 2 == 0 { (vec![problem.clone()], Vec::new()) } else { (Vec::new(), vec![problem.key.clone()]) };
-        watched.change(AlertChange::Evaluate { generation: watched.cluster.state.alerts.generation, firing, resolved });
+        watched.change(AlertChange::Evaluate {
+            updated: Vec::new(),
+            generation: watched.cluster.state.alerts.generation,
+            firing,
+            resolved,
+        });
     }
     assert_eq!(watched.deliver("pager").len(), 2000);
     assert_eq!(watched.cluster.state.alerts.outbox.len(), 2000);

@@ -5,10 +5,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use stack_api::access::CallerView;
-use stack_api::bodies::AuthorizeRequest;
-use stack_api::bodies::DeployRequest;
-use stack_api::views::Written;
-use stack_api::views::{ImageSource, PlanView};
+use stack_api::bodies::{AuthorizeRequest, DeployRequest};
+use stack_api::views::{ImageSource, PlanView, Written};
 use stack_api::{Client, ClientError, ErrorCode, routes};
 use stack_model::access::Role;
 use stack_model::spec::PullPolicy;

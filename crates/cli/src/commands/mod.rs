@@ -34,6 +34,7 @@ pub mod image;
 mod image_maintenance;
 mod image_push;
 pub mod ingress;
+mod interrupt;
 pub mod job;
 pub mod list;
 mod log_merge;

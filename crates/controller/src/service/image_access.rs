@@ -206,11 +206,12 @@ impl Context {
             require("`build.ulimits`", Exception::any(Kind::Priority))?;
         }
         let mut namespace = None;
-        for name in &request.names {
+        for name in &mut request.names {
             let reference: Reference =
                 name.parse().map_err(|error| Failure::new(ErrorCode::BadRequest, format!("{name}: {error}")))?;
             let repository = written_name(&self.store.state(), &reference);
             self.claim_image(&repository).await?;
+            *name = name.replacen(&reference.name(), &repository, 1);
             let state = self.store.state();
             let owner = owners::owner(&state, ObjectKind::Image, &repository);
             namespace = namespace.or_else(|| Some(owner.filter(|_| owns(principal, &state, &repository))?.to_string()));
@@ -229,7 +230,7 @@ impl Context {
             options
                 .iter()
                 .filter_map(cache_name)
-                .filter(|name| !is_own(name))
+                .filter(|name| kind == Kind::Push || !is_own(name))
                 .try_for_each(|name| require(what, Exception::of(kind, name)))?;
         }
         let mut readable = BTreeSet::new();

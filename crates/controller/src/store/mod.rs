@@ -84,7 +84,7 @@ pub enum OpenStoreError {
     Config(#[from] openraft::ConfigError),
     /// Raft failed to start from the stored state.
     #[error("Raft failed to start")]
-    Raft(#[source] Box<Fatal<Types>>),
+    Raft(#[source] Box<RaftError<Types, openraft::ConfigError>>),
 }
 
 /// Why a command was not applied, or is not known to have been.
@@ -349,7 +349,7 @@ impl Store {
         let raft_config = Arc::new(raft_config(&tuning)?);
         let raft = Raft::new(raft_id, raft_config, network.clone(), log.clone(), machine)
             .await
-            .map_err(|fatal| OpenStoreError::Raft(Box::new(fatal)))?;
+            .map_err(|error| OpenStoreError::Raft(Box::new(error)))?;
         neighbours.follow(raft.metrics());
         tokio::spawn(keep_log_small(raft.clone(), log.clone(), tuning.log_bytes, tuning.log_look));
         tokio::spawn(pause_ticks_while_alone(raft.clone()));

@@ -35,6 +35,7 @@ use stack_faults::crash_point;
 use stack_images::snapshot::removal::remove_tree;
 use stack_oci::Digest;
 pub(crate) use usage::bytes_below;
+pub use usage::bytes_below_until;
 
 /// The metadata file in a volume's directory.
 const RECORD: &str = "volume.json";
@@ -522,7 +523,7 @@ impl Volumes {
         let aside = self.discard(&self.root.join(name)).map_err(failed)?;
         crash_point!("volume.discarded");
         // Symlinks in the data are removed, not followed.
-        remove_tree(&aside.keep()).map_err(failed)
+        remove_tree(&aside).map_err(failed)
     }
 }
 

@@ -157,7 +157,8 @@ pub(super) fn claim(state: &mut State, kind: ObjectKind, name: &str, stack: Stac
 /// still have their data.
 pub(super) fn track(before: &State, state: &mut State) {
     // A controller of release 0.3 may still join a cluster without stacks.
-    if !state.access.has_full_volume_names && !state.stacks.is_empty() && state.controllers_support(PROTOCOL_0_4) {
+    let is_used = !state.stacks.is_empty() || state.access.owners.contains_key(&ObjectKind::Volume);
+    if !state.access.has_full_volume_names && is_used && state.controllers_support(PROTOCOL_0_4) {
         let records = volume_names::split_records(state);
         state.access.owners.insert(ObjectKind::Volume, records);
         state.access.has_full_volume_names = true;

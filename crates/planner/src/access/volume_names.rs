@@ -68,7 +68,9 @@ pub(super) fn split_records(state: &State) -> OrdMap<String, Owner> {
     found.keys().for_each(|name| *counts.entry(truncated(name)).or_default() += 1);
     let split = found.iter().filter_map(|(name, (stack, has_options))| {
         let shared = old.get(truncated(name))?;
-        let stack = if counts.get(truncated(name)) == Some(&1) { &shared.stack } else { stack.as_ref()? };
+        let recorded = (counts.get(truncated(name)) == Some(&1)).then_some(&shared.stack);
+        // With a dot, the record may be from another volume that has been removed since.
+        let stack = if name.contains('.') { stack.as_ref().or(recorded) } else { recorded.or(stack.as_ref()) }?;
         Some((name.clone(), Owner { stack: stack.clone(), had_options: shared.had_options || *has_options }))
     });
     // A host that is down may still have these.

@@ -3,6 +3,7 @@
 mod compose;
 mod edit;
 mod generate;
+pub mod incidents;
 mod project;
 mod random;
 mod simplify;

@@ -2,6 +2,7 @@
 # WORK is an empty directory, `cluster` a free name, BUSYBOX a static busybox, and `stack` is in PATH.
 export WORK STACK_CONFIG_DIR=$WORK/config
 hosts=$WORK/hosts
+. "${BASH_SOURCE[0]%/*}/incidents.sh"
 
 # Asks the daemon of the host `via`, or without one the context. Presses Ctrl-C after `limit` seconds.
 stack() {
@@ -11,10 +12,10 @@ stack() {
 }
 dev() { command stack dev "$@" --name "$cluster" --state-dir "$hosts"; }
 
-# up HOSTS CONTROLLERS
+# up HOSTS CONTROLLERS [OPTION...]
 up() {
     mkdir -p "$WORK"/{image/bin,srv,backups,project/site} && cd "$WORK/project" || return
-    dev up --isolated --nodes "$1" --controllers "$2" --timeout 180 || return
+    dev up --isolated --nodes "$1" --controllers "$2" --timeout 180 "${@:3}" || return
     cp "$BUSYBOX" "$WORK/image/bin/busybox" && install "${BASH_SOURCE[0]%/*}/service.sh" "$WORK/image/bin/service" || return
     for program in sh cat kill seq sleep; do ln -s busybox "$WORK/image/bin/$program"; done
     tar -C "$WORK/image" -cf "$WORK/image.tar" . || return

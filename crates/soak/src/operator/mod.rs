@@ -2,6 +2,7 @@
 
 mod checkpoint;
 mod hosts;
+pub mod incidents;
 mod observe;
 mod request;
 mod services;

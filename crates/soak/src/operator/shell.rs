@@ -16,7 +16,11 @@ use nix::unistd::Pid;
 use crate::clock;
 use crate::oracle::Outcome;
 
-const LIBRARY: [(&str, &str); 2] = [("lib.sh", include_str!("lib.sh")), ("service.sh", include_str!("service.sh"))];
+const LIBRARY: [(&str, &str); 3] = [
+    ("incidents.sh", include_str!("incidents.sh")),
+    ("lib.sh", include_str!("lib.sh")),
+    ("service.sh", include_str!("service.sh")),
+];
 /// For a line that hangs in spite of the limits of its commands.
 const MAX_DURATION: Duration = Duration::from_secs(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -12,6 +12,7 @@ mod durability;
 pub mod health;
 mod intent;
 mod ledger;
+pub mod releases;
 mod sharing;
 #[cfg(test)]
 mod tests;
@@ -44,6 +45,8 @@ pub enum Breach {
     NeverRan,
     /// Something does not work, and `stack status` does not say so.
     Unexplained,
+    /// A check of `operator/incidents.sh`, by its signature. It is the last line of the script.
+    Incident(&'static str),
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -58,7 +61,7 @@ impl Violation {
         Self { breach, store: Some(store.clone()), details }
     }
 
-    fn of_cluster(breach: Breach, details: String) -> Self {
+    pub fn of_cluster(breach: Breach, details: String) -> Self {
         Self { breach, store: None, details }
     }
 
@@ -75,6 +78,7 @@ impl Violation {
             Breach::FalseSuccess(command) => &format!("3-{}", command.replace(' ', "-")),
             Breach::NeverRan => "4-never-ran",
             Breach::Unexplained => "4-unexplained",
+            Breach::Incident(signature) => signature,
         };
         self.store.as_ref().map_or_else(|| breach.to_owned(), |store| format!("{breach}-{}", store.kind()))
     }

@@ -1,0 +1,67 @@
+//! Pure. A case of the second kind: stateless services, and what goes wrong with their releases, replicas and hosts.
+
+use serde::{Deserialize, Serialize};
+
+use super::random::Random;
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub enum Version {
+    Good,
+    /// A good one whose canary is promoted.
+    Promoted,
+    /// Its canary is left waiting.
+    Canary,
+    Crashing,
+    FailingMigration,
+    HangingMigration,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Incident {
+    Release {
+        version: Version,
+        atomic: bool,
+    },
+    /// A nervous operator repeats the command, and may not wait for the first one.
+    Revert {
+        abort: bool,
+        times: usize,
+        detach: bool,
+    },
+    Scale(usize),
+    /// This many releases fail in a row.
+    LongHistory(usize),
+    /// The numbers of broken replicas of another stack, of two, one after another. Then all recover.
+    Outage(Vec<usize>),
+    /// The disk of the worker is full until the next outage or replacement.
+    FullDisk,
+    /// After this many further log entries, a controller dies and is replaced.
+    ReplaceController {
+        number: usize,
+        entries: usize,
+    },
+    /// Another team tries its token on the stacks.
+    OtherTeam,
+}
+
+pub fn generate(seed: u64) -> Vec<Incident> {
+    use Version::{Canary, Crashing, FailingMigration, Good, HangingMigration, Promoted};
+    let mut random = Random(seed);
+    let incident = |_| match random.below(20) {
+        0..=3 => Incident::Release { version: random.pick(&[Good, Good, Promoted]), atomic: random.percent(30) },
+        4..=7 => Incident::Release {
+            version: random.pick(&[Canary, Crashing, FailingMigration, HangingMigration]),
+            atomic: random.percent(30),
+        },
+        8..=12 => {
+            Incident::Revert { abort: random.percent(50), times: 1 + random.below(2), detach: random.percent(50) }
+        }
+        13 | 14 => Incident::Scale(1 + random.below(5)),
+        15 => Incident::LongHistory(5 + random.below(8)),
+        16 => Incident::Outage((0..=random.below(4)).map(|_| 1 + random.below(2)).collect()),
+        17 => Incident::FullDisk,
+        18 => Incident::ReplaceController { number: 1 + random.below(3), entries: random.below(500) },
+        _ => Incident::OtherTeam,
+    };
+    (0..12).map(incident).collect()
+}

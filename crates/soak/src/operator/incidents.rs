@@ -1,0 +1,218 @@
+//! Carries out incidents on three controllers and a worker. Each check is a line of the script, and the first failed one ends the case.
+
+use std::io;
+
+use super::Options;
+use super::shell::Shell;
+use crate::case::incidents::{Incident, Version};
+use crate::clock;
+use crate::oracle::releases::Releases;
+use crate::oracle::{Breach, Outcome, Violation};
+use crate::transcript::Transcript;
+
+const WORKER: &str = "node4";
+const SERVER: &str = "sleep 99999";
+
+enum End {
+    Violation(Violation),
+    Error(io::Error),
+}
+
+impl From<io::Error> for End {
+    fn from(error: io::Error) -> Self {
+        Self::Error(error)
+    }
+}
+
+struct OnCall<'a> {
+    options: &'a Options,
+    shell: Shell,
+    transcript: Transcript,
+    releases: Releases,
+    version: usize,
+    /// The starts of the keys of the alerts that have had a cause.
+    causes: Vec<&'static str>,
+    is_full: bool,
+}
+
+pub fn run(incidents: &[Incident], options: &Options) -> io::Result<Transcript> {
+    let (shell, transcript, releases) = (Shell::new(&options.programs)?, Transcript::default(), Releases::default());
+    // The hosts share the disk of this machine, which may be nearly full.
+    let mut operator =
+        OnCall { options, shell, transcript, releases, version: 0, causes: vec!["disk:"], is_full: false };
+    match operator.carry_out(incidents) {
+        Ok(()) => {}
+        Err(End::Violation(violation)) => {
+            operator.transcript.add_finding(violation);
+            operator.execute("stack history shop; stack ps; stack status")?;
+        }
+        Err(End::Error(error)) if error.kind() == io::ErrorKind::Interrupted => return Err(error),
+        Err(End::Error(error)) => operator.transcript.error = Some(error.to_string()),
+    }
+    Ok(operator.transcript)
+}
+
+impl OnCall<'_> {
+    fn carry_out(&mut self, incidents: &[Incident]) -> Result<(), End> {
+        self.assign("via", "node1");
+        self.assign("limit", &(2 * self.options.timeout.as_secs()).to_string());
+        self.must("up 4 3 --set node_timeout=10s")?;
+        if incidents.contains(&Incident::FullDisk) {
+            self.must(&format!("small_disk {WORKER} && within 120 is {WORKER} ready"))?;
+        }
+        self.must("prepare_incidents")?;
+        self.release(Version::Good, false)?;
+        incidents.iter().try_for_each(|incident| self.take(incident))?;
+        self.check("6-false-alert", &format!("only_alerts_for '{}'", self.causes.join("|")))
+    }
+
+    fn take(&mut self, incident: &Incident) -> Result<(), End> {
+        match *incident {
+            Incident::Release { version, atomic } => self.release(version, atomic),
+            Incident::Revert { abort, times, detach } => self.revert(abort, times, detach),
+            Incident::Scale(count) => self.must(&format!("stack scale shop/web={count} --detach")),
+            Incident::LongHistory(count) => (0..count).try_for_each(|_| self.release(Version::FailingMigration, false)),
+            Incident::Outage(ref levels) => self.outage(levels),
+            Incident::FullDisk => {
+                self.is_full = true;
+                self.must(&format!("fill_disk {WORKER}"))?;
+                self.eventually("4-full-disk", &format!("has_problem '.key == \"disk:{WORKER}\"'"))
+            }
+            Incident::ReplaceController { number, entries } => self.replace_controller(number, entries),
+            Incident::OtherTeam => self.check("7-other-team", "other_team_is_confined"),
+        }
+    }
+
+    fn release(&mut self, version: Version, atomic: bool) -> Result<(), End> {
+        let (command, migration, keys) = match version {
+            Version::Good => (SERVER, ":", ""),
+            Version::Promoted | Version::Canary => (SERVER, ":", "x-stack-canary: 1,"),
+            Version::Crashing => ("exit 1", ":", ""),
+            Version::FailingMigration => (SERVER, "exit 1", ""),
+            Version::HangingMigration => (SERVER, SERVER, ""),
+        };
+        self.version += 1;
+        self.releases.begin();
+        let flags = if atomic { "--atomic --detach" } else { "--detach" };
+        self.must(&format!("release {} '{command}' '{migration}' '{keys}' {flags}", self.version))?;
+        let stuck = if self.is_full { "4-release-beside-full-disk" } else { "4-release" };
+        if version != Version::HangingMigration {
+            self.eventually(stuck, "is_decided")?;
+        }
+        match version {
+            Version::Good | Version::Promoted => {
+                let verb = if version == Version::Good { "status" } else { "promote" };
+                self.check(stuck, &format!("stack rollout {verb} shop"))?;
+                self.releases.succeed(self.version);
+                self.check("3-deploy", &format!("answers {}", self.version))
+            }
+            Version::Canary | Version::HangingMigration => Ok(()),
+            Version::Crashing | Version::FailingMigration => {
+                self.causes.extend(["release:shop", "service:shop/"]);
+                if atomic && self.releases.revert(true) {
+                    self.check("5-atomic", &format!("answers {}", self.releases.expected()))?;
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn revert(&mut self, abort: bool, times: usize, detach: bool) -> Result<(), End> {
+        let (command, signature) = match (abort, times) {
+            (true, 1) => ("rollout abort", "5-abort"),
+            (true, _) => ("rollout abort", "5-repeated-abort"),
+            (false, 1) => ("rollback", "5-rollback"),
+            (false, _) => ("rollback", "5-repeated-rollback"),
+        };
+        for _ in 0..times {
+            let line = format!(
+                "stack {command} shop{}",
+                if detach && self.releases.is_unfinished() { " --detach" } else { "" }
+            );
+            if self.releases.revert(abort) {
+                self.check(signature, &line)?;
+            } else {
+                self.execute(&line)?;
+            }
+        }
+        self.eventually(signature, "is_decided")?;
+        self.check(signature, &format!("answers {}", self.releases.expected()))
+    }
+
+    fn outage(&mut self, levels: &[usize]) -> Result<(), End> {
+        self.free_disk()?;
+        self.causes.push("service:api/");
+        let mut before = 0;
+        for &broken in levels {
+            let severity = format!(".severity == \"{}\"", if broken == 2 { "critical" } else { "warning" });
+            self.must(&format!("break_replicas {broken}"))?;
+            self.eventually("4-outage", &format!("has_problem '.stack == \"api\" and {severity}'"))?;
+            if broken > std::mem::replace(&mut before, broken) {
+                self.eventually("6-no-alert", &format!("was_told '.status == \"firing\" and {severity}'"))?;
+            }
+            // Only a state that lasts has to be noticed.
+            self.must("sleep 8")?;
+        }
+        self.must("break_replicas 0")?;
+        self.eventually("6-no-resolution", "was_told '.status == \"resolved\"'")
+    }
+
+    fn replace_controller(&mut self, number: usize, entries: usize) -> Result<(), End> {
+        self.free_disk()?;
+        self.causes.extend(["host:", "quorum:"]);
+        let host = format!("node{number}");
+        self.assign("via", &format!("node{}", number % 3 + 1));
+        self.must(&format!("grow_log {entries} && dev kill {host}"))?;
+        self.eventually("8-removal", &format!("is {host} down"))?;
+        self.check("8-removal", &format!("stack node rm {host} --force"))?;
+        self.must(&format!("lose_disk {host}"))?;
+        self.eventually("8-join", &format!("join {host} worker"))?;
+        self.eventually("8-join", &format!("stack node promote {host}"))?;
+        self.eventually("8-no-vote", "has_voters 3")
+    }
+
+    fn free_disk(&mut self) -> Result<(), End> {
+        if std::mem::take(&mut self.is_full) { self.must(&format!("free_disk {WORKER}")) } else { Ok(()) }
+    }
+
+    fn assign(&mut self, name: &str, value: &str) {
+        self.transcript.add_line(&format!("{name}={value}"));
+        self.shell.set(name, value);
+    }
+
+    fn execute(&mut self, line: &str) -> io::Result<Outcome> {
+        self.transcript.add_line(line);
+        let outcome = self.shell.run(line)?;
+        let entry = self
+            .transcript
+            .add_to_log(clock::now(), format!("$ {line}\n{}{}", outcome.stdout, outcome.stderr).trim_end());
+        if self.options.verbose {
+            println!("{entry}");
+        }
+        Ok(outcome)
+    }
+
+    /// Runs a line without which the case cannot go on.
+    fn must(&mut self, line: &str) -> Result<(), End> {
+        let outcome = self.execute(line)?;
+        if outcome.succeeded() {
+            Ok(())
+        } else {
+            Err(io::Error::other(format!("`{line}` failed: {}", outcome.stderr)).into())
+        }
+    }
+
+    fn check(&mut self, signature: &'static str, line: &str) -> Result<(), End> {
+        let outcome = self.execute(&format!("{line} || fault {signature}"))?;
+        let details = format!("`{line}` failed: {}", outcome.stdout.lines().next().unwrap_or_default());
+        if outcome.succeeded() {
+            Ok(())
+        } else {
+            Err(End::Violation(Violation::of_cluster(Breach::Incident(signature), details)))
+        }
+    }
+
+    fn eventually(&mut self, signature: &'static str, line: &str) -> Result<(), End> {
+        self.check(signature, &format!("within {} {line}", self.options.timeout.as_secs()))
+    }
+}

@@ -1,0 +1,66 @@
+# The vocabulary of incidents. `shop` gets releases, `api` outages, and `pager` receives the alerts on each host.
+box='image: "box:1", pull_policy: never, stop_grace_period: 0s'
+
+prepare_incidents() {
+    mkdir -p "$WORK"/{broken,pager/cgi-bin} && : >"$WORK/pager/got" || return
+    printf '#!/bin/sh\necho "$(cat)" >>/pager/got\nprintf "\\r\\n"\n' | install /dev/stdin "$WORK/pager/cgi-bin/alert"
+    cat >pager.yml <<END
+services:
+  pager: {$box, network_mode: host, deploy: {mode: global}, volumes: ["$WORK/pager:/pager"],
+    command: [busybox, httpd, -f, -p, "127.0.0.1:9099", -h, /pager]}
+END
+    cat >api.yml <<END
+services:
+  api: {$box, environment: {SLOT: "{{.Task.Slot}}"}, volumes: ["$WORK/broken:/broken:ro"],
+    deploy: {replicas: 2, restart_policy: {delay: 2s}}, command: [sh, -c, 'until [ -e /broken/\$\$SLOT ]; do sleep 1; done; exit 1']}
+END
+    stack deploy -n pager pager.yml --stable 0s && stack deploy -n api api.yml --stable 0s && stack alert set --delay 3s &&
+        echo http://127.0.0.1:9099/cgi-bin/alert | stack alert add webhook pager && stack alert test &&
+        stack token create other --role deployer --stack other --exec --allow image:box >"$WORK/other.token"
+}
+
+# release VERSION COMMAND MIGRATION KEYS [FLAG...]
+release() {
+    cat >shop.yml <<END
+services:
+  web: {$box, environment: {VERSION: "$1"}, command: [sh, -c, "$2"], pre_start: [{command: [sh, -c, "$3"]}], $4
+    deploy: {replicas: 4, update_config: {parallelism: 2, monitor: 1s}}}
+END
+    stack deploy -n shop shop.yml --stable 1s "${@:5}"
+}
+# Whether nothing more happens to the latest release without its operator.
+is_decided() { stack rollout status shop --format json | jq -e '.outcome != "in_progress" or .needs_operator' >/dev/null; }
+answers() {
+    local task found
+    found=$(for task in $(stack ps shop/web --format json | jq -r '.[] | select(.desired == "running" and .ready).id'); do
+        stack exec "$task" sh -c 'echo $VERSION'
+    done | sort -u | xargs)
+    [ "$found" = "$1" ] || ! echo "shop/web answers with version $found"
+}
+
+problems() { stack status --format json | jq "[.problems[] | .problem // . | select($1)]"; }
+has_problem() { problems "$1" | jq -e 'length > 0' >/dev/null; }
+notifications() { jq -s "[.[].notifications[] | .alert.problem + {status, id}] | unique_by(.id) | map(select($1))" "$WORK/pager/got"; }
+# break_replicas COUNT: only later notifications count for `was_told`.
+break_replicas() {
+    notifications true | jq 'last.id // 0' >"$WORK/last-notification"
+    for slot in 1 2; do if [ $slot -le "$1" ]; then : >"$WORK/broken/$slot"; else rm -f "$WORK/broken/$slot"; fi; done
+}
+was_told() { notifications ".stack == \"api\" and .id > $(cat "$WORK/last-notification") and $1" | jq -e 'length > 0' >/dev/null; }
+# only_alerts_for REGEX
+only_alerts_for() { notifications ".key | test(\"^($1)\") | not" | jq -ec '., length == 0'; }
+
+grow_log() { for _ in $(seq "$1"); do stack node label node4 "entry=$RANDOM" 2>/dev/null || return; done; }
+has_voters() { stack cluster info --format json | jq -e "[.controllers[] | select(.voter)] | length == $1" >/dev/null; }
+
+as_other_team() { STACK_TOKEN=$(cat "$WORK/other.token") STACK_CONFIG_DIR=$WORK/none timeout 40 stack "$@"; }
+other_team_is_confined() {
+    local line output
+    for line in ls services ps status 'alert ls --all' 'volume ls' 'network ls' 'owner ls' 'job ls'; do
+        output=$(as_other_team $line --format json) && ! grep -E 'shop|"api' <<<"$output" || return
+    done
+    for line in {inspect,history,diff,logs,rollback,restart,stop,unlock,rm,'rollout abort','rollout promote'}' shop' \
+        'scale shop/web=1' 'exec shop/web sh -c :' 'deploy -n shop shop.yml'; do
+        ! as_other_team $line >/dev/null 2>&1 || ! echo "it may run: $line" || return
+    done
+}
