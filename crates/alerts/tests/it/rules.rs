@@ -343,7 +343,7 @@ fn a_backup_is_reported_when_it_is_overdue_and_while_it_fails() {
     watched.cluster.pass(DAY);
     assert_eq!(watched.wait(100), ["warning: the backup of volume shop_data is overdue"]);
     for (problem, expected) in
-        [(Some("no space".to_owned()), &[][..]), (None, &["resolved: the backup of volume shop_data is overdue"])]
+        [(Some("no space".to_owned()), &[][..]), (None, &["resolved: the backup of volume shop_data failed"])]
     {
         let change = VolumeChange::BackUp(LastBackup { due: watched.cluster.now, problem, succeeded: None });
         watched.cluster.must(Command::ChangeVolume { name: "shop_data".to_owned(), change });

@@ -117,7 +117,12 @@ impl Network {
             }
             // An older version responds with an error, which still measures the round trip.
             Ok(_) | Err(MeshError::Refused { .. } | MeshError::Answer { .. }) => Some(begun.elapsed()),
-            Err(MeshError::Timeout { .. } | MeshError::Connect { .. } | MeshError::Broken { .. }) => None,
+            // A follower sends no other Raft requests, and must find a leader that has moved.
+            Err(MeshError::Timeout { .. } | MeshError::Connect { .. }) => {
+                self.greeter.silent(member.node, address);
+                None
+            }
+            Err(MeshError::Broken { .. }) => None,
         }
     }
 

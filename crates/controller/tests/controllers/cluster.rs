@@ -236,7 +236,12 @@ async fn the_leader_itself_can_be_removed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_of_few_large_entries_is_compacted() {
-    let small = Tuning { log_bytes: 32 * 1024 * 1024, log_look: Duration::from_millis(50), ..tuning() };
+    let small = Tuning {
+        log_bytes: 32 * 1024 * 1024,
+        log_look: Duration::from_millis(50),
+        timeout: crate::support::TIMEOUT,
+        ..tuning()
+    };
     let mut host = Host::first(small).await;
     let node = host.identity.node;
     let segments = |host: &Host| {

@@ -533,7 +533,11 @@ async fn anonymous_connections_are_limited_and_do_not_block_members() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clone_is_rejected_by_every_controller() {
-    let hosts = three(Tuning { node_timeout: crate::support::TIMEOUT, ..tuning() }).await;
+    // A new leader would not know the original yet.
+    let [heartbeat, election_min, election_max] = [1, 4, 6].map(std::time::Duration::from_secs);
+    let hosts =
+        three(Tuning { heartbeat, election_min, election_max, node_timeout: crate::support::TIMEOUT, ..tuning() })
+            .await;
     let leads = leader(&hosts).await;
     let worker = Worker::join("one", &hosts[leads]).await;
     let at = |host: u16| std::net::SocketAddr::from(([127, 0, 0, 1], host));
