@@ -97,7 +97,15 @@ fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u
     let chosen = |scope| match choose(stack, scope)? {
         Choice::Restore(target) => Some((target.revision, Some(restored(stack, scope, &target)?))),
         Choice::Repeated(revision) => Some((revision, None)),
+        Choice::Ambiguous(_) => None,
     };
+    if let (None, None, Some(Choice::Ambiguous(revision))) = (&asked.service, asked.to, choose(stack, Scope::Stack)) {
+        let message = format!("release {revision} of `{name}` has a version of a service that was rolled back since");
+        let hint = format!(
+            "`stack rollback {name} --to {revision}` restores it anyway; `stack rollback {name}/SERVICE` rolls back one more service"
+        );
+        return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+    }
     match (&asked.service, asked.to) {
         (Some(_), Some(_)) => Err(Failure::new(
             ErrorCode::BadRequest,

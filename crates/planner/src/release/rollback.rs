@@ -31,6 +31,8 @@ pub enum Choice {
     Restore(Target),
     /// A rollback has already restored this revision, or is restoring it.
     Repeated(u64),
+    /// This is the last good release, but it has a service that was rolled back by itself. An older one would undo much more.
+    Ambiguous(u64),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -178,16 +180,32 @@ impl<'a> History<'a> {
         Some((*arrival?, self.restored_by(arrival?)?))
     }
 
-    /// Whether a rollback has left nothing to undo in the scope.
-    fn is_complete(&self, rollback: &Released<'_>, restored: u64) -> bool {
-        let (Some(record), Some(latest)) = (rollback.record, self.latest.record) else { return false };
+    /// Whether a rollback has restored all services.
+    fn is_whole(&self, rollback: &Released<'_>, restored: u64) -> bool {
         let is_restored =
             |one: &Released<'_>| one.revision == restored && with_counts_of(one.spec, rollback.spec) == *rollback.spec;
+        let has_all = |record: &Release| rollback.spec.services.keys().all(|name| record.services.contains(name));
+        rollback.record.is_some_and(has_all) || self.all.iter().any(is_restored)
+    }
+
+    /// A good release between the target and the last deploy that no rollback of the whole stack has undone.
+    fn passed_over(&self, target: &Released<'_>) -> Option<u64> {
+        let is_undone = |one: &Released<'_>| {
+            self.all.iter().filter(|later| later.revision > one.revision).any(|later| {
+                self.restored_by(later)
+                    .is_some_and(|restored| restored < one.revision && self.is_whole(later, restored))
+            })
+        };
+        let older = self.all.iter().skip_while(|one| one.is(ReleaseKind::Rollback)).skip(1);
+        let mut good = older.filter(|one| one.revision > target.revision && one.record.is_some_and(Release::is_good));
+        good.find(|one| !self.is_current(one) && !is_undone(one)).map(|one| one.revision)
+    }
+
+    /// Whether a rollback has left nothing to undo in the scope.
+    fn is_complete(&self, rollback: &Released<'_>, restored: u64) -> bool {
+        let Some(latest) = self.latest.record else { return false };
         match self.scope {
-            Scope::Stack => {
-                let is_whole = rollback.spec.services.keys().all(|name| record.services.contains(name));
-                latest.unproven.is_empty() && (is_whole || self.all.iter().any(is_restored))
-            }
+            Scope::Stack => latest.unproven.is_empty() && self.is_whole(rollback, restored),
             Scope::Service(name) => !latest.unproven.contains(name),
             Scope::Latest => false,
         }
@@ -232,6 +250,9 @@ pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
     {
         return Some(Choice::Repeated(found.revision));
     }
+    if let Some(revision) = history.passed_over(found).filter(|_| scope == Scope::Stack) {
+        return Some(Choice::Ambiguous(revision));
+    }
     Some(Choice::Restore(Target { revision: found.revision, replicas: replicas(stack, found, &history.latest) }))
 }
 
@@ -260,7 +281,7 @@ fn replicas(stack: &Stack, target: &Released<'_>, latest: &Released<'_>) -> BTre
 pub(crate) fn of_latest(state: &State, stack: &Stack) -> Option<Target> {
     match choose(stack, Scope::Latest).filter(|_| state.controllers_support(PROTOCOL_0_4))? {
         Choice::Restore(target) => Some(target),
-        Choice::Repeated(_) => None,
+        Choice::Repeated(_) | Choice::Ambiguous(_) => None,
     }
 }
 

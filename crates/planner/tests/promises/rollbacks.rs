@@ -142,3 +142,17 @@ fn a_restart_fails_an_update_only_within_monitor() {
         assert_eq!(outcomes(&cluster).last() == Some(&Succeeded), succeeds);
     }
 }
+
+#[test]
+fn the_rollback_of_one_service_does_not_take_the_stack_back_as_far() {
+    for (releases, expected) in [(1, Some(version("web:3"))), (3, None)] {
+        let mut cluster = at_version_3();
+        for number in 0..releases {
+            cluster.deploy(stack("app", [("web", service("web:4")), ("worker", service(&format!("worker:{number}")))]));
+            cluster.settle_over_time();
+        }
+        roll_back(&mut cluster, Scope::Service(&key("app/web").service));
+        assert_eq!(running(&mut cluster), ["web:3"]);
+        assert_eq!(rollback_of(app(&cluster), Scope::Stack).map(|(_, spec)| spec), expected);
+    }
+}
