@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use futures::StreamExt as _;
+use stack_api::alerts::StatusView;
 use stack_api::bodies::ImageQuery;
 use stack_api::builds::{
     AgentAnswer, BuildContext, BuildContextView, BuildFile, BuildFilesView, BuildImageRequest, BuildLine,
@@ -12,6 +13,7 @@ use stack_api::builds::{
 use stack_api::views::{HistoryView, ImageView, NodeView};
 use stack_api::{Client, ClientError, ErrorCode, routes};
 use stack_dockerfile::{Ignore, NamedContext, Options, base_tags, parse_platform};
+use stack_model::alert::{AlertKind, Severity};
 use stack_model::spec::ServiceSpec;
 use stack_model::{Availability, Content, Digest, Platform, ServiceName, StackSpec};
 use stack_stackfile::{Build, Dockerfile, NamedSource};
@@ -63,7 +65,8 @@ impl<'a> Host<'a> {
     pub async fn choose(client: &'a Client, spec: &StackSpec, builds: &[Build]) -> Result<Self, Failure> {
         let nodes = nodes_for(client, &[]).await?;
         let platforms: Vec<&[String]> = builds.iter().map(|build| build.platforms.as_slice()).collect();
-        let Some(node) = best(nodes, spec.name.as_str(), &platforms) else {
+        let roomy = best(with_space(client, &nodes).await, spec.name.as_str(), &platforms);
+        let Some(node) = roomy.or_else(|| best(nodes, spec.name.as_str(), &platforms)) else {
             let requested: BTreeSet<&str> = platforms.iter().copied().flatten().map(String::as_str).collect();
             let text = format!("no host can build for {}", requested.into_iter().collect::<Vec<_>>().join(", "));
             return Err(
@@ -415,6 +418,15 @@ fn image_of(request: &BuildImageRequest, kept: &BTreeMap<String, KeptImageView>)
         kept.get(name).is_some_and(|kept| kept.available && kept.digest == first.digest && kept.build == first.build)
     };
     request.names.iter().all(is_it).then(|| (first.digest.clone(), known))
+}
+
+/// The nodes whose disk is not critically full. Older controllers have no status.
+async fn with_space(client: &Client, nodes: &[NodeView]) -> Vec<NodeView> {
+    let status: Option<StatusView> = client.invoke(routes::STATUS, &[], crate::request::QUICK).await.ok();
+    let problems = status.into_iter().flat_map(|status| status.problems).map(|view| view.problem);
+    let full = problems.filter(|problem| (problem.kind, problem.severity) == (AlertKind::DiskFull, Severity::Critical));
+    let full: BTreeSet<String> = full.map(|problem| problem.subject).collect();
+    nodes.iter().filter(|node| !full.contains(&node.name)).cloned().collect()
 }
 
 /// Pure. Picks the build host for a stack. The choice is mostly stable as hosts join or leave.

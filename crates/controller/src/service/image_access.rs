@@ -192,6 +192,11 @@ impl Context {
     /// Checks a build, claims its names, and sets the limits that its host enforces.
     pub(super) async fn confine_build(&self, request: &mut BuildImageRequest) -> Result<(), Failure> {
         request.confinement = None;
+        for name in &mut request.names {
+            if let Ok(reference) = name.parse::<Reference>() {
+                *name = name.replacen(&reference.name(), &written_name(&self.store.state(), &reference), 1);
+            }
+        }
         let Some(principal) = self.restricted() else { return Ok(()) };
         admission::require_on_nodes(&self.store.state(), protocol::USERS)?;
         let allows = |needed: &Exception| has_exception(principal, Right::Deploy, needed);
@@ -206,12 +211,11 @@ impl Context {
             require("`build.ulimits`", Exception::any(Kind::Priority))?;
         }
         let mut namespace = None;
-        for name in &mut request.names {
+        for name in &request.names {
             let reference: Reference =
                 name.parse().map_err(|error| Failure::new(ErrorCode::BadRequest, format!("{name}: {error}")))?;
-            let repository = written_name(&self.store.state(), &reference);
+            let repository = reference.name();
             self.claim_image(&repository).await?;
-            *name = name.replacen(&reference.name(), &repository, 1);
             let state = self.store.state();
             let owner = owners::owner(&state, ObjectKind::Image, &repository);
             namespace = namespace.or_else(|| Some(owner.filter(|_| owns(principal, &state, &repository))?.to_string()));

@@ -78,7 +78,8 @@ fn digest_in(reference: &str) -> Option<Digest> {
 pub(super) fn stored_name(state: &State, reference: &Reference) -> String {
     let name = reference.name();
     let names = match images::own_path(state, &name) {
-        Some(path) => images::names_of_path(path),
+        // Earlier releases stored a build under the name with the host.
+        Some(path) => images::names_of_path(path).into_iter().chain([name.clone()]).collect(),
         None => {
             let pushed = images::names_of_path(&images::path_of_registry(&name));
             std::iter::once(name.clone()).chain(pushed.into_iter().filter(|name| !images::is_mirrored(name))).collect()

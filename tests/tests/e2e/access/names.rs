@@ -38,7 +38,7 @@ fn a_deployer_gets_no_volume_and_no_dns_name_of_another_stack() {
 
 #[test]
 fn a_deployer_plans_and_deploys_what_an_admin_has_built_and_is_denied_before_a_build() {
-    let cluster = cluster(1, 1, &[]);
+    let cluster = cluster(1, 1, &["--set", "registry_listen=\"0.0.0.0:5000\""]);
     let ci = Bearer::create(&cluster, "ci --role deployer --stack shop");
     std::fs::create_dir(cluster.scratch().join("image")).unwrap();
     let file = |version: u8, more: &str| {
@@ -50,6 +50,8 @@ fn a_deployer_plans_and_deploys_what_an_admin_has_built_and_is_denied_before_a_b
     assert!(denial.contains("--allow 'privileged'") && !denial.contains("version-2"), "{denial}");
     assert!(ci.ok(&format!("plan {}", file(2, ""))).contains("build its image"));
     ci.ok(&format!("deploy --stable 0s {}", file(2, "")));
+    ci.ok(&format!("deploy --stable 0s {}", file(3, "    image: localhost:5000/shop/app:1\n    pull_policy: build")));
+    assert!(!admin(&cluster, "image ls").contains("localhost"));
 
     let output = text(&cluster.stack(&["user", "grant", "ci", "--role", "viewer", "--allow", "capability:net_admin"]));
     assert!(output.contains("on all stacks") && output.contains("permits nothing"), "{output}");
