@@ -658,3 +658,40 @@ fn the_volumes_that_a_rename_by_a_docker_client_detaches_are_reported_and_not_pr
     wait_for_problems(0);
     cluster.down();
 }
+
+#[test]
+fn a_second_writer_is_rejected_in_a_partial_rename_and_warned_about_in_a_scale_up() {
+    let cluster = cluster(1, 1, &[]);
+    let file = |name: &str, more: &str| {
+        let keys = format!(
+            "image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s, volumes: ['rows:/data'{more}]"
+        );
+        cluster.file("app.yml", &format!("version: '3.8'\nservices: {{{name}: {{{keys}}}}}\nvolumes: {{rows: {{}}}}"))
+    };
+    let docker = |file: &str| {
+        let mut command = std::process::Command::new(DOCKER);
+        command.args([
+            "-H",
+            &cluster.host("node1").docker_host,
+            "stack",
+            "deploy",
+            "--resolve-image",
+            "never",
+            "-c",
+            file,
+            "shop",
+        ]);
+        text(&command.output().unwrap())
+    };
+    must(&cluster, &["deploy", "-n", "shop", &file("db", ", /anonymous"), "--stable", "10s"]);
+    let output = text(&cluster.stack(&["deploy", "-n", "shop", &file("new", ""), "--service", "new"]));
+    assert!(output.contains("while shop/db still does"), "{output}");
+    shell(&cluster, "shop/db", "touch /anonymous/row");
+    wait_for_volume(&cluster, |volume| volume["anonymous"]["path"] == "/anonymous");
+    for (name, expected) in [("db", "no longer mounts /anonymous"), ("new", "deploy with `--prune`")] {
+        let output = docker(&file(name, ""));
+        assert!(output.contains(expected), "{output}");
+    }
+    assert!(must(&cluster, &["scale", "shop/db=2", "--detach"]).contains("write to the same files at /data"));
+    cluster.down();
+}

@@ -126,11 +126,15 @@ pub async fn update_service<E>(
         }
         let edit = Edit { options: update.options(&state, &spec, force), spec, service: update.service.cloned() };
         context.check(&state, &edit.clone().into_command(&state))?;
+        if let Some(name) = update.service {
+            super::second_writers::check_docker(&state, &edit.spec, name, context.store.time())?;
+        }
         if let Some((registry, credential)) = update.login.take() {
             cluster::set_registry(context, registry.to_owned(), SetRegistryRequest { credential }).await?;
             continue;
         }
-        let warnings = data_warnings::of_stack(context, &state, (&edit.spec, &Contents::new()), None);
+        let mut warnings = data_warnings::of_stack(context, &state, (&edit.spec, &Contents::new()), None);
+        warnings.extend(data_warnings::dropped_anonymous_mounts(&state, &edit.spec));
         let outcome = commit(context, &state, edit, update.deadline).await;
         let is_conflict = outcome.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Conflict);
         let revision = |state: &State| preview::revision(state, update.stack);

@@ -77,7 +77,7 @@ fn digest_in(reference: &str) -> Option<Digest> {
 /// The repository in the state that a reference refers to.
 pub(super) fn stored_name(state: &State, reference: &Reference) -> String {
     let name = reference.name();
-    let names = match images::own_path(state, &name) {
+    let names: Vec<_> = match images::own_path(state, &name) {
         // Earlier releases stored a build under the name with the host.
         Some(path) => images::names_of_path(path).into_iter().chain([name.clone()]).collect(),
         None => {

@@ -49,6 +49,7 @@ pub mod rebalance;
 pub mod registry;
 pub mod releases;
 pub mod roles;
+mod second_writers;
 pub mod secrets;
 pub mod session;
 pub mod sharing;

@@ -121,6 +121,7 @@ async fn prepare(
 ) -> Result<(Contents, Vec<String>), Failure> {
     same_name(name, &body.spec)?;
     let contents = secrets::pin(state, &mut body.spec, std::mem::take(&mut body.contents))?;
+    named.iter().try_for_each(|name| super::second_writers::check_partial(state, &body.spec, name))?;
     let (spec, scope) = merged(state, &body.spec, named)?;
     body.spec.services.retain(|name, _| scope.as_ref().is_none_or(|scope| scope.contains(name)));
     // The proposal repeats these checks. Running them here rejects a bad request before any registry or bucket is

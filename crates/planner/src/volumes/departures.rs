@@ -1,13 +1,13 @@
 //! Pure. What removed services have left. A Docker client renames a service with two requests, and prints the warnings of neither.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::MountSource;
-use stack_model::{Milliseconds, NodeId, ServiceKey, StackName, StackSpec, Timestamp};
+use stack_model::{Milliseconds, NodeId, ServiceKey, ServiceName, StackName, StackSpec, Timestamp};
 
 use super::copies::{self, deployed_users};
 use super::{anonymous, inventory};
@@ -30,6 +30,8 @@ pub struct FormerMount {
     pub service: ServiceKey,
     pub path: String,
     removed_at: Timestamp,
+    /// Services with the same image that were created since, as by a deploy without `--prune`.
+    younger: BTreeSet<ServiceName>,
 }
 
 impl Departures {
@@ -68,6 +70,16 @@ fn volumes_of(state: &State, key: &ServiceKey, service: &Service, is_silent: boo
     found
 }
 
+fn younger(state: &State, key: &ServiceKey, old: &Service) -> BTreeSet<ServiceName> {
+    let created_at = |service: &Service| service.record.as_ref().map_or(Timestamp(0), |record| record.created_at);
+    let is_younger = |new: &Service| {
+        new.spec.container.image.reference == old.spec.container.image.reference
+            && created_at(new).since(created_at(old)) > crate::release::BATCH_WINDOW
+            && state.time.since(created_at(new)) < SUCCESSOR_WINDOW
+    };
+    state.services_of(&key.stack).filter(|(_, new)| is_younger(new)).map(|(key, _)| key.service.clone()).collect()
+}
+
 /// The records after a change of a stack. `state` is the one before it, in which the removed services still have their volumes.
 pub(crate) fn after(state: &State, spec: &StackSpec, is_by_docker: bool) -> Departures {
     let mut all = state.departures.clone();
@@ -87,7 +99,15 @@ pub(crate) fn after(state: &State, spec: &StackSpec, is_by_docker: bool) -> Depa
             all.volumes.clone().into_iter().filter(|(name, mount)| successor(state, name, mount) == Some(key));
         let inherited = inherited.map(|(name, mount)| (name, mount.path));
         for (name, path) in volumes_of(state, key, service, is_by_docker).into_iter().chain(inherited) {
-            all.volumes.insert(name, FormerMount { service: key.clone(), path, removed_at: state.time });
+            all.volumes.insert(
+                name,
+                FormerMount {
+                    service: key.clone(),
+                    path,
+                    removed_at: state.time,
+                    younger: younger(state, key, service),
+                },
+            );
         }
         if let Some(stack) = state.stacks.get(&spec.name).filter(|_| is_by_docker) {
             let resources = StackSpec { services: Default::default(), ..StackSpec::clone(&stack.spec) };
@@ -106,7 +126,9 @@ fn successor<'a>(state: &'a State, name: &str, former: &'a FormerMount) -> Optio
         // The record of a service is written at the end of its first entry.
         let created_at = service.record.as_ref().map(|record| record.created_at);
         let created_at = created_at.or((service.version == state.revision).then_some(state.time));
-        let is_new = **key == former.service || created_at.is_some_and(|time| window.contains(&time));
+        let is_new = **key == former.service
+            || former.younger.contains(&key.service)
+            || created_at.is_some_and(|time| window.contains(&time));
         // As in Swarm, a service that is removed and created again has new anonymous volumes.
         let is_recreated = **key == former.service && anonymous(name).is_some();
         let mounted = service.task_spec.container.mounts.iter().map(|mount| &mount.target);

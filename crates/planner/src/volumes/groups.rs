@@ -16,7 +16,7 @@ pub(crate) type Member<'a> = (&'a ServiceKey, &'a Service);
 const FIRST: Slot = Slot::Replica(1);
 
 /// `docker stack deploy` gives its services this label.
-const DEPLOYED_BY_DOCKER: &str = "com.docker.stack.image";
+pub const DEPLOYED_BY_DOCKER: &str = "com.docker.stack.image";
 /// It looks up an image between two of its requests.
 const REQUEST_INTERVAL: Milliseconds = Milliseconds::from_seconds(5);
 

@@ -792,3 +792,17 @@ fn a_host_path_that_replicas_have_left_is_reported() {
     cluster.settle_over_time();
     assert_eq!(stranded(&cluster), ["/srv/db"]);
 }
+
+#[test]
+fn a_prune_after_the_deploy_of_a_rename_reports_the_detached_volume() {
+    let new = || mounting("db", &["y"]).with(|spec| spec.container.mounts[0].target = "/mnt/x".to_owned());
+    let mut cluster = deployed(shop([("db", mounting("db", &["x"]))]));
+    let home = number_of(&cluster, "shop/db");
+    report(&mut cluster, home, holding(home, "shop_x", 5));
+    cluster.pass(60_000);
+    cluster.deploy(shop([("db", mounting("db", &["x"])), ("new", new())]));
+    cluster.pass(60_000);
+    let options = stack_planner::release::ReleaseOptions { batch: true, ..Default::default() };
+    crate::releases::release(&mut cluster, shop([("new", new())]), Some("db"), options).unwrap();
+    assert!(stack_planner::volumes::departures::detached(&cluster.state).map(|found| found.name).eq(["shop_x"]));
+}

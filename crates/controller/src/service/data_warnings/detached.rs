@@ -271,3 +271,19 @@ fn no_longer_reported(state: &State, spec: &StackSpec) -> Vec<String> {
     };
     copies::stranded(state).filter_map(warning).collect()
 }
+
+/// For Docker clients. Our own waits for the new tasks, which show whether the image has a `VOLUME` at the path.
+pub(crate) fn dropped_anonymous_mounts(state: &State, spec: &StackSpec) -> Vec<String> {
+    let has_mount =
+        |service: &ServiceSpec, path: &str| service.container.mounts.iter().any(|mount| mount.target == path);
+    let mut warnings = Vec::new();
+    for (key, old) in state.services_of(&spec.name) {
+        let Some(new) = spec.services.get(&key.service) else { continue };
+        let dropped =
+            copies::anonymous_of(state, key).filter(|(_, path)| has_mount(&old.spec, path) && !has_mount(new, path));
+        warnings.extend(dropped.map(|(volume, path)| {
+            format!("{key} no longer mounts {path}, unless its image has a `VOLUME` there. The data stays in volume {volume}")
+        }));
+    }
+    warnings
+}

@@ -13,6 +13,7 @@ use stack_model::access::ObjectKind;
 use stack_model::{Contents, Origin, ServiceKey, StackSpec};
 use stack_planner::State;
 
+pub(super) use self::detached::dropped_anonymous_mounts;
 use super::Context;
 
 /// For a deploy, its plan, a rollback or the update of a Docker client.

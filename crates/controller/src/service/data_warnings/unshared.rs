@@ -64,7 +64,7 @@ pub(super) fn relative_mounts(state: &State, old: Option<&StackSpec>, spec: &Sta
     warnings
 }
 
-/// Named volumes with data, if a service gets further replicas that other hosts may run, or mounts them anew with several.
+/// Named volumes with data, if a service gets further replicas, or mounts them anew with several.
 pub(super) fn volumes(state: &State, old: Option<&StackSpec>, spec: &StackSpec) -> Vec<String> {
     let (before, all) = (old.map(mounted).unwrap_or_default(), mounted(spec));
     let warning = |one: &Mounted<'_>| {
@@ -78,8 +78,14 @@ pub(super) fn volumes(state: &State, old: Option<&StackSpec>, spec: &StackSpec) 
         let is_peer =
             |other: &Mounted<'_>| other.service != name && other.name == one.name && (other.writes || one.writes);
         let is_grouped = !service.is_spread() && all.iter().any(is_peer);
-        let holders = Some(copies::irreplaceable(state, &one.name)).filter(|nodes| !nodes.is_empty() && !is_grouped)?;
-        state.nodes.values().find(|node| !holders.contains(&node.id) && matches_constraints(node, service))?;
+        let holders = Some(copies::irreplaceable(state, &one.name)).filter(|nodes| !nodes.is_empty())?;
+        if is_grouped
+            || !state.nodes.values().any(|node| !holders.contains(&node.id) && matches_constraints(node, service))
+        {
+            return (one.writes && was_mounted && former <= Some(1)).then(|| {
+format!("the replicas of `{name}` write to the same files at {}, which damages a database (`stack explain E0909`)", one.target)
+});
+        }
         Some(format!(
             "the replicas of `{name}` do not share volume {}: one on another host starts with an empty copy (`stack explain E0909`)",
             one.name
