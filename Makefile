@@ -80,8 +80,8 @@ check:
 	@scripts/install-packages $(CHECK_PACKAGES)
 	@scripts/test check $(TESTS)
 
-test: test-packages
-	@scripts/test-images guest
+test: preflight
+	@scripts/install-packages $(TEST_PACKAGES)
 	@scripts/test test $(TESTS)
 
 test-full: test-packages
