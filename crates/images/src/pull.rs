@@ -29,6 +29,8 @@ use stack_oci::document::{
 use stack_oci::reference::{DEFAULT_TAG, Reference};
 use stack_oci::{Digest, Platform};
 
+const MAX_CHOSEN_MANIFESTS: usize = 100;
+
 /// Maximum nesting depth of indexes.
 const NESTING_LIMIT: usize = 4;
 
@@ -104,9 +106,24 @@ impl ImageStore {
         credentials: Option<&Credentials>,
         platform: &Platform,
     ) -> Result<Digest, PullError> {
-        let (mut digest, mut text) = self.manifest(reference, credentials).await?;
+        // Docker Hub counts each GET of a manifest against its rate limit, but no HEAD.
+        let session = Session::new(&self.inner.registries, reference, credentials);
+        let name = reference.digest().map_or(reference.tag().unwrap_or(DEFAULT_TAG), Digest::as_str);
+        if let Some(root) = current(&session, name).await?
+            && let Some((.., chosen)) =
+                self.inner.chosen_manifests.lock().iter().find(|known| known.0 == root && known.1 == *platform)
+        {
+            return Ok(chosen.clone());
+        }
+        let (root, mut text) = session.manifest(name).await?;
+        let mut digest = root.clone();
         for _ in 0..=NESTING_LIMIT {
-            let Document::Index(index) = parse_document(&digest, &text)? else { return Ok(digest) };
+            let Document::Index(index) = parse_document(&digest, &text)? else {
+                let mut known = self.inner.chosen_manifests.lock();
+                known.truncate(MAX_CHOSEN_MANIFESTS - 1);
+                known.insert(0, (root, platform.clone(), digest.clone()));
+                return Ok(digest);
+            };
             let chosen = reference.pinned(&choose(&index, platform)?.digest);
             (digest, text) = self.manifest(&chosen, credentials).await?;
         }

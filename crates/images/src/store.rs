@@ -165,6 +165,8 @@ pub(super) struct Inner {
     pub(super) emitter: EventEmitter,
     /// In-flight blob downloads for task images.
     pub(super) arrivals: InFlightBlobs,
+    /// The manifests that were chosen from indexes for other platforms. Those indexes are not stored.
+    pub(super) chosen_manifests: Mutex<Vec<(Digest, Platform, Digest)>>,
     /// Other hosts to fetch images from.
     pub(super) peers: Mutex<Option<Arc<dyn Peers>>>,
 }
@@ -206,6 +208,7 @@ impl ImageStore {
             platform,
             emitter: EventEmitter::default(),
             arrivals: InFlightBlobs::default(),
+            chosen_manifests: Mutex::default(),
             peers: Mutex::default(),
         };
         let was_interrupted = inner.deferred.was_interrupted();

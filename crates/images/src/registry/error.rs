@@ -57,7 +57,7 @@ pub enum PullError {
         detail: String,
     },
     /// The connection failed or was dropped repeatedly.
-    #[error("cannot reach {registry}")]
+    #[error("cannot reach {registry}{}", plain_http_suffix(&**source))]
     Unreachable {
         registry: String,
         /// The last failure.
@@ -116,6 +116,15 @@ pub enum PullError {
     /// The process is shutting down.
     #[error("pulling was interrupted")]
     Interrupted,
+}
+
+/// rustls reads the start of an HTTP response as a record of an unknown type. Its error is not a `source` of the I/O error around it.
+fn plain_http_suffix(error: &(dyn std::error::Error + 'static)) -> &'static str {
+    if stack_faults::full_text(error).contains("InvalidContentType") {
+        ", which does not speak TLS (add it to `insecure_registries` in stackd.toml)"
+    } else {
+        ""
+    }
 }
 
 fn retry_in(pause: Duration) -> String {

@@ -377,6 +377,14 @@ async fn transient_failures_are_retried_and_rejections_are_not() {
     assert!(matches!(error, PullError::BadRedirect { .. }), "{error}");
 }
 
+#[test]
+fn a_registry_without_tls_is_named_as_such() {
+    let source =
+        Box::new(std::io::Error::other(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)));
+    let error = PullError::Unreachable { registry: "registry.test".to_owned(), source };
+    assert!(error.to_string().contains("`insecure_registries`"), "{error}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_http_is_used_only_if_allowed() {
     let image = small_image("plain");
@@ -749,6 +757,24 @@ async fn long_rate_limit_is_reported_immediately_with_its_message() {
         assert!(error.contains("retry in") && error.contains("100 pulls a day"), "{error}");
         assert!(registry.seen("/manifests/").len() <= 2, "HEAD and GET");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unchanged_tag_is_resolved_for_another_platform_without_a_get() {
+    let image = small_image("other");
+    let mut entry = descriptor(OCI_MANIFEST, &image.manifest);
+    entry["platform"] = json!({ "architecture": "s390x", "os": "linux" });
+    let index = json!({ "schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [entry] }).to_string().into_bytes();
+    let manifests = vec![(OCI_INDEX.to_owned(), index), (OCI_MANIFEST.to_owned(), image.manifest.clone())];
+    let (registry, root) = (FakeRegistry::start(FakeRegistry::of(manifests, Vec::new())), tempfile::tempdir().unwrap());
+    let (store, name) = (store(root.path()), format!("{}/app", registry.address).parse().unwrap());
+    let platform =
+        |architecture: &str| Platform { architecture: architecture.into(), os: "linux".into(), variant: None };
+    for _ in 0..3 {
+        assert_eq!(store.resolve_platform(&name, None, &platform("s390x")).await.unwrap(), Digest::of(&image.manifest));
+    }
+    assert_eq!(registry.seen("/manifests/").iter().filter(|request| request.method == "GET").count(), 2);
+    store.resolve_platform(&name, None, &platform("riscv64")).await.unwrap_err();
 }
 
 #[tokio::test(flavor = "multi_thread")]
