@@ -102,6 +102,12 @@ fn record_path(directory: &Path) -> PathBuf {
     directory.join("cluster.json")
 }
 
+fn has_no_files(entry: &fs::DirEntry) -> bool {
+    entry.file_type().is_ok_and(|kind| kind.is_dir())
+        && fs::read_dir(entry.path())
+            .is_ok_and(|mut below| below.all(|entry| entry.is_ok_and(|entry| has_no_files(&entry))))
+}
+
 impl ClusterDirectory {
     /// Locks the directory of an existing cluster.
     pub fn existing(directory: &Path) -> Result<Self, ClusterError> {
@@ -123,7 +129,10 @@ impl ClusterDirectory {
             return Err(ClusterError::Exists { name: options.name.clone(), directory: directory.clone() });
         }
         let entries = fs::read_dir(directory).map_err(failed("read", directory))?;
-        if entries.flatten().next().is_some() {
+        // A host's directory may be prepared, for instance with a small disk at `node2/state`.
+        let is_prepared =
+            |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with("node") && has_no_files(&entry);
+        if !entries.flatten().all(is_prepared) {
             return Err(ClusterError::Foreign { directory: directory.clone() });
         }
         Ok(place)

@@ -99,11 +99,11 @@ pub async fn boot(
         made.map_err(|source| HostError::File { what: "make", path: directory.clone(), source })?;
     }
     let file = host.configuration_file();
-    fs::write(&file, cluster.configuration(host)).map_err(|source| HostError::File {
-        what: "write",
-        path: file,
-        source,
-    })?;
+    // A reboot keeps the edits of the operator, such as the key for encryption at rest.
+    if !file.exists() {
+        let written = fs::write(&file, cluster.configuration(host));
+        written.map_err(|source| HostError::File { what: "write", path: file, source })?;
+    }
     hierarchies.make(&host.daemon_cgroup())?;
     hierarchies.make(&host.container_cgroup())?;
     let pid = supervisor::launch(launcher, cluster, host, &hierarchies.member_files(&host.daemon_cgroup()))?;

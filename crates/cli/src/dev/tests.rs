@@ -350,6 +350,24 @@ async fn host_lifecycle_leaves_nothing_behind() {
 }
 
 #[tokio::test]
+async fn a_prepared_directory_is_used_and_edited_settings_survive_a_reboot() {
+    let trial = Trial::new();
+    let foreign = trial.directory().join("node1/state/rows");
+    fs::create_dir_all(trial.directory().join("node1/state/lost+found")).unwrap();
+    fs::write(&foreign, "").unwrap();
+    assert!(trial.run(trial.up(1, &[], true)).await.unwrap_err().to_string().contains("is not empty"));
+    fs::remove_file(foreign).unwrap();
+    trial.run(trial.up(1, &[], true)).await.unwrap();
+    let file = trial.cluster().hosts[0].configuration_file();
+    let edited = format!("# edited\n{}", fs::read_to_string(&file).unwrap());
+    fs::write(&file, &edited).unwrap();
+    let target = Target { which: trial.which.clone(), node: "node1".to_owned() };
+    trial.run(DevCommand::Restart { target, daemon: false }).await.unwrap();
+    assert_eq!(fs::read_to_string(file).unwrap(), edited);
+    trial.down().await.unwrap();
+}
+
+#[tokio::test]
 async fn a_failed_up_cleans_up_and_reports_the_reason() {
     let trial = Trial::new();
     let error = trial.run(trial.up(2, &["fails=true"], true)).await.unwrap_err();
