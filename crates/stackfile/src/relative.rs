@@ -60,6 +60,7 @@ pub(crate) fn replace(root: &mut Node, directory: &str, reader: &dyn Files, jour
     let mut usages = usages(root, directory, reader);
     usages.retain(|_, usage| usage.is_supported());
     note_collisions(&usages, journal);
+    note_readable_secrets(&usages, journal);
     let Some(top) = root.as_mapping_mut() else { return Vec::new() };
     for (_, entry) in top.get_mut("services").and_then(|entry| entry.node.as_mapping_mut()).into_iter().flatten() {
         if let Some(service) = entry.node.as_mapping_mut() {
@@ -157,6 +158,19 @@ fn note_collisions(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
                 "`{}` uses the volume `{}`, and `{}` uses `{}`: these names depend on the order of the mounts in \
                  the file, so do not reorder them",
                 first.source, first.volume, mounted.source, mounted.volume
+            );
+            journal.push(Problem::new(Code::Noted, *place, &Path::Root.key("services"), message));
+        }
+    }
+}
+
+/// Viewers can read configs, and nothing in the file says that a mount becomes one.
+fn note_readable_secrets(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
+    for Usage { mounted, place, .. } in usages.values().filter(|usage| usage.as_config().is_some()) {
+        if matches!(mounted.source.rsplit_once('.'), Some((_, "env" | "key"))) {
+            let message = format!(
+                "`{}` is stored as a config, which every viewer of the stack can read: list it under `secrets` if it has credentials",
+                mounted.source
             );
             journal.push(Problem::new(Code::Noted, *place, &Path::Root.key("services"), message));
         }

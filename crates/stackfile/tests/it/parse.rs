@@ -466,7 +466,7 @@ impl Files for Beside {
     fn look(&self, path: &str) -> Found {
         let file = |path: &str, bytes| FoundFile { path: path.to_owned(), bytes, is_executable: path.ends_with(".sh") };
         match path {
-            "/srv/shop/site.conf" => Found::File(file("", 9)),
+            "/srv/shop/site.conf" | "/srv/shop/app.env" => Found::File(file("", 9)),
             "/srv/shop/init" => Found::Directory(vec![file("a.sql", 5), file("more/run.sh", 7)]),
             "/srv/shop/dump.sql" => Found::File(file("", 1 << 30)),
             "/srv/shop/socket" => Found::TooMuch,
@@ -520,6 +520,7 @@ fn a_small_read_only_file_is_a_config_and_a_socket_is_refused() {
         assert!(with(mount).unwrap_err().contains("E0603"), "{mount}");
     }
     assert!(render_all(&with("'./a/b:/a', './a-b:/b'").unwrap().warnings).contains("`./a-b` uses `a-b-2`"));
+    assert!(render_all(&with("'./app.env:/app/.env:ro'").unwrap().warnings).contains("every viewer"));
 }
 
 #[test]
