@@ -835,16 +835,28 @@ impl Store {
         if tokio::time::timeout(FINISH_CHANGE, self.finish_change_of_voters()).await.is_err() {
             tracing::warn!("a voter change timed out: the next leader will complete it");
         }
-        let membership = self.membership();
-        let heir = membership.voters.intersection(&membership.caught_up).find(|id| **id != self.inner.raft_id);
-        let Some(heir) = heir else { return };
-        if let Err(error) = self.inner.raft.trigger().transfer_leader(*heir).await {
+        let Some(heir) = self.heir() else { return };
+        if let Err(error) = self.inner.raft.trigger().transfer_leader(heir).await {
             tracing::debug!(%error, "could not transfer leadership");
             return;
         }
         if tokio::time::timeout(HANDOVER_TIMEOUT, self.leadership_change(true)).await.is_err() {
             tracing::debug!("no controller took over leadership in time");
         }
+    }
+
+    /// The voter that is furthest ahead and has responded last. One that has just died still counts as caught up.
+    fn heir(&self) -> Option<u64> {
+        let (membership, receiver) = (self.membership(), self.inner.raft.metrics());
+        let metrics = receiver.borrow_watched();
+        let progress = |id: &u64| {
+            let matching = metrics.replication.as_ref().and_then(|all| Some(all.get(id)?.as_ref()?.index));
+            let silence = metrics.heartbeat.as_ref().and_then(|all| Some(all.get(id)?.as_ref()?.elapsed()));
+            (matching, silence.map(std::cmp::Reverse))
+        };
+        let others =
+            membership.voters.intersection(&membership.caught_up).copied().filter(|id| *id != self.inner.raft_id);
+        others.max_by_key(progress)
     }
 
     /// Finishes a voter change in progress. The change needs a quorum of the old voters, which may consist of this

@@ -289,8 +289,12 @@ async fn a_controller_rejoins_after_its_address_changes() {
     // Two of three are left, and each of them can lead.
     hosts[dies].kill().await;
     until("a write", async || label(&hosts[leads].local(), node, "with-two").await.ok()).await;
-    hosts[leads].controller().store().hand_over().await;
-    until("it leads", async || hosts[moves].leads().then_some(())).await;
+    // A busy heir may lose the election. The dead controller must never be the heir.
+    until("it leads", async || {
+        hosts[leads].controller().store().hand_over().await;
+        hosts[moves].leads().then_some(())
+    })
+    .await;
     until("a write", async || label(&hosts[leads].local(), node, "as-leader").await.ok()).await;
 }
 
