@@ -26,7 +26,7 @@ use stack_api::{Client, ClientError, ErrorCode};
 use stack_faults::Backoff;
 use stack_model::TaskId;
 use stack_model::access::AccessDocument;
-use stack_model::alert::DiskUsage;
+use stack_model::alert::{DiskUsage, MemoryUsage};
 use stack_model::ingress::IngressDocument;
 use stack_model::{Digest, HostState, NodeDescription, NodeId, Report};
 use tokio::sync::{Notify, watch};
@@ -616,18 +616,19 @@ impl Session {
         Ok(response.document)
     }
 
-    /// Tells the leader how full the disk is, which tasks have had an OOM kill, and which services had failed requests.
+    /// Tells the leader how full disk and memory are, which tasks have had an OOM kill, and which services had failed requests.
     ///
     /// # Errors
     /// Fails if no leader responds, or it rejects or does not support the request.
     pub async fn report_resources(
         &self,
         disk: Option<DiskUsage>,
+        memory: Option<MemoryUsage>,
         oom_kills: Vec<TaskId>,
         failing_services: Vec<String>,
     ) -> Result<(), ClientError> {
         self.until_admitted().await;
-        let report = ResourceReport { node: self.config.node, disk, oom_kills, failing_services };
+        let report = ResourceReport { node: self.config.node, disk, memory, oom_kills, failing_services };
         self.call(routes::NODE_RESOURCES, None::<&()>, Some(&report), WATCH_TIMEOUT).await
     }
 

@@ -1,7 +1,7 @@
 //! The status of the cluster, and its alerts.
 
 use serde::{Deserialize, Serialize};
-use stack_model::alert::{Alert, AlertKind, AlertSettings, DiskUsage, Notification, Problem, Silence};
+use stack_model::alert::{Alert, AlertKind, AlertSettings, DiskUsage, MemoryUsage, Notification, Problem, Silence};
 use stack_model::{Milliseconds, NodeId, StackName, TaskId, Timestamp};
 use utoipa::ToSchema;
 
@@ -102,6 +102,8 @@ pub struct ResourceReport {
     /// The sender's node id, checked against its certificate.
     pub node: NodeId,
     pub disk: Option<DiskUsage>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<MemoryUsage>,
     /// The tasks in which the OOM killer has killed a process in the last 10 minutes.
     pub oom_kills: Vec<TaskId>,
     /// The services for which its proxy has counted errors since the last report.

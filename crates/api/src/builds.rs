@@ -104,6 +104,9 @@ pub struct BuildConfinement {
     pub downloads: bool,
     /// The cluster's images that the build may read. All others must come from their registries.
     pub images: BTreeSet<Digest>,
+    /// The memory limit of each `RUN`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
 }
 
 impl BuildImageRequest {

@@ -569,6 +569,9 @@ pub struct FileView {
     pub name: String,
     /// The stack that defines it; absent if it was created manually.
     pub stack: Option<StackName>,
+    /// The stack that a manually created one belongs to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<StackName>,
     pub labels: BTreeMap<String, String>,
     /// The content size, in bytes.
     pub bytes: u64,

@@ -1,4 +1,4 @@
-//! The cluster's controllers: Raft, the store on top of it, the leader's control loop and liveness monitor, identities,
+//! The cluster's controllers: Raft, the store on top of it, the steps of the leader, identities,
 //! and the REST API.
 
 pub mod control;

@@ -154,7 +154,7 @@ pub struct Alert {
     pub opened_at: Timestamp,
     /// False if it has been silenced since it opened, or since it became critical.
     pub notified: bool,
-    /// As it was when the alert opened or became critical.
+    /// Its last state that has lasted.
     pub problem: Problem,
 }
 
@@ -303,6 +303,22 @@ pub enum MailTls {
     /// From the start of the connection.
     Implicit,
     None,
+}
+
+/// The memory of a host, as in `/proc/meminfo`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MemoryUsage {
+    pub available_bytes: u64,
+    pub total_bytes: u64,
+}
+
+impl MemoryUsage {
+    /// Whether the OOM killer is near. A host that `was_low` needs twice the room to recover, so that it does not flap.
+    #[must_use]
+    pub fn is_low(self, was_low: bool) -> bool {
+        let threshold = (self.total_bytes / 20).min(256 << 20);
+        self.available_bytes < if was_low { 2 * threshold } else { threshold }
+    }
 }
 
 /// The fullest file system of a host's state directory.

@@ -84,6 +84,9 @@ pub struct Observations {
     /// Their nodes are up, and the group has fewer voters than it should.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub missing_votes: BTreeSet<NodeId>,
+    /// They get a new task only if no other node fits.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub low_memory: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,7 +139,7 @@ impl AlertChange {
     pub(crate) fn is_in_0_3(&self) -> bool {
         match self {
             Self::FailedSteps(_) | Self::RefusingUpstreams(_) => false,
-            Self::Observe(observations) => observations.missing_votes.is_empty(),
+            Self::Observe(observations) => observations.missing_votes.is_empty() && observations.low_memory.is_empty(),
             Self::Evaluate { updated, .. } => updated.is_empty(),
             Self::Settings(_)
             | Self::Receiver { .. }

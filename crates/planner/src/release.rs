@@ -17,11 +17,10 @@ use stack_model::{Milliseconds, ServiceName, Timestamp};
 use crate::release::history::{NewVersion, Version};
 use crate::rollout::verdict::Verdict;
 use crate::state::Stack;
+use crate::volumes::groups::BATCH_WINDOW;
 
 /// How long tasks must be ready before their release succeeds, unless the client chooses a time.
 const DEFAULT_MIN_READY: Milliseconds = Milliseconds::from_seconds(2);
-/// `docker stack deploy` sends one request for each service. Requests that follow each other within this time form one release.
-pub(crate) const BATCH_WINDOW: Milliseconds = Milliseconds::from_seconds(10);
 
 /// The settings of a new release.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -356,7 +356,7 @@ pub(crate) fn needs<'a>(
         return needs;
     }
     take_turns(state, service, candidates, in_flux, last_ready, now, &mut needs);
-    if settled {
+    if settled && !stable::is_suspended(state, key, service) {
         finish_rollout(service, failed, last_ready, now, &mut needs);
     }
     needs

@@ -2,8 +2,8 @@
 //! injection.
 //!
 //! The code under test is real: [`apply`](stack_planner::apply()), [`plan`](stack_planner::plan()),
-//! [`assignment`](stack_planner::assignment()) and the agent's [`pass`](stack_agent::pass()). The rest is modelled: a
-//! leader whose plans may be stale, heartbeats, messages that are late, lost, duplicated or reordered, and disks that
+//! [`assignment`](stack_planner::assignment()), the [steps of the leader](stack_planner::leader) and the agent's
+//! [`pass`](stack_agent::pass()). The rest is modelled: a leader whose plans may be stale, heartbeats, messages that are late, lost, duplicated or reordered, and disks that
 //! survive crashes.
 //!
 //! A run has two phases. While faults are injected, *safety* is checked after every log entry and every agent step.
@@ -13,6 +13,7 @@
 mod access;
 mod agents;
 mod alerts;
+mod backups;
 mod controllers;
 mod data;
 mod faults;

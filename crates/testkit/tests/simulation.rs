@@ -127,7 +127,9 @@ fn no_operator_command_loses_a_row() {
     let regressions = [335].into_iter().filter(|_| from_environment("SIMULATION_SEED").is_none());
     let summaries =
         seeds(100).chain(regressions).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")));
-    let (restores, promotions) = summaries.fold((0, 0), |sum, run| (sum.0 + run.restores, sum.1 + run.promotions));
-    let is_varied = restores >= seeds(50).end && promotions >= seeds(5).end;
-    assert!(is_varied || from_environment("SIMULATION_SEED").is_some(), "{restores} restores, {promotions} promotions");
+    let totals =
+        summaries.fold((0, 0, 0), |sum, run| (sum.0 + run.restores, sum.1 + run.promotions, sum.2 + run.backups));
+    let (restores, promotions, backups) = totals;
+    let is_varied = restores >= seeds(50).end && promotions.min(backups) >= seeds(5).end;
+    assert!(is_varied || from_environment("SIMULATION_SEED").is_some(), "restores, promotions and backups: {totals:?}");
 }

@@ -214,3 +214,66 @@ volumes: {{named: {{}}, replica: {{x-stack-per-replica: true}}, standby: {{x-sta
     }
     cluster.down();
 }
+
+#[test]
+fn a_cluster_of_03857fe8_keeps_its_history_lock_grants_and_alerts_in_a_paused_rollout() {
+    let earlier = stack_testenv::tool("releases/03857fe8");
+    let directory = tempfile::tempdir().expect("a directory");
+    let cluster = released_cluster(directory.path(), &earlier);
+    let released = |line: &str| released_client(&cluster, &earlier, &line.split(' ').collect::<Vec<_>>());
+    let file = |name: &str, keys: &str| {
+        let service = format!("{{image: 'busybox:test', stop_grace_period: 0s, {keys}}}");
+        cluster.file("app.yml", &format!("name: {name}\nservices: {{web: {service}}}"))
+    };
+    let shop = |version: u8, delay: &str| {
+        let deploy = format!("{{replicas: 3, update_config: {{parallelism: 1, monitor: 0s, delay: {delay}}}}}");
+        file("shop", &format!("command: [sleep, '9999'], environment: {{VERSION: '{version}'}}, deploy: {deploy}"))
+    };
+    let wait_for_versions = |expected: &str| {
+        cluster.wait(expected, || {
+            let version =
+                |slot| text(&cluster.stack(&["exec", &format!("shop/web.{slot}"), "--", "sh", "-c", "echo $VERSION"]));
+            let mut found = [1, 2, 3].map(|slot| version(slot).trim().to_owned());
+            found.sort();
+            (found.join(" ") == expected).then_some(()).ok_or(found)
+        });
+    };
+    released("alert set --delay 2s");
+    released("token create ci --role deployer --stack shop --allow port:8080");
+    released(&format!(
+        "deploy --detach {}",
+        file("api", "command: [sleep, '9999'], deploy: {placement: {constraints: [node.labels.a==b]}}")
+    ));
+    released(&format!("deploy {}", shop(1, "0s")));
+    released(&format!("deploy {}", shop(2, "0s")));
+    released(&format!("deploy --detach {}", shop(3, "1h")));
+    wait_for_versions("2 2 3");
+    released("rollout pause shop");
+    released("lock shop -m upgrade");
+    let open_alerts = || {
+        let all = cluster.json(&["alert", "ls"])["open"].as_array().cloned().unwrap_or_default();
+        all.into_iter()
+            .filter(|alert| alert["problem"]["stack"] == "api")
+            .map(|alert| alert["id"].clone())
+            .collect::<Vec<_>>()
+    };
+    cluster.wait("an alert", || open_alerts().pop().ok_or_else(|| cluster.json(&["alert", "ls"])));
+    let stored = || (cluster.json(&["history", "shop"]), cluster.json(&["token", "ls"]), open_alerts());
+    let before = stored();
+    for host in ["node1", "node2", "node3"] {
+        upgrade(&cluster, directory.path(), host);
+        wait_for_versions("2 2 3");
+        assert_eq!(stored(), before, "after {host}");
+    }
+    cluster.wait("the release of each host", || {
+        Some(protocols(&cluster)).filter(|all| all.len() == 3 && !all.contains(&14)).ok_or(())
+    });
+    assert_eq!(stored(), before);
+    assert!(text(&cluster.stack(&["rollback", "shop"])).contains("upgrade"));
+    cluster.stack_ok(&["unlock", "shop"]);
+    for _ in 0..2 {
+        cluster.stack_ok(&["rollout", "abort", "shop"]);
+        wait_for_versions("2 2 2");
+    }
+    cluster.down();
+}

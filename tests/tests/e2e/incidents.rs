@@ -83,5 +83,60 @@ fn ctrl_c_says_that_the_release_goes_on_and_an_abort_names_its_migration() {
         let output = cluster.stack(&["rollout", "abort", "shop"]);
         assert!(output.status.success() && text(&output).contains(expected), "{}", text(&output));
     }
+    assert!(!cluster.stack_ok(&["ps", "--all", "shop"]).contains("complete"));
+    cluster.down();
+}
+
+#[test]
+fn a_host_with_little_memory_is_reported_and_spared() {
+    let cluster = cluster(2, 1, &[]);
+    // As LXCFS does it.
+    let meminfo = cluster.file("meminfo", "MemTotal: 1048576 kB\nMemAvailable: 20000 kB\n");
+    let daemon = cluster.host("node2").pid.unwrap().to_string();
+    let mount = ["--mount", "--target", &daemon, "mount", "--bind", &meminfo, "/proc/meminfo"];
+    assert!(Command::new("nsenter").args(mount).status().unwrap().success());
+    wait_for_status(&cluster, "warning: node2 is almost out of memory");
+    cluster.stack_ok(&["deploy", &file(&cluster, "deploy: {replicas: 2}"), "--stable", "0s"]);
+    assert!(cluster.tasks("shop/web").iter().all(|task| task["node"] == "node1"));
+    fs::write(meminfo, "MemTotal: 1048576 kB\nMemAvailable: 500000 kB\n").unwrap();
+    wait_for_status(&cluster, "no problems");
+    cluster.down();
+}
+
+#[test]
+fn a_failed_secret_update_fails_again_and_scaling_hides_no_good_version() {
+    let cluster = cluster(1, 1, &[]);
+    let docker = |line: &str| {
+        let output = crate::standalone::docker(&cluster, "node1", &line.split(' ').collect::<Vec<_>>());
+        assert!(output.status.success(), "{line}: {}", text(&output));
+    };
+    let (good, bad) = (cluster.file("good", "exec sleep 9999"), cluster.file("bad", "exit 1"));
+    cluster.stack_ok(&["secret", "create", "script", &good]);
+    let web = "{image: 'busybox:test', command: [sh, /run/secrets/script], secrets: [script], stop_grace_period: 0s, x-stack-canary: 1}";
+    let file = cluster
+        .file("app.yml", &format!("name: shop\nservices: {{web: {web}}}\nsecrets: {{script: {{external: true}}}}"));
+    cluster.stack_ok(&["deploy", &file, "--stable", "0s"]);
+    for _ in 0..2 {
+        assert_eq!(cluster.stack(&["secret", "update", "script", &bad]).status.code(), Some(4));
+    }
+    let wait_for_good = |count: usize| {
+        (1..=count).for_each(|slot| {
+            cluster.wait("the good version", || {
+                let script = text(&cluster.stack(&["exec", &format!("shop/web.{slot}"), "cat", "/run/secrets/script"]));
+                script.contains("sleep").then_some(()).ok_or(script)
+            });
+        });
+    };
+    cluster.stack_ok(&["stop", "shop/web"]);
+    cluster.stack_ok(&["start", "shop/web", "--detach"]);
+    wait_for_good(1);
+    cluster.stack_ok(&["rollback", "shop"]);
+    docker("service scale -d shop_web=2");
+    wait_for_good(2);
+
+    docker("service update -d --args false shop_web");
+    docker("service scale -d shop_web=1");
+    docker("service rollback -d shop_web");
+    assert!(cluster.stack_ok(&["inspect", "shop/web"]).contains("\"sh\""));
     cluster.down();
 }

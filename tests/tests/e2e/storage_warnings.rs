@@ -668,20 +668,8 @@ fn a_second_writer_is_rejected_in_a_partial_rename_and_warned_about_in_a_scale_u
         );
         cluster.file("app.yml", &format!("version: '3.8'\nservices: {{{name}: {{{keys}}}}}\nvolumes: {{rows: {{}}}}"))
     };
-    let docker = |file: &str| {
-        let mut command = std::process::Command::new(DOCKER);
-        command.args([
-            "-H",
-            &cluster.host("node1").docker_host,
-            "stack",
-            "deploy",
-            "--resolve-image",
-            "never",
-            "-c",
-            file,
-            "shop",
-        ]);
-        text(&command.output().unwrap())
+    let deploy_with_docker = |file: &str| {
+        text(&docker(&cluster, "node1", &["stack", "deploy", "--resolve-image", "never", "-c", file, "shop"]))
     };
     must(&cluster, &["deploy", "-n", "shop", &file("db", ", /anonymous"), "--stable", "10s"]);
     let output = text(&cluster.stack(&["deploy", "-n", "shop", &file("new", ""), "--service", "new"]));
@@ -689,7 +677,7 @@ fn a_second_writer_is_rejected_in_a_partial_rename_and_warned_about_in_a_scale_u
     shell(&cluster, "shop/db", "touch /anonymous/row");
     wait_for_volume(&cluster, |volume| volume["anonymous"]["path"] == "/anonymous");
     for (name, expected) in [("db", "no longer mounts /anonymous"), ("new", "deploy with `--prune`")] {
-        let output = docker(&file(name, ""));
+        let output = deploy_with_docker(&file(name, ""));
         assert!(output.contains(expected), "{output}");
     }
     assert!(must(&cluster, &["scale", "shop/db=2", "--detach"]).contains("write to the same files at /data"));

@@ -198,16 +198,16 @@ pub(crate) async fn build(
         options,
         names: Some(names).filter(|_| index_names.is_empty()),
         pull: request.pull,
-        resources: stack_engine::container::Resources::default(),
+        resources: stack_engine::container::Resources {
+            memory_bytes: request.confinement.as_ref().and_then(|limits| limits.memory_bytes),
+            ..Default::default()
+        },
         caches: caches.caches(),
         privileged: false,
         network: None,
         confinement: request.confinement.map(
-            |BuildConfinement { cache_namespace, host_network, downloads, images }| stack_build::Confinement {
-                cache_namespace,
-                host_network,
-                downloads,
-                images,
+            |BuildConfinement { cache_namespace, host_network, downloads, images, memory_bytes: _ }| {
+                stack_build::Confinement { cache_namespace, host_network, downloads, images }
             },
         ),
     };

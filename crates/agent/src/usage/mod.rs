@@ -23,7 +23,7 @@ use stack_api::tasks::usage::{HostUsage, TaskUsage};
 use stack_api::usage_history::{HostHistory, HostHistoryRequest, HostLoad, UsageTotals};
 use stack_engine::Engine;
 use stack_engine::container::{Container, ContainerState};
-use stack_model::alert::OOM_WINDOW;
+use stack_model::alert::{MemoryUsage, OOM_WINDOW};
 use stack_model::{ServiceKey, TaskId};
 use stack_proxy::protocol::RequestCounts;
 use tokio_util::sync::CancellationToken;
@@ -197,7 +197,7 @@ impl Usage {
             let disk = disk::measure(self.state_directory.clone()).await;
             let oom_kills = self.known().oom_kills.keys().copied().collect();
             let failing = std::mem::take(&mut self.known().failing_services).into_iter().collect();
-            if let Err(error) = session.report_resources(disk, oom_kills, failing).await {
+            if let Err(error) = session.report_resources(disk, memory(), oom_kills, failing).await {
                 tracing::debug!(%error, "could not report the disk and OOM kills");
             }
             tokio::time::sleep(REPORT_INTERVAL).await;
@@ -244,16 +244,20 @@ fn busy(before: &HostCounters, now: &HostCounters, cpus: u32) -> u64 {
 }
 
 fn host(at: u64) -> Option<(HostUsage, HostCounters)> {
-    let (stat, memory) = (fs::read_to_string("/proc/stat").ok()?, fs::read_to_string("/proc/meminfo").ok()?);
-    let (cpus, busy, all) = cpu_times(&stat)?;
+    let (cpus, busy, all) = cpu_times(&fs::read_to_string("/proc/stat").ok()?)?;
+    let MemoryUsage { available_bytes, total_bytes } = memory()?;
+    let memory_bytes = total_bytes.saturating_sub(available_bytes);
+    let usage = HostUsage { processors: cpus, memory_bytes, memory_total_bytes: total_bytes, ..HostUsage::default() };
+    Some((usage, HostCounters { at: at.max(1), busy, all }))
+}
+
+fn memory() -> Option<MemoryUsage> {
+    let text = fs::read_to_string("/proc/meminfo").ok()?;
     let bytes = |name: &str| {
-        let line = memory.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
         Some(line.split_whitespace().next()?.parse::<u64>().ok()?.saturating_mul(1024))
     };
-    let total = bytes("MemTotal")?;
-    let memory_bytes = total.saturating_sub(bytes("MemAvailable")?);
-    let usage = HostUsage { processors: cpus, memory_bytes, memory_total_bytes: total, ..HostUsage::default() };
-    Some((usage, HostCounters { at: at.max(1), busy, all }))
+    Some(MemoryUsage { available_bytes: bytes("MemAvailable")?, total_bytes: bytes("MemTotal")? })
 }
 
 /// Pure. Parses the CPU count and the busy and total ticks from `/proc/stat`; see proc(5).

@@ -1,4 +1,4 @@
-//! Pure. Hosts that are down, the quorum, and full disks.
+//! Pure. Hosts that are down, the quorum, full disks and low memory.
 
 use stack_model::alert::{AlertKind, DiskUsage};
 use stack_model::{Availability, Node, NodeId, Phase, Readiness};
@@ -11,6 +11,8 @@ use super::{Finding, host_key};
 pub const MAX_VOTERS: usize = 5;
 /// The prefix of the keys for failed steps of the leader.
 pub const STEP_KEY: &str = "step:";
+/// The prefix of the keys for hosts with little memory.
+pub const MEMORY_KEY: &str = "memory:";
 pub const STEP_HINT: &str =
     "the leader keeps trying; `journalctl -u stackd` there has the details. A panic is a defect of stack";
 /// From here on, a full disk is critical.
@@ -30,6 +32,7 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
         }
         let disk = state.alerts.observations.full_disks.get(&node.id);
         findings.extend(disk.map(|disk| full_disk(node, disk)));
+        findings.extend(state.alerts.observations.low_memory.contains(&node.id).then(|| low_memory(node)));
     }
     findings.extend(state.alerts.failed_steps.iter().map(|(step, failure)| {
         let summary = format!("the leader's step {step} has failed");
@@ -137,5 +140,14 @@ fn full_disk(node: &Node, disk: &DiskUsage) -> Finding {
         .critical_if(*percent >= CRITICAL_DISK_PERCENT)
         .details([detail])
         .details(disk.is_full().then(|| "it gets no new tasks, except those that need its data".to_owned()))
+        .caused_by([host_key(name)])
+}
+
+fn low_memory(node: &Node) -> Finding {
+    let (name, summary) = (&node.name, format!("{} is almost out of memory", node.name));
+    let hint =
+        "`stack top` shows what uses it; with `mem_limit`, the OOM killer ends only the task that has grown".to_owned();
+    Finding::new(format!("{MEMORY_KEY}{name}"), AlertKind::OutOfMemory, name, summary, hint)
+        .details(["it gets a new task only if no other host fits, or for its data".to_owned()])
         .caused_by([host_key(name)])
 }

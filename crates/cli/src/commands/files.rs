@@ -6,10 +6,11 @@ use std::path::Path;
 use stack_api::Client;
 use stack_api::bodies::CreateFileRequest;
 use stack_api::changes::VersionView;
-use stack_api::releases::UpdateFileRequest;
+use stack_api::releases::{ReleaseView, UpdateFileRequest};
 use stack_api::routes::{self, Route};
 use stack_api::views::{FileView, Written};
-use stack_model::{Content, FileKind, StackName};
+use stack_model::release::{ReleaseKind, ReleaseOutcome};
+use stack_model::{Content, FileKind, ServiceKey, ServiceName};
 
 use crate::arguments::FileCommand;
 use crate::commands::network::labels_of;
@@ -58,7 +59,7 @@ pub async fn run(session: &Session, kind: FileKind, command: FileCommand) -> Res
                 vec![
                     file.name.clone(),
                     file.bytes.to_string(),
-                    file.stack.as_ref().map(ToString::to_string).unwrap_or_default(),
+                    file.stack.as_ref().or(file.owner.as_ref()).map(ToString::to_string).unwrap_or_default(),
                     users.join(" "),
                 ]
             })?;
@@ -79,9 +80,9 @@ pub async fn run(session: &Session, kind: FileKind, command: FileCommand) -> Res
                 "{kind} {name} {}",
                 if written.changed { "is updated" } else { "already has this content" }
             ));
-            if written.changed && !wait.detach {
+            if !wait.detach {
                 let file: FileView = client.invoke(routes.inspect, &[&name], QUICK).await?;
-                wait_for_users(&client, &file.used_by, written.revision, timeouts).await?;
+                wait_for_users(&client, &file, written.revision, timeouts).await?;
             }
         }
         FileCommand::Rm { name } => {
@@ -92,19 +93,35 @@ pub async fn run(session: &Session, kind: FileKind, command: FileCommand) -> Res
     Ok(ExitCode::Done)
 }
 
-/// Waits for the releases that an update started. A stack that declares the file but does not mount it has none.
-async fn wait_for_users(
-    client: &Client,
-    stacks: &[StackName],
-    revision: u64,
-    timeouts: Timeouts,
-) -> Result<(), Failure> {
-    for stack in stacks.iter().map(StackName::as_str) {
-        let versions: Vec<VersionView> = client.invoke(routes::STACK_HISTORY, &[stack], QUICK).await?;
-        if versions.iter().any(|version| version.revision == revision) {
+/// Waits for the releases that an update started. A stack that declares the file but does not mount it has none. The repetition of
+/// an update that has not succeeded waits for its services.
+async fn wait_for_users(client: &Client, file: &FileView, revision: u64, timeouts: Timeouts) -> Result<(), Failure> {
+    let is_update = |release: &&ReleaseView| {
+        release.kind == ReleaseKind::FileUpdate
+            && release.message.as_ref().is_some_and(|text| text.ends_with(&format!(" {}", file.name)))
+    };
+    for name in &file.used_by {
+        let stack = name.as_str();
+        let versions: Vec<VersionView> = match client.invoke(routes::STACK_HISTORY, &[stack], QUICK).await {
+            Err(error) if error.refused().is_some_and(|body| body.code == stack_api::ErrorCode::NotFound) => continue,
+            response => response?,
+        };
+        let Some(release) = versions
+            .iter()
+            .filter_map(|version| version.release.as_ref())
+            .filter(is_update)
+            .max_by_key(|one| one.revision)
+        else {
+            continue;
+        };
+        if release.revision == revision {
             output::progress(&format!("stack {stack} is at revision {revision}"));
             wait_for(client, stack, Goal::release(revision), timeouts).await?;
             Unconfirmed::default().warn_after_change(client, stack, |_| true).await;
+        } else if release.outcome != ReleaseOutcome::Succeeded {
+            let key = |service: &ServiceName| ServiceKey { stack: name.clone(), service: service.clone() };
+            let services = release.services.iter().map(key).collect();
+            wait_for(client, stack, Goal { revision: Some(revision), ..Goal::services(&services) }, timeouts).await?;
         }
     }
     Ok(())

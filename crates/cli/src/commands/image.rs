@@ -128,21 +128,27 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
                         client.call(routes::NODE_IMAGE_REMOVE, &[&id], Some(&query), None::<&()>, SLOW).await;
                     match response {
                         // A missing image is an error only if the host was named explicitly.
-                        Err(error) if everywhere && is_absent(&error) => Ok(Vec::new()),
+                        Err(error) if everywhere && is_absent(&error) => Ok(Some(Vec::new())),
                         // The copies on hosts are left to `stack image prune`, which is for admins.
-                        Err(error) if removed > 0 && is_forbidden(&error) => Ok(Vec::new()),
-                        other => other,
+                        Err(error) if everywhere && is_forbidden(&error) => Ok(None),
+                        other => other.map(Some),
                     }
                 }
             })
             .await?;
+            let is_denied = outcomes.iter().any(|(_, images)| images.is_none());
             for (node, images) in outcomes {
-                removed += images.len();
-                for image in images {
+                for image in images.into_iter().flatten() {
                     output::data(&format!("{}: removed {}", node.name, named(&image)));
+                    removed += 1;
                 }
             }
-            if removed == 0 {
+            if removed == 0 && is_denied {
+                let failure = Failure::new(ExitCode::NotFound, format!("the cluster has no image `{reference}`"));
+                return Err(
+                    failure.with_hint("`stack image ls` lists its images; only admins remove the copies on hosts")
+                );
+            } else if removed == 0 {
                 return Err(Failure::new(ExitCode::NotFound, format!("no host has an image `{reference}`")));
             }
         }
@@ -169,13 +175,15 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
     Ok(ExitCode::Done)
 }
 
+const UNNAMED: &str = "<none>";
+
 /// Pure. One row for each image, with the hosts that have it.
 fn images_of<'a>(found: impl Iterator<Item = (&'a str, &'a ImageView)>, kept: &[ClusterImageView]) -> Vec<Vec<String>> {
     let short = |digest: &stack_model::Digest| digest.hex().chars().take(12).collect::<String>();
     let mut rows: BTreeMap<(String, String), (Vec<String>, BTreeSet<String>)> = BTreeMap::new();
     for (node, image) in found {
         let names = image.references.join(", ");
-        let names = if names.is_empty() { "<none>".to_owned() } else { names };
+        let names = if names.is_empty() { UNNAMED.to_owned() } else { names };
         let digest = short(&image.digest);
         let cells = vec![short(&image.id), digest.clone(), output::bytes(image.size_bytes), image.origin.clone()];
         let (_, hosts) = rows.entry((names, digest)).or_insert_with(|| (cells, BTreeSet::new()));
@@ -183,20 +191,26 @@ fn images_of<'a>(found: impl Iterator<Item = (&'a str, &'a ImageView)>, kept: &[
     }
     for image in kept {
         let digest = short(&image.digest);
-        let known = rows.iter_mut().find(|((names, other), _)| {
+        let known = rows.keys().find(|(names, other)| {
             // The same image in another repository gets a row of its own, or its name would be listed nowhere.
             let repository = image.reference.split([':', '@']).next().unwrap_or_default();
-            let is_same = *other == digest && (names == "<none>" || names.replace(':', "_").contains(repository));
+            let is_same = *other == digest && (names == UNNAMED || names.replace(':', "_").contains(repository));
             // A host identifies a multi-platform image by the manifest for its own platform.
             is_same || names.split(", ").any(|name| name.ends_with(&format!("/{}", image.reference)))
         });
-        match known {
-            Some((_, (_, hosts))) => hosts.extend(image.hosts.iter().cloned()),
-            None => {
-                let cells = vec!["-".to_owned(), digest.clone(), output::bytes(image.bytes), "cluster".to_owned()];
-                rows.insert((image.reference.clone(), digest), (cells, image.hosts.iter().cloned().collect()));
-            }
+        let new = || {
+            let cells = vec!["-".to_owned(), digest.clone(), output::bytes(image.bytes), String::new()];
+            ((UNNAMED.to_owned(), digest.clone()), (cells, BTreeSet::new()))
+        };
+        let (mut key, (mut cells, mut hosts)) =
+            known.cloned().and_then(|key| rows.remove_entry(&key)).unwrap_or_else(new);
+        // Hosts get the cluster's images by digest, as from a registry.
+        if key.0 == UNNAMED {
+            key.0.clone_from(&image.reference);
+            cells.last_mut().into_iter().for_each(|origin| "cluster".clone_into(origin));
         }
+        hosts.extend(image.hosts.iter().cloned());
+        rows.insert(key, (cells, hosts));
     }
     let row = |((names, _), (cells, hosts)): ((String, String), (Vec<String>, BTreeSet<String>))| {
         let hosts = hosts.into_iter().collect::<Vec<_>>().join(", ");

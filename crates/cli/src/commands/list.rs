@@ -131,6 +131,13 @@ struct Row {
 }
 
 impl Row {
+    /// Every task that ends after a stop is `complete`, which would suggest that a killed job has done its work.
+    fn shown_state(&self) -> &str {
+        let was_ended =
+            self.desired == "stopped" && self.state == "complete" && self.exit_code.is_some_and(|code| code != 0);
+        if was_ended { "stopped" } else { &self.state }
+    }
+
     /// The task's message, or else the exit that caused its last restart.
     fn note(&self, now: Timestamp) -> String {
         let exit = self.exits.last().filter(|_| self.restarts > 0);
@@ -219,7 +226,7 @@ pub async fn tasks(session: &Session, arguments: PsArguments) -> Result<ExitCode
                 row.service.split('/').next().unwrap_or_default().to_owned(),
                 row.node.clone().unwrap_or_else(|| "-".to_owned()),
                 row.image.clone(),
-                row.state.clone(),
+                row.shown_state().to_owned(),
                 row.restarts.to_string(),
                 row.since_milliseconds.map_or_else(String::new, |at| output::ago(Timestamp(at), now)),
                 row.ports.join(", "),

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use stack_api::access::CallerView;
 use stack_api::client::Conversation;
 use stack_api::tasks::frames::PIECE;
 use stack_api::tasks::{Ended, ForwardRequest, Frame};
@@ -16,7 +17,9 @@ use crate::arguments::{Forwarding, PortForwardArguments};
 use crate::commands::names::{Choice, NameResolver};
 use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
-use crate::request::Session;
+use crate::request::{QUICK, Session};
+
+const CREDENTIAL_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// The forwarding target. A service's tasks change when it is updated.
 struct Target {
@@ -66,9 +69,19 @@ pub async fn port_forward(session: &Session, arguments: PortForwardArguments) ->
         listeners.spawn(listen(listener, port, Arc::clone(&target)));
     }
     session.learn();
-    // The listeners run until the command exits.
-    listeners.join_all().await;
-    Ok(ExitCode::Done)
+    Err(revocation(&target.client).await.into())
+}
+
+/// Completes once the cluster rejects the credential. Without a connection, nothing else would notice that.
+async fn revocation(client: &Client) -> ClientError {
+    loop {
+        tokio::time::sleep(CREDENTIAL_CHECK_INTERVAL).await;
+        if let Err(error) = client.invoke::<CallerView>(routes::CALLER, &[], QUICK).await
+            && error.refused().is_some_and(|body| body.code == ErrorCode::Unauthenticated)
+        {
+            return error;
+        }
+    }
 }
 
 async fn listen(listener: TcpListener, port: u16, target: Arc<Target>) {

@@ -51,6 +51,15 @@ fn full_disks(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTr
     disks.collect()
 }
 
+/// Pure. As [`full_disks`]. Controllers of 0.3 cannot store the result.
+fn low_memory(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTreeSet<NodeId> {
+    let is_low = |node: &NodeId| {
+        let was_low = state.alerts.observations.low_memory.contains(node);
+        reported.get(node).map_or(was_low, |report| report.memory.is_some_and(|memory| memory.is_low(was_low)))
+    };
+    state.nodes.keys().copied().filter(is_low).filter(|_| state.controllers_support(PROTOCOL_0_4)).collect()
+}
+
 /// Pure. A node speaks only for its own tasks.
 fn oom_kills(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTreeSet<TaskId> {
     let node_of = |task: &TaskId| state.tasks.get(task).map(|task| task.node);
@@ -110,6 +119,7 @@ impl Evaluation {
         let reported = control.inner.resources.lock();
         Observations {
             full_disks: full_disks(state, &reported),
+            low_memory: low_memory(state, &reported),
             oom_kills: oom_kills(state, &reported),
             silent_controllers: self.silent.lasting(
                 outside(&membership.heard),

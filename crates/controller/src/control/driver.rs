@@ -10,7 +10,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use stack_faults::Backoff;
 use stack_model::node::PROTOCOL_0_4;
+use stack_model::{Milliseconds, Timestamp};
 use stack_planner::alerts::AlertChange;
+use stack_planner::leader::{Decision, Now, PureStep};
 use stack_planner::{Command, State};
 use tokio::task::JoinSet;
 
@@ -24,6 +26,7 @@ const PANIC_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration
 const ERROR_DELAY: Duration = Duration::from_secs(30);
 /// A panic is reported for this long, although its step works again.
 const PANIC_RETENTION: Duration = Duration::from_secs(600);
+const INEFFECTIVE_DELAY: Duration = Duration::from_secs(1);
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_FAILURE_CHARACTERS: usize = 300;
 
@@ -55,6 +58,23 @@ impl Next {
 
     pub(crate) const fn on_change(latest: Option<Duration>) -> Self {
         Self { earliest: Duration::ZERO, latest }
+    }
+}
+
+/// Commits the decisions of a pure step.
+pub(super) struct Proposing<S>(pub(super) S);
+
+impl<S: PureStep + Send + 'static> Step for Proposing<S> {
+    async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
+        let command = match self.0.decide(&state, control.now()) {
+            Decision::Wait(latest) => return Ok(Next::on_change(latest.map(Milliseconds::to_duration))),
+            Decision::Propose(command) => command,
+        };
+        let applied = control.inner.store.propose(&command).await?;
+        self.0.committed();
+        tracing::info!(command = command.kind(), applied.changed, "committed a decision of the leader");
+        // The same decision would follow, and each is a synced write.
+        Ok(if applied.changed { Next::NOW } else { Next::after(INEFFECTIVE_DELAY) })
     }
 }
 
@@ -147,6 +167,13 @@ pub(super) async fn compute<T: Send + 'static>(
 }
 
 impl Control {
+    pub(super) fn now(&self) -> Now {
+        Now {
+            cluster: self.inner.store.time(),
+            monotonic: Timestamp(0) + Milliseconds::from(self.inner.started.elapsed()),
+        }
+    }
+
     /// Dropping the result ends the steps.
     pub(super) fn spawn_steps(&self, steps: &[NamedStep]) -> JoinSet<()> {
         self.inner.health.lock().clear();

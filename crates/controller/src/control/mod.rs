@@ -7,10 +7,8 @@ mod certificates;
 pub(crate) mod driver;
 mod event_files;
 pub(crate) mod events;
-mod images;
 pub mod incarnations;
 mod jobs;
-pub mod liveness;
 mod members;
 mod moves;
 mod pace;
@@ -29,11 +27,12 @@ use parking_lot::{Mutex, MutexGuard};
 use stack_api::alerts::ResourceReport;
 use stack_api::session::Life;
 use stack_model::{NodeId, Report};
+use stack_planner::leader::{CaRotation, images};
 use stack_planner::{Applied, Command};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use self::driver::{Health, NamedStep};
+use self::driver::{Health, NamedStep, Proposing};
 pub use self::event_files::EVENTS_DIRECTORY;
 use self::events::Recent;
 use self::incarnations::{ClonedHost, Incarnations};
@@ -71,6 +70,8 @@ struct Inner {
     wakeups: Wakeups,
     step_names: OnceLock<Vec<&'static str>>,
     health: Mutex<BTreeMap<&'static str, Health>>,
+    /// The origin of the steps' monotonic clock.
+    started: Instant,
 }
 
 /// The handlers' interface to the leader's tasks. Cheap to clone.
@@ -101,6 +102,7 @@ impl Control {
             wakeups: Wakeups::default(),
             step_names: OnceLock::new(),
             health: Mutex::default(),
+            started: Instant::now(),
         });
         (Self { inner }, receiver)
     }
@@ -250,9 +252,11 @@ fn steps() -> Vec<NamedStep> {
         NamedStep::new("planning", |_| planning::Planning::default()),
         NamedStep::new("liveness", members::Heartbeats::new),
         NamedStep::new("membership", |_| members::Voters),
-        NamedStep::new("ca-rotation", |_| members::CaRotation),
-        NamedStep::new("image-copies", |_| images::Copies::default()),
-        NamedStep::new("image-pruning", |_| images::Pruning(Instant::now())),
+        NamedStep::new("ca-rotation", |_| Proposing(CaRotation)),
+        NamedStep::new("image-copies", |control| {
+            Proposing(images::Copies::new(control.inner.store.tuning().image_copies))
+        }),
+        NamedStep::new("image-pruning", |_| Proposing(images::Pruning::default())),
         NamedStep::new("volume-moves", |_| moves::Moves::default()),
         NamedStep::new("standby-copies", |_| standby::Standbys::default()),
         NamedStep::new("backups", |_| backups::Backups::default()),

@@ -29,7 +29,12 @@ const MAX_PATH_BYTES: usize = 4096;
 fn visible(context: &Context, mut problem: Problem) -> Option<Problem> {
     let is_of_node = matches!(problem.kind, AlertKind::HostDown | AlertKind::QuorumAtRisk | AlertKind::DiskFull);
     // The text of an error may name any stack.
-    let is_of_node = is_of_node && !problem.key.starts_with(rules::STEP_KEY);
+    let is_of_node =
+        (is_of_node && !problem.key.starts_with(rules::STEP_KEY)) || problem.key.starts_with(rules::MEMORY_KEY);
+    if problem.kind == AlertKind::HostDown && !context.sees(None) {
+        // The later ones name volumes.
+        problem.details.truncate(1);
+    }
     problem.consequences.retain(|consequence| context.sees(consequence.stack.as_ref()));
     (is_of_node || context.sees(problem.stack.as_ref())).then(|| problem.truncated())
 }

@@ -111,6 +111,12 @@ impl Found {
     }
 }
 
+/// `None` is unlimited.
+pub(super) fn max_memory_bytes<'a>(exceptions: impl Iterator<Item = &'a Exception>) -> Option<u64> {
+    let mut granted = exceptions.filter(|exception| exception.kind == Kind::Memory);
+    granted.try_fold(DEFAULT_MAX_MEMORY_BYTES, |max, exception| Some(max.max(exception.limit()?)))
+}
+
 fn capability(name: &str) -> String {
     let upper = name.to_ascii_uppercase();
     upper.strip_prefix("CAP_").unwrap_or(&upper).to_owned()
@@ -173,8 +179,7 @@ impl Limits<'_> {
 
     /// `None` is unlimited.
     fn max_memory_bytes(&self) -> Option<u64> {
-        let mut granted = self.exceptions().filter(|exception| exception.kind == Kind::Memory);
-        granted.try_fold(DEFAULT_MAX_MEMORY_BYTES, |max, exception| Some(max.max(exception.limit()?)))
+        max_memory_bytes(self.exceptions())
     }
 
     /// Applies the two limits that nearly every stack file would violate by omission. Returns the memory limit, if it set one.

@@ -9,12 +9,13 @@ use stack_api::builds::{BuildConfinement, BuildContext, BuildImageRequest};
 use stack_api::session::{RegistryAccess, RegistryAnswer};
 use stack_api::views::{ImageSource, ResolvedImage};
 use stack_model::access::{Exception, ExceptionKind as Kind, ObjectKind, Principal, Proof, Right};
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Digest, Reference, StackName, shipping};
 use stack_planner::access::{AccessChange, owners};
 use stack_planner::images::{self, path_of_name};
 use stack_planner::{Command, State, protocol};
 
-use super::confinement::Limits;
+use super::confinement::{Limits, max_memory_bytes};
 use super::images::stored_name;
 use super::permissions::has_exception;
 use super::{Actor, Context, Failure, admission};
@@ -253,12 +254,16 @@ impl Context {
         }
         // A login works for a whole registry.
         request.credentials.retain(|registry, _| allows(&Exception::of(Kind::Image, format!("{registry}/*"))));
+        let grants = principal.grants.iter().filter(|grant| grant.includes(Right::Deploy));
+        let is_limited = !grants.clone().any(|grant| grant.includes(Right::Admin))
+            && state.nodes.values().all(|node| node.description.protocol >= PROTOCOL_0_4);
         request.confinement = Some(BuildConfinement {
             cache_namespace: namespace
                 .map_or_else(|| format!("user:{}", principal.name), |stack| format!("stack:{stack}")),
             host_network: allows(&host_network),
             downloads: allows(&Exception::any(Kind::Download)),
             images: readable,
+            memory_bytes: max_memory_bytes(grants.flat_map(|grant| &grant.allow)).filter(|_| is_limited),
         });
         Ok(())
     }

@@ -151,6 +151,12 @@ impl Context {
         if self.route.name == routes::RESTORE_VOLUME.name { self.require_confined(state, &owner.stack) } else { Ok(()) }
     }
 
+    /// The data of a volume is also that of the other stacks that mount it.
+    pub(super) fn require_volume_users(&self, state: &State, name: &str) -> Result<(), Failure> {
+        let users = stack_planner::volumes::copies::deployed_users(state, name);
+        users.iter().try_for_each(|(key, ..)| self.require(Right::Deploy, &key.stack))
+    }
+
     /// The limits of the caller on a stack. `None` for its admins.
     pub(super) fn limits<'a>(&'a self, state: &'a State, stack: &'a StackName) -> Option<Limits<'a>> {
         let principal = self.restricted().filter(|principal| !principal.may(Right::Admin, Some(stack.as_str())))?;
@@ -261,9 +267,12 @@ impl Context {
             Command::ChangeVolume { change: VolumeChange::MoveGroup { group, .. }, .. } => {
                 group.volumes.iter().try_for_each(|name| self.require_volume(state, Right::Deploy, name))
             }
-            Command::ForgetVolume { name } | Command::ChangeVolume { name, .. } => {
-                self.require_volume(state, Right::Deploy, name)
+            Command::ForgetVolume { name }
+            | Command::ChangeVolume { name, change: VolumeChange::Remove { .. } | VolumeChange::Promote { .. } } => {
+                self.require_volume(state, Right::Deploy, name)?;
+                self.require_volume_users(state, name)
             }
+            Command::ChangeVolume { name, .. } => self.require_volume(state, Right::Deploy, name),
             Command::CreateFile { kind, name, labels, .. } | Command::LabelFile { kind, name, labels, .. } => {
                 of_object((*kind).into(), name, &|limits| limits.of_labels(name, labels))
             }

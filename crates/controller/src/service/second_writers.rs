@@ -2,15 +2,12 @@
 
 use stack_api::ErrorCode;
 use stack_model::spec::{ContainerSpec, Mount, MountSource};
-use stack_model::{Milliseconds, ServiceKey, ServiceName, ServiceSpec, StackSpec};
+use stack_model::{ServiceKey, ServiceName, ServiceSpec, StackSpec};
 use stack_planner::volumes::copies;
-use stack_planner::volumes::groups::DEPLOYED_BY_DOCKER;
+use stack_planner::volumes::groups::{BATCH_WINDOW, has_stack_name};
 use stack_planner::{Service, State};
 
 use super::Failure;
-
-/// A younger service may be of the same `docker stack deploy`.
-const MIN_AGE: Milliseconds = Milliseconds::from_seconds(10);
 
 /// The running single replicas that write to data at the same path as a new service, each with that path.
 fn rivals<'a>(
@@ -70,7 +67,7 @@ pub(super) fn check_docker(
     name: &ServiceName,
     now: stack_model::Timestamp,
 ) -> Result<(), Failure> {
-    let Some(new) = spec.services.get(name).filter(|new| new.labels.contains_key(DEPLOYED_BY_DOCKER)) else {
+    let Some(new) = spec.services.get(name).filter(|new| has_stack_name(new)) else {
         return Ok(());
     };
     let program = |one: &ContainerSpec| {
@@ -84,9 +81,10 @@ pub(super) fn check_docker(
             one.mounts.clone(),
         )
     };
+    // A younger service may be of the same deploy.
     let rival = rivals(state, spec, name).find(|(_, old, _)| {
         program(&old.spec.container) == program(&new.container)
-            && old.record.as_ref().is_none_or(|record| now.since(record.created_at) >= MIN_AGE)
+            && old.record.as_ref().is_none_or(|record| now.since(record.created_at) >= BATCH_WINDOW)
     });
     rival.map_or(Ok(()), |rival| {
         Err(rejection(name, rival, "deploy with `--prune`; otherwise let their environments differ"))

@@ -74,6 +74,7 @@ fn views(state: &ClusterState, kind: FileKind) -> Vec<FileView> {
     let by_hand = state.files(kind).iter().map(|(name, file)| FileView {
         name: name.clone(),
         stack: None,
+        owner: stack_planner::access::owners::owner(state, kind.into(), name).cloned(),
         labels: file.labels.clone(),
         bytes: bytes(&file.content),
         content: file.content.clone(),
@@ -88,6 +89,7 @@ fn views(state: &ClusterState, kind: FileKind) -> Vec<FileView> {
             Some(FileView {
                 name: stack.full_name(file.name.as_ref(), key),
                 stack: Some(stack.clone()),
+                owner: None,
                 labels: file.labels.clone(),
                 bytes: bytes(id),
                 content: id.clone(),

@@ -366,6 +366,7 @@ pub async fn remove(
     query: VolumeNodeQuery,
 ) -> Result<Vec<RemovedVolumeView>, Failure> {
     let state = context.read().await?;
+    context.require_volume_users(&state, &name)?;
     let only = query.node.as_deref().map(|node| find_node(&state, node)).transpose()?;
     let is_meant = |node: NodeId| only.is_none_or(|only| only.id == node);
     wait_for_ends(context, &name, is_meant).await?;

@@ -303,7 +303,12 @@ pub(super) fn update_file(
         }
         let message = Some(format!("new content of {kind} {name}"));
         let options = ReleaseOptions { kind: ReleaseKind::FileUpdate, message, ..ReleaseOptions::default() };
-        let (spec, services) = (StackSpec::clone(&stack.spec), Some(services));
+        let (mut spec, services) = (StackSpec::clone(&stack.spec), Some(services));
+        for (key, file) in spec.files_mut(kind) {
+            if file.external && file.name.as_ref().unwrap_or(key) == name {
+                file.content = Some(id.clone());
+            }
+        }
         release(
             &mut next,
             Deploy { spec, expected_revision: None, contents: Contents::new(), services, options },

@@ -15,14 +15,18 @@ use crate::state::{State, StoredFile};
 
 const KINDS: [FileKind; 2] = [FileKind::Secret, FileKind::Config];
 
-/// Resolves the content of external files, and checks that the content of all others is available. With `is_rollback`, an
-/// external file keeps the content that the restored version had.
-pub(crate) fn settle(
-    state: &State,
-    spec: &mut StackSpec,
-    contents: &Contents,
-    is_rollback: bool,
-) -> Result<(), Rejected> {
+/// Which external files keep the content that the specification names, instead of getting their newest one.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Pinned {
+    None,
+    /// A change of some services must not bring back a content that was rolled back.
+    Mounted,
+    /// For a rollback.
+    All,
+}
+
+/// Resolves the content of external files, and checks that the content of all others is available.
+pub(crate) fn settle(state: &State, spec: &mut StackSpec, contents: &Contents, pinned: Pinned) -> Result<(), Rejected> {
     let stack = spec.name.clone();
     for kind in KINDS {
         for (key, file) in spec.files_mut(kind) {
@@ -30,8 +34,15 @@ pub(crate) fn settle(
                 let name = file.name.as_ref().unwrap_or(key);
                 let found = state.files(kind).get(name);
                 let found = found.ok_or_else(|| Rejected::NoExternalFile { kind, name: name.clone() })?;
-                let pinned = file.content.take().filter(|id| is_rollback && state.contents.contains_key(id));
-                file.content = pinned.or_else(|| Some(found.content.clone()));
+                let is_kept = |id: &ContentId| match pinned {
+                    Pinned::None => false,
+                    Pinned::Mounted => {
+                        let mut mounted = state.services_of(&stack).flat_map(|(_, service)| &service.task_spec.files);
+                        mounted.any(|one| (one.kind, &one.name, &one.content) == (kind, name, id))
+                    }
+                    Pinned::All => state.contents.contains_key(id),
+                };
+                file.content = file.content.take().filter(is_kept).or_else(|| Some(found.content.clone()));
             }
             let known = |id: &ContentId| contents.contains_key(id) || state.contents.contains_key(id);
             if !file.content.as_ref().is_some_and(known) {

@@ -9,7 +9,7 @@ use stack_model::spec::{MountSource, NetworkAttachment, NetworkMode, ServiceMode
 use stack_model::{Contents, RequestId, ServiceKey, ServiceName, StackName, Task, TaskSpec};
 
 use super::{Applied, Entry, changed, releases, unchanged};
-use crate::apply::secrets;
+use crate::apply::secrets::{self, Pinned};
 use crate::networks::{self, ports};
 use crate::rejected::Rejected;
 use crate::release::history::{self, NewVersion};
@@ -81,7 +81,14 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
     let is_requested =
         |mode| options.kind == ReleaseKind::Edit || (!is_edit && mode != ServiceMode::Replicated { replicas: 1 });
     sidecars::align_modes(state, &mut spec, is_requested)?;
-    secrets::settle(state, &mut spec, &contents, options.kind == ReleaseKind::Rollback)?;
+    let pinned = if options.kind == ReleaseKind::Rollback {
+        Pinned::All
+    } else if is_edit && state.controllers_support(PROTOCOL_0_4) {
+        Pinned::Mounted
+    } else {
+        Pinned::None
+    };
+    secrets::settle(state, &mut spec, &contents, pinned)?;
     let mut desired: BTreeMap<ServiceKey, (ServiceSpec, TaskSpec)> = BTreeMap::new();
     let mut services: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
     for (name, service) in &spec.services {

@@ -4,14 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::node::PROTOCOL_0_3;
-use stack_model::{NodeId, Readiness, Timestamp};
-use stack_planner::State;
+use stack_model::{Milliseconds, NodeId, Readiness, Timestamp};
+
+use crate::state::State;
+
+/// How long a rejoining host may be silent after a restore.
+const REJOIN_TIMEOUT: Milliseconds = Milliseconds::from_seconds(30);
 
 /// The heartbeats received since this controller became leader.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Liveness {
     /// The number of ticks without a heartbeat after which a node is down.
     timeout: u64,
+    rejoin_timeout: u64,
     grace: u64,
     /// No node is declared down until `grace` ticks after this one.
     grace_start: u64,
@@ -21,10 +26,11 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    /// The state for a new leader. Both arguments are in ticks.
+    /// The state for a new leader, which calls [`Self::decide`] once in each `tick`.
     #[must_use]
-    pub const fn new(timeout: u64, grace: u64) -> Self {
-        Self { timeout, grace, grace_start: 0, tick: 0, heard: BTreeMap::new() }
+    pub const fn new(tick: Milliseconds, timeout: Milliseconds, grace: Milliseconds) -> Self {
+        let (timeout, rejoin_timeout, grace) = (timeout.0 / tick.0, REJOIN_TIMEOUT.0 / tick.0, grace.0 / tick.0);
+        Self { timeout, rejoin_timeout, grace, grace_start: 0, tick: 0, heard: BTreeMap::new() }
     }
 
     /// For a leader without a quorum. It rejects the requests of agents, which then look for another leader, so their silence
@@ -40,14 +46,17 @@ impl Liveness {
         }
     }
 
-    /// Whether a node has sent this leader a heartbeat, but none for `ticks` ticks.
-    #[must_use]
-    pub fn is_lost(&self, node: NodeId, ticks: u64) -> bool {
-        self.heard.get(&node).is_some_and(|received| self.tick - received > ticks)
+    /// Advances one tick, and returns the nodes whose readiness must change.
+    pub fn decide(&mut self, state: &State, now: Timestamp) -> BTreeMap<NodeId, Readiness> {
+        let mut changes = self.tick(state.nodes.values().map(|node| (node.id, node.readiness)));
+        let is_lost = |node| self.heard.get(&node).is_some_and(|received| self.tick - received > self.rejoin_timeout);
+        changes.retain(|node, readiness| {
+            *readiness == Readiness::Ready || !may_be_rejoining(state, *node, now) || is_lost(*node)
+        });
+        changes
     }
 
-    /// Advances one tick, and returns the nodes whose readiness must change.
-    pub fn tick(&mut self, nodes: impl IntoIterator<Item = (NodeId, Readiness)>) -> BTreeMap<NodeId, Readiness> {
+    fn tick(&mut self, nodes: impl IntoIterator<Item = (NodeId, Readiness)>) -> BTreeMap<NodeId, Readiness> {
         self.tick += 1;
         let mut changes = BTreeMap::new();
         let mut members = BTreeSet::new();
@@ -70,23 +79,25 @@ impl Liveness {
 }
 
 /// Whether a node's silence may be the restart of its daemon with which it rejoins a restored cluster. Its first report ends that.
-#[must_use]
-pub fn may_be_rejoining(state: &State, node: NodeId, now: Timestamp) -> bool {
+fn may_be_rejoining(state: &State, node: NodeId, now: Timestamp) -> bool {
     let never_reports = state.nodes.get(&node).is_some_and(|node| node.description.protocol < PROTOCOL_0_3);
     state.awaits_hosts(now) && (state.is_pending(node) || never_reports)
 }
 
 #[cfg(test)]
 mod tests {
-    use stack_planner::apply::recovery::recover_without_controllers;
-
     use super::*;
+    use crate::apply::recovery::recover_without_controllers;
 
     const NODE: NodeId = NodeId::from_bits(1);
 
+    const fn in_ticks(timeout: u64, grace: u64) -> Liveness {
+        Liveness::new(Milliseconds(1), Milliseconds(timeout), Milliseconds(grace))
+    }
+
     #[test]
     fn a_silent_node_is_down_after_the_timeout_and_not_before() {
-        let mut liveness = Liveness::new(3, 0);
+        let mut liveness = in_ticks(3, 0);
         liveness.heard([NODE]);
         for _ in 0..3 {
             assert!(liveness.tick([(NODE, Readiness::Ready)]).is_empty());
@@ -98,7 +109,7 @@ mod tests {
 
     #[test]
     fn a_new_leader_marks_no_node_down_during_the_grace_period() {
-        let mut liveness = Liveness::new(2, 5);
+        let mut liveness = in_ticks(2, 5);
         for _ in 0..5 {
             assert!(liveness.tick([(NODE, Readiness::Ready)]).is_empty());
         }
@@ -107,7 +118,7 @@ mod tests {
 
     #[test]
     fn the_grace_period_begins_again_when_the_quorum_returns() {
-        let mut liveness = Liveness::new(2, 5);
+        let mut liveness = in_ticks(2, 5);
         liveness.heard([NODE]);
         for tick in 0..24 {
             if tick < 20 {
@@ -120,7 +131,7 @@ mod tests {
 
     #[test]
     fn a_heartbeat_makes_a_node_ready_during_the_grace_period() {
-        let mut liveness = Liveness::new(2, 100);
+        let mut liveness = in_ticks(2, 100);
         liveness.heard([NODE]);
         assert_eq!(liveness.tick([(NODE, Readiness::Down)]), BTreeMap::from([(NODE, Readiness::Ready)]));
     }
@@ -138,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_removed_node_is_forgotten() {
-        let mut liveness = Liveness::new(2, 0);
+        let mut liveness = in_ticks(2, 0);
         liveness.heard([NODE]);
         liveness.tick([]);
         assert!(liveness.heard.is_empty());

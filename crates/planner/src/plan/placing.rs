@@ -121,8 +121,14 @@ impl<'a> Placing<'a, '_, '_> {
         for nodes in [&mut excluded, &mut tight] {
             nodes.extend(external.iter().flat_map(|(_, lacking)| lacking));
         }
-        let mut choice =
-            self.scheduler.choose(state, desired, Hints { only: None, avoid: &[&avoid[..], &tight].concat(), home });
+        let mut unwanted = [&avoid[..], &tight].concat();
+        let mut choice = self.scheduler.choose(state, desired, Hints { only: None, avoid: &unwanted, home });
+        let low_memory = &state.alerts.observations.low_memory;
+        // Only a preference: on a single host, the update may be what frees the memory.
+        if choice.as_ref().is_ok_and(|node| low_memory.contains(node) && ![home, copy].contains(&Some(*node))) {
+            unwanted.extend(low_memory);
+            choice = self.scheduler.choose(state, desired, Hints { only: None, avoid: &unwanted, home }).or(choice);
+        }
         for avoid in [&tight, &excluded].into_iter().filter(|_| !(avoid.is_empty() && tight.is_empty())) {
             choice = choice.or_else(|_| self.scheduler.choose(state, desired, Hints { only: None, avoid, home }));
         }

@@ -182,10 +182,22 @@ impl<'a> History<'a> {
 
     /// Whether a rollback has restored all services.
     fn is_whole(&self, rollback: &Released<'_>, restored: u64) -> bool {
-        let is_restored =
-            |one: &Released<'_>| one.revision == restored && with_counts_of(one.spec, rollback.spec) == *rollback.spec;
-        let has_all = |record: &Release| rollback.spec.services.keys().all(|name| record.services.contains(name));
-        rollback.record.is_some_and(has_all) || self.all.iter().any(is_restored)
+        let target =
+            self.all.iter().find(|one| one.revision == restored).map(|one| with_counts_of(one.spec, rollback.spec));
+        let before = self
+            .all
+            .iter()
+            .find(|one| one.revision < rollback.revision)
+            .map(|one| with_counts_of(one.spec, rollback.spec));
+        // The rollback of one service also answers for those of the release that it has superseded.
+        let is_left_out = |name: &ServiceName| {
+            target.as_ref().is_some_and(|target| !is_same_service(target, rollback.spec, name))
+                && before.as_ref().is_some_and(|before| is_same_service(before, rollback.spec, name))
+        };
+        let has_all = |record: &Release| {
+            rollback.spec.services.keys().all(|name| record.services.contains(name) && !is_left_out(name))
+        };
+        target.as_ref() == Some(rollback.spec) || rollback.record.is_some_and(has_all)
     }
 
     /// A good release between the target and the last deploy that no rollback of the whole stack has undone.
@@ -246,7 +258,8 @@ pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
         proven.or_else(|| candidates().find(|one| one.record.is_some_and(|record| history.may_work(record))))?;
     if scope == Scope::Latest
         && !history.latest.has_failed()
-        && rollback.is_some_and(|(_, restored)| restored == found.revision)
+        && rollback
+            .is_some_and(|(rollback, restored)| restored == found.revision && history.is_whole(&rollback, restored))
     {
         return Some(Choice::Repeated(found.revision));
     }

@@ -122,6 +122,22 @@ pub fn awaits_promotion(state: &State, key: &ServiceKey, service: &Service) -> b
             .all(|slot| state.tasks_in(key, slot).any(serves))
 }
 
+/// Whether a frozen rollout has no slots for now. It must not end, or all slots would return with the unproven version.
+pub(crate) fn is_suspended(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let is_unproven = || {
+        let stack = state.stacks.get(&key.stack)?;
+        let (version, release) = stack.latest_release()?;
+        let released = version.spec.as_deref().unwrap_or(&stack.spec).services.get(&key.service)?;
+        let is_undecided = release.ended_at.is_none() && released.mode.slots() != Some(0);
+        Some(is_undecided || release.unproven.contains(&key.service))
+    };
+    // Scaling forgets the tasks, which show whether the new version has written to the data.
+    let may_restart_stable = || service.rollout.canary || !volumes::has_local_data(state, &service.task_spec);
+    service.is_frozen()
+        && (service.stopped || (service.spec.mode.slots() == Some(0) && may_restart_stable()))
+        && is_unproven() == Some(true)
+}
+
 /// Plans the slots of a service that has a stable version.
 pub(crate) struct Lanes<'a, 'b> {
     state: &'a State,

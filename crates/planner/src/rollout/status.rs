@@ -87,7 +87,8 @@ pub(crate) fn status_of(state: &State, key: &ServiceKey, service: &Service) -> S
     let rolling = service
         .update
         .as_ref()
-        .is_some_and(|update| matches!(update.state, UpdateState::Rolling | UpdateState::RollingBack { .. }));
+        .is_some_and(|update| matches!(update.state, UpdateState::Rolling | UpdateState::RollingBack { .. }))
+        && !super::stable::is_suspended(state, key, service);
     let surplus =
         state.tasks_of(key).any(|task| task.is_active() && !requested.contains(&task.slot) && !is_down(task.node));
     status.converged = status.updated == status.desired && !service.waits && !rolling && !leftovers && !surplus;

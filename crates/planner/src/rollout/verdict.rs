@@ -78,6 +78,8 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
             failure.get_or_insert((name, service, problem));
         } else if state.tasks_of(key).any(|task| task.newer && task.is_active()) {
             reasons.push(format!("{name} runs a version that is newer than the restored backup"));
+        } else if status.desired == 0 && is_untried(state, key, service) {
+            reasons.push(format!("{name}: all its hosts are down"));
         } else if !status.converged || service.removing || service.is_rolled_back() {
             needs_operator |= service.rollout.paused || stable::awaits_promotion(state, key, service);
             reasons.push(waiting_reason(state, key, service, &status));
@@ -121,6 +123,13 @@ fn current_tasks<'a>(state: &'a State, key: &ServiceKey, service: &'a Service) -
     // The runs of a scheduled job have their own outcomes.
     let counts = move |task: &&Task| service.runs.is_none() && task.desired == DesiredState::Running;
     state.tasks_of(key).filter(counts).filter(move |task| is_current(service, task))
+}
+
+/// Whether a service should have tasks, and has none of its current version.
+fn is_untried(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    service.runs.is_none()
+        && current_tasks(state, key, service).next().is_none()
+        && !super::desired_slots(state, key, service).is_empty()
 }
 
 fn last_ready(state: &State, key: &ServiceKey, service: &Service) -> Option<Timestamp> {

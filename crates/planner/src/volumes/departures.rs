@@ -31,6 +31,7 @@ pub struct FormerMount {
     pub path: String,
     removed_at: Timestamp,
     /// Services with the same image that were created since, as by a deploy without `--prune`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     younger: BTreeSet<ServiceName>,
 }
 
@@ -74,7 +75,7 @@ fn younger(state: &State, key: &ServiceKey, old: &Service) -> BTreeSet<ServiceNa
     let created_at = |service: &Service| service.record.as_ref().map_or(Timestamp(0), |record| record.created_at);
     let is_younger = |new: &Service| {
         new.spec.container.image.reference == old.spec.container.image.reference
-            && created_at(new).since(created_at(old)) > crate::release::BATCH_WINDOW
+            && created_at(new).since(created_at(old)) > super::groups::BATCH_WINDOW
             && state.time.since(created_at(new)) < SUCCESSOR_WINDOW
     };
     state.services_of(&key.stack).filter(|(_, new)| is_younger(new)).map(|(key, _)| key.service.clone()).collect()

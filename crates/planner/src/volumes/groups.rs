@@ -15,14 +15,20 @@ pub(crate) type Member<'a> = (&'a ServiceKey, &'a Service);
 
 const FIRST: Slot = Slot::Replica(1);
 
-/// `docker stack deploy` gives its services this label.
-pub const DEPLOYED_BY_DOCKER: &str = "com.docker.stack.image";
+/// `docker stack deploy` sends one request for each service. Requests that follow each other within this time form one release.
+pub const BATCH_WINDOW: Milliseconds = Milliseconds::from_seconds(10);
 /// It looks up an image between two of its requests.
 const REQUEST_INTERVAL: Milliseconds = Milliseconds::from_seconds(5);
 
+/// Whether Docker clients know a service as `STACK_SERVICE`, as all of `docker stack deploy`. Its own labels are not stored.
+#[must_use]
+pub fn has_stack_name(service: &stack_model::ServiceSpec) -> bool {
+    !service.labels.contains_key(stack_model::swarm::OWN_NAME)
+}
+
 /// `docker stack deploy` creates services one by one. The first task with new storage waits until this time for the rest of its group.
 pub(crate) fn incomplete_until(state: &State, key: &ServiceKey, service: &Service) -> Option<Timestamp> {
-    service.spec.labels.get(DEPLOYED_BY_DOCKER).filter(|_| state.nodes.len() > 1 && is_deployed(service))?;
+    (has_stack_name(&service.spec) && state.nodes.len() > 1 && is_deployed(service)).then_some(())?;
     let (version, release) = state.stacks.get(&key.stack)?.release_in_progress()?;
     let is_new = |access: Access<'_>| !state.volumes.contains_key(access.name.as_ref());
     (release.batch && state.tasks_of(key).next().is_none() && shared(state, service).any(is_new))

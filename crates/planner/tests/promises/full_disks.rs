@@ -1,4 +1,5 @@
-//! A full host takes no tasks, and gives up those that it cannot run, unless they need its data.
+//! A full host takes no tasks, and gives up those that it cannot run, unless they need its data. One with little memory is
+//! the last choice.
 
 use stack_model::alert::DiskUsage;
 use stack_planner::Command;
@@ -50,4 +51,25 @@ fn a_working_task_with_data_is_updated_only_when_there_is_room() {
         cluster.settle_over_time();
         assert!(cluster.all_run_image("shop/db", "db:2") && cluster.spread("shop/db") == spread);
     }
+}
+
+#[test]
+fn a_host_with_little_memory_is_the_last_choice_but_keeps_its_data() {
+    let set_low = |cluster: &mut Cluster, low_memory| {
+        cluster.must(Command::ChangeAlerts {
+            change: AlertChange::Observe(Observations { low_memory, ..Default::default() }),
+        })
+    };
+    let version = |image| shop([("db", mounting(image, &["x"])), ("web", service(image).replicas(3))]);
+    let mut cluster = deployed(version("shop:1"));
+    let low = number_of(&cluster, "shop/db");
+    set_low(&mut cluster, [node(low)].into());
+    cluster.deploy(version("shop:2"));
+    cluster.settle_over_time();
+    assert!(cluster.all_run_image("shop/db", "shop:2") && number_of(&cluster, "shop/db") == low);
+    assert!(cluster.ready("shop/web") == 3 && cluster.active("shop/web").iter().all(|task| task.node != node(low)));
+    set_low(&mut cluster, (1..=3).map(node).collect());
+    cluster.scale("shop/web", 6);
+    cluster.settle_over_time();
+    assert_eq!(cluster.ready("shop/web"), 6);
 }

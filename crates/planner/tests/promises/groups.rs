@@ -343,9 +343,7 @@ fn a_volume_that_binds_a_host_path_is_shared_with_the_mounts_of_that_path() {
 fn services_that_a_docker_client_creates_one_by_one_are_placed_as_a_group() {
     let (mut cluster, mut spec) = (Cluster::of_nodes(3), shop([]));
     for (name, mounts) in [("db", &["x"][..]), ("files", &["y"]), ("backup", &["x:ro", "y:ro"])] {
-        let mut service = mounting(name, mounts).spec();
-        service.labels.insert("com.docker.stack.image".to_owned(), name.to_owned());
-        spec.services.insert(name.parse().unwrap(), service);
+        spec.services.insert(name.parse().unwrap(), mounting(name, mounts).spec());
         cluster.must(Command::Release {
             spec: Box::new(spec.clone()),
             expected_revision: None,

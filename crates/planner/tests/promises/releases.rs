@@ -328,4 +328,16 @@ fn updating_an_external_secret_replaces_only_its_users_and_can_be_rolled_back() 
     assert!(!cluster.must(update()).changed);
     roll_back(&mut cluster, false);
     assert_eq!(mounted(&cluster), id(1));
+    // Only a deploy of the whole stack, or an update of the secret, brings the newest content back.
+    for (only, kind) in [("web", ReleaseKind::Edit), ("api", ReleaseKind::Deploy), ("web", ReleaseKind::Edit)] {
+        let mut spec = StackSpec::clone(&app(&cluster).spec);
+        let mode = &mut spec.services.get_mut(&only.parse().unwrap()).unwrap().mode;
+        *mode = mode.with_slots(mode.slots().unwrap() + 1).unwrap();
+        release(&mut cluster, spec, Some(only), ReleaseOptions { kind, ..ReleaseOptions::default() }).unwrap();
+        cluster.settle_over_time();
+        assert!(cluster.active("app/web").iter().all(|task| task.spec.files[0].content == id(1)));
+    }
+    cluster.must(update());
+    cluster.settle_over_time();
+    assert_eq!(mounted(&cluster), id(2));
 }

@@ -3,7 +3,8 @@
 use stack_model::release::ReleaseOutcome::{Failed, InProgress, Succeeded};
 use stack_model::release::{ReleaseKind, RolloutAction};
 use stack_model::spec::FailureAction;
-use stack_model::{Exit, Milliseconds, Phase, StackSpec, TaskId};
+use stack_model::{Exit, Milliseconds, Phase, Readiness, StackSpec, TaskId};
+use stack_planner::Command;
 use stack_planner::release::ReleaseOptions;
 use stack_planner::release::rollback::Scope;
 use stack_testkit::cluster::{Cluster, rollback_of};
@@ -155,4 +156,84 @@ fn the_rollback_of_one_service_does_not_take_the_stack_back_as_far() {
         assert_eq!(running(&mut cluster), ["web:3"]);
         assert_eq!(rollback_of(app(&cluster), Scope::Stack).map(|(_, spec)| spec), expected);
     }
+}
+
+#[test]
+fn an_abort_or_a_rollback_completes_the_rollback_of_one_service_during_a_release() {
+    for is_abort in [true, false] {
+        let version = |number: u8| {
+            let worker = service(&format!("worker:{number}")).with(|spec| spec.canary = Some(1));
+            stack("app", [("web", service(&format!("web:{number}"))), ("worker", worker)])
+        };
+        let mut cluster = deployed(1, version(1));
+        cluster.deploy(version(2));
+        cluster.settle_over_time();
+        assert!(roll_back(&mut cluster, Scope::Service(&key("app/web").service)));
+        for is_first in [true, false] {
+            let changed = if is_abort {
+                control(&mut cluster, RolloutAction::Abort).unwrap().changed
+            } else {
+                roll_back(&mut cluster, Scope::Stack)
+            };
+            assert_eq!((changed, running(&mut cluster)), (is_first, vec!["web:1".to_owned()]));
+            assert!(cluster.all_run_image("app/worker", "worker:1"));
+        }
+    }
+}
+
+#[test]
+fn replicas_return_in_the_last_good_version_after_a_stop_or_a_scaling_to_0() {
+    for (has_failed, is_stop) in [(true, true), (true, false), (false, true), (false, false)] {
+        let version = |image| stack("app", [("web", service(image).replicas(2).with(|spec| spec.canary = Some(1)))]);
+        let mut cluster = deployed(1, version("web:1"));
+        cluster.deploy(version("web:2"));
+        if has_failed {
+            end_newest(&mut cluster, "app/web", Phase::Failed);
+        }
+        for count in [0, 2] {
+            cluster.settle_over_time();
+            if is_stop {
+                cluster.must(Command::SetStopped {
+                    services: [key("app/web")].into(),
+                    stopped: count == 0,
+                    temporary: false,
+                });
+            } else {
+                cluster.scale("app/web", count);
+            }
+            let old = running(&mut cluster).into_iter().filter(|image| image == "web:1");
+            assert_eq!(old.count(), count as usize, "failed: {has_failed}, stop: {is_stop}");
+            assert!(count > 0 || cluster.status("app/web").converged);
+        }
+    }
+}
+
+#[test]
+fn a_release_that_scales_to_0_needs_no_promotion() {
+    let version =
+        |image, count| stack("app", [("web", service(image).replicas(count).with(|spec| spec.canary = Some(1)))]);
+    let mut cluster = deployed(1, version("web:1", 2));
+    cluster.deploy(version("web:2", 0));
+    cluster.settle_over_time();
+    cluster.scale("app/web", 1);
+    assert_eq!((outcomes(&cluster), running(&mut cluster)), (vec![Succeeded; 2], vec!["web:2".to_owned()]));
+}
+
+#[test]
+fn a_new_version_of_a_global_service_is_not_judged_while_all_its_hosts_are_down() {
+    let version = |web, worker| {
+        stack("app", [("web", service(web).global().only_where("node.labels.web", "1")), ("worker", service(worker))])
+    };
+    let mut cluster = Cluster::of_nodes(2);
+    cluster.label(2, "web", "1");
+    cluster.deploy(version("web:1", "worker:1"));
+    cluster.settle_over_time();
+    cluster.set_readiness(2, Readiness::Down);
+    for (web, expected) in [("web:1", Succeeded), ("web:2", InProgress)] {
+        cluster.deploy(version(web, "worker:2"));
+        cluster.settle_over_time();
+        assert_eq!(outcomes(&cluster).last(), Some(&expected));
+    }
+    cluster.set_readiness(2, Readiness::Ready);
+    assert_eq!((running(&mut cluster), outcomes(&cluster).pop()), (vec!["web:2".to_owned()], Some(Succeeded)));
 }

@@ -7,11 +7,12 @@ use stack_planner::{Service, State, UpdateState};
 use super::types as docker;
 use crate::SwarmError;
 
-/// The service before its last change.
+/// The service before its last change. Scaling does not hide the version before an unfinished update.
 pub fn previous_spec(service: &Service) -> Option<(&ServiceSpec, &TaskSpec)> {
+    let previous = service.previous.as_deref().zip(service.previous_task_spec.as_deref());
     match service.record.as_ref().and_then(|record| record.former.as_deref()) {
-        Some(spec) => Some((spec, &service.task_spec)),
-        None => service.previous.as_deref().zip(service.previous_task_spec.as_deref()),
+        Some(spec) if previous.is_none() || !service.is_rolling_out() => Some((spec, &service.task_spec)),
+        Some(_) | None => previous,
     }
 }
 

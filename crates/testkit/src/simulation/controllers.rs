@@ -1,17 +1,18 @@
 //! Simulated controllers: one replicated state and a leader. Raft is modelled by its guarantees: entries are totally
 //! ordered, and a previous leader's proposal may be lost or committed late.
 
-use std::collections::BTreeMap;
-
-use stack_model::{NodeId, Readiness, Report, Timestamp};
+use stack_model::{Milliseconds, NodeId, Report, Timestamp};
+use stack_planner::leader::liveness::Liveness;
+use stack_planner::leader::{CaRotation, Decision, Now, PureStep, backups, images};
 use stack_planner::{Applied, Command, Entry, Planner, Rejected, State, apply, assignment, is_acknowledgement_awaited};
 
 use super::world::{EPOCH, Event, World};
 use crate::cluster::checked_plan;
 
 /// The heartbeat timeout after which a node is down, as in the real controllers.
-const HEARTBEAT_TIMEOUT: u64 = 2_500;
+const HEARTBEAT_TIMEOUT: Milliseconds = Milliseconds(2_500);
 const LIVENESS_TICK: u64 = 250;
+const IMAGE_COPIES: usize = 2;
 
 /// The leader's volatile state, which is lost on a leader change.
 #[derive(Debug, Clone, Default)]
@@ -25,14 +26,52 @@ pub(super) struct Leader {
     pub(super) committing: bool,
     /// When it plans next. An earlier wake-up replaces a later one.
     pub(super) plans_at: Option<u64>,
-    last_heard: BTreeMap<NodeId, u64>,
     planner: Planner,
+    pub(super) steps: Steps,
     pub(super) alerts: stack_alerts::Evaluator,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Steps {
+    liveness: Liveness,
+    pub(super) backups: backups::Backups,
+    /// When the backups are checked next.
+    pub(super) backups_at: u64,
+    pub(super) image_copies: images::Copies,
+    image_pruning: images::Pruning,
+    ca_rotation: CaRotation,
+}
+
+impl Default for Steps {
+    fn default() -> Self {
+        Self {
+            liveness: Liveness::new(Milliseconds(LIVENESS_TICK), HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT),
+            backups: backups::Backups::default(),
+            backups_at: 0,
+            image_copies: images::Copies::new(IMAGE_COPIES),
+            image_pruning: images::Pruning::default(),
+            ca_rotation: CaRotation,
+        }
+    }
 }
 
 impl World {
     pub(super) fn leader_clock(&self) -> Timestamp {
         Timestamp((EPOCH + self.now).saturating_add_signed(self.leader.clock_error))
+    }
+
+    pub(super) fn leader_now(&self) -> Now {
+        Now { cluster: self.leader_clock().max(self.state.time), monotonic: Timestamp(self.now) }
+    }
+
+    /// Runs one pass of a step, as the controller's driver does.
+    pub(super) fn run_step<S: PureStep>(&mut self, step: fn(&mut Steps) -> &mut S) -> Result<(), String> {
+        let now = self.leader_now();
+        if let Decision::Propose(command) = step(&mut self.leader.steps).decide(&self.state, now) {
+            self.must(*command)?;
+            step(&mut self.leader.steps).committed();
+        }
+        Ok(())
     }
 
     /// Applies one log entry and checks the invariants.
@@ -190,7 +229,7 @@ impl World {
         self.commit(command).map(drop)
     }
 
-    /// The liveness monitor.
+    /// The steps of the leader, except for planning.
     pub(super) fn leader_ticks(&mut self) -> Result<(), String> {
         self.schedule(LIVENESS_TICK, Event::LeaderTicks);
         if !self.leader.up {
@@ -199,17 +238,11 @@ impl World {
         self.volumes_move()?;
         self.images_follow()?;
         self.evaluate_alerts()?;
-        let mut nodes = BTreeMap::new();
-        for node in self.state.nodes.values() {
-            let received = self.leader.last_heard.get(&node.id);
-            let readiness = match received {
-                Some(received) if self.now - received <= HEARTBEAT_TIMEOUT => Readiness::Ready,
-                _ => Readiness::Down,
-            };
-            if readiness != node.readiness {
-                nodes.insert(node.id, readiness);
-            }
-        }
+        self.back_up_volumes()?;
+        self.run_step(|steps| &mut steps.image_pruning)?;
+        self.run_step(|steps| &mut steps.ca_rotation)?;
+        let now = self.leader_now();
+        let nodes = self.leader.steps.liveness.decide(&self.state, now.cluster);
         if nodes.is_empty() {
             return Ok(());
         }
@@ -222,7 +255,7 @@ impl World {
     }
 
     pub(super) fn hear(&mut self, node: NodeId) {
-        self.leader.last_heard.insert(node, self.now);
+        self.leader.steps.liveness.heard([node]);
     }
 
     pub(super) fn report_arrives(&mut self, node: NodeId, incarnation: u64, report: Report) -> Result<(), String> {
@@ -250,15 +283,6 @@ impl World {
             return;
         }
         self.leader.up = true;
-        // A new leader restarts all heartbeat timeouts.
-        let now = self.now;
-        self.leader.last_heard = self
-            .state
-            .nodes
-            .values()
-            .filter(|node| node.readiness == Readiness::Ready)
-            .map(|node| (node.id, now))
-            .collect();
         self.tell(|_| format!("leader: term {term} begins"));
         self.wake_leader(1);
     }

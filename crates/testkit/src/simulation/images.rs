@@ -12,7 +12,6 @@ use super::world::World;
 
 const REPOSITORY: &str = "docker.io/data/app";
 const TAG: &str = "latest";
-const COPIES: usize = 2;
 
 impl World {
     /// The operator may build a new version on a random host. Returns `None` if not.
@@ -51,10 +50,7 @@ impl World {
         if self.disks.images.is_empty() {
             return Ok(());
         }
-        let copies = images::place(&self.state, COPIES, &BTreeSet::new(), self.state.time);
-        if !copies.is_empty() {
-            self.must(Command::PlaceCopies { copies })?;
-        }
+        self.run_step(|steps| &mut steps.image_copies)?;
         for node in self.state.nodes.keys().copied().collect::<Vec<_>>() {
             if !self.can_talk(node) || self.dice.chance(80) {
                 continue;

@@ -88,6 +88,7 @@ impl World {
             let standby = self.dice.chance(85).then_some(StandbySpec { every: interval, max_pause: interval });
             spec.volumes.entry(volume.to_owned()).or_default().standby = standby;
         }
+        spec.volumes.entry("rows".to_owned()).or_default().backup = Some(super::backups::spec());
         self.put_data_in_sidecars(&mut spec);
         let spec = Box::new(spec);
         self.commit(Command::PutStack { spec, expected_revision: None, contents: Default::default() }).map(drop)

@@ -90,6 +90,8 @@ pub struct Summary {
     pub steps: u64,
     /// Restores of the cluster from a backup.
     pub restores: u64,
+    /// Scheduled backups of volumes that succeeded.
+    pub backups: u64,
     /// Promotions of standby copies.
     pub promotions: u64,
     /// Tasks that started without their data, because its host was lost.
@@ -234,6 +236,7 @@ impl World {
         }
         self.check_convergence()?;
         self.check_kept()?;
+        self.check_backups()?;
         self.check_alerts()?;
         self.check_stored_state()?;
         Ok(self.summary)

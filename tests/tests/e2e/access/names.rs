@@ -1,5 +1,8 @@
 //! The guards see the names that hosts use, and a deployer's ordinary work needs no exception.
 
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+
 use stack_testenv::namespaced::text;
 
 use super::{Bearer, admin, idle};
@@ -27,6 +30,9 @@ fn a_deployer_gets_no_volume_and_no_dns_name_of_another_stack() {
         ci.denied(&file("shop", service, "{}"), "--allow 'alias:");
     }
     ci.ok(&file("shop", "web:", "{name: shop-rows}"));
+    admin(&cluster, &file("reports", "reader:", "{name: prod.shop, external: true}"));
+    admin(&cluster, "stop reports/reader");
+    ci.denied("volume rm prod.shop", "on stack `reports`");
 
     admin(&cluster, &file("shop", "web:", "{driver_opts: {type: tmpfs, device: tmpfs}}"));
     for change in ["set volume shop_rows shop", "rm volume shop_rows", "set volume shop_rows shop"] {
@@ -51,9 +57,34 @@ fn a_deployer_plans_and_deploys_what_an_admin_has_built_and_is_denied_before_a_b
     assert!(ci.ok(&format!("plan {}", file(2, ""))).contains("build its image"));
     ci.ok(&format!("deploy --stable 0s {}", file(2, "")));
     ci.ok(&format!("deploy --stable 0s {}", file(3, "    image: localhost:5000/shop/app:1\n    pull_policy: build")));
-    assert!(!admin(&cluster, "image ls").contains("localhost"));
+    let images = admin(&cluster, "image ls");
+    assert!(!images.contains("localhost") && images.contains("shop/app:1"), "{images}");
+    ci.denied("image rm shop/app:missing", "the cluster has no image");
+
+    let limits = "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes";
+    let stack_file = file(4, "");
+    let _ = cluster.file("image/Dockerfile", &format!("FROM busybox:test\nRUN {limits} | grep -x {}\n", 4_u64 << 30));
+    ci.ok(&format!("build {stack_file}"));
+
+    ci.ok(&format!("secret create shop_key {stack_file}"));
+    assert!(ci.ok("secret ls").lines().any(|line| line.starts_with("shop_key") && line.trim_end().ends_with("shop")));
 
     let output = text(&cluster.stack(&["user", "grant", "ci", "--role", "viewer", "--allow", "capability:net_admin"]));
     assert!(output.contains("on all stacks") && output.contains("permits nothing"), "{output}");
+    cluster.down();
+}
+
+#[test]
+fn an_idle_port_forward_ends_with_its_token() {
+    let cluster = cluster(1, 1, &[]);
+    let ci = Bearer::create(&cluster, "ci --role deployer --stack shop --exec");
+    ci.ok(&format!("deploy --stable 0s {}", cluster.file("app.yml", &idle("shop", ""))));
+    let mut forward =
+        ci.command("port-forward shop/app 0:80").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    BufReader::new(forward.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
+    admin(&cluster, "token rm ci");
+    cluster.wait("its end", || forward.try_wait().unwrap().ok_or(()));
+    let output = forward.wait_with_output().unwrap();
+    assert!(!output.status.success() && text(&output).contains("revoked"), "{}", text(&output));
     cluster.down();
 }

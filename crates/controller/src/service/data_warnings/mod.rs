@@ -2,6 +2,7 @@
 
 mod detached;
 mod hidden;
+mod migrations;
 mod mounted;
 mod predecessors;
 mod schedules;
@@ -36,6 +37,7 @@ pub(super) fn of_stack(
         unshared::separated(state, spec, contents),
         schedules::competing(state, spec, &sees),
         schedules::shorter_retention(deployed, spec),
+        migrations::of_renames(deployed, spec),
     ]
     .concat()
 }

@@ -23,12 +23,16 @@ pub(super) fn competing(state: &State, spec: &StackSpec, sees: &dyn Fn(&str) -> 
     mounted(spec).iter().filter_map(warning).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// A rollback also brings an earlier `keep` back.
+/// A rollback also brings an earlier `keep` back, or a version without a schedule.
 pub(super) fn shorter_retention(deployed: Option<&StackSpec>, spec: &StackSpec) -> Vec<String> {
     let warning = |key: &String| {
         let [old, new] = [deployed?, spec].map(|spec| Some(spec.volumes.get(key)?.backup.as_ref()?.keep));
-        let (old, new) = old.zip(new).filter(|(old, new)| new < old)?;
-        Some(format!("`keep` of volume `{key}` falls from {old} to {new}: its next backup deletes the older ones"))
+        match (old?, new) {
+            (_, None) => Some(format!("volume `{key}` loses its `x-stack-backup`: it gets no further backups")),
+            (old, Some(new)) => (new < old).then(|| {
+                format!("`keep` of volume `{key}` falls from {old} to {new}: its next backup deletes the older ones")
+            }),
+        }
     };
     spec.volumes.keys().filter_map(warning).collect()
 }
