@@ -97,8 +97,8 @@ pub fn ruleset(
     };
     let base = |name: &str, hook, rules| Chain { name: name.to_owned(), hook: Some(hook), rules };
     chains.push(base("loopback-guard", Hook::RawPrerouting, guard_rules(networks)));
-    chains.push(base("prerouting", Hook::TranslatePrerouting, to_published()));
-    chains.push(base("output", Hook::TranslateOutput, to_published()));
+    chains.extend(Chain::with_retry("prerouting", Hook::TranslatePrerouting, to_published()));
+    chains.extend(Chain::with_retry("output", Hook::TranslateOutput, to_published()));
     chains.push(base("postrouting", Hook::TranslatePostrouting, networks.iter().flat_map(masquerade_rules).collect()));
     let mut forward = forward_rules(networks, containers);
     forward.extend(closed_rules(closed));

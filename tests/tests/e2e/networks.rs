@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, get, text};
@@ -186,13 +186,13 @@ fn tracked(address: SocketAddr) -> String {
 
 /// Sends requests until stopped, and records the failures.
 fn ask(stop: &AtomicBool, failed: &Mutex<Vec<String>>, asked: &AtomicUsize, who: &str, address: SocketAddr) {
-    let since = Instant::now();
     while !stop.load(Ordering::Relaxed) {
-        let began = since.elapsed();
+        let began = Instant::now();
         if let Err(error) = get(address, "/") {
-            let took = since.elapsed().saturating_sub(began);
+            let took = began.elapsed();
             let tracked = tracked(address);
-            let failure = format!("{who} at {address}, after {began:.3?}, for {took:.3?}: {error}; {tracked}");
+            let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            let failure = format!("{who} at {address}, at {at:.3?} of Unix time, for {took:.3?}: {error}; {tracked}");
             failed.lock().expect("no panic").push(failure);
         }
         asked.fetch_add(1, Ordering::Relaxed);
@@ -235,10 +235,11 @@ fn under_load(cluster: &NamespacedCluster, clients: &[Value], change: impl FnOnc
     let failed = failed.into_inner().expect("no panic");
     assert!(
         failed.is_empty(),
-        "{} of {} requests failed: {:#?}",
+        "{} of {} requests failed: {:#?}\n{}",
         failed.len(),
         asked.into_inner(),
-        &failed[..failed.len().min(20)]
+        &failed[..failed.len().min(20)],
+        cluster.logs()
     );
 }
 

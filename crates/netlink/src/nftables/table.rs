@@ -124,6 +124,19 @@ pub struct Chain {
     pub rules: Vec<Rule>,
 }
 
+impl Chain {
+    /// A base chain for DNAT, and a copy of it that gets the packets that it did not translate.
+    ///
+    /// A commit is not atomic for a packet that is passing: it keeps the rules of the generation in which it entered the base
+    /// chain, while its map lookups see the next one. It can thus find an empty chain or no element. The copy starts afresh.
+    #[must_use]
+    pub fn with_retry(name: &str, hook: Hook, rules: Vec<Rule>) -> [Self; 2] {
+        let first = Self { name: name.to_owned(), hook: Some(hook), rules };
+        let retry = Self { name: format!("{name}-retry"), ..first.clone() };
+        [first, retry]
+    }
+}
+
 /// The hook of a base chain. The policy is always accept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {

@@ -70,8 +70,8 @@ pub fn host_table(config: &OverlayConfig, overlays: &Overlays, lost: &ReleasedAd
     let mut chains = published.chains();
     chains.push(base("arriving", Hook::RawPrerouting, arriving_rules(config, &networks)));
     chains.push(base("leaving", Hook::RawOutput, leaving_rules(config, &networks)));
-    chains.push(base("prerouting", Hook::TranslatePrerouting, published_rules()));
-    chains.push(base("output", Hook::TranslateOutput, published_rules()));
+    chains.extend(Chain::with_retry("prerouting", Hook::TranslatePrerouting, published_rules()));
+    chains.extend(Chain::with_retry("output", Hook::TranslateOutput, published_rules()));
     chains.push(base("postrouting", Hook::TranslatePostrouting, masquerade_rules(&networks)));
     chains.push(base("lost", Hook::FilterTranslatedOutput, released::rules()));
     chains.push(base("forward", Hook::FilterForward, forward_rules()));

@@ -97,13 +97,8 @@ impl Built {
             hook: Some(Hook::FilterOutput),
             rules: AddressFamily::BOTH.into_iter().flat_map(reject_rules).collect(),
         });
-        chains.push(Chain {
-            name: "translate".to_owned(),
-            hook: Some(Hook::TranslateOutput),
-            rules: AddressFamily::BOTH
-                .map(|family| unconditional(Action::LookUpDestination(family, SERVICES[family as usize])))
-                .into(),
-        });
+        let look_up = |family| unconditional(Action::LookUpDestination(family, SERVICES[family as usize]));
+        chains.extend(Chain::with_retry("translate", Hook::TranslateOutput, AddressFamily::BOTH.map(look_up).into()));
         chains.push(Chain {
             name: "lost".to_owned(),
             hook: Some(Hook::FilterTranslatedOutput),

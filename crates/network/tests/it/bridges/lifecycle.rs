@@ -153,7 +153,7 @@ fn external_changes_are_repaired() {
         networks.reconcile().await.unwrap();
         assert!(reachable());
 
-        nft(&host, &["flush", "chain", "inet", "stack", "prerouting"], "");
+        nft(&host, &["flush", "chain", "inet", "stack", "published-ports"], "");
         assert!(outside.is_rejected(HOST.into(), 8080));
         networks.reconcile().await.unwrap();
         assert!(reachable());

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use stack_netlink::{Conntrack, Filter};
@@ -12,6 +13,7 @@ use crate::overlay::cluster::Cluster;
 use crate::overlay::machines::{Machine, ask_udp, still_echoes, wait_until};
 
 const SERVICE: u8 = 100;
+const MAX_CONNECTIONS: usize = 1_000_000;
 
 /// Three tasks on two hosts behind one service.
 fn three() -> (Cluster, [Machine; 3]) {
@@ -160,11 +162,11 @@ fn a_client_of_a_sticky_service_stays_with_its_task() {
 fn no_connection_fails_while_the_backends_change() {
     let (mut cluster, [one, ..]) = three();
     let service = cluster.networks["app"].ipv4(SERVICE);
-    let stop = std::sync::atomic::AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let asking = scope.spawn(|| {
             let mut asked = 0;
-            while !stop.load(std::sync::atomic::Ordering::Relaxed) {
+            while !stop.load(Ordering::Relaxed) {
                 one.ask(service, 80).unwrap();
                 asked += 1;
             }
@@ -175,8 +177,32 @@ fn no_connection_fails_while_the_backends_change() {
             cluster.serve("app", SERVICE, backends);
             cluster.tell();
         }
-        stop.store(true, std::sync::atomic::Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         assert!(asking.join().unwrap() > 20);
+    });
+    cluster.remove();
+}
+
+/// A packet meets a commit only within microseconds, so this needs many of both. A closed port answers fastest, and leaves no
+/// conntrack entry; the VIP itself never answers.
+#[test]
+fn a_packet_that_meets_a_commit_is_translated() {
+    let (mut cluster, [one, ..]) = three();
+    let closed = SocketAddr::new(cluster.networks["app"].ipv4(SERVICE), 81);
+    let stop = AtomicBool::new(false);
+    let connect = || {
+        let attempts = (0..MAX_CONNECTIONS).take_while(|_| !stop.load(Ordering::Relaxed));
+        let mut errors = attempts.map(|_| TcpStream::connect(closed).unwrap_err().kind());
+        errors.find(|error| *error != ErrorKind::ConnectionRefused)
+    };
+    std::thread::scope(|scope| {
+        let client = scope.spawn(|| one.run(connect));
+        for backends in [&[1, 2, 3][..], &[1]].into_iter().cycle().take(200) {
+            cluster.serve("app", SERVICE, backends);
+            cluster.emit_one(1);
+        }
+        stop.store(true, Ordering::Relaxed);
+        assert_eq!(client.join().unwrap(), None);
     });
     cluster.remove();
 }
