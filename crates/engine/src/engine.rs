@@ -700,7 +700,9 @@ impl Engine {
             (state, _) => (state, false),
         };
         let record = Arc::clone(&data.record);
-        let (health, mut notes) = (data.health.clone(), data.notes.clone());
+        // The status outlives the process until the exit is published: without one, it would appear to have no health check.
+        let health = data.health.clone().filter(|_| matches!(state, ContainerState::Running { .. }));
+        let mut notes = data.notes.clone();
         let paused = data.pause.is_some();
         drop(data);
         notes.extend(slot.log_troubles());

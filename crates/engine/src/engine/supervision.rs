@@ -94,7 +94,6 @@ impl Supervisor<'_> {
         {
             let mut data = slot.data.lock();
             data.prober = None;
-            data.health = None;
             data.pause = None;
         }
         crash_point!("end.noticed");
