@@ -24,9 +24,7 @@ use stack_api::session::{
 use stack_api::views::NetworkView;
 use stack_api::{Client, ClientError, ErrorCode};
 use stack_faults::Backoff;
-use stack_model::TaskId;
 use stack_model::access::AccessDocument;
-use stack_model::alert::{DiskUsage, MemoryUsage};
 use stack_model::ingress::IngressDocument;
 use stack_model::{Digest, HostState, NodeDescription, NodeId, Report};
 use tokio::sync::{Notify, watch};
@@ -616,20 +614,13 @@ impl Session {
         Ok(response.document)
     }
 
-    /// Tells the leader how full disk and memory are, which tasks have had an OOM kill, and which services had failed requests.
+    /// Tells the leader the conditions of this host. `report` gets the id of its node.
     ///
     /// # Errors
     /// Fails if no leader responds, or it rejects or does not support the request.
-    pub async fn report_resources(
-        &self,
-        disk: Option<DiskUsage>,
-        memory: Option<MemoryUsage>,
-        oom_kills: Vec<TaskId>,
-        failing_services: Vec<String>,
-    ) -> Result<(), ClientError> {
+    pub async fn report_resources(&self, report: impl FnOnce(NodeId) -> ResourceReport) -> Result<(), ClientError> {
         self.until_admitted().await;
-        let report = ResourceReport { node: self.config.node, disk, memory, oom_kills, failing_services };
-        self.call(routes::NODE_RESOURCES, None::<&()>, Some(&report), WATCH_TIMEOUT).await
+        self.call(routes::NODE_RESOURCES, None::<&()>, Some(&report(self.config.node)), WATCH_TIMEOUT).await
     }
 
     /// Makes later requests use the node's current certificate and CA.

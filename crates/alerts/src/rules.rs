@@ -13,7 +13,7 @@ use stack_model::alert::{AlertKind, Consequence, Problem, Severity};
 use stack_model::{Milliseconds, ServiceKey, StackName, Timestamp};
 use stack_planner::State;
 
-pub use self::hosts::{MAX_VOTERS, MEMORY_KEY, STEP_HINT, STEP_KEY, is_voting};
+pub use self::hosts::{MAX_VOTERS, STEP_HINT, STEP_KEY, is_voting, public_part};
 pub use self::services::is_server;
 use crate::one_line;
 

@@ -104,6 +104,9 @@ pub struct ResourceReport {
     pub disk: Option<DiskUsage>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<MemoryUsage>,
+    /// The nftables chain of another firewall that drops the traffic of containers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocking_chain: Option<String>,
     /// The tasks in which the OOM killer has killed a process in the last 10 minutes.
     pub oom_kills: Vec<TaskId>,
     /// The services for which its proxy has counted errors since the last report.

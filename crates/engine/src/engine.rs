@@ -253,6 +253,13 @@ impl Engine {
         all
     }
 
+    /// The directory of all persistent state: `/var/lib/stack`.
+    #[must_use]
+    pub fn state_directory(&self) -> &Path {
+        let volumes = self.volumes().root();
+        volumes.parent().unwrap_or(volumes)
+    }
+
     /// The directory for state that does not survive a reboot: `/run/stack`.
     #[must_use]
     pub fn run_directory(&self) -> &Path {

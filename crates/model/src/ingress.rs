@@ -100,6 +100,12 @@ impl IngressRoute {
         format!("{service}:{}", self.port.unwrap_or(0))
     }
 
+    /// Whether both routes get the same requests.
+    #[must_use]
+    pub fn has_same_address(&self, other: &Self) -> bool {
+        (&self.host, &self.path) == (&other.host, &other.path)
+    }
+
     /// Whether its certificate needs the DNS-01 challenge.
     #[must_use]
     pub fn needs_dns(&self) -> bool {

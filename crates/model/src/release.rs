@@ -5,7 +5,14 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::files::FileKind;
 use crate::time::Timestamp;
+
+/// The message of a [`ReleaseKind::FileUpdate`], by which a client finds the releases for one file.
+#[must_use]
+pub fn file_update_message(kind: FileKind, name: &str) -> String {
+    format!("new content of {kind} {name}")
+}
 
 /// What started a release.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -22,7 +22,7 @@ pub use stack_oci::{DeviceMapping, Protocol, Ulimit};
 use crate::files::{FileKind, SharedFile};
 use crate::ingress::IngressRoute;
 use crate::job::JobSchedule;
-use crate::lifecycle::Dependency;
+use crate::lifecycle::{Dependency, DependencyCondition};
 use crate::name::{ServiceName, StackName};
 use crate::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use crate::shipping::RelativeMount;
@@ -52,6 +52,14 @@ pub struct StackSpec {
 }
 
 impl StackSpec {
+    /// Whether a service runs once for each version: a job, or a service whose completion another one awaits.
+    #[must_use]
+    pub fn runs_once(&self, name: &ServiceName) -> bool {
+        let mut dependencies = self.services.values().filter_map(|service| service.depends_on.get(name));
+        self.services.get(name).is_some_and(|service| service.mode.is_job() && service.schedule.is_none())
+            || dependencies.any(|dependency| dependency.condition == DependencyCondition::Completed)
+    }
+
     #[must_use]
     pub const fn empty(name: StackName) -> Self {
         Self {

@@ -37,7 +37,7 @@ pub use errors::{AttachError, Failure, Failures, NetworkError, OpenError};
 pub use events::{ChangedNetwork, NetworkChange, NetworkListener};
 pub use forwarding::SettingError;
 pub(crate) use kernel::inside as in_namespace;
-pub use kernel::{KernelError, Rejection};
+pub use kernel::{Firewalls, KernelError, Rejection};
 pub use names::DEFAULT_NETWORK;
 pub use networks::{Adopted, Networks};
 pub use ports::PortError;

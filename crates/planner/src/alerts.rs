@@ -84,9 +84,18 @@ pub struct Observations {
     /// Their nodes are up, and the group has fewer voters than it should.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub missing_votes: BTreeSet<NodeId>,
-    /// They get a new task only if no other node fits.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub low_memory: BTreeSet<NodeId>,
+    /// The chains of other firewalls that drop the traffic of containers.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub blocking_chains: BTreeMap<NodeId, String>,
+}
+
+impl Observations {
+    /// The nodes that get a new task only if no other node fits.
+    pub(crate) fn impaired(&self) -> impl Iterator<Item = NodeId> {
+        self.low_memory.iter().chain(self.blocking_chains.keys()).copied()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,7 +148,9 @@ impl AlertChange {
     pub(crate) fn is_in_0_3(&self) -> bool {
         match self {
             Self::FailedSteps(_) | Self::RefusingUpstreams(_) => false,
-            Self::Observe(observations) => observations.missing_votes.is_empty() && observations.low_memory.is_empty(),
+            Self::Observe(observations) => {
+                observations.missing_votes.is_empty() && observations.impaired().next().is_none()
+            }
             Self::Evaluate { updated, .. } => updated.is_empty(),
             Self::Settings(_)
             | Self::Receiver { .. }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use stack_model::ingress::{
     AcmeSettings, DnsSettings, IngressDocument, IngressRoute, IngressSettings, PORTS, PreviousPort, ServedRoute, Tls,
 };
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{Protocol, ServiceSpec};
 use stack_model::{Content, ContentId, ServiceKey, StackName, Task, TaskId, TaskSpec};
 
@@ -59,6 +60,17 @@ pub struct RoutedService {
     pub is_stopped: bool,
     /// The ports that a rollout is replacing, by the new port.
     pub previous_ports: BTreeMap<u16, PreviousPort>,
+    /// The removed services that still get the requests of its routes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub predecessors: Vec<Predecessor>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Predecessor {
+    /// The index in [`RoutedService::routes`].
+    pub route: usize,
+    pub service: ServiceKey,
+    pub port: u16,
 }
 
 /// An operator's change.
@@ -209,8 +221,13 @@ pub(crate) fn track(before: &State, state: &mut State) {
             changed.extend(keys.filter(is_routed));
         }
         for item in before.tasks.diff(&state.tasks) {
-            let (DiffItem::Add(_, task) | DiffItem::Remove(_, task)) = item else { continue };
-            changed.extend(is_routed(&task.service).then(|| task.service.clone()));
+            match item {
+                DiffItem::Add(_, task) | DiffItem::Remove(_, task) => {
+                    changed.extend(is_routed(&task.service).then(|| task.service.clone()));
+                    changed.extend(successors(state, task));
+                }
+                DiffItem::Update { new: (_, task), .. } => changed.extend(successors(state, task)),
+            }
         }
     }
     let mut affected_networks = BTreeSet::new();
@@ -234,6 +251,34 @@ pub(crate) fn track(before: &State, state: &mut State) {
         unrouted.iter().for_each(|host| drop(ingress.maintenance.remove(host)));
         ingress.generation = state.revision;
     }
+}
+
+/// The services whose routes may lead to a task of another one.
+fn successors(state: &State, task: &Task) -> Vec<ServiceKey> {
+    if !state.services.get(&task.service).is_none_or(|service| service.removing) {
+        return Vec::new();
+    }
+    let keys = state.services_of(&task.service.stack).map(|(key, _)| key);
+    keys.filter(|key| state.ingress.services.get(*key).is_some_and(|one| !one.predecessors.is_empty()))
+        .cloned()
+        .collect()
+}
+
+/// A route stays with a removed service until the leader stops its tasks. It has its new options meanwhile.
+fn predecessors(state: &State, key: &ServiceKey, service: &Service) -> Vec<Predecessor> {
+    let is_serving = |(other, old): &(&ServiceKey, &Service)| {
+        old.removing
+            && old.task_spec.networks.keys().eq(service.task_spec.networks.keys())
+            && state.tasks_of(other).any(Task::is_active)
+            && state.controllers_support(PROTOCOL_0_4)
+    };
+    let find = |(index, route): (usize, &IngressRoute)| {
+        state.services_of(&key.stack).filter(is_serving).find_map(|(other, old)| {
+            let port = old.spec.ingress.iter().find(|former| former.has_same_address(route))?.port?;
+            route.port.map(|_| Predecessor { route: index, service: other.clone(), port })
+        })
+    };
+    service.spec.ingress.iter().enumerate().filter_map(find).collect()
 }
 
 fn routed(state: &State, key: &ServiceKey, service: &Service) -> Option<RoutedService> {
@@ -271,6 +316,7 @@ fn routed(state: &State, key: &ServiceKey, service: &Service) -> Option<RoutedSe
             .iter()
             .filter_map(|route| Some((route.port?, previous_port(state, key, service, route)?)))
             .collect(),
+        predecessors: predecessors(state, key, service),
     })
 }
 
@@ -278,7 +324,7 @@ fn routed(state: &State, key: &ServiceKey, service: &Service) -> Option<RoutedSe
 /// failed version.
 fn previous_port(state: &State, key: &ServiceKey, service: &Service, route: &IngressRoute) -> Option<PreviousPort> {
     let old = state.ingress.services.get(key)?;
-    let before = old.routes.iter().find(|other| (&other.host, &other.path) == (&route.host, &route.path))?.port?;
+    let before = old.routes.iter().find(|other| other.has_same_address(route))?.port?;
     let (port, until) = match old.previous_ports.get(&before) {
         _ if route.port != Some(before) => (before, state.revision),
         Some(previous) => (previous.port, previous.until),
@@ -328,9 +374,11 @@ pub fn document(state: &State) -> IngressDocument {
         document.challenges.extend(order.and_then(|order| order.challenge.clone()));
         // Without its content, the route rejects every user.
         let users = |name: &String| routed.secrets.get(name).and_then(|id| state.contents.get(id)).cloned();
+        let is_its = |old: &&Predecessor| routed.routes.get(old.route) == Some(route);
+        let predecessor = routed.predecessors.iter().find(is_its);
         document.routes.push(ServedRoute {
-            service: key.clone(),
-            route: route.clone(),
+            service: predecessor.map_or(key, |old| &old.service).clone(),
+            route: IngressRoute { port: predecessor.map(|old| old.port).or(route.port), ..route.clone() },
             users: route.basic_auth.as_ref().and_then(users),
             has_canaries: routed.has_canaries,
             is_stopped: routed.is_stopped,

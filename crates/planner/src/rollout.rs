@@ -9,6 +9,7 @@ pub(crate) mod jobs;
 pub mod runs;
 pub mod sidecars;
 pub mod stable;
+pub(crate) mod stand_ins;
 pub(crate) mod start_order;
 pub mod status;
 pub mod task_moves;
@@ -295,6 +296,7 @@ pub(crate) fn needs<'a>(
     let mut settled = true;
     let mut failed = false;
     let mut last_ready = None;
+    let stands_in = stand_ins::is_needed(state, key, service);
     for (slot, tasks) in &slots {
         if service.is_idle() && !service.removing {
             rest(state, service, tasks, &mut needs);
@@ -304,7 +306,10 @@ pub(crate) fn needs<'a>(
             let is_drained =
                 |task: &Task| state.nodes.get(&task.node).is_none_or(|node| node.availability == Availability::Drain);
             let stays = |task: &Task| {
-                !service.removing && (task.is_adopted_run() || (task.newer && task.is_active() && !is_drained(task)))
+                if service.removing {
+                    return stands_in && stand_ins::may_stay(state, task);
+                }
+                task.is_adopted_run() || (task.newer && task.is_active() && !is_drained(task))
             };
             let leaving: Vec<&Task> = tasks.iter().copied().filter(|task| !stays(task)).collect();
             retire(state, &leaving, &mut needs);
@@ -466,8 +471,11 @@ fn stand_while_held<'a>(state: &State, tasks: &[&'a Task], held: &Task, needs: &
     let mut others = tasks.iter().filter(|task| task.id != held.id && schedule::occupies_slot(state, task)).peekable();
     if others.peek().is_none() {
         needs.launches.push(held.id);
-    } else if held.status.prepared {
-        needs.stops.extend(others.filter(|task| task.is_active()).map(|task| task.id));
+    } else {
+        // A full host prepares no successor, so that a working task stays. One that does not work may be what fills it.
+        let may_stop =
+            |task: &Task| held.status.prepared || (!task.status.ready && schedule::is_full(state, held.node));
+        needs.stops.extend(others.filter(|task| task.is_active() && may_stop(task)).map(|task| task.id));
     }
     SlotState::Busy
 }

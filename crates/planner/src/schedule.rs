@@ -334,6 +334,7 @@ pub(crate) fn is_on_drained_node(state: &State, task: &Task) -> bool {
     state.nodes.get(&task.node).is_some_and(|node| node.availability == Availability::Drain)
 }
 
-pub(crate) fn is_full(state: &State, node: stack_model::NodeId) -> bool {
+#[must_use]
+pub fn is_full(state: &State, node: stack_model::NodeId) -> bool {
     state.alerts.observations.full_disks.get(&node).is_some_and(stack_model::alert::DiskUsage::is_full)
 }

@@ -322,6 +322,9 @@ impl FakeHost {
                     return later(format!("cannot pull `{image}`: the registry does not answer"));
                 }
                 self.images.insert(image.clone());
+                if assigned.held && self.problem.disk_is_full {
+                    return later("the disk is full".to_owned());
+                }
             }
             Step::Create { task, assigned } => {
                 let image = &assigned.spec.container.image.reference;

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
 
-use stack_testenv::namespaced::{NamespacedCluster, programs, text};
+use stack_testenv::namespaced::{NamespacedCluster, get, programs, text};
 
 use crate::{cluster, failover_cluster};
 
@@ -100,6 +100,50 @@ fn a_host_with_little_memory_is_reported_and_spared() {
     assert!(cluster.tasks("shop/web").iter().all(|task| task["node"] == "node1"));
     fs::write(meminfo, "MemTotal: 1048576 kB\nMemAvailable: 500000 kB\n").unwrap();
     wait_for_status(&cluster, "no problems");
+    cluster.down();
+}
+
+#[test]
+fn a_host_whose_firewall_forwards_nothing_is_reported_and_spared() {
+    let cluster = cluster(2, 1, &[]);
+    let daemon = cluster.host("node2").pid.unwrap().to_string();
+    let nft =
+        |rules| assert!(Command::new("nsenter").args(["-n", "-t", &daemon, "nft", rules]).status().unwrap().success());
+    nft("table inet filter { chain forward { type filter hook forward priority 0; policy drop; \
+         ct state vmap { established: accept, invalid: drop }; ip saddr 192.0.2.1 drop; counter; }; }");
+    wait_for_status(&cluster, "a firewall on node2 drops the traffic of containers");
+    cluster.stack_ok(&["deploy", &file(&cluster, "deploy: {replicas: 2}"), "--stable", "0s"]);
+    assert!(cluster.tasks("shop/web").iter().all(|task| task["node"] == "node1"));
+    nft("add rule inet filter forward iifname \"stack*\" ct state new accept");
+    wait_for_status(&cluster, "no problems");
+    cluster.down();
+}
+
+#[test]
+fn a_renamed_service_whose_migration_fails_keeps_its_port_and_its_route() {
+    let cluster = cluster(1, 1, &[]);
+    let deploy = |name: &str, port: u16, migration: &str| {
+        let server = format!(
+            "{{image: 'busybox:test', command: [sh, -c, 'echo {name} >/www/index.html; exec httpd -f -p {port} -h /www'], \
+             stop_grace_period: 0s, pre_start: [{{command: ['{migration}']}}], ports: ['8080:{port}'], volumes: ['data:/data'], \
+             x-stack-ingress: [{{host: shop.test, port: {port}, tls: none}}]}}"
+        );
+        let file =
+            cluster.file("app.yml", &format!("name: shop\nservices: {{{name}: {server}}}\nvolumes: {{data: {{}}}}"));
+        cluster.stack(&["deploy", &file, "--stable", "1s"]).status.success()
+    };
+    let answers = |name: &str| {
+        cluster.wait(name, || {
+            let by_port = get((cluster.host("node1").address, 8080), "/").map_err(|error| error.to_string())?;
+            let by_route = crate::ingress::curl(&cluster, "node1", &["http://shop.test/"]);
+            (by_port.trim() == name && by_route.contains(name)).then_some(()).ok_or(by_port + &by_route)
+        });
+    };
+    assert!(deploy("web", 81, "true"));
+    assert!(!deploy("app", 82, "false"));
+    answers("web");
+    assert!(deploy("app", 82, "true"));
+    answers("app");
     cluster.down();
 }
 

@@ -31,7 +31,6 @@ pub struct Underlay {
 #[must_use]
 pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Overlays {
     let mut made = Overlays::default();
-    let mut published = std::collections::BTreeSet::new();
     for (name, assigned) in &networks.assigned {
         let document = networks.whole(name).map(|(_, document)| document);
         // Use the largest MTU that every member host can receive.
@@ -64,12 +63,26 @@ pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Ov
             let serving = Serving { node, ready: &networks.ready, document };
             network.services = serving.services();
             network.ingress = serving.ingress();
-            // The engine rejects all networks of the host if one port is published twice. The first entry wins.
-            network.ingress.retain(|ingress| published.insert((ingress.protocol, ingress.port)));
         }
         made.networks.insert(name.clone(), network);
     }
+    drop_duplicate_ports(&mut made);
     made
+}
+
+/// The engine rejects all networks of the host if one port is published twice, as it is while a service is renamed. The first entry
+/// with tasks wins.
+fn drop_duplicate_ports(overlays: &mut Overlays) {
+    let key = |ingress: &Ingress| (ingress.protocol, ingress.port);
+    let has_tasks = |ingress: &Ingress| !ingress.local.is_empty() || !ingress.remote.is_empty();
+    let all = overlays.networks.values().flat_map(|network| &network.ingress);
+    let served: BTreeSet<_> = all.filter(|ingress| has_tasks(ingress)).map(key).collect();
+    let mut seen = BTreeSet::new();
+    for network in overlays.networks.values_mut() {
+        network
+            .ingress
+            .retain(|ingress| (has_tasks(ingress) || !served.contains(&key(ingress))) && seen.insert(key(ingress)));
+    }
 }
 
 fn neighbours(node: NodeId, document: &NetworkDocument, encrypted: bool) -> Vec<Neighbour> {

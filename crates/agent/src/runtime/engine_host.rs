@@ -14,6 +14,7 @@ use stack_engine::volume::{VolumeError, Volumes};
 use stack_engine::{Engine, RemoveOptions};
 use stack_images::registry::{Credentials, PullError};
 use stack_images::{Reach, Reference};
+use stack_model::alert::DiskUsage;
 use stack_model::inventory::AnonymousVolume;
 use stack_model::lifecycle::Hook;
 use stack_model::spec::{Image, PullPolicy};
@@ -107,6 +108,14 @@ impl EngineHost {
             inventory,
             host_paths: HostPaths::default(),
         }
+    }
+
+    /// The predecessor of a held task stops once that is prepared, and the leader may not know of a full disk yet.
+    async fn check_room(&self) -> Result<(), StepFailure> {
+        let disk = crate::usage::disk::measure(self.engine.state_directory().to_owned()).await;
+        disk.filter(DiskUsage::is_full).map_or(Ok(()), |disk| {
+            Err(StepFailure { message: format!("the disk of {} is full", disk.path), may_heal: true })
+        })
     }
 
     /// Wakes the reconcile loop on every container event, until `stop`.
@@ -439,7 +448,8 @@ impl Host for EngineHost {
         match step {
             Step::Pull { assigned, credentials, .. } => {
                 pull(&self.engine, assigned, credentials).await?;
-                self.relative.pull(&assigned.spec).await
+                self.relative.pull(&assigned.spec).await?;
+                if assigned.held { self.check_room().await } else { Ok(()) }
             }
             Step::Create { task, assigned } => self.create(*task, assigned).await,
             Step::Start { task, container, hooks, .. } => self.start(*task, container, hooks).await,

@@ -32,6 +32,6 @@ pub(crate) fn fullest(state_directory: &Path) -> Option<DiskUsage> {
     paths.iter().map(PathBuf::as_path).chain([state_directory]).filter_map(usage_of).max_by_key(|usage| usage.percent)
 }
 
-pub(super) async fn measure(state_directory: PathBuf) -> Option<DiskUsage> {
+pub(crate) async fn measure(state_directory: PathBuf) -> Option<DiskUsage> {
     tokio::task::spawn_blocking(move || fullest(&state_directory)).await.ok()?
 }

@@ -1,6 +1,6 @@
-//! Pure. Hosts that are down, the quorum, full disks and low memory.
+//! Pure. Hosts that are down, the quorum, full disks, low memory and firewalls.
 
-use stack_model::alert::{AlertKind, DiskUsage};
+use stack_model::alert::{AlertKind, DiskUsage, Problem};
 use stack_model::{Availability, Node, NodeId, Phase, Readiness};
 use stack_planner::State;
 use stack_planner::volumes::copies;
@@ -11,10 +11,11 @@ use super::{Finding, host_key};
 pub const MAX_VOTERS: usize = 5;
 /// The prefix of the keys for failed steps of the leader.
 pub const STEP_KEY: &str = "step:";
-/// The prefix of the keys for hosts with little memory.
-pub const MEMORY_KEY: &str = "memory:";
+const MEMORY_KEY: &str = "memory:";
 pub const STEP_HINT: &str =
     "the leader keeps trying; `journalctl -u stackd` there has the details. A panic is a defect of stack";
+const NO_HEARTBEATS: &str = "the leader gets no heartbeats";
+const LAST_CHOICE: &str = "it gets a new task only if no other host fits, or for its data";
 /// From here on, a full disk is critical.
 const CRITICAL_DISK_PERCENT: u8 = 98;
 
@@ -33,6 +34,7 @@ pub(super) fn find(state: &State) -> Vec<Finding> {
         let disk = state.alerts.observations.full_disks.get(&node.id);
         findings.extend(disk.map(|disk| full_disk(node, disk)));
         findings.extend(state.alerts.observations.low_memory.contains(&node.id).then(|| low_memory(node)));
+        findings.extend(state.alerts.observations.blocking_chains.get(&node.id).map(|chain| firewall(node, chain)));
     }
     findings.extend(state.alerts.failed_steps.iter().map(|(step, failure)| {
         let summary = format!("the leader's step {step} has failed");
@@ -86,7 +88,7 @@ fn down(state: &State, node: &Node) -> Finding {
         1 => Some("1 task was rescheduled".to_owned()),
         count => Some(format!("{count} tasks were rescheduled")),
     };
-    let silent = format!("the leader gets no heartbeats from {}", node.address.ip());
+    let silent = format!("{NO_HEARTBEATS} from {}", node.address.ip());
     let unverified: Vec<&str> = copies::unverified_on(state, node.id).collect();
     let unverified = (!unverified.is_empty())
         .then(|| format!("it reported no write to {}; any later write is only there", unverified.join(", ")));
@@ -148,6 +150,28 @@ fn low_memory(node: &Node) -> Finding {
     let hint =
         "`stack top` shows what uses it; with `mem_limit`, the OOM killer ends only the task that has grown".to_owned();
     Finding::new(format!("{MEMORY_KEY}{name}"), AlertKind::OutOfMemory, name, summary, hint)
-        .details(["it gets a new task only if no other host fits, or for its data".to_owned()])
+        .details([LAST_CHOICE.to_owned()])
         .caused_by([host_key(name)])
+}
+
+fn firewall(node: &Node, chain: &str) -> Finding {
+    let (name, summary) = (&node.name, format!("a firewall on {} drops the traffic of containers", node.name));
+    let hint =
+        "let that chain accept packets from and to the bridges of stack, or give it the policy `accept`".to_owned();
+    Finding::new(format!("firewall:{name}"), AlertKind::HostDown, name, summary, hint)
+        .details([format!("the nftables chain `{chain}` forwards no new connections"), LAST_CHOICE.to_owned()])
+        .caused_by([host_key(name)])
+}
+
+/// What every user may see of a problem of a node. `None` for other problems, and for failed steps, whose errors may name any stack.
+#[must_use]
+pub fn public_part(problem: &Problem) -> Option<Problem> {
+    let is_of_node = matches!(problem.kind, AlertKind::HostDown | AlertKind::QuorumAtRisk | AlertKind::DiskFull)
+        || problem.key.starts_with(MEMORY_KEY);
+    let mut public = (is_of_node && !problem.key.starts_with(STEP_KEY)).then(|| problem.clone())?;
+    if problem.key == host_key(&problem.subject) {
+        // The others name volumes.
+        public.details.retain(|detail| detail.starts_with(NO_HEARTBEATS));
+    }
+    Some(public)
 }

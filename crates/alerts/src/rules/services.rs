@@ -7,7 +7,6 @@ use stack_model::job::RunOutcome;
 use stack_model::spec::RestartCondition;
 use stack_model::{DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, Task, Timestamp};
 use stack_planner::names::{because, located};
-use stack_planner::release::rollback::runs_once;
 use stack_planner::{Service, ServiceStatus, State, desired_slots, is_current, service_status, volumes};
 
 use super::hosts::lost_key;
@@ -50,7 +49,7 @@ pub fn is_server(state: &State, key: &ServiceKey, service: &Service) -> bool {
         spec.container.healthcheck.as_ref().is_some_and(|check| check.test.first().is_none_or(|word| word != "NONE"));
     (has_clients || has_check)
         && !service.is_sidecar()
-        && state.stacks.get(&key.stack).is_some_and(|stack| !runs_once(&stack.spec, &key.service))
+        && state.stacks.get(&key.stack).is_some_and(|stack| !stack.spec.runs_once(&key.service))
 }
 
 fn retries_forever(service: &Service) -> bool {

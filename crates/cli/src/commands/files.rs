@@ -9,7 +9,7 @@ use stack_api::changes::VersionView;
 use stack_api::releases::{ReleaseView, UpdateFileRequest};
 use stack_api::routes::{self, Route};
 use stack_api::views::{FileView, Written};
-use stack_model::release::{ReleaseKind, ReleaseOutcome};
+use stack_model::release::{ReleaseKind, ReleaseOutcome, file_update_message};
 use stack_model::{Content, FileKind, ServiceKey, ServiceName};
 
 use crate::arguments::FileCommand;
@@ -82,7 +82,7 @@ pub async fn run(session: &Session, kind: FileKind, command: FileCommand) -> Res
             ));
             if !wait.detach {
                 let file: FileView = client.invoke(routes.inspect, &[&name], QUICK).await?;
-                wait_for_users(&client, &file, written.revision, timeouts).await?;
+                wait_for_users(&client, kind, &file, written.revision, timeouts).await?;
             }
         }
         FileCommand::Rm { name } => {
@@ -95,11 +95,15 @@ pub async fn run(session: &Session, kind: FileKind, command: FileCommand) -> Res
 
 /// Waits for the releases that an update started. A stack that declares the file but does not mount it has none. The repetition of
 /// an update that has not succeeded waits for its services.
-async fn wait_for_users(client: &Client, file: &FileView, revision: u64, timeouts: Timeouts) -> Result<(), Failure> {
-    let is_update = |release: &&ReleaseView| {
-        release.kind == ReleaseKind::FileUpdate
-            && release.message.as_ref().is_some_and(|text| text.ends_with(&format!(" {}", file.name)))
-    };
+async fn wait_for_users(
+    client: &Client,
+    kind: FileKind,
+    file: &FileView,
+    revision: u64,
+    timeouts: Timeouts,
+) -> Result<(), Failure> {
+    let message = Some(file_update_message(kind, &file.name));
+    let is_update = |release: &&ReleaseView| release.kind == ReleaseKind::FileUpdate && release.message == message;
     for name in &file.used_by {
         let stack = name.as_str();
         let versions: Vec<VersionView> = match client.invoke(routes::STACK_HISTORY, &[stack], QUICK).await {

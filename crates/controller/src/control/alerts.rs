@@ -30,6 +30,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A disk stays nearly full until it is this far below the threshold.
 const DISK_HYSTERESIS_PERCENT: u8 = 2;
+const MAX_CHAIN_CHARACTERS: usize = 200;
 /// The number of notifications in one message.
 const MAX_BATCH: usize = 100;
 /// The pause after a message. Slack accepts one each second.
@@ -58,6 +59,16 @@ fn low_memory(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTr
         reported.get(node).map_or(was_low, |report| report.memory.is_some_and(|memory| memory.is_low(was_low)))
     };
     state.nodes.keys().copied().filter(is_low).filter(|_| state.controllers_support(PROTOCOL_0_4)).collect()
+}
+
+/// Pure. As [`low_memory`].
+fn blocking_chains(state: &State, reported: &BTreeMap<NodeId, ResourceReport>) -> BTreeMap<NodeId, String> {
+    let chain = |node: &NodeId| {
+        let known = state.alerts.observations.blocking_chains.get(node);
+        let chain = reported.get(node).map_or(known, |report| report.blocking_chain.as_ref())?;
+        Some((*node, chain.chars().take(MAX_CHAIN_CHARACTERS).collect()))
+    };
+    state.nodes.keys().filter(|_| state.controllers_support(PROTOCOL_0_4)).filter_map(chain).collect()
 }
 
 /// Pure. A node speaks only for its own tasks.
@@ -120,6 +131,7 @@ impl Evaluation {
         Observations {
             full_disks: full_disks(state, &reported),
             low_memory: low_memory(state, &reported),
+            blocking_chains: blocking_chains(state, &reported),
             oom_kills: oom_kills(state, &reported),
             silent_controllers: self.silent.lasting(
                 outside(&membership.heard),

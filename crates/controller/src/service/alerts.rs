@@ -10,7 +10,7 @@ use stack_api::alerts::{
 };
 use stack_api::views::Written;
 use stack_model::access::Right;
-use stack_model::alert::{Alert, AlertKind, AlertReceiver, AlertSettings, Notification, Problem};
+use stack_model::alert::{Alert, AlertReceiver, AlertSettings, Notification, Problem};
 use stack_model::{NodeId, ServiceKey, StackName};
 use stack_planner::alerts::{AlertChange, Alerts, Receiver};
 use stack_planner::{Command, Rejected, State, service_status};
@@ -26,17 +26,10 @@ const MAX_NOTIFICATIONS: usize = 100;
 const MAX_PATH_BYTES: usize = 4096;
 
 /// A problem without what the caller may not see. All users see the nodes.
-fn visible(context: &Context, mut problem: Problem) -> Option<Problem> {
-    let is_of_node = matches!(problem.kind, AlertKind::HostDown | AlertKind::QuorumAtRisk | AlertKind::DiskFull);
-    // The text of an error may name any stack.
-    let is_of_node =
-        (is_of_node && !problem.key.starts_with(rules::STEP_KEY)) || problem.key.starts_with(rules::MEMORY_KEY);
-    if problem.kind == AlertKind::HostDown && !context.sees(None) {
-        // The later ones name volumes.
-        problem.details.truncate(1);
-    }
+fn visible(context: &Context, problem: Problem) -> Option<Problem> {
+    let mut problem = if context.sees(problem.stack.as_ref()) { problem } else { rules::public_part(&problem)? };
     problem.consequences.retain(|consequence| context.sees(consequence.stack.as_ref()));
-    (is_of_node || context.sees(problem.stack.as_ref())).then(|| problem.truncated())
+    Some(problem.truncated())
 }
 
 fn visible_alert(context: &Context, alert: &Alert) -> Option<Alert> {

@@ -12,7 +12,7 @@ use stack_model::{Contents, ServiceKey, ServiceName, StackName, StackSpec};
 use stack_planner::Stack;
 use stack_planner::release::ReleaseOptions;
 use stack_planner::release::history::resource_differences;
-use stack_planner::release::rollback::{Choice, Scope, choose, restored, runs_once};
+use stack_planner::release::rollback::{Choice, Scope, choose, restored};
 use stack_planner::volumes::reconciliation::check_replaceable;
 
 use super::{Context, Failure, partial_deploy, preview, releases, signed};
@@ -155,7 +155,7 @@ pub async fn rollback(
     signed::check(context, &state, &images.collect::<Vec<_>>()).await?;
     tracing::info!(service = asked.service.as_ref().map(ServiceName::as_str), to, "rollback");
     // A job that is rolled back by name is meant to run.
-    let run_jobs = query.run_jobs || asked.service.as_ref().is_some_and(|service| runs_once(&spec, service));
+    let run_jobs = query.run_jobs || asked.service.as_ref().is_some_and(|service| spec.runs_once(service));
     let options = ReleaseOptions {
         kind: ReleaseKind::Rollback,
         target: Some(to),

@@ -7,7 +7,7 @@ use stack_api::views::{Written, WrittenWithWarnings};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Contents, ServiceName, StackName, StackSpec, Task};
 use stack_planner::release::ReleaseOptions;
-use stack_planner::release::rollback::{rollout_command, runs_once};
+use stack_planner::release::rollback::rollout_command;
 use stack_planner::rollout::verdict::{Evaluation, evaluate};
 use stack_planner::{Command, Stack, State, is_current};
 
@@ -78,7 +78,7 @@ pub async fn control_rollout(
 
 /// Warnings about the jobs that were running before a change, and that it stops.
 pub(super) async fn interrupted_jobs(context: &Context, before: &State, name: &StackName) -> Vec<String> {
-    let is_job = |service| before.stacks.get(name).is_some_and(|stack| runs_once(&stack.spec, service));
+    let is_job = |service| before.stacks.get(name).is_some_and(|stack| stack.spec.runs_once(service));
     let jobs = before.services_of(name).filter(|(key, _)| is_job(&key.service));
     let tasks = jobs.flat_map(|(key, _)| before.tasks_of(key));
     let running: Vec<&Task> = tasks.filter(|task| task.is_active() && task.status.pid.is_some()).collect();

@@ -12,9 +12,10 @@ use stack_api::{ErrorCode, routes};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::spec::BackupSpec;
 use stack_model::{Contents, Node, StackSpec};
+use stack_planner::names::node_name;
 use stack_planner::protocol::MinProtocol;
 use stack_planner::volumes::backups::{credentials, schedule_of};
-use stack_planner::volumes::copies::current_nodes;
+use stack_planner::volumes::copies::{current_nodes, irreplaceable};
 
 use super::nodes::find_node;
 use super::proxy::{self, Forwarded, Proxied};
@@ -87,6 +88,12 @@ pub async fn run(context: &Context, name: String) -> Result<LastBackupView, Fail
     admission::require_on_controllers(&state, MinProtocol { version: PROTOCOL_0_3, feature: "on-demand backups" })?;
     schedule_of(&state, &name).ok_or_else(|| no_schedule(&state, &name))?;
     let due = context.control.back_up_now(&name).await.map_err(Failure)?;
+    // Its replica runs elsewhere by now, so the schedule leaves such a copy out.
+    if let Some(node) = irreplaceable(&state, &name).into_iter().find(|node| !state.is_up(*node)) {
+        let host = node_name(&state, node);
+        let message = format!("the backup of `{name}` lacks the copy on {host}, which is down; the others are saved");
+        return Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!("see `stack volume inspect {name}`")));
+    }
     Ok(LastBackupView { due, problem: None, succeeded: None })
 }
 

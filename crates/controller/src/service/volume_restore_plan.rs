@@ -8,7 +8,7 @@ use stack_model::{Availability, Node, NodeId, ServiceKey};
 use stack_planner::names::node_name;
 use stack_planner::volumes::moves::VolumeChange;
 use stack_planner::volumes::{self, Volume, copies, inventory, location, templates};
-use stack_planner::{State, matches_constraints};
+use stack_planner::{State, is_full, matches_constraints};
 
 use super::Failure;
 use super::nodes::find_node;
@@ -77,6 +77,11 @@ impl<'a> RestorePlan<'a> {
             let message = format!("{} accepts no tasks, so `{key}` would not start again", node.name);
             let hint = format!("run `stack node activate {}` first, or stop the service", node.name);
             return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+        }
+        if is_full(state, node.id) {
+            let message = format!("{} has a full disk, so `{key}` might not start again", node.name);
+            return Err(Failure::new(ErrorCode::Conflict, message)
+                .with_hint("free space there first; `stack status` names what uses it"));
         }
         let mut own = services.iter().filter_map(|key| state.services.get(key)).filter(|service| !service.is_sidecar());
         let cause = if !own.any(|service| matches_constraints(node, &service.spec)) {

@@ -24,6 +24,9 @@ const LAST_REGISTERS: Register = 12;
 /// The length of an interface name.
 const NAME_LENGTH: usize = 16;
 
+pub const EXPRESSION_NAME: u16 = 1;
+pub const EXPRESSION_DATA: u16 = 2;
+
 /// Verdicts (linux/netfilter.h, `enum nft_verdicts`).
 pub const DROP: i32 = 0;
 pub const ACCEPT: i32 = 1;
@@ -65,9 +68,7 @@ fn register(place: Option<Register>) -> [u8; 4] {
 }
 
 fn expression(rule: Message, name: &str, data: impl FnOnce(Message) -> Message) -> Message {
-    const NAME: u16 = 1;
-    const DATA: u16 = 2;
-    rule.nest(LIST_ELEMENT, |element| element.with(NAME, text(name)).nest(DATA, data))
+    rule.nest(LIST_ELEMENT, |element| element.with(EXPRESSION_NAME, text(name)).nest(EXPRESSION_DATA, data))
 }
 
 fn meta(rule: Message, key: Meta, to: Register) -> Message {

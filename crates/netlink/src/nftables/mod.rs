@@ -1,5 +1,6 @@
 //! nftables: tables as values ([`Table`]), and access to the kernel's tables.
 
+mod foreign;
 mod in_place;
 mod lowering;
 mod table;

@@ -38,7 +38,7 @@ pub(super) fn open_firewalls_by(
                 bridges.iter().chain(bridges6.iter().filter(|bridge| !bridges.contains(bridge))).cloned().collect()
             }
         };
-        if chain.family != Family::Inet && chain.table == TABLE && chain.name == CHAIN {
+        if is_of_iptables(&chain) {
             let_through(connection, chain.family, table, &concerned)?;
         } else if !concerned.is_empty() {
             warnings.push(format!(
@@ -52,6 +52,42 @@ pub(super) fn open_firewalls_by(
         }
     }
     Ok(warnings)
+}
+
+fn is_of_iptables(chain: &ListedChain) -> bool {
+    chain.family != Family::Inet && chain.table == TABLE && chain.name == CHAIN
+}
+
+/// The other firewalls of the namespace in which it was opened.
+#[derive(Debug)]
+pub struct Firewalls(RulesSocket);
+
+impl Firewalls {
+    /// # Errors
+    /// Fails if the kernel has no nftables.
+    pub fn open() -> Result<Self, KernelError> {
+        RulesSocket::open(None).map(Self)
+    }
+
+    /// The family, table and name of a chain that surely drops all new IPv4 connections from and to containers.
+    ///
+    /// # Errors
+    /// Fails if the kernel does not list its rules.
+    pub fn blocking_chain(&self) -> Result<Option<String>, KernelError> {
+        let chains = self.0.chains().map_err(refused(|| "list the nftables chains".to_owned()))?;
+        let drops =
+            |chain: &ListedChain| chain.drops_forwarded && chain.family != Family::Ip6 && !is_of_iptables(chain);
+        for ListedChain { family, table, name, .. } in chains.into_iter().filter(drops) {
+            let rules = self
+                .0
+                .rules(family, &table)
+                .map_err(refused(|| format!("list the nftables table `{family} {table}`")))?;
+            if !rules.iter().any(|rule| rule.chain == name && rule.may_accept_new()) {
+                return Ok(Some(format!("{family} {table} {name}")));
+            }
+        }
+        Ok(None)
+    }
 }
 
 fn let_through(connection: &Nftables, family: Family, table: &str, bridges: &[String]) -> Result<(), KernelError> {

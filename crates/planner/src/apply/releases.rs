@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction, StackLock};
+use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction, StackLock, file_update_message};
 use stack_model::{
     Content, ContentId, Contents, DesiredState, FileKind, Phase, ServiceKey, ServiceName, StackName, StackSpec, Task,
 };
@@ -13,7 +13,7 @@ use super::{Applied, Entry, adoption, changed, stamps, unchanged};
 use crate::apply::secrets;
 use crate::rejected::Rejected;
 use crate::release::history::is_same_service;
-use crate::release::rollback::{Target, runs_once};
+use crate::release::rollback::Target;
 use crate::release::{ReleaseOptions, replay};
 use crate::rollout::status::status_of;
 use crate::rollout::verdict::{self, Verdict};
@@ -71,7 +71,7 @@ fn check_skipped_jobs(state: &State, deploy: &Deploy) -> Result<(), Rejected> {
     let release = state.stacks.get(&spec.name).and_then(|stack| stack.release_at(target));
     let failed = release.map(|(_, release)| release).filter(|release| release.outcome.is_failure());
     let is_skipped =
-        |name: &&ServiceName| runs_once(spec, name) && services.as_ref().is_none_or(|all| all.contains(*name));
+        |name: &&ServiceName| spec.runs_once(name) && services.as_ref().is_none_or(|all| all.contains(*name));
     let Some(job) = failed.and_then(|release| release.unproven.iter().find(is_skipped)) else { return Ok(()) };
     Err(Rejected::NotPossible {
         action: format!("roll back stack `{}`", spec.name),
@@ -86,7 +86,7 @@ pub(super) fn prepare_service(state: &mut State, key: &ServiceKey, stack: &Stack
     let has_failed =
         || service.waits || verdict::failed_tasks(state, key, service, &status_of(state, key, service)).is_some();
     // An old migration may reject the newer schema, or undo it.
-    let is_skipped = is_rollback && !options.run_jobs && runs_once(stack, &key.service) && (is_new || has_failed());
+    let is_skipped = is_rollback && !options.run_jobs && stack.runs_once(&key.service) && (is_new || has_failed());
     let is_resumed = options.resume && (service.has_failed_update() || options.kind == ReleaseKind::Retry);
     let is_failed = |task: &&Task| {
         let is_crashing = is_resumed && task.is_active() && !task.status.ready && task.status.restarts > 0;
@@ -301,7 +301,7 @@ pub(super) fn update_file(
         if services.is_empty() {
             continue;
         }
-        let message = Some(format!("new content of {kind} {name}"));
+        let message = Some(file_update_message(kind, name));
         let options = ReleaseOptions { kind: ReleaseKind::FileUpdate, message, ..ReleaseOptions::default() };
         let (mut spec, services) = (StackSpec::clone(&stack.spec), Some(services));
         for (key, file) in spec.files_mut(kind) {

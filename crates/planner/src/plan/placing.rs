@@ -123,10 +123,10 @@ impl<'a> Placing<'a, '_, '_> {
         }
         let mut unwanted = [&avoid[..], &tight].concat();
         let mut choice = self.scheduler.choose(state, desired, Hints { only: None, avoid: &unwanted, home });
-        let low_memory = &state.alerts.observations.low_memory;
+        let impaired: Vec<NodeId> = state.alerts.observations.impaired().collect();
         // Only a preference: on a single host, the update may be what frees the memory.
-        if choice.as_ref().is_ok_and(|node| low_memory.contains(node) && ![home, copy].contains(&Some(*node))) {
-            unwanted.extend(low_memory);
+        if choice.as_ref().is_ok_and(|node| impaired.contains(node) && ![home, copy].contains(&Some(*node))) {
+            unwanted.extend(impaired);
             choice = self.scheduler.choose(state, desired, Hints { only: None, avoid: &unwanted, home }).or(choice);
         }
         for avoid in [&tight, &excluded].into_iter().filter(|_| !(avoid.is_empty() && tight.is_empty())) {

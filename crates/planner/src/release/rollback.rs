@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use stack_model::lifecycle::DependencyCondition;
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction};
 use stack_model::{FileKind, ServiceName, ServiceSpec, StackName, StackSpec};
@@ -55,14 +54,6 @@ impl Target {
         }
         Some(spec)
     }
-}
-
-/// Whether a service runs once for each version: a job, or a service whose completion another one awaits.
-#[must_use]
-pub fn runs_once(stack: &StackSpec, name: &ServiceName) -> bool {
-    let dependencies = stack.services.values().filter_map(|service| service.depends_on.get(name));
-    stack.services.get(name).is_some_and(|service| service.mode.is_job() && service.schedule.is_none())
-        || dependencies.into_iter().any(|dependency| dependency.condition == DependencyCondition::Completed)
 }
 
 impl Stack {

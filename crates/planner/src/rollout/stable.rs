@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
-use stack_model::node::PROTOCOL_0_3;
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Phase, ServiceKey, ServiceSpec, Slot, Task, TaskSpec, Timestamp};
 
 use crate::rollout::{self, Candidate, Needs, SlotState, desired_slots, is_current, runs};
@@ -59,9 +59,15 @@ pub(crate) fn track(before: &State, state: &mut State) {
             DiffItem::Update { old: (_, old), new: (key, _) } => (Some(old), key),
             DiffItem::Remove(..) => continue,
         };
+        // The old name of a renamed service may return while it still serves.
+        let has_served_on = |old: &Service| {
+            !old.is_rolling_out()
+                && before.controllers_support(PROTOCOL_0_4)
+                && before.tasks_of(key).any(Task::is_active)
+        };
         let Some(service) = state.services.get_mut(key) else { continue };
         service.runs = runs::tracked(old, service, state.time);
-        if let Some(old) = old.filter(|old| old.version != service.version && !old.removing) {
+        if let Some(old) = old.filter(|old| old.version != service.version && (!old.removing || has_served_on(old))) {
             begin_version(old, service);
         }
         if !service.is_rolling_out() {

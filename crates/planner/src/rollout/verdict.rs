@@ -242,7 +242,9 @@ fn rejected_task(
 fn waiting_reason(state: &State, key: &ServiceKey, service: &Service, status: &ServiceStatus) -> String {
     let name = &key.service;
     let unready = current_tasks(state, key, service).find(|task| task.is_active() && !task.status.ready);
-    if service.removing {
+    if let Some(new) = crate::renames::successor(state, key, service) {
+        format!("{name} serves until {} can", new.service)
+    } else if service.removing {
         format!("{name} is being removed")
     } else if service.is_rolled_back() {
         format!("{name} is being rolled back")

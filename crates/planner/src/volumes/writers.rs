@@ -9,6 +9,7 @@ use super::location::{self, Hold};
 use super::mounts::{Access, accesses, is_alone};
 use crate::names::located;
 use crate::partners::{self, sibling};
+use crate::renames;
 use crate::schedule;
 use crate::state::State;
 
@@ -33,10 +34,16 @@ fn waits_for(state: &State, key: &ServiceKey, awaited: &ServiceKey) -> bool {
 pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, node: NodeId) -> Option<String> {
     let started = state.tasks_in(key, slot).filter(|task| task.status.container.is_some());
     let previous = started.max_by_key(|task| task.revision);
+    let runs_once = state.stacks.get(&key.stack).is_some_and(|stack| stack.spec.runs_once(&key.service));
     accesses(&service.task_spec, slot).filter(|access| access.writes).find_map(|storage| {
         let is_newcomer = previous.is_none_or(|task| !writes(&task.spec, task.slot, &storage));
         let is_leaving = |task: &&Task| {
-            let Some(other) = state.services.get(&task.service).filter(|other| !other.removing) else { return true };
+            let Some(other) = state.services.get(&task.service) else { return true };
+            if other.removing {
+                // A migration runs beside the old version, also if that has another name.
+                let successor = renames::successor(state, &task.service, other).filter(|_| task.is_active());
+                return !(runs_once && successor.is_some_and(|successor| waits_for(state, successor, key)));
+            }
             // After a restore, it may be this service under a name that the backup does not know, also in a renamed project.
             if state.is_placeholder(&task.service) {
                 return true;

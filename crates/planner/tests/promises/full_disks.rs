@@ -73,3 +73,17 @@ fn a_host_with_little_memory_is_the_last_choice_but_keeps_its_data() {
     cluster.settle_over_time();
     assert_eq!(cluster.ready("shop/web"), 6);
 }
+
+#[test]
+fn a_successor_that_a_full_host_does_not_prepare_replaces_only_a_broken_task() {
+    let version = |image| shop([("db", mounting(image, &["x"]))]);
+    let mut cluster = deployed(version("db:1"));
+    let (full, old) = (number_of(&cluster, "shop/db"), cluster.active("shop/db")[0].id);
+    cluster.deploy(version("db:2"));
+    cluster.decide();
+    set_free_bytes(&mut cluster, full, 0);
+    assert_eq!(cluster.active("shop/db").len(), 2);
+    cluster.say(old, |status| status.ready = false);
+    cluster.decide();
+    assert!(!cluster.state.tasks[&old].is_active());
+}

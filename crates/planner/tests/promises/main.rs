@@ -36,6 +36,7 @@ mod rebalance;
 mod recovery;
 mod relative;
 mod releases;
+mod renames;
 mod rollbacks;
 mod schedules;
 mod services;

@@ -21,6 +21,9 @@ pub enum Incident {
     Release {
         version: Version,
         atomic: bool,
+        /// The service has another name than in the last good release.
+        #[serde(default)]
+        renames: bool,
     },
     /// A nervous operator repeats the command, and may not wait for the first one.
     Revert {
@@ -29,6 +32,7 @@ pub enum Incident {
         detach: bool,
     },
     Scale(usize),
+    StopAndStart,
     /// This many releases fail in a row.
     LongHistory(usize),
     /// The numbers of broken replicas of another stack, of two, one after another. Then all recover.
@@ -47,12 +51,14 @@ pub enum Incident {
 pub fn generate(seed: u64) -> Vec<Incident> {
     use Version::{Canary, Crashing, FailingMigration, Good, HangingMigration, Promoted};
     let mut random = Random(seed);
-    let incident = |_| match random.below(20) {
-        0..=3 => Incident::Release { version: random.pick(&[Good, Good, Promoted]), atomic: random.percent(30) },
-        4..=7 => Incident::Release {
-            version: random.pick(&[Canary, Crashing, FailingMigration, HangingMigration]),
-            atomic: random.percent(30),
-        },
+    let incident = |_| match random.below(21) {
+        number @ 0..=7 => {
+            let bad = [Canary, Crashing, FailingMigration, HangingMigration];
+            let version = random.pick(if number < 4 { &[Good, Good, Promoted][..] } else { &bad });
+            // A new name has no canaries, and with `stop-first` no old tasks beside a crashing version.
+            let renames = random.percent(30) && matches!(version, Good | FailingMigration | HangingMigration);
+            Incident::Release { version, atomic: random.percent(30), renames }
+        }
         8..=12 => {
             Incident::Revert { abort: random.percent(50), times: 1 + random.below(2), detach: random.percent(50) }
         }
@@ -61,6 +67,7 @@ pub fn generate(seed: u64) -> Vec<Incident> {
         16 => Incident::Outage((0..=random.below(4)).map(|_| 1 + random.below(2)).collect()),
         17 => Incident::FullDisk,
         18 => Incident::ReplaceController { number: 1 + random.below(3), entries: random.below(500) },
+        19 => Incident::StopAndStart,
         _ => Incident::OtherTeam,
     };
     (0..12).map(incident).collect()

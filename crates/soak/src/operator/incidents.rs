@@ -29,17 +29,20 @@ struct OnCall<'a> {
     shell: Shell,
     transcript: Transcript,
     releases: Releases,
-    version: usize,
     /// The starts of the keys of the alerts that have had a cause.
     causes: Vec<&'static str>,
     is_full: bool,
+    /// The name of the service in each version.
+    names: Vec<&'static str>,
+    /// No release or command since the last good one may have ended its tasks.
+    is_intact: bool,
 }
 
 pub fn run(incidents: &[Incident], options: &Options) -> io::Result<Transcript> {
     let (shell, transcript, releases) = (Shell::new(&options.programs)?, Transcript::default(), Releases::default());
     // The hosts share the disk of this machine, which may be nearly full.
-    let mut operator =
-        OnCall { options, shell, transcript, releases, version: 0, causes: vec!["disk:"], is_full: false };
+    let (causes, names) = (vec!["disk:"], vec!["web"]);
+    let mut operator = OnCall { options, shell, transcript, releases, causes, is_full: false, names, is_intact: true };
     match operator.carry_out(incidents) {
         Ok(()) => {}
         Err(End::Violation(violation)) => {
@@ -61,17 +64,20 @@ impl OnCall<'_> {
             self.must(&format!("small_disk {WORKER} && within 120 is {WORKER} ready"))?;
         }
         self.must("prepare_incidents")?;
-        self.release(Version::Good, false)?;
+        self.release(Version::Good, false, false)?;
         incidents.iter().try_for_each(|incident| self.take(incident))?;
         self.check("6-false-alert", &format!("only_alerts_for '{}'", self.causes.join("|")))
     }
 
     fn take(&mut self, incident: &Incident) -> Result<(), End> {
         match *incident {
-            Incident::Release { version, atomic } => self.release(version, atomic),
+            Incident::Release { version, atomic, renames } => self.release(version, atomic, renames),
             Incident::Revert { abort, times, detach } => self.revert(abort, times, detach),
-            Incident::Scale(count) => self.must(&format!("stack scale shop/web={count} --detach")),
-            Incident::LongHistory(count) => (0..count).try_for_each(|_| self.release(Version::FailingMigration, false)),
+            Incident::Scale(count) => self.must(&format!("stack scale $(server)={count} --detach")),
+            Incident::StopAndStart => self.stop_and_start(),
+            Incident::LongHistory(count) => {
+                (0..count).try_for_each(|_| self.release(Version::FailingMigration, false, false))
+            }
             Incident::Outage(ref levels) => self.outage(levels),
             Incident::FullDisk => {
                 self.is_full = true;
@@ -83,7 +89,7 @@ impl OnCall<'_> {
         }
     }
 
-    fn release(&mut self, version: Version, atomic: bool) -> Result<(), End> {
+    fn release(&mut self, version: Version, atomic: bool, renames: bool) -> Result<(), End> {
         let (command, migration, keys) = match version {
             Version::Good => (SERVER, ":", ""),
             Version::Promoted | Version::Canary => (SERVER, ":", "x-stack-canary: 1,"),
@@ -91,10 +97,12 @@ impl OnCall<'_> {
             Version::FailingMigration => (SERVER, "exit 1", ""),
             Version::HangingMigration => (SERVER, SERVER, ""),
         };
-        self.version += 1;
+        let (number, name) = (self.names.len(), if (self.good_name() == "web") == renames { "app" } else { "web" });
+        self.names.push(name);
+        self.assign("service", name);
         self.releases.begin();
         let flags = if atomic { "--atomic --detach" } else { "--detach" };
-        self.must(&format!("release {} '{command}' '{migration}' '{keys}' {flags}", self.version))?;
+        self.must(&format!("release {number} '{command}' '{migration}' '{keys}' {flags}"))?;
         let stuck = if self.is_full { "4-release-beside-full-disk" } else { "4-release" };
         if version != Version::HangingMigration {
             self.eventually(stuck, "is_decided")?;
@@ -103,18 +111,43 @@ impl OnCall<'_> {
             Version::Good | Version::Promoted => {
                 let verb = if version == Version::Good { "status" } else { "promote" };
                 self.check(stuck, &format!("stack rollout {verb} shop"))?;
-                self.releases.succeed(self.version);
-                self.check("3-deploy", &format!("answers {}", self.version))
+                self.releases.succeed(number);
+                self.is_intact = true;
+                self.check("3-deploy", &format!("answers {number}"))
             }
-            Version::Canary | Version::HangingMigration => Ok(()),
+            Version::Canary | Version::HangingMigration => self.check_still_served(),
             Version::Crashing | Version::FailingMigration => {
                 self.causes.extend(["release:shop", "service:shop/"]);
                 if atomic && self.releases.revert(true) {
-                    self.check("5-atomic", &format!("answers {}", self.releases.expected()))?;
+                    self.is_intact = true;
+                    return self.check("5-atomic", &format!("answers {}", self.releases.expected()));
                 }
-                Ok(())
+                self.is_intact &= version != Version::Crashing;
+                self.check_still_served()
             }
         }
+    }
+
+    fn good_name(&self) -> &'static str {
+        self.names.get(self.releases.expected()).copied().unwrap_or("web")
+    }
+
+    fn check_still_served(&mut self) -> Result<(), End> {
+        if self.is_intact {
+            self.eventually("5-outage", &format!("serves {}", self.releases.expected()))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn stop_and_start(&mut self) -> Result<(), End> {
+        if self.releases.is_unfinished() {
+            self.causes.extend(["release:shop", "service:shop/"]);
+            // The old name has left the stack file, so nothing starts it again.
+            self.is_intact &= self.names.last() == Some(&self.good_name());
+        }
+        self.must("stack stop $(server) && stack start $(server) --detach")?;
+        self.check_still_served()
     }
 
     fn revert(&mut self, abort: bool, times: usize, detach: bool) -> Result<(), End> {
@@ -136,6 +169,7 @@ impl OnCall<'_> {
             }
         }
         self.eventually(signature, "is_decided")?;
+        self.is_intact = true;
         self.check(signature, &format!("answers {}", self.releases.expected()))
     }
 

@@ -23,20 +23,24 @@ END
 release() {
     cat >shop.yml <<END
 services:
-  web: {$box, environment: {VERSION: "$1"}, command: [sh, -c, "$2"], pre_start: [{command: [sh, -c, "$3"]}], $4
+  $service: {$box, environment: {VERSION: "$1"}, command: [sh, -c, "$2"], pre_start: [{command: [sh, -c, "$3"]}], $4
     deploy: {replicas: 4, update_config: {parallelism: 2, monitor: 1s}}}
 END
     stack deploy -n shop shop.yml --stable 1s "${@:5}"
 }
 # Whether nothing more happens to the latest release without its operator.
 is_decided() { stack rollout status shop --format json | jq -e '.outcome != "in_progress" or .needs_operator' >/dev/null; }
-answers() {
-    local task found
-    found=$(for task in $(stack ps shop/web --format json | jq -r '.[] | select(.desired == "running" and .ready).id'); do
+# The service of shop, by its present name.
+server() { stack inspect shop | jq -r '"shop/" + if .spec.services.app then "app" else "web" end'; }
+versions() {
+    local task
+    for task in $(stack ps shop --format json |
+        jq -r '.[] | select(.desired == "running" and .ready and (.service | test("pre-start") | not)).id'); do
         stack exec "$task" sh -c 'echo $VERSION'
-    done | sort -u | xargs)
-    [ "$found" = "$1" ] || ! echo "shop/web answers with version $found"
+    done | sort -u | xargs
 }
+answers() { [ "$(versions)" = "$1" ] || ! echo "shop answers with version $(versions)"; }
+serves() { versions | grep -qw "$1"; }
 
 problems() { stack status --format json | jq "[.problems[] | .problem // . | select($1)]"; }
 has_problem() { problems "$1" | jq -e 'length > 0' >/dev/null; }

@@ -2,7 +2,6 @@
 
 mod detached;
 mod hidden;
-mod migrations;
 mod mounted;
 mod predecessors;
 mod schedules;
@@ -37,7 +36,6 @@ pub(super) fn of_stack(
         unshared::separated(state, spec, contents),
         schedules::competing(state, spec, &sees),
         schedules::shorter_retention(deployed, spec),
-        migrations::of_renames(deployed, spec),
     ]
     .concat()
 }

@@ -1,0 +1,110 @@
+//! A renamed service serves until its successor can.
+
+use stack_model::ingress::IngressRoute;
+use stack_model::lifecycle::{Dependency, DependencyCondition};
+use stack_model::release::ReleaseOutcome::{Failed, Succeeded};
+use stack_model::release::RolloutAction;
+use stack_model::spec::VolumeSpec;
+use stack_model::{Availability, Phase, StackSpec};
+use stack_planner::ingress::document;
+use stack_testkit::cluster::Cluster;
+use stack_testkit::specs::{Service, service, stack};
+
+use crate::groups::mounting;
+use crate::releases::{control, deployed, outcomes, waiting};
+
+fn with_volume(mut spec: StackSpec) -> StackSpec {
+    spec.volumes.insert("x".to_owned(), VolumeSpec::default());
+    spec
+}
+
+fn routed(server: Service, port: u16) -> Service {
+    server.with(|spec| spec.ingress.push(IngressRoute::new("a.test", port)))
+}
+
+fn migrated(name: &str, server: Service, job: Service) -> StackSpec {
+    let dependency = Dependency { condition: DependencyCondition::Completed, ..Dependency::default() };
+    let server = server.with(|spec| _ = spec.depends_on.insert("migrate".parse().unwrap(), dependency));
+    with_volume(stack("app", [(name, server), ("migrate", job.job(1, 1))]))
+}
+
+/// The service and the port that get the requests.
+fn upstream(cluster: &Cluster) -> String {
+    let [served] = &document(&cluster.state).routes[..] else { panic!("one route") };
+    served.route.upstream(&served.service)
+}
+
+fn end_migration(cluster: &mut Cluster, phase: Phase) {
+    cluster.settle_over_time();
+    let job = cluster.active("app/migrate").remove(0).id;
+    cluster.report_phase(job, phase, "");
+    cluster.settle_over_time();
+}
+
+/// `web`, and a failed migration of its successor `site`.
+fn after_failed_rename(version: impl Fn(&str) -> Service) -> Cluster {
+    let mut cluster = deployed(2, with_volume(stack("app", [("web", routed(version("shop:1"), 80))])));
+    let tasks = cluster.active("app/web");
+    cluster.deploy(migrated("site", routed(version("shop:2"), 81), version("shop:2")));
+    cluster.settle_over_time();
+    assert!(waiting(&cluster).contains("web serves until site can"), "{}", waiting(&cluster));
+    end_migration(&mut cluster, Phase::Failed);
+    assert_eq!((outcomes(&cluster), cluster.active("app/web")), (vec![Succeeded, Failed], tasks));
+    assert_eq!(upstream(&cluster), "app/web:80");
+    cluster
+}
+
+#[test]
+fn a_failed_migration_leaves_the_old_name_serving_until_an_abort_or_a_success() {
+    for version in [service as fn(&str) -> Service, |image| mounting(image, &["x"])] {
+        let mut cluster = after_failed_rename(version);
+        let (mut aborted, tasks) = (cluster.clone(), cluster.active("app/web"));
+        control(&mut aborted, RolloutAction::Abort).unwrap();
+        aborted.settle_over_time();
+        assert_eq!((aborted.active("app/web"), upstream(&aborted)), (tasks, "app/web:80".to_owned()));
+
+        cluster.deploy(migrated("site", routed(version("shop:3"), 81), version("shop:3")));
+        end_migration(&mut cluster, Phase::Complete);
+        assert_eq!((cluster.ready("app/site"), upstream(&cluster)), (1, "app/site:81".to_owned()));
+        assert_eq!((outcomes(&cluster).pop(), cluster.state.services.len()), (Some(Succeeded), 2));
+    }
+}
+
+#[test]
+fn the_old_name_returns_with_canaries() {
+    let mut cluster = after_failed_rename(service);
+    cluster.deploy(stack("app", [("web", service("shop:3").with(|spec| spec.canary = Some(1)))]));
+    cluster.settle_over_time();
+    assert!(waiting(&cluster).contains("await promotion") && cluster.active("app/web").len() == 2);
+}
+
+#[test]
+fn the_old_name_yields_to_a_drain_and_to_a_task_that_needs_its_room() {
+    let mut cluster = after_failed_rename(service);
+    (1..=2).for_each(|node| cluster.set_availability(node, Availability::Drain));
+    cluster.settle_over_time();
+    assert_eq!(upstream(&cluster), "app/site:81");
+
+    let version = |image| service(image).publish_on_host(80, 8080).start_first();
+    let mut cluster = deployed(1, stack("app", [("web", version("shop:1"))]));
+    cluster.deploy(stack("app", [("site", version("shop:2"))]));
+    cluster.settle_over_time();
+    assert_eq!((cluster.ready("app/site"), cluster.state.services.len()), (1, 1));
+}
+
+#[test]
+fn only_a_new_and_similar_service_with_start_first_is_awaited_until_it_is_ready() {
+    let unplaceable = |image| service(image).only_where("node.hostname", "none");
+    for (name, new, stays) in [
+        ("site", unplaceable("shop:2").start_first(), true),
+        ("site", unplaceable("shop:2"), false),
+        ("site", unplaceable("other:2").start_first(), false),
+        ("site", unplaceable("shop:2").start_first().replicas(0), false),
+        ("worker", unplaceable("shop:2").start_first(), false),
+    ] {
+        let mut cluster = deployed(1, stack("app", [("web", service("shop:1")), ("worker", unplaceable("shop:1"))]));
+        cluster.deploy(stack("app", [(name, new)]));
+        cluster.settle_over_time();
+        assert_eq!(cluster.active("app/web").len(), usize::from(stays), "{name}");
+    }
+}
