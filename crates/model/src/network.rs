@@ -176,6 +176,10 @@ pub struct NetworkEndpoint {
     /// ([`crate::node::PROTOCOL_0_2`]).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
+    /// Replaces [`NetworkService::published`] for a task of a version with other networks or target ports. Set only if all hosts on
+    /// the network support it ([`crate::node::PROTOCOL_0_4`]).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub published: Option<Vec<PublishedPort>>,
 }
 
 /// One service on a network.

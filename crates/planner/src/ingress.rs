@@ -13,7 +13,7 @@ use stack_model::ingress::{
 };
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{Protocol, ServiceSpec};
-use stack_model::{Content, ContentId, ServiceKey, StackName, Task, TaskId, TaskSpec};
+use stack_model::{Content, ContentId, ServiceKey, StackName, Task, TaskId};
 
 use self::certificates::{CertificateRecord, Issuer};
 use crate::networks;
@@ -65,12 +65,21 @@ pub struct RoutedService {
     pub predecessors: Vec<Predecessor>,
 }
 
+impl RoutedService {
+    #[must_use]
+    pub fn predecessor(&self, route: &IngressRoute) -> Option<&Predecessor> {
+        self.predecessors.iter().find(|old| self.routes.get(old.route) == Some(route))
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Predecessor {
     /// The index in [`RoutedService::routes`].
     pub route: usize,
     pub service: ServiceKey,
     pub port: u16,
+    /// The networks that all hosts stay on to reach its tasks.
+    pub networks: BTreeSet<String>,
 }
 
 /// An operator's change.
@@ -102,7 +111,11 @@ impl Ingress {
 
     /// Whether all hosts must join a network for this service.
     pub(crate) fn needs_network(&self, service: &ServiceKey, network: &str) -> bool {
+        let of_stack = self.services.range(ServiceKey::lower_bound(service.stack.clone())..);
+        let mut predecessors =
+            of_stack.take_while(|(key, _)| key.stack == service.stack).flat_map(|(_, routed)| &routed.predecessors);
         self.services.get(service).is_some_and(|routed| routed.networks.contains(network))
+            || predecessors.any(|old| old.service == *service && old.networks.contains(network))
     }
 }
 
@@ -237,7 +250,10 @@ pub(crate) fn track(before: &State, state: &mut State) {
         if old == new.as_ref() {
             continue;
         }
-        affected_networks.extend(old.into_iter().chain(&new).flat_map(|routed| routed.networks.iter().cloned()));
+        for routed in old.into_iter().chain(&new) {
+            affected_networks
+                .extend(routed.predecessors.iter().flat_map(|old| &old.networks).chain(&routed.networks).cloned());
+        }
         match new {
             Some(new) => state.ingress.services.insert(key, new),
             None => state.ingress.services.remove(&key),
@@ -267,18 +283,27 @@ fn successors(state: &State, task: &Task) -> Vec<ServiceKey> {
 /// A route stays with a removed service until the leader stops its tasks. It has its new options meanwhile.
 fn predecessors(state: &State, key: &ServiceKey, service: &Service) -> Vec<Predecessor> {
     let is_serving = |(other, old): &(&ServiceKey, &Service)| {
-        old.removing
-            && old.task_spec.networks.keys().eq(service.task_spec.networks.keys())
-            && state.tasks_of(other).any(Task::is_active)
-            && state.controllers_support(PROTOCOL_0_4)
+        old.removing && state.tasks_of(other).any(Task::is_active) && state.controllers_support(PROTOCOL_0_4)
     };
     let find = |(index, route): (usize, &IngressRoute)| {
         state.services_of(&key.stack).filter(is_serving).find_map(|(other, old)| {
             let port = old.spec.ingress.iter().find(|former| former.has_same_address(route))?.port?;
-            route.port.map(|_| Predecessor { route: index, service: other.clone(), port })
+            route.port.map(|_| Predecessor {
+                route: index,
+                service: other.clone(),
+                port,
+                networks: proxied_networks(state, other, old),
+            })
         })
     };
     service.spec.ingress.iter().enumerate().filter_map(find).collect()
+}
+
+/// One network of each version that has tasks. An internal network gets no hosts if the task has another one.
+fn proxied_networks(state: &State, key: &ServiceKey, service: &Service) -> BTreeSet<String> {
+    let is_internal = |name: &&String| state.networks.get(*name).is_some_and(|network| network.spec.internal);
+    let specs = state.tasks_of(key).filter(|task| !task.addresses.is_empty()).map(|task| &task.spec);
+    specs.chain([&service.task_spec]).filter_map(|spec| spec.networks.keys().min_by_key(is_internal).cloned()).collect()
 }
 
 fn routed(state: &State, key: &ServiceKey, service: &Service) -> Option<RoutedService> {
@@ -295,20 +320,10 @@ fn routed(state: &State, key: &ServiceKey, service: &Service) -> Option<RoutedSe
         };
         Some((name.clone(), current().or_else(|| old?.secrets.get(name).cloned()).or_else(earlier)?))
     };
-    // An internal network gets no hosts if the task has another one.
-    let network = |spec: &TaskSpec| {
-        let is_internal = |name: &&String| state.networks.get(*name).is_some_and(|network| network.spec.internal);
-        spec.networks.keys().min_by_key(is_internal).cloned()
-    };
-    let specs = state
-        .tasks_of(key)
-        .filter(|task| !task.addresses.is_empty())
-        .map(|task| &task.spec)
-        .chain([&service.task_spec]);
     let has_ports = routes.iter().any(|route| route.port.is_some());
     Some(RoutedService {
         routes: routes.clone(),
-        networks: specs.filter(|_| has_ports).filter_map(|spec| network(spec)).collect(),
+        networks: if has_ports { proxied_networks(state, key, service) } else { BTreeSet::new() },
         secrets: routes.iter().flat_map(IngressRoute::secrets).filter_map(content).collect(),
         has_canaries: service.rollout.canary,
         is_stopped: service.stopped || service.spec.mode.slots() == Some(0),
@@ -374,8 +389,7 @@ pub fn document(state: &State) -> IngressDocument {
         document.challenges.extend(order.and_then(|order| order.challenge.clone()));
         // Without its content, the route rejects every user.
         let users = |name: &String| routed.secrets.get(name).and_then(|id| state.contents.get(id)).cloned();
-        let is_its = |old: &&Predecessor| routed.routes.get(old.route) == Some(route);
-        let predecessor = routed.predecessors.iter().find(is_its);
+        let predecessor = routed.predecessor(route);
         document.routes.push(ServedRoute {
             service: predecessor.map_or(key, |old| &old.service).clone(),
             route: IngressRoute { port: predecessor.map(|old| old.port).or(route.port), ..route.clone() },

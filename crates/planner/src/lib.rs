@@ -21,7 +21,7 @@ pub mod plan;
 pub mod protocol;
 mod rejected;
 pub mod release;
-mod renames;
+pub mod renames;
 pub mod rollout;
 mod schedule;
 mod shared_map;

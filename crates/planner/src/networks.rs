@@ -10,10 +10,10 @@ pub(crate) mod encryption;
 mod index;
 pub(crate) mod network_document;
 pub(crate) mod ports;
+pub(crate) mod publishing;
 pub(crate) mod standalone;
 pub(crate) mod subnets;
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv6Net};
 use serde::{Deserialize, Serialize};
-use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::{
     NetworkAttachment, NetworkMode, NetworkSpec, PublishMode, PublishedPort, ServiceSpec, StackSpec,
 };
@@ -29,6 +29,7 @@ use stack_model::swarm::NAMESPACE;
 use stack_model::{AssignedNetwork, Node, NodeId, Readiness, ServiceKey, StackName, Task, TaskId, TaskSpec};
 
 pub(crate) use self::index::NetworkIndex;
+use self::publishing::{former_ports, published};
 use self::subnets::Demand;
 pub use self::subnets::address_pools;
 use crate::networks::standalone::StandaloneContainer;
@@ -553,27 +554,17 @@ pub(crate) fn settle_service(state: &mut State, key: &ServiceKey) {
     }
 }
 
-/// The ports that a service publishes through a network. All ports use the network that has the tasks' default route,
-/// so that replies take the same path as requests. This includes `host` mode ports, which each host publishes for its
-/// own tasks.
-pub(crate) fn published(state: &State, name: &str, key: &ServiceKey) -> Vec<PublishedPort> {
-    let Some(service) = state.services.get(key) else { return Vec::new() };
-    let has_external_route = |name: &String| state.networks.get(name).is_some_and(|network| !network.spec.internal);
-    let leading = service.task_spec.networks.iter().filter(|(name, _)| has_external_route(name));
-    let by = leading.min_by_key(|(_, attachment)| Reverse(attachment.gateway_priority));
-    if by.is_none_or(|(by, _)| by != name) {
-        return Vec::new();
-    }
-    let ports = service.spec.ports.iter();
-    ports.filter(|port| port.published.is_some()).cloned().collect()
-}
-
 /// Attaches the hosts that have tasks on the network, or all hosts if it publishes a port or has a route.
 pub(crate) fn settle_hosts(state: &mut State, name: &str) {
     let Some(network) = state.networks.get(name) else { return };
     let on_every_host = |port: &PublishedPort| port.mode == PublishMode::Ingress;
+    let serves_former_port = |task: &Task| {
+        former_ports(state, name, task).is_some_and(|ports| ports.iter().any(on_every_host))
+            && state.controllers_support(PROTOCOL_0_4)
+    };
     let is_published = network.services.keys().any(|key| published(state, name, key).iter().any(on_every_host))
         || network.services.keys().any(|key| state.ingress.needs_network(key, name))
+        || network.tasks.keys().filter_map(|task| state.tasks.get(task)).any(serves_former_port)
         || (!state.ingress.services.is_empty()
             && network
                 .tasks

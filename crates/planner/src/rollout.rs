@@ -296,7 +296,7 @@ pub(crate) fn needs<'a>(
     let mut settled = true;
     let mut failed = false;
     let mut last_ready = None;
-    let stands_in = stand_ins::is_needed(state, key, service);
+    let stands_in = stand_ins::is_needed(state, (key, service), now, &mut needs);
     for (slot, tasks) in &slots {
         if service.is_idle() && !service.removing {
             rest(state, service, tasks, &mut needs);

@@ -230,7 +230,7 @@ pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRe
     if memory > 0 && memory_bytes + u128::from(memory) > node.description.memory_bytes.into() {
         return Some(Unschedulable::Memory(memory));
     }
-    if let Some(port) = task.ports.iter().find(|port| load.has_port(desired.key, port, leaving)) {
+    if let Some(port) = task.ports.iter().find(|port| load.has_port(state, desired.key, port, leaving)) {
         let number = port.published.unwrap_or(0);
         return Some(Unschedulable::Port(format!("{number}/{}", port.protocol.as_str())));
     }

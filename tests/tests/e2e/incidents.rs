@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 
 use stack_testenv::namespaced::{NamespacedCluster, get, programs, text};
 
+use crate::container::addresses;
 use crate::{cluster, failover_cluster};
 
 fn file(cluster: &NamespacedCluster, keys: &str) -> String {
@@ -120,30 +121,47 @@ fn a_host_whose_firewall_forwards_nothing_is_reported_and_spared() {
 }
 
 #[test]
-fn a_renamed_service_whose_migration_fails_keeps_its_port_and_its_route() {
-    let cluster = cluster(1, 1, &[]);
+fn ports_routes_and_aliases_stay_with_the_old_tasks_after_a_failed_migration() {
+    let cluster = cluster(2, 1, &[]);
+    // Each version has its own network and target port, and answers with that port.
     let deploy = |name: &str, port: u16, migration: &str| {
         let server = format!(
-            "{{image: 'busybox:test', command: [sh, -c, 'echo {name} >/www/index.html; exec httpd -f -p {port} -h /www'], \
+            "{{image: 'busybox:test', command: [sh, -c, 'echo port-{port} >/www/index.html; exec httpd -f -p {port} -h /www'], \
              stop_grace_period: 0s, pre_start: [{{command: ['{migration}']}}], ports: ['8080:{port}'], volumes: ['data:/data'], \
-             x-stack-ingress: [{{host: shop.test, port: {port}, tls: none}}]}}"
+             networks: {{n{port}: {{aliases: [api]}}}}, x-stack-ingress: [{{host: shop.test, port: {port}, tls: none}}]}}"
         );
-        let file =
-            cluster.file("app.yml", &format!("name: shop\nservices: {{{name}: {server}}}\nvolumes: {{data: {{}}}}"));
+        let rest = format!("volumes: {{data: {{}}}}\nnetworks: {{n{port}: {{}}}}");
+        let file = cluster.file("app.yml", &format!("name: shop\nservices: {{{name}: {server}}}\n{rest}"));
         cluster.stack(&["deploy", &file, "--stable", "1s"]).status.success()
     };
-    let answers = |name: &str| {
-        cluster.wait(name, || {
-            let by_port = get((cluster.host("node1").address, 8080), "/").map_err(|error| error.to_string())?;
-            let by_route = crate::ingress::curl(&cluster, "node1", &["http://shop.test/"]);
-            (by_port.trim() == name && by_route.contains(name)).then_some(()).ok_or(by_port + &by_route)
-        });
+    let answers = |expected: &str| {
+        for host in ["node1", "node2"] {
+            cluster.wait(expected, || {
+                let by_port = get((cluster.host(host).address, 8080), "/").map_err(|error| error.to_string())?;
+                let by_route = crate::ingress::curl(&cluster, host, &["http://shop.test/"]);
+                (by_port.trim() == expected && by_route.contains(expected)).then_some(()).ok_or(by_port + &by_route)
+            });
+        }
     };
     assert!(deploy("web", 81, "true"));
-    assert!(!deploy("app", 82, "false"));
-    answers("web");
-    assert!(deploy("app", 82, "true"));
-    answers("app");
+    assert!(!deploy("web", 82, "false"));
+    answers("port-81");
+    cluster.stack_ok(&["rollback", "shop"]);
+    assert!(!deploy("app", 83, "false"));
+    answers("port-81");
+    assert!(!deploy("app", 81, "false"));
+    let old = cluster.wait_ready("shop/web", 1).remove(0);
+    cluster.wait("one address", || match (addresses(&old, "api")?, addresses(&old, "web")?) {
+        (alias, own) if alias == own => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    let other = if old["node"] == "node1" { "node2" } else { "node1" };
+    assert!(text(&cluster.stack(&["volume", "move", "shop_data", "--to", other])).contains("serves until"));
+    assert!(deploy("app", 84, "true"));
+    answers("port-84");
+    assert!(!deploy("web", 85, "false"));
+    cluster.stack_ok(&["stop", "shop"]);
+    cluster.wait_ready("shop/app", 0);
     cluster.down();
 }
 

@@ -1,7 +1,9 @@
 //! Pure. Converts names on overlay networks to the engine's types.
 
+use std::collections::BTreeMap;
+
 use stack_model::spec::EndpointMode;
-use stack_model::{NetworkEndpoint, NetworkGuest, NetworkService, NodeId, ServiceKey, Slot, TaskId};
+use stack_model::{NetworkEndpoint, NetworkGuest, NetworkService, NodeId, ServiceKey, Slot, StackName, TaskId};
 use stack_network::dns::{EndpointNames, Member, NetworkNames, ServiceNames, ServicePort};
 
 use crate::network::overlay::Serving;
@@ -25,7 +27,7 @@ pub fn names(node: NodeId, networks: &HostNetworks) -> Vec<NetworkNames> {
                 .map(|(id, endpoint)| endpoint_names(*id, endpoint, &serving))
                 .chain(document.guests.values().map(standalone_names))
                 .collect(),
-            services: document.services.iter().map(|(key, service)| service_names(key, service)).collect(),
+            services: services(&serving),
         })
     };
     networks.assigned.keys().filter_map(one).collect()
@@ -47,6 +49,24 @@ fn endpoint_names(id: TaskId, endpoint: &NetworkEndpoint, serving: &Serving<'_>)
 
 fn standalone_names(member: &NetworkGuest) -> EndpointNames {
     EndpointNames { names: member.names.clone(), addresses: member.addresses.clone(), member: None }
+}
+
+/// A service without a serving task yields a name to one of its stack that has some, as in a rename.
+fn services(serving: &Serving<'_>) -> Vec<ServiceNames> {
+    let mut owners: BTreeMap<(&StackName, &str), Vec<&ServiceKey>> = BTreeMap::new();
+    for (key, service) in &serving.document.services {
+        service.names.iter().for_each(|name| owners.entry((&key.stack, name)).or_default().push(key));
+    }
+    let one = |(key, service): (&ServiceKey, &NetworkService)| {
+        let yields = |name: &str| {
+            let mut others = owners.get(&(&key.stack, name)).into_iter().flatten().filter(|other| **other != key);
+            others.any(|other| serving.has_tasks(other)) && !serving.has_tasks(key)
+        };
+        let mut names = service_names(key, service);
+        names.aliases.retain(|alias| !yields(alias));
+        (!yields(key.service.as_str())).then_some(names)
+    };
+    serving.document.services.iter().filter_map(one).collect()
 }
 
 fn service_names(key: &ServiceKey, service: &NetworkService) -> ServiceNames {

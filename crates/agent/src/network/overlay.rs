@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
-use stack_model::spec::PublishMode;
+use stack_model::spec::{PublishMode, PublishedPort};
 use stack_model::{
     AssignedNetwork, AssignedTask, EndpointState, NetworkDocument, NetworkEndpoint, NetworkHost, NetworkService,
     NodeId, ServiceKey, TaskId,
@@ -30,7 +30,7 @@ pub struct Underlay {
 /// All of the host's networks. One whose document has not arrived yet is included without other members.
 #[must_use]
 pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Overlays {
-    let mut made = Overlays::default();
+    let (mut made, mut offers) = (Overlays::default(), Vec::new());
     for (name, assigned) in &networks.assigned {
         let document = networks.whole(name).map(|(_, document)| document);
         // Use the largest MTU that every member host can receive.
@@ -62,26 +62,35 @@ pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Ov
             network.neighbours = neighbours(node, document, assigned.encrypted);
             let serving = Serving { node, ready: &networks.ready, document };
             network.services = serving.services();
-            network.ingress = serving.ingress();
+            offers.extend(serving.offers().into_iter().map(|offer| (name, offer)));
         }
         made.networks.insert(name.clone(), network);
     }
-    drop_duplicate_ports(&mut made);
+    // The engine rejects all networks of the host if one port is published twice.
+    offers.sort_by_key(|(_, offer)| Reverse(offer.rank()));
+    let mut published = BTreeSet::new();
+    offers.retain(|(_, Offer { ingress, .. })| published.insert((ingress.protocol, ingress.port)));
+    offers.sort_by_key(|(_, Offer { ingress, .. })| (ingress.port, ingress.protocol));
+    for (name, offer) in offers {
+        if let Some(network) = made.networks.get_mut(name) {
+            network.ingress.push(offer.ingress);
+        }
+    }
     made
 }
 
-/// The engine rejects all networks of the host if one port is published twice, as it is while a service is renamed. The first entry
-/// with tasks wins.
-fn drop_duplicate_ports(overlays: &mut Overlays) {
-    let key = |ingress: &Ingress| (ingress.protocol, ingress.port);
-    let has_tasks = |ingress: &Ingress| !ingress.local.is_empty() || !ingress.remote.is_empty();
-    let all = overlays.networks.values().flat_map(|network| &network.ingress);
-    let served: BTreeSet<_> = all.filter(|ingress| has_tasks(ingress)).map(key).collect();
-    let mut seen = BTreeSet::new();
-    for network in overlays.networks.values_mut() {
-        network
-            .ingress
-            .retain(|ingress| (has_tasks(ingress) || !served.contains(&key(ingress))) && seen.insert(key(ingress)));
+/// Tasks that could get the connections of a published port. There are several offers for one port while a service is renamed, and
+/// while a release changes its network or its target port.
+struct Offer {
+    ingress: Ingress,
+    /// Its tasks are of an earlier version.
+    is_former: bool,
+}
+
+impl Offer {
+    /// The majority serves, and a canary does not displace a single old task.
+    const fn rank(&self) -> (usize, bool) {
+        (self.ingress.local.len() + self.ingress.remote.len(), self.is_former)
     }
 }
 
@@ -117,6 +126,10 @@ pub(crate) struct Serving<'a> {
 }
 
 impl<'a> Serving<'a> {
+    pub(crate) fn has_tasks(&self, service: &'a ServiceKey) -> bool {
+        self.of(service).next().is_some()
+    }
+
     fn of(&self, service: &'a ServiceKey) -> impl Iterator<Item = &'a NetworkEndpoint> {
         let endpoints = self.document.endpoints.iter().filter(move |(_, endpoint)| endpoint.service == *service);
         endpoints.filter(|(task, endpoint)| self.serves(**task, endpoint)).map(|(_, endpoint)| endpoint)
@@ -140,39 +153,56 @@ impl<'a> Serving<'a> {
         self.document.services.iter().map(one).collect()
     }
 
-    fn ingress(&self) -> Vec<Ingress> {
-        let mut published = Vec::new();
-        for (key, service) in &self.document.services {
-            for port in &service.published {
-                let Some(number) = port.published else { continue };
-                let on_this_host = |endpoint: &&NetworkEndpoint| endpoint.node == self.node;
-                // On other hosts, the port may belong to another service.
-                let is_elsewhere = port.mode == PublishMode::Host
-                    && !self
-                        .document
-                        .endpoints
-                        .values()
-                        .any(|endpoint| endpoint.service == *key && on_this_host(&endpoint));
-                if is_elsewhere {
-                    continue;
-                }
-                let remote = match port.mode {
-                    PublishMode::Ingress => addresses(self.of(key).filter(|endpoint| !on_this_host(endpoint))),
-                    PublishMode::Host => Vec::new(),
-                };
-                published.push(Ingress {
-                    protocol: port.protocol,
-                    host_ip: port.host_ip.filter(|address| !address.is_unspecified()),
-                    port: number,
-                    target: port.target,
-                    local: addresses(self.of(key).filter(on_this_host)),
-                    remote,
-                    sticky: service.sticky,
-                    proxy_protocol: port.proxy_protocol,
-                });
+    fn offers(&self) -> Vec<Offer> {
+        let mut versions: Vec<(&ServiceKey, Option<&Vec<PublishedPort>>)> =
+            self.document.services.keys().map(|key| (key, None)).collect();
+        for endpoint in self.document.endpoints.values().filter(|endpoint| endpoint.published.is_some()) {
+            let version = (&endpoint.service, endpoint.published.as_ref());
+            versions.extend((!versions.contains(&version)).then_some(version));
+        }
+        let mut offers = Vec::new();
+        for (key, former) in versions {
+            let service = self.document.services.get(key);
+            for port in former.or(service.map(|service| &service.published)).into_iter().flatten() {
+                let sticky = service.is_some_and(|service| service.sticky);
+                offers.extend(
+                    self.ingress(key, port, sticky).map(|ingress| Offer { ingress, is_former: former.is_some() }),
+                );
             }
         }
-        published
+        offers
+    }
+
+    fn ingress(&self, key: &ServiceKey, port: &PublishedPort, sticky: bool) -> Option<Ingress> {
+        let has_port = |endpoint: &NetworkEndpoint| {
+            let of_service = || Some(&self.document.services.get(key)?.published);
+            endpoint.service == *key
+                && endpoint.published.as_ref().or_else(of_service).is_some_and(|ports| ports.contains(port))
+        };
+        let tasks = |is_local: bool| {
+            let all = self.document.endpoints.iter();
+            all.filter(move |(_, endpoint)| (endpoint.node == self.node) == is_local && has_port(endpoint))
+        };
+        let serving = |is_local| {
+            addresses(
+                tasks(is_local).filter(|(task, endpoint)| self.serves(**task, endpoint)).map(|(_, endpoint)| endpoint),
+            )
+        };
+        let remote = match port.mode {
+            PublishMode::Ingress => serving(false),
+            // On other hosts, the port may belong to another service.
+            PublishMode::Host => tasks(true).next().map(|_| Vec::new())?,
+        };
+        Some(Ingress {
+            protocol: port.protocol,
+            host_ip: port.host_ip.filter(|address| !address.is_unspecified()),
+            port: port.published?,
+            target: port.target,
+            local: serving(true),
+            remote,
+            sticky,
+            proxy_protocol: port.proxy_protocol,
+        })
     }
 }
 
@@ -296,6 +326,7 @@ mod tests {
                 addresses: vec![IpAddr::from([10, 0, 0, 20 + u8::try_from(node).expect("small")])],
                 state: EndpointState::Serving,
                 names: Vec::new(),
+                published: None,
             };
             document.endpoints.insert(TaskId::from_bits(node), endpoint);
         }

@@ -78,6 +78,7 @@ pub(super) mod tests {
             addresses: vec![[10, 0, 0, 2].into()],
             state,
             names: Vec::new(),
+            published: None,
         };
         let document = NetworkDocument {
             subnets: Vec::new(),

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::alert::{AlertKind, OOM_WINDOW};
+use stack_model::alert::{AlertKind, OOM_WINDOW, Severity};
 use stack_model::job::RunOutcome;
 use stack_model::spec::RestartCondition;
 use stack_model::{DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, Task, Timestamp};
 use stack_planner::names::{because, located};
-use stack_planner::{Service, ServiceStatus, State, desired_slots, is_current, service_status, volumes};
+use stack_planner::{Service, ServiceStatus, State, desired_slots, is_current, renames, service_status, volumes};
 
 use super::hosts::lost_key;
 use super::{Finding, service_key};
@@ -23,7 +23,7 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
     let services = state.services.iter().filter(|(_, service)| !service.removing && !service.stopped);
     let findings = services.filter_map(|(key, service)| {
         let subject = Subject { state, key, service, status: service_status(state, key)?, now };
-        let finding = if service.spec.mode.is_job() {
+        let mut finding = if service.spec.mode.is_job() {
             subject
                 .failed_job()
                 .or_else(|| subject.hung_job())
@@ -33,6 +33,9 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
             let failure = failure.or_else(|| subject.without_host()).or_else(|| subject.refused_route());
             failure.or_else(|| subject.out_of_memory()).or_else(|| subject.blocked_update())
         }?;
+        if subject.has_stand_in() {
+            finding.problem.severity = Severity::Warning;
+        }
         let is_oom = finding.problem.kind == AlertKind::OutOfMemory;
         let dependencies = service.spec.depends_on.keys().filter(|name| !is_oom && subject.waits_for(name));
         Some(finding.caused_by(dependencies.map(|name| service_key(&subject.sibling(name)))))
@@ -99,6 +102,13 @@ impl Subject<'_> {
 
     fn serves(&self, task: &Task) -> bool {
         task.is_active() && task.status.ready && self.state.is_up(task.node)
+    }
+
+    /// Whether it still works under its former name.
+    fn has_stand_in(&self) -> bool {
+        let removed = self.state.services_of(&self.key.stack).filter(|(_, service)| service.removing);
+        let mut tasks = removed.flat_map(|(key, _)| self.state.tasks_of(key));
+        tasks.any(|task| self.serves(task) && renames::stood_in_for(self.state, task) == Some(self.key))
     }
 
     /// The reports of a host that is down are stale.

@@ -39,6 +39,8 @@ pub enum Choice {
 pub struct NameResolver {
     stacks: Vec<StackName>,
     services: Vec<ServiceKey>,
+    /// Those of `services` that have left their stack, and still have tasks.
+    removed: Vec<ServiceKey>,
     tasks: Vec<TaskView>,
 }
 
@@ -52,6 +54,7 @@ impl NameResolver {
         )?;
         Ok(Self {
             stacks: stacks.into_iter().map(|stack| stack.name).collect(),
+            removed: services.iter().filter(|service| service.removing).map(|service| service.key.clone()).collect(),
             services: services.into_iter().map(|service| service.key).collect(),
             tasks,
         })
@@ -178,7 +181,7 @@ impl NameResolver {
 
     /// The services of a stack.
     pub fn services_of(&self, stack: &StackName) -> impl Iterator<Item = ServiceKey> {
-        self.services.iter().filter(move |key| key.stack == *stack).cloned()
+        self.services.iter().filter(move |key| key.stack == *stack && !self.removed.contains(key)).cloned()
     }
 
     fn unknown(&self, text: &str, stack: Option<&str>) -> Failure {
@@ -302,6 +305,7 @@ mod tests {
         NameResolver {
             stacks: ["shop", "blog"].map(|name| name.parse().expect("a name")).into(),
             services: services.map(key).into(),
+            removed: Vec::new(),
             tasks: vec![
                 task(big, "shop/web", 1, "node1"),
                 task(big / 5, "shop/db", 1, "node1"),

@@ -31,7 +31,9 @@ pub async fn restart(
                 // A `pre_start` step, or a job that a rollback has skipped, may be an old migration. It runs only if it is named,
                 // or if it is stopped and would block its dependents.
                 let is_restarted = |view: &ServiceView| {
-                    view.key.stack == stack && (view.stopped || (!view.skipped && view.pre_start_of.is_none()))
+                    view.key.stack == stack
+                        && !view.removing
+                        && (view.stopped || (!view.skipped && view.pre_start_of.is_none()))
                 };
                 let all: Vec<ServiceView> = client.invoke(routes::SERVICES, &[], QUICK).await?;
                 services.extend(all.into_iter().filter(is_restarted).map(|view| view.key));

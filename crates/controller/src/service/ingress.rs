@@ -59,7 +59,11 @@ pub(super) fn route_views(state: &State, stack: Option<&str>, proxies: &[ProxyVi
             url: route.url(),
             service: key.clone(),
             route: route.clone(),
-            backends: if route.port.is_some() { backends(key) } else { Vec::new() },
+            backends: if route.port.is_some() {
+                backends(routed.predecessor(route).map_or(key, |old| &old.service))
+            } else {
+                Vec::new()
+            },
             certificate,
             maintenance: state.ingress.maintenance.contains_key(&route.host),
         }

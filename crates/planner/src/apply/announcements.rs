@@ -147,7 +147,9 @@ impl Changed {
                 DiffItem::Add(_, service) | DiffItem::Remove(_, service) => {
                     self.networks.extend(on(&service.task_spec))
                 }
-                DiffItem::Update { old: (_, old), new: (_, new) } if published(old) != published(new) => {
+                DiffItem::Update { old: (_, old), new: (key, new) } if published(old) != published(new) => {
+                    // Tasks of any version get the present ports.
+                    self.networks.extend(state.tasks_of(key).flat_map(|task| task.addresses.keys().cloned()));
                     self.networks.extend(on(&old.task_spec).into_iter().chain(on(&new.task_spec)));
                 }
                 DiffItem::Update { .. } => {}

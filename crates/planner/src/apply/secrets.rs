@@ -5,9 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stack_model::node::PROTOCOL_0_2;
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::swarm::NAMESPACE;
-use stack_model::{Content, ContentId, Contents, FileKind, ServiceKey, ServiceSpec, StackName, StackSpec, TaskFile};
+use stack_model::{
+    Content, ContentId, Contents, FileKind, ServiceKey, ServiceSpec, StackName, StackSpec, Task, TaskFile,
+};
 
 use crate::apply::stamps;
 use crate::rejected::Rejected;
@@ -148,7 +150,14 @@ pub(crate) fn remove(state: &mut State, kind: FileKind, name: &str) -> Result<()
     if !state.files(kind).contains_key(name) {
         return Err(Rejected::UnknownStoredFile { kind, name: name.to_owned() });
     }
-    if let Some(stack) = users(state, kind, name).next() {
+    // A rollback of the rename would need it.
+    let stands_in = |task: &&Task| {
+        task.spec.files.iter().any(|file| file.kind == kind && file.name == name)
+            && crate::renames::stood_in_for(state, task).is_some()
+            && state.controllers_support(PROTOCOL_0_4)
+    };
+    let renamed = || state.tasks.values().find(stands_in).map(|task| &task.service.stack);
+    if let Some(stack) = users(state, kind, name).next().or_else(renamed) {
         return Err(Rejected::FileInUse { kind, name: name.to_owned(), stack: stack.clone() });
     }
     state.files_mut(kind).remove(name);

@@ -1,13 +1,14 @@
 //! Pure. The document of an overlay network: all members, for its hosts.
 
-use stack_model::node::PROTOCOL_0_2;
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
 use stack_model::{
     DesiredState, EndpointState, NetworkDocument, NetworkEndpoint, NetworkGuest, NetworkHost, NetworkService, NodeId,
     Placeholders, Readiness, ServiceKey, Task, TaskId,
 };
 
+use crate::networks::encryption;
+use crate::networks::publishing::{former_ports, published};
 use crate::networks::standalone::StandaloneContainer;
-use crate::networks::{encryption, published};
 use crate::state::State;
 
 fn endpoint_state(state: &State, task: &Task) -> EndpointState {
@@ -49,8 +50,9 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
         };
         Some((*node, host))
     };
-    let knows = |node: &NodeId| state.nodes.get(node).is_none_or(|node| node.description.protocol >= PROTOCOL_0_2);
-    let has_task_names = network.hosts.keys().all(knows);
+    let protocol = network.hosts.keys().filter_map(|node| Some(state.nodes.get(node)?.description.protocol)).min();
+    let [has_task_names, has_task_ports] =
+        [PROTOCOL_0_2, PROTOCOL_0_4].map(|needed| protocol.is_none_or(|all| all >= needed));
     let endpoint = |(id, number): (&TaskId, &u32)| {
         let task = state.tasks.get(id)?;
         let endpoint = NetworkEndpoint {
@@ -60,6 +62,7 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
             addresses: network.addresses(*number),
             state: endpoint_state(state, task),
             names: if has_task_names { own_name(state, *id, task).into_iter().collect() } else { Vec::new() },
+            published: former_ports(state, name, task).filter(|_| has_task_ports),
         };
         Some((*id, endpoint))
     };

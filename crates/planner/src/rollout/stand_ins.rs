@@ -1,23 +1,50 @@
 //! Pure. Which tasks of a renamed service stay for now. See [`crate::renames`].
 
-use stack_model::{ServiceKey, Task};
+use stack_model::spec::{NetworkMode, UpdateOrder};
+use stack_model::{Phase, ServiceKey, Task, Timestamp};
 
 use crate::networks::ports;
-use crate::rollout::{desired_slots, drain};
+use crate::rollout::{Needs, desired_slots, drain, is_current};
 use crate::schedule::is_on_drained_node;
 use crate::state::{Service, State};
 use crate::{renames, volumes};
 
 /// Whether a removed service serves for its successor, and is not in the way of that or of its dependencies.
-pub(crate) fn is_needed(state: &State, key: &ServiceKey, service: &Service) -> bool {
-    let Some((successor, new)) =
-        renames::successor(state, key, service).and_then(|new| state.services.get_key_value(new))
-    else {
+pub(crate) fn is_needed(
+    state: &State,
+    (key, old): (&ServiceKey, &Service),
+    now: Timestamp,
+    needs: &mut Needs<'_>,
+) -> bool {
+    let successor = renames::successor(state, key, old).and_then(|new| state.services.get_key_value(new));
+    let Some((successor, new)) = successor.filter(|(key, new)| !desired_slots(state, key, new).is_empty()) else {
         return false;
     };
     let is_pending = |(_, other): (_, &Service)| other.unplaced.is_some() && !other.waits && !other.removing;
-    let is_in_the_way = state.services_of(&key.stack).any(is_pending) && holds_anything(state, key, service);
-    !is_in_the_way && !desired_slots(state, successor, new).is_empty()
+    let holds_anything = holds_anything(state, key, old);
+    if holds_anything && state.services_of(&key.stack).any(is_pending) {
+        return false;
+    }
+    // With several replicas, two versions also run at once in a rolling update.
+    let may_overlap =
+        new.spec.update.order == UpdateOrder::StartFirst || (old.spec.mode.slots() > Some(1) && !holds_anything);
+    if new.waits || !may_overlap {
+        return new.waits;
+    }
+    let proven_at = proven_at(state, successor, new);
+    proven_at.filter(|at| *at > now).into_iter().for_each(|at| needs.wake(at));
+    proven_at.is_none_or(|at| at > now)
+}
+
+/// When all tasks of a service will have been ready for `monitor`.
+fn proven_at(state: &State, key: &ServiceKey, service: &Service) -> Option<Timestamp> {
+    let tasks = state.tasks_of(key).filter(|task| is_current(service, task));
+    let proven = |task: &Task| match task.status.phase {
+        Phase::Complete => Some(task.created_at),
+        _ => task.ready_since.filter(|_| task.status.ready).map(|since| since + service.spec.update.monitor),
+    };
+    let times = tasks.filter(|task| task.is_active() || task.status.phase == Phase::Complete).map(proven);
+    times.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 
 /// Whether its tasks have something that another task may be waiting for.
@@ -27,12 +54,17 @@ fn holds_anything(state: &State, key: &ServiceKey, service: &Service) -> bool {
         spec.resources.cpu_reservation_millis > 0
             || spec.resources.memory_reservation_bytes > 0
             || !spec.container.mounts.is_empty()
+            || spec.container.network_mode == NetworkMode::Host
             || volumes::has_local_data(state, spec)
     };
+    let has_limit =
+        |task: &Task| state.nodes.get(&task.node).is_some_and(|node| node.description.capacity.max_tasks.is_some());
     service.task_spec.with_sidecars().any(has_claim)
         || !ports::may_start_first(&service.spec)
         || networks.any(|network| network.fixed.contains_key(key))
-        || state.tasks_of(key).any(|task| !task.resources.is_empty())
+        || state
+            .tasks_of(key)
+            .any(|task| !task.resources.is_empty() || has_limit(task) || volumes::has_anonymous(state, task))
 }
 
 /// Nothing replaces or moves such a task.

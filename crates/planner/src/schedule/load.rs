@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::capacity::NamedResources;
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{Protocol, PublishMode, PublishedPort};
 use stack_model::{Digest, NodeId, Phase, ServiceKey, Task, TaskId, TaskSpec};
 
@@ -122,12 +123,22 @@ impl Load {
     }
 
     /// Whether a port that a task of the service would publish is taken. Tasks of one service share its ingress ports,
-    /// and `leaving` releases its ports before the new task starts.
-    pub(crate) fn has_port(&self, service: &ServiceKey, port: &PublishedPort, leaving: Option<&Task>) -> bool {
+    /// as do those of a stack, in which a port can only be passing from one service to another. `leaving` releases its ports before
+    /// the new task starts.
+    pub(crate) fn has_port(
+        &self,
+        state: &State,
+        service: &ServiceKey,
+        port: &PublishedPort,
+        leaving: Option<&Task>,
+    ) -> bool {
         let holders = self.ports.get(&(port.published, port.protocol));
         holders.into_iter().flatten().filter(|holder| overlap(holder.port.host_ip, port.host_ip)).any(|holder| {
             let is_own = holder.service == *service;
-            let is_shared = is_own && holder.port.mode == PublishMode::Ingress && port.mode == PublishMode::Ingress;
+            let is_sibling = || holder.service.stack == service.stack && state.controllers_support(PROTOCOL_0_4);
+            let is_shared = (is_own || is_sibling())
+                && holder.port.mode == PublishMode::Ingress
+                && port.mode == PublishMode::Ingress;
             let is_given_away = is_own
                 && holder.tasks == 1
                 && leaving.is_some_and(|leaving| {

@@ -97,7 +97,7 @@ fn only_a_new_and_similar_service_with_start_first_is_awaited_until_it_is_ready(
     let unplaceable = |image| service(image).only_where("node.hostname", "none");
     for (name, new, stays) in [
         ("site", unplaceable("shop:2").start_first(), true),
-        ("site", unplaceable("shop:2"), false),
+        ("site", unplaceable("shop:2").replicas(2), false),
         ("site", unplaceable("other:2").start_first(), false),
         ("site", unplaceable("shop:2").start_first().replicas(0), false),
         ("worker", unplaceable("shop:2").start_first(), false),
@@ -107,4 +107,21 @@ fn only_a_new_and_similar_service_with_start_first_is_awaited_until_it_is_ready(
         cluster.settle_over_time();
         assert_eq!(cluster.active("app/web").len(), usize::from(stays), "{name}");
     }
+}
+
+#[test]
+fn several_replicas_with_a_mesh_port_stay_until_the_new_ones_are_proven_and_spread() {
+    let version = |image| service(image).replicas(3).publish(80, Some(8080)).monitor(20_000);
+    let mut cluster = deployed(3, stack("app", [("web", version("shop:1"))]));
+    cluster.deploy(stack("app", [("site", version("shop:2"))]));
+    cluster.settle();
+    cluster.pass(19_000);
+    let crashing = cluster.active("app/site")[0].id;
+    cluster.say(crashing, |status| (status.ready, status.restarts) = (false, 1));
+    cluster.pass(5_000);
+    cluster.decide();
+    assert_eq!((cluster.active("app/web").len(), cluster.spread("app/site")), (3, vec![1, 1, 1]));
+    cluster.say(crashing, |status| status.ready = true);
+    cluster.settle_over_time();
+    assert_eq!((outcomes(&cluster).pop(), cluster.state.services.len()), (Some(Succeeded), 1));
 }

@@ -190,6 +190,16 @@ impl World {
             if service.removing && partner.is_some_and(|(_, partner)| partner.unplaced.is_some()) {
                 continue;
             }
+            // A renamed service serves while its successor cannot.
+            let is_failing_successor = |(other, new): (&stack_model::ServiceKey, &stack_planner::Service)| {
+                !new.removing
+                    && new.spec.container.image.reference == service.spec.container.image.reference
+                    && new.unplaced.is_some()
+                    && !self.state.tasks_of(other).any(|task| task.status.ready)
+            };
+            if service.removing && self.state.services_of(&key.stack).any(is_failing_successor) {
+                continue;
+            }
             if service.removing {
                 return Err(format!("service {key} was removed but is still there"));
             }
@@ -522,8 +532,9 @@ fn fits(node: &Node, here: &[&Task], key: &stack_model::ServiceKey, service: &Se
     let ports_are_free = service.ports.iter().all(|port| {
         here.iter().all(|task| {
             task.spec.ports.iter().all(|taken| {
-                let shared =
-                    task.service == *key && port.mode == PublishMode::Ingress && taken.mode == PublishMode::Ingress;
+                let shared = task.service.stack == key.stack
+                    && port.mode == PublishMode::Ingress
+                    && taken.mode == PublishMode::Ingress;
                 shared || port.published != taken.published || port.protocol != taken.protocol
             })
         })

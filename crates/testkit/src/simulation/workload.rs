@@ -9,7 +9,7 @@ use stack_model::spec::{
 };
 use stack_model::{
     AttachmentRequests, Availability, Milliseconds, NodeDescription, NodeId, NodeRole, Readiness, ServiceKey,
-    ServiceSpec, StackName, StackSpec, Wish,
+    ServiceName, ServiceSpec, StackName, StackSpec, Wish,
 };
 use stack_planner::command::{ClusterIdentity, Secret};
 use stack_planner::{Command, DeclarationId, are_as_declared};
@@ -27,6 +27,20 @@ const SERVICES: [&str; 3] = ["web", "api", "worker"];
 const ZONES: [&str; 2] = ["north", "south"];
 const POOL: &str = "10.72.0.0/16";
 const MIB: u64 = 1 << 20;
+
+/// Gives a service its other name, unless it is a sidecar or has one.
+fn rename(spec: &mut StackSpec, old: &ServiceName) {
+    let is_paired = |(name, service): (&ServiceName, &ServiceSpec)| {
+        service.container.sidecar.as_ref().is_some_and(|sidecar| name == old || sidecar.partner == *old)
+    };
+    let new = old.as_str().strip_suffix('2').map_or_else(|| format!("{old}2"), str::to_owned);
+    if let Ok(new) = new.parse()
+        && !spec.services.iter().any(is_paired)
+        && let Some(service) = spec.services.remove(old)
+    {
+        spec.services.insert(new, service);
+    }
+}
 
 impl World {
     /// Commits the entries that create the cluster.
@@ -276,6 +290,9 @@ impl World {
                     return self
                         .commit(Command::EditStack { spec, expected_revision, service: chosen, force })
                         .map(drop);
+                }
+                if let Some(chosen) = chosen.filter(|_| self.deploys.is_multiple_of(4)) {
+                    rename(&mut spec, &chosen);
                 }
                 spec
             }

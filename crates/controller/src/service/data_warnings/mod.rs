@@ -1,5 +1,6 @@
 //! Warnings about data that a new version of a stack leaves behind, or that its tasks will not share.
 
+mod canaries;
 mod detached;
 mod hidden;
 mod mounted;
@@ -36,6 +37,7 @@ pub(super) fn of_stack(
         unshared::separated(state, spec, contents),
         schedules::competing(state, spec, &sees),
         schedules::shorter_retention(deployed, spec),
+        canaries::of_renames(deployed, spec),
     ]
     .concat()
 }
