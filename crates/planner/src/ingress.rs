@@ -78,6 +78,9 @@ pub struct Predecessor {
     pub route: usize,
     pub service: ServiceKey,
     pub port: u16,
+    /// See [`RoutedService::previous_ports`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<PreviousPort>,
     /// The networks that all hosts stay on to reach its tasks.
     pub networks: BTreeSet<String>,
 }
@@ -109,11 +112,26 @@ impl Ingress {
         self.services.iter().flat_map(|(key, routed)| routed.routes.iter().map(move |route| (key, routed, route)))
     }
 
+    /// The port on which a service gets the requests of a route, as its owner or as a predecessor, and that of its older tasks.
+    fn upstream(&self, key: &ServiceKey, route: &IngressRoute) -> Option<(u16, Option<&PreviousPort>)> {
+        if let Some(own) = self.services.get(key) {
+            let port = own.routes.iter().find(|other| other.has_same_address(route))?.port?;
+            return Some((port, own.previous_ports.get(&port)));
+        }
+        let mut found = self
+            .of_stack(&key.stack)
+            .filter_map(|routed| routed.predecessor(routed.routes.iter().find(|other| other.has_same_address(route))?));
+        found.find(|old| old.service == *key).map(|old| (old.port, old.previous.as_ref()))
+    }
+
+    fn of_stack<'a>(&'a self, stack: &StackName) -> impl Iterator<Item = &'a RoutedService> + use<'a> {
+        let (stack, first) = (stack.clone(), ServiceKey::lower_bound(stack.clone()));
+        self.services.range(first..).take_while(move |(key, _)| key.stack == stack).map(|(_, routed)| routed)
+    }
+
     /// Whether all hosts must join a network for this service.
     pub(crate) fn needs_network(&self, service: &ServiceKey, network: &str) -> bool {
-        let of_stack = self.services.range(ServiceKey::lower_bound(service.stack.clone())..);
-        let mut predecessors =
-            of_stack.take_while(|(key, _)| key.stack == service.stack).flat_map(|(_, routed)| &routed.predecessors);
+        let mut predecessors = self.of_stack(&service.stack).flat_map(|routed| &routed.predecessors);
         self.services.get(service).is_some_and(|routed| routed.networks.contains(network))
             || predecessors.any(|old| old.service == *service && old.networks.contains(network))
     }
@@ -246,7 +264,7 @@ pub(crate) fn track(before: &State, state: &mut State) {
     let mut affected_networks = BTreeSet::new();
     for key in changed {
         let old = state.ingress.services.get(&key);
-        let new = state.services.get(&key).and_then(|service| routed(state, &key, service));
+        let new = state.services.get(&key).and_then(|service| routed(&before.ingress, state, &key, service));
         if old == new.as_ref() {
             continue;
         }
@@ -281,17 +299,19 @@ fn successors(state: &State, task: &Task) -> Vec<ServiceKey> {
 }
 
 /// A route stays with a removed service until the leader stops its tasks. It has its new options meanwhile.
-fn predecessors(state: &State, key: &ServiceKey, service: &Service) -> Vec<Predecessor> {
+fn predecessors(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) -> Vec<Predecessor> {
     let is_serving = |(other, old): &(&ServiceKey, &Service)| {
         old.removing && state.tasks_of(other).any(Task::is_active) && state.controllers_support(PROTOCOL_0_4)
     };
     let find = |(index, route): (usize, &IngressRoute)| {
         state.services_of(&key.stack).filter(is_serving).find_map(|(other, old)| {
             let port = old.spec.ingress.iter().find(|former| former.has_same_address(route))?.port?;
+            let previous = before.upstream(other, route).and_then(|(_, previous)| previous.cloned());
             route.port.map(|_| Predecessor {
                 route: index,
                 service: other.clone(),
                 port,
+                previous,
                 networks: proxied_networks(state, other, old),
             })
         })
@@ -306,7 +326,7 @@ fn proxied_networks(state: &State, key: &ServiceKey, service: &Service) -> BTree
     specs.chain([&service.task_spec]).filter_map(|spec| spec.networks.keys().min_by_key(is_internal).cloned()).collect()
 }
 
-fn routed(state: &State, key: &ServiceKey, service: &Service) -> Option<RoutedService> {
+fn routed(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) -> Option<RoutedService> {
     if service.spec.ingress.is_empty() || service.removing {
         return None;
     }
@@ -329,18 +349,22 @@ fn routed(state: &State, key: &ServiceKey, service: &Service) -> Option<RoutedSe
         is_stopped: service.stopped || service.spec.mode.slots() == Some(0),
         previous_ports: routes
             .iter()
-            .filter_map(|route| Some((route.port?, previous_port(state, key, service, route)?)))
+            .filter_map(|route| Some((route.port?, previous_port(before, state, (key, service), route)?)))
             .collect(),
-        predecessors: predecessors(state, key, service),
+        predecessors: predecessors(before, state, key, service),
     })
 }
 
 /// The port that tasks of other versions still listen on. It is that of the route before the change, and in a rollback that of the
 /// failed version.
-fn previous_port(state: &State, key: &ServiceKey, service: &Service, route: &IngressRoute) -> Option<PreviousPort> {
-    let old = state.ingress.services.get(key)?;
-    let before = old.routes.iter().find(|other| other.has_same_address(route))?.port?;
-    let (port, until) = match old.previous_ports.get(&before) {
+fn previous_port(
+    ingress: &Ingress,
+    state: &State,
+    (key, service): (&ServiceKey, &Service),
+    route: &IngressRoute,
+) -> Option<PreviousPort> {
+    let (before, previous) = ingress.upstream(key, route)?;
+    let (port, until) = match previous {
         _ if route.port != Some(before) => (before, state.revision),
         Some(previous) => (previous.port, previous.until),
         None => return None,
@@ -396,7 +420,10 @@ pub fn document(state: &State) -> IngressDocument {
             users: route.basic_auth.as_ref().and_then(users),
             has_canaries: routed.has_canaries,
             is_stopped: routed.is_stopped,
-            previous: route.port.and_then(|port| routed.previous_ports.get(&port)).cloned(),
+            previous: match predecessor {
+                Some(old) => old.previous.clone(),
+                None => route.port.and_then(|port| routed.previous_ports.get(&port)).cloned(),
+            },
         });
     }
     document

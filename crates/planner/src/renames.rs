@@ -4,26 +4,35 @@ use stack_model::{Reference, ServiceKey, ServiceSpec, Task};
 
 use crate::state::{Service, State};
 
-/// The new service that takes the place of a removed one.
-pub(crate) fn successor<'a>(state: &'a State, key: &'a ServiceKey, old: &Service) -> Option<&'a ServiceKey> {
-    let stack = state.stacks.get(&key.stack).filter(|stack| old.removing && !stack.removing && is_server(old))?;
+/// The new services that take the place of a removed one: those with its ports or routes, or else those with its image.
+pub(crate) fn successors<'a>(
+    state: &'a State,
+    key: &'a ServiceKey,
+    old: &Service,
+) -> Vec<(&'a ServiceKey, &'a Service)> {
+    let Some(stack) = state.stacks.get(&key.stack).filter(|stack| old.removing && !stack.removing && is_server(old))
+    else {
+        return Vec::new();
+    };
     let mut specs = stack.versions.iter().rev().filter_map(|version| version.spec.as_deref());
-    let before =
-        specs.find(|spec| spec.services.contains_key(&key.service)).filter(|spec| !spec.runs_once(&key.service))?;
+    let before = specs.find(|spec| spec.services.contains_key(&key.service));
+    let Some(before) = before.filter(|spec| !spec.runs_once(&key.service)) else { return Vec::new() };
     let succeeds = |(other, new): &(&ServiceKey, &Service)| {
         !new.removing
-            && is_server(new)
             && !stack.spec.runs_once(&other.service)
             && !before.services.contains_key(&other.service)
             && is_alike(&old.spec, &new.spec)
     };
-    state.services_of(&key.stack).find(succeeds).map(|(other, _)| other)
+    let (with_traffic, others): (Vec<_>, Vec<_>) =
+        state.services_of(&key.stack).filter(succeeds).partition(|(_, new)| takes_traffic(&old.spec, &new.spec));
+    let found = if with_traffic.is_empty() { others } else { with_traffic };
+    found.into_iter().filter(|(_, new)| is_server(new)).collect()
 }
 
-/// The new service for which a task of a removed one still runs.
-#[must_use]
-pub fn stood_in_for<'a>(state: &'a State, task: &'a Task) -> Option<&'a ServiceKey> {
-    successor(state, &task.service, state.services.get(&task.service).filter(|_| task.is_active())?)
+/// The new services for which a task of a removed one still runs.
+pub fn stood_in_for<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a ServiceKey> {
+    let old = state.services.get(&task.service).filter(|_| task.is_active());
+    old.into_iter().flat_map(|old| successors(state, &task.service, old)).map(|(key, _)| key)
 }
 
 fn is_server(service: &Service) -> bool {
@@ -34,7 +43,12 @@ fn is_server(service: &Service) -> bool {
 #[must_use]
 pub fn is_alike(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     let image = |spec: &ServiceSpec| spec.container.image.reference.parse().ok().map(|image: Reference| image.name());
-    old.ports.iter().any(|port| new.ports.iter().any(|other| other.published == port.published))
+    takes_traffic(old, new) || image(old) == image(new)
+}
+
+fn takes_traffic(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    old.ports
+        .iter()
+        .any(|port| port.published.is_some() && new.ports.iter().any(|other| other.published == port.published))
         || old.ingress.iter().any(|route| new.ingress.iter().any(|other| other.has_same_address(route)))
-        || image(old) == image(new)
 }

@@ -108,7 +108,7 @@ impl Subject<'_> {
     fn has_stand_in(&self) -> bool {
         let removed = self.state.services_of(&self.key.stack).filter(|(_, service)| service.removing);
         let mut tasks = removed.flat_map(|(key, _)| self.state.tasks_of(key));
-        tasks.any(|task| self.serves(task) && renames::stood_in_for(self.state, task) == Some(self.key))
+        tasks.any(|task| self.serves(task) && renames::stood_in_for(self.state, task).any(|new| new == self.key))
     }
 
     /// The reports of a host that is down are stale.

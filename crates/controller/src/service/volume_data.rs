@@ -187,7 +187,7 @@ pub async fn begin_move(
     for name in &volumes {
         for task in volumes::tasks(&state, name) {
             stack_planner::volumes::reconciliation::check_replaceable(&state, &task.service)?;
-            if let Some(new) = stack_planner::renames::stood_in_for(&state, task) {
+            if let Some(new) = stack_planner::renames::stood_in_for(&state, task).next() {
                 let message =
                     format!("`{}` serves until `{new}` can, and would not start again after a move", task.service);
                 return Err(Failure::new(ErrorCode::Conflict, message).with_hint("finish its release, or roll it back"));

@@ -153,7 +153,7 @@ pub(crate) fn remove(state: &mut State, kind: FileKind, name: &str) -> Result<()
     // A rollback of the rename would need it.
     let stands_in = |task: &&Task| {
         task.spec.files.iter().any(|file| file.kind == kind && file.name == name)
-            && crate::renames::stood_in_for(state, task).is_some()
+            && crate::renames::stood_in_for(state, task).next().is_some()
             && state.controllers_support(PROTOCOL_0_4)
     };
     let renamed = || state.tasks.values().find(stands_in).map(|task| &task.service.stack);

@@ -16,24 +16,32 @@ pub(crate) fn is_needed(
     now: Timestamp,
     needs: &mut Needs<'_>,
 ) -> bool {
-    let successor = renames::successor(state, key, old).and_then(|new| state.services.get_key_value(new));
-    let Some((successor, new)) = successor.filter(|(key, new)| !desired_slots(state, key, new).is_empty()) else {
+    let successors = renames::successors(state, key, old);
+    if successors.is_empty() {
         return false;
-    };
-    let is_pending = |(_, other): (_, &Service)| other.unplaced.is_some() && !other.waits && !other.removing;
+    }
     let holds_anything = holds_anything(state, key, old);
-    if holds_anything && state.services_of(&key.stack).any(is_pending) {
+    let is_blocked = |(_, other): (_, &Service)| {
+        let needs_port = !old.spec.ports.is_empty() && !ports::may_start_first(&other.spec);
+        other.unplaced.is_some() && !other.waits && !other.removing && (holds_anything || needs_port)
+    };
+    if state.services_of(&key.stack).any(is_blocked) {
         return false;
     }
-    // With several replicas, two versions also run at once in a rolling update.
-    let may_overlap =
-        new.spec.update.order == UpdateOrder::StartFirst || (old.spec.mode.slots() > Some(1) && !holds_anything);
-    if new.waits || !may_overlap {
-        return new.waits;
-    }
-    let proven_at = proven_at(state, successor, new);
-    proven_at.filter(|at| *at > now).into_iter().for_each(|at| needs.wake(at));
-    proven_at.is_none_or(|at| at > now)
+    let mut is_awaited = |(successor, new): (&ServiceKey, &Service)| {
+        // With several replicas, two versions also run at once in a rolling update.
+        let is_rolling = old.spec.mode.slots() > Some(1) && !holds_anything;
+        // A new sidecar waits for the old one with its name or its volume, and is not reported as pending.
+        let has_sidecars = !old.task_spec.sidecars.is_empty() || !new.task_spec.sidecars.is_empty();
+        let may_overlap = (new.spec.update.order == UpdateOrder::StartFirst || is_rolling) && !has_sidecars;
+        if new.waits || !may_overlap {
+            return new.waits;
+        }
+        let proven_at = proven_at(state, successor, new);
+        proven_at.filter(|at| *at > now).into_iter().for_each(|at| needs.wake(at));
+        proven_at.is_none_or(|at| at > now)
+    };
+    successors.into_iter().any(|(key, new)| !desired_slots(state, key, new).is_empty() && is_awaited((key, new)))
 }
 
 /// When all tasks of a service will have been ready for `monitor`.

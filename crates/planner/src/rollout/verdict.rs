@@ -242,7 +242,7 @@ fn rejected_task(
 fn waiting_reason(state: &State, key: &ServiceKey, service: &Service, status: &ServiceStatus) -> String {
     let name = &key.service;
     let unready = current_tasks(state, key, service).find(|task| task.is_active() && !task.status.ready);
-    if let Some(new) = state.tasks_of(key).find_map(|task| crate::renames::stood_in_for(state, task)) {
+    if let Some(new) = state.tasks_of(key).find_map(|task| crate::renames::stood_in_for(state, task).next()) {
         format!("{name} serves until {} can", new.service)
     } else if service.removing {
         format!("{name} is being removed")

@@ -41,8 +41,7 @@ pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, no
             let Some(other) = state.services.get(&task.service) else { return true };
             if other.removing {
                 // A migration runs beside the old version, also if that has another name.
-                let successor = renames::stood_in_for(state, task);
-                return !(runs_once && successor.is_some_and(|successor| waits_for(state, successor, key)));
+                return !(runs_once && renames::stood_in_for(state, task).any(|new| waits_for(state, new, key)));
             }
             // After a restore, it may be this service under a name that the backup does not know, also in a renamed project.
             if state.is_placeholder(&task.service) {

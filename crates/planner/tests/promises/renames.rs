@@ -125,3 +125,43 @@ fn several_replicas_with_a_mesh_port_stay_until_the_new_ones_are_proven_and_spre
     cluster.settle_over_time();
     assert_eq!((outcomes(&cluster).pop(), cluster.state.services.len()), (Some(Succeeded), 1));
 }
+
+#[test]
+fn the_service_with_the_route_is_awaited_rather_than_one_with_the_image() {
+    let mut cluster = deployed(2, stack("app", [("web", routed(service("shop:1"), 80))]));
+    let mut spec = migrated("site", routed(service("shop:2"), 80), service("shop:2"));
+    spec.services.insert("a-worker".parse().unwrap(), service("shop:2").spec());
+    cluster.deploy(spec);
+    end_migration(&mut cluster, Phase::Failed);
+    assert_eq!((cluster.ready("app/a-worker"), upstream(&cluster)), (1, "app/web:80".to_owned()));
+}
+
+#[test]
+fn old_tasks_keep_the_port_of_their_route_through_failed_releases_under_both_names() {
+    for names in [["web", "site"], ["site", "web"]] {
+        let mut cluster = deployed(2, stack("app", [("web", routed(service("shop:1"), 80))]));
+        let task = cluster.active("app/web")[0].id;
+        for name in names {
+            let image = format!("shop:{name}");
+            cluster.deploy(migrated(name, routed(service(&image), 81), service(&image)));
+            end_migration(&mut cluster, Phase::Failed);
+        }
+        let previous = document(&cluster.state).routes.remove(0).previous.unwrap();
+        assert_eq!((previous.port, previous.tasks), (80, [task].into()), "{names:?}");
+    }
+}
+
+#[test]
+fn a_rename_ends_if_it_keeps_a_sidecar_or_turns_a_mesh_port_into_a_host_port() {
+    let server = || service("shop:1").start_first();
+    let with_sidecar = |name| stack("app", [(name, server()), ("proxy", service("proxy:1").sidecar_of(name))]);
+    let (mesh, host) = (server().publish(80, Some(8080)), server().publish_on_host(80, 8080));
+    for (old, new) in
+        [(with_sidecar("web"), with_sidecar("site")), (stack("app", [("web", mesh)]), stack("app", [("site", host)]))]
+    {
+        let mut cluster = deployed(1, old);
+        cluster.deploy(new);
+        cluster.settle_over_time();
+        assert_eq!(outcomes(&cluster), [Succeeded, Succeeded]);
+    }
+}
