@@ -231,9 +231,8 @@ fn a_cluster_of_03857fe8_keeps_its_history_lock_grants_and_alerts_in_a_paused_ro
     };
     let wait_for_versions = |expected: &str| {
         cluster.wait(expected, || {
-            let version =
-                |slot| text(&cluster.stack(&["exec", &format!("shop/web.{slot}"), "--", "sh", "-c", "echo $VERSION"]));
-            let mut found = [1, 2, 3].map(|slot| version(slot).trim().to_owned());
+            let exec = |slot| cluster.stack(&["exec", &format!("shop/web.{slot}"), "--", "sh", "-c", "echo $VERSION"]);
+            let mut found = [1, 2, 3].map(|slot| String::from_utf8_lossy(&exec(slot).stdout).trim().to_owned());
             found.sort();
             (found.join(" ") == expected).then_some(()).ok_or(found)
         });
