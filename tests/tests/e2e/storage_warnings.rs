@@ -241,6 +241,10 @@ fn a_task_starts_on_a_full_volume_disk_and_status_names_one_that_cannot() {
     deploy(&cluster, &[db]);
     for _ in 0..2 {
         shell(&cluster, "shop/db", "! head -c 5000000 /dev/zero >>/data/junk");
+        cluster.wait("the full disk", || {
+            let status = text(&cluster.stack(&["status"]));
+            status.contains("critical: the disk of node2 is").then_some(()).ok_or(status)
+        });
         must(&cluster, &["restart", "shop", "--timeout", "2m"]);
     }
     must(&cluster, &["deploy", &project(&cluster, &[db, ("new", "volumes: ['renamed:/data']")]), "--detach"]);

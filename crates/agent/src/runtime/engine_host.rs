@@ -112,7 +112,7 @@ impl EngineHost {
 
     /// The predecessor of a held task stops once that is prepared, and the leader may not know of a full disk yet.
     async fn check_room(&self) -> Result<(), StepFailure> {
-        let disk = crate::usage::disk::measure(self.engine.state_directory().to_owned()).await;
+        let disk = crate::usage::disk::measure_own(self.engine.state_directory().to_owned()).await;
         disk.filter(DiskUsage::is_full).map_or(Ok(()), |disk| {
             Err(StepFailure { message: format!("the disk of {} is full", disk.path), may_heal: true })
         })

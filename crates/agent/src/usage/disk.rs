@@ -32,6 +32,11 @@ pub(crate) fn fullest(state_directory: &Path) -> Option<DiskUsage> {
     paths.iter().map(PathBuf::as_path).chain([state_directory]).filter_map(usage_of).max_by_key(|usage| usage.percent)
 }
 
-pub(crate) async fn measure(state_directory: PathBuf) -> Option<DiskUsage> {
+/// The file system of the state directory itself. A task with existing volumes can start while theirs is full.
+pub(crate) async fn measure_own(state_directory: PathBuf) -> Option<DiskUsage> {
+    tokio::task::spawn_blocking(move || usage_of(&state_directory)).await.ok()?
+}
+
+pub(super) async fn measure(state_directory: PathBuf) -> Option<DiskUsage> {
     tokio::task::spawn_blocking(move || fullest(&state_directory)).await.ok()?
 }

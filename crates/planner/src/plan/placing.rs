@@ -51,7 +51,13 @@ impl<'a> Placing<'a, '_, '_> {
         let (state, desired) = (self.state, TaskRequest::new(self.key, self.service, instead_of));
         let only = |node| Hints { only: Some(node), ..Hints::default() };
         let is_working = state.tasks_in(self.key, slot).any(|task| task.is_active() && task.status.ready);
-        let pinned = TaskRequest { tolerates_full_disk: !is_working, ..desired };
+        // A task starts with its existing volumes, from a reserve.
+        let is_only_volumes = |task: &Task| {
+            state.alerts.observations.full_disks.get(&task.node).is_some_and(|disk| disk.path.ends_with("/volumes"))
+                && task.spec.volumes == self.service.task_spec.volumes
+        };
+        let tolerates_full_disk = !is_working || instead_of.is_some_and(is_only_volumes);
+        let pinned = TaskRequest { tolerates_full_disk, ..desired };
         if let Slot::Node(node) = slot {
             return self.scheduler.choose(state, pinned, only(node));
         }
