@@ -152,8 +152,11 @@ fn containers_survive_a_killed_engine_and_are_adopted_by_the_next() {
             assert_eq!(record.unwrap().output, format!("number {number}\n"));
         }
         for container in adopted.list() {
-            adopted.remove(&container.id, RemoveOptions { force: true, volumes: true }).await.unwrap();
+            let removed = adopted.remove(&container.id, RemoveOptions { force: true, volumes: true }).await;
+            // The kill also triggers the automatic removal, which may come first.
+            assert!(removed.is_ok() || container.config.auto_remove, "{removed:?}");
         }
+        until("all are removed", || adopted.list().is_empty()).await;
     });
 }
 
@@ -201,8 +204,11 @@ fn unresponsive_shim_times_out_and_its_container_is_killed() {
         // It can be started again.
         adopted.start(&id("waiter")).await.unwrap();
         for container in adopted.list() {
-            adopted.remove(&container.id, RemoveOptions { force: true, volumes: true }).await.unwrap();
+            let removed = adopted.remove(&container.id, RemoveOptions { force: true, volumes: true }).await;
+            // The kill also triggers the automatic removal, which may come first.
+            assert!(removed.is_ok() || container.config.auto_remove, "{removed:?}");
         }
+        until("all are removed", || adopted.list().is_empty()).await;
     });
 }
 
@@ -232,8 +238,11 @@ fn container_with_a_damaged_record_is_killed_and_its_directory_kept() {
         adopted.start(&id("talker")).await.unwrap();
         assert_eq!(adopted.wait(&id("talker")).await.unwrap().code, 0);
         for container in adopted.list() {
-            adopted.remove(&container.id, RemoveOptions { force: true, volumes: true }).await.unwrap();
+            let removed = adopted.remove(&container.id, RemoveOptions { force: true, volumes: true }).await;
+            // The kill also triggers the automatic removal, which may come first.
+            assert!(removed.is_ok() || container.config.auto_remove, "{removed:?}");
         }
+        until("all are removed", || adopted.list().is_empty()).await;
     });
 }
 
