@@ -9,7 +9,9 @@ use crate::support::{Host, TIMEOUT, config, open, processes_with, shell, with_ho
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use stack_engine::RemoveOptions;
-use stack_engine::container::{Attach, ContainerConfig, ContainerId, ContainerState, ExecConfig, ExecId, ExecState};
+use stack_engine::container::{
+    Attach, ContainerConfig, ContainerId, ContainerState, ExecConfig, ExecId, ExecState, RemoveError,
+};
 
 const PLACE: &str = "STACK_TEST_ENGINE_PLACE";
 const GROUP: &str = "STACK_TEST_ENGINE_GROUP";
@@ -154,7 +156,8 @@ fn containers_survive_a_killed_engine_and_are_adopted_by_the_next() {
         for container in adopted.list() {
             let removed = adopted.remove(&container.id, RemoveOptions { force: true, volumes: true }).await;
             // The kill also triggers the automatic removal, which may come first.
-            assert!(removed.is_ok() || container.config.auto_remove, "{removed:?}");
+            let was_first = container.config.auto_remove && matches!(removed, Err(RemoveError::Missing { .. }));
+            assert!(removed.is_ok() || was_first, "{removed:?}");
         }
         until("all are removed", || adopted.list().is_empty()).await;
     });
@@ -206,7 +209,8 @@ fn unresponsive_shim_times_out_and_its_container_is_killed() {
         for container in adopted.list() {
             let removed = adopted.remove(&container.id, RemoveOptions { force: true, volumes: true }).await;
             // The kill also triggers the automatic removal, which may come first.
-            assert!(removed.is_ok() || container.config.auto_remove, "{removed:?}");
+            let was_first = container.config.auto_remove && matches!(removed, Err(RemoveError::Missing { .. }));
+            assert!(removed.is_ok() || was_first, "{removed:?}");
         }
         until("all are removed", || adopted.list().is_empty()).await;
     });
@@ -240,7 +244,8 @@ fn container_with_a_damaged_record_is_killed_and_its_directory_kept() {
         for container in adopted.list() {
             let removed = adopted.remove(&container.id, RemoveOptions { force: true, volumes: true }).await;
             // The kill also triggers the automatic removal, which may come first.
-            assert!(removed.is_ok() || container.config.auto_remove, "{removed:?}");
+            let was_first = container.config.auto_remove && matches!(removed, Err(RemoveError::Missing { .. }));
+            assert!(removed.is_ok() || was_first, "{removed:?}");
         }
         until("all are removed", || adopted.list().is_empty()).await;
     });
