@@ -70,7 +70,13 @@ fn first_panic(output: &str) -> Option<&str> {
 fn panic_excerpt(output: &str) -> String {
     let place = output.lines().find_map(|line| line.split_once(" panicked at "));
     let Some(((_, place), message)) = place.zip(first_panic(output)) else { return String::new() };
-    format!(", {place} {}", &message[..message.floor_char_boundary(MAX_EXCERPT)])
+    // The first line of a message often only introduces a list, or the output of a command.
+    let rest = output.lines().skip_while(|line| !line.contains(" panicked at ")).skip(2);
+    let rest =
+        rest.take_while(|line| !["--- ", "note: run with", "stack backtrace"].iter().any(|end| line.starts_with(end)));
+    let cause = rest.clone().filter(|line| line.contains("error: ")).chain(rest.take(1)).next().unwrap_or_default();
+    let [message, cause] = [message, cause.trim()].map(|line| &line[..line.floor_char_boundary(MAX_EXCERPT)]);
+    format!(", {place} {message} {cause}").trim_end().to_owned()
 }
 
 #[cfg(test)]
@@ -86,6 +92,18 @@ mod tests {
         assert!(Outcome::new(Exit::Code(101), &after_a_failure).is_failure());
         for exit in [Exit::Code(1), Exit::Signal(6), Exit::Timeout] {
             assert!(Outcome::new(exit, SKIP).is_failure(), "{exit:?}");
+        }
+    }
+
+    #[test]
+    fn the_summary_names_the_cause_of_a_failure() {
+        for (message, excerpt) in [
+            ("1 failed: [\n    refused,\n]\n", "1 failed: [ refused,"),
+            ("stack ls: 1\nstdout: \nerror: no quorum\n--- node1\nerror: other\n", "stack ls: 1 error: no quorum"),
+            ("wrong\nnote: run with `RUST_BACKTRACE=1`\n\nerror: test failed\n", "wrong"),
+        ] {
+            let output = format!("thread 'a' (7) panicked at a.rs:1:1:\n{message}");
+            assert_eq!(panic_excerpt(&output), format!(", a.rs:1:1: {excerpt}"));
         }
     }
 

@@ -375,10 +375,11 @@ fn stackd_restart_does_not_disrupt_traffic() {
     let failed = failed.into_inner().expect("no panic");
     assert!(
         failed.is_empty(),
-        "{} of {} failed: {:#?}",
+        "{} of {} failed: {:#?}\n{}",
         failed.len(),
         asked.into_inner(),
-        &failed[..failed.len().min(20)]
+        &failed[..failed.len().min(20)],
+        cluster.logs()
     );
     cluster.down();
 }
