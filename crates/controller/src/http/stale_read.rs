@@ -19,6 +19,7 @@ use tower::ServiceExt as _;
 use super::RequestId;
 use super::connection::Connection;
 use crate::identity::Peer;
+use crate::service::Failure;
 use crate::store::{READ_INDEX, Store};
 
 /// How long to wait for quorum. An election takes less.
@@ -76,7 +77,7 @@ pub(super) async fn respond(State(old): State<Old>, request: Request, next: Next
         return next.run(request).await;
     }
     let (request, missing) = match old.missing().await {
-        Some(missing) => (anew(request), missing),
+        Some(missing) => (anew(request), Some(missing)),
         None => {
             let (request, again) = twice(request);
             let response = next.run(request).await;
@@ -84,14 +85,21 @@ pub(super) async fn respond(State(old): State<Old>, request: Request, next: Next
                 return response;
             }
             // Quorum may have been lost since it was checked.
-            let Some(missing) = old.missing().await else { return response };
+            let missing = old.missing().await;
+            // If it is back, the check has made the local state current. Another read barrier could meet the next election.
+            if missing.is_none()
+                && !response.extensions().get::<Failure>().is_some_and(|failure| failure.0.nothing_done)
+            {
+                return response;
+            }
             (again, missing)
         }
     };
-    let state = StaleRead { revision: old.store.state().revision, missing };
-    match old.routes.oneshot(request).await {
-        Ok(response) => mark(response, &state).await,
-        Err(never) => match never {},
+    let state = missing.map(|missing| StaleRead { revision: old.store.state().revision, missing });
+    let Ok(response) = old.routes.oneshot(request).await;
+    match state {
+        Some(state) => mark(response, &state).await,
+        None => response,
     }
 }
 
