@@ -4,19 +4,23 @@ use std::error::Error as _;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rand::Rng as _;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
 use stack_api::bodies::{JoinRequest, JoinResponse};
-use stack_api::{Client, Endpoint, ErrorBody, routes};
+use stack_api::{Client, Endpoint, ErrorBody, ErrorCode, routes};
 use stack_model::{NodeDescription, NodeRole};
 
 use super::authority::{self, IssueError};
 use super::credentials::NodeIdentity;
 use super::token::{JoinToken, TokenError, ca_digest};
+
+/// How long a join is retried while the cluster has no leader. With two controllers, a stall of either causes that.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(25);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The parameters of a join.
 #[derive(Debug)]
@@ -65,6 +69,17 @@ pub enum JoinError {
         #[source]
         source: io::Error,
     },
+}
+
+impl JoinError {
+    fn is_unavailable(&self) -> bool {
+        matches!(self, Self::Refused { source, .. } if source.code == ErrorCode::Unavailable)
+    }
+
+    fn is_no_controller(&self) -> bool {
+        matches!(self, Self::Unreachable { .. })
+            || matches!(self, Self::Refused { source, .. } if source.code == ErrorCode::NotController)
+    }
 }
 
 fn is_wrong_cluster(error: &reqwest::Error) -> bool {
@@ -151,7 +166,7 @@ impl Candidate {
 /// member of the same cluster.
 ///
 /// # Errors
-/// The controllers are tried in turn, and the last failure is returned.
+/// The controllers are tried in turn, and again while they have no leader. The request is idempotent.
 pub async fn join(
     target: &JoinTarget,
     candidate: &Candidate,
@@ -172,24 +187,39 @@ pub async fn join(
         description: target.description.clone(),
         raft_id: Some(raft_id),
     };
+    let deadline = Instant::now() + ELECTION_TIMEOUT;
+    let response = loop {
+        match ask_each(&token, &target.controllers, &request, previous).await {
+            Err(error) if error.is_unavailable() && Instant::now() < deadline => tokio::time::sleep(RETRY_DELAY).await,
+            outcome => break outcome?,
+        }
+    };
+    Ok(NodeIdentity {
+        address: Some(target.address),
+        cluster_id: response.cluster_id,
+        node,
+        role: response.role,
+        raft_id: (response.role == NodeRole::Controller).then_some(raft_id),
+        certificate: response.certificate,
+        key: key.to_string(),
+        ca_certificate: response.ca_certificate,
+        controllers: response.controllers,
+    })
+}
+
+/// Tries the controllers in turn. Of their failures, one that may pass is preferred.
+async fn ask_each(
+    token: &JoinToken,
+    controllers: &[SocketAddr],
+    request: &JoinRequest,
+    previous: Option<&NodeIdentity>,
+) -> Result<JoinResponse, JoinError> {
     let mut last = JoinError::NoController;
-    for &controller in &target.controllers {
-        match ask(&token, controller, &request, previous).await {
-            Ok(response) => {
-                return Ok(NodeIdentity {
-                    address: Some(target.address),
-                    cluster_id: response.cluster_id,
-                    node,
-                    role: response.role,
-                    raft_id: (response.role == NodeRole::Controller).then_some(raft_id),
-                    certificate: response.certificate,
-                    key: key.to_string(),
-                    ca_certificate: response.ca_certificate,
-                    controllers: response.controllers,
-                });
-            }
-            Err(error @ JoinError::Unreachable { .. }) => last = error,
-            Err(error) => return Err(error),
+    for &controller in controllers {
+        match ask(token, controller, request, previous).await {
+            Err(error) if error.is_unavailable() => last = error,
+            Err(error) if error.is_no_controller() => last = if last.is_unavailable() { last } else { error },
+            outcome => return outcome,
         }
     }
     Err(last)
