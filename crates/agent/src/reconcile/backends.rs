@@ -3,13 +3,11 @@
 //! The leader drains a task only on hosts that are up. A host that was down must do that itself when it returns.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use stack_model::{EndpointState, NetworkDocument, TaskId};
 use tokio::time::Instant;
 
-/// How long requests in progress get to finish if the leader did not drain their task.
-const DRAIN_DELAY: Duration = Duration::from_secs(1);
+use super::lingering::DELAY as DRAIN_DELAY;
 
 type Documents = BTreeMap<String, NetworkDocument>;
 

@@ -10,8 +10,9 @@ use std::time::Duration;
 use stack_model::{EndpointState, NetworkDocument, NetworkEndpoint, TaskId};
 use tokio::time::Instant;
 
-/// Short, because it also delays the reset of connections to a dead host.
-const DELAY: Duration = Duration::from_millis(500);
+/// How long requests in progress get to finish if the leader did not drain their task. Short, because it also delays the reset of
+/// connections to a dead host.
+pub(super) const DELAY: Duration = Duration::from_secs(2);
 
 type Documents = BTreeMap<String, NetworkDocument>;
 

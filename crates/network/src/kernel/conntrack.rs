@@ -6,11 +6,15 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use stack_netlink::{Connection, Conntrack, Filter, Rtnetlink};
 
 use super::{KernelError, refused};
 use crate::udp_flows::{Flow, UdpBackends, is_stale};
+
+/// Longer than a round trip between hosts, and shorter than the second after which a SYN is sent again.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// ICMP echo has no source port that a client could reuse.
 fn is_open(connection: &Connection) -> bool {
@@ -76,12 +80,34 @@ pub fn flush_stale_flows(netns: Option<&File>, had: &UdpBackends, has: &UdpBacke
 
 /// Deletes the conntrack entries of connection attempts that were sent to these backends and got no reply, as when their host
 /// has failed. Such an entry would send every SYN from the same source port there for two minutes, including retransmissions.
+///
+/// The reply of a live backend may be on its way, and without its entry that connection would be reset. So the entries are
+/// deleted in the background, if they are still unreplied after [`REPLY_TIMEOUT`].
 pub fn flush_unreplied_flows(netns: &File, backends: &BTreeSet<IpAddr>) -> Result<(), KernelError> {
     let tracking = Conntrack::open_in(netns).map_err(refused(|| "open a conntrack socket".to_owned()))?;
     let what = || "delete the unreplied conntrack entries of removed backends".to_owned();
     let mut attempts = tracking.connections(Filter::TranslatedUnreplied).map_err(refused(what))?;
     attempts.retain(|attempt| attempt.answering.source.is_some_and(|backend| backends.contains(&backend)));
-    delete_flows(&tracking, attempts.iter(), what)
+    if attempts.is_empty() {
+        return Ok(());
+    }
+    let key = |attempt: &Connection| {
+        (attempt.protocol, flow(attempt).map(|flow| flow.answering), attempt.asked.source, attempt.asked.source_port)
+    };
+    let attempts: BTreeSet<_> = attempts.iter().map(key).collect();
+    let flush = move || {
+        std::thread::sleep(REPLY_TIMEOUT);
+        let unreplied = tracking.connections(Filter::TranslatedUnreplied).map_err(refused(what));
+        let deleted = unreplied
+            .and_then(|all| delete_flows(&tracking, all.iter().filter(|one| attempts.contains(&key(one))), what));
+        if let Err(error) = deleted {
+            tracing::warn!(
+                error = stack_faults::full_text(&error),
+                "connection attempts to a removed backend may hang"
+            );
+        }
+    };
+    std::thread::Builder::new().name("conntrack".to_owned()).spawn(flush).map(drop).map_err(refused(what))
 }
 
 /// Converts a conntrack entry to a flow. Returns `None` if the protocol has no ports.
