@@ -13,6 +13,8 @@ pub struct Tuning {
     /// The upper bound of the random election timeout. With the defaults, a killed leader is replaced 0.55 to 0.7 s
     /// after its last message.
     pub election_max: Duration,
+    /// The least multiplier of the three times above. A larger one is used if the latency requires it.
+    pub raft_multiplier: u32,
     /// The number of entries between snapshots.
     pub snapshot_after: u64,
     /// The log size in bytes above which a snapshot is taken and the log is compacted.
@@ -40,6 +42,9 @@ pub struct Tuning {
 }
 
 impl Tuning {
+    /// The possible multipliers of Raft's timeouts.
+    pub const RAFT_MULTIPLIERS: [u32; 4] = [1, 2, 4, 8];
+
     /// Scales all Raft timeouts by `factor`, for controllers with higher latency.
     #[must_use]
     pub fn at_distance(self, factor: u32) -> Self {
@@ -58,6 +63,7 @@ impl Default for Tuning {
             heartbeat: Duration::from_millis(100),
             election_min: Duration::from_millis(200),
             election_max: Duration::from_millis(350),
+            raft_multiplier: 1,
             snapshot_after: 10_000,
             log_bytes: 128 * 1024 * 1024,
             log_look: Duration::from_secs(5),

@@ -9,6 +9,7 @@ use clap::{Parser, ValueEnum};
 use serde::Deserialize;
 use stack_agent::images::gc::ImageCollection;
 use stack_agent::network::encryption::Rotation;
+use stack_controller::tuning::Tuning;
 use stack_engine::container::{IdRange, LOWEST_ID, MIN_ID_COUNT, RuntimeProgram, Runtimes, UserNamespaces};
 use stack_engine::selinux::SelinuxMode;
 use stack_images::LayerForm;
@@ -97,6 +98,7 @@ struct File {
     selinux: Option<SelinuxMode>,
     heartbeat: Option<String>,
     node_timeout: Option<String>,
+    raft_multiplier: Option<u32>,
     backup_schedule: Option<String>,
     backup_keep: Option<usize>,
     backup_directory: Option<PathBuf>,
@@ -231,6 +233,8 @@ pub struct Configuration {
     pub heartbeat: Option<Duration>,
     /// How long a node may be silent before it is considered down. Controllers only.
     pub node_timeout: Option<Duration>,
+    /// The least multiplier of Raft's timeouts. Controllers only.
+    pub raft_multiplier: Option<u32>,
     /// Scheduled backups of the cluster state. Controllers only.
     pub backups: Option<Backups>,
     pub encryption_at_rest: encryption_at_rest::Settings,
@@ -271,6 +275,8 @@ pub enum ConfigurationError {
     Capacity { path: PathBuf, reason: String },
     #[error("{}: `image_copies` is 0: expected at least 1", path.display())]
     Copies { path: PathBuf },
+    #[error("{}: `raft_multiplier` is {value}: expected 1, 2, 4 or 8", path.display())]
+    Multiplier { path: PathBuf, value: u32 },
     #[error("{}: `registry_certificate` and `registry_key` must be set together", path.display())]
     Certificate { path: PathBuf },
     #[error("{}: `encryption.port` is {port}: expected 1024 to 65534, because the following port is also used", path.display())]
@@ -367,6 +373,9 @@ impl Configuration {
         if after < Duration::from_secs(5) {
             return Err(ConfigurationError::Rotation { path: path.to_owned() });
         }
+        if let Some(value) = file.raft_multiplier.filter(|value| !Tuning::RAFT_MULTIPLIERS.contains(value)) {
+            return Err(ConfigurationError::Multiplier { path: path.to_owned(), value });
+        }
         let mut runtimes = Runtimes::new();
         for (name, Runtime { path: program, arguments }) in file.runtimes {
             if name == "stack" || name.is_empty() || !program.is_absolute() {
@@ -450,6 +459,7 @@ impl Configuration {
                 .map_err(|reason| ConfigurationError::Capacity { path: path.to_owned(), reason })?,
             heartbeat: time("heartbeat", file.heartbeat)?,
             node_timeout: time("node_timeout", file.node_timeout)?,
+            raft_multiplier: file.raft_multiplier,
             backups,
             encryption_at_rest: file.encryption_at_rest,
         })
@@ -494,6 +504,8 @@ mod tests {
         assert!(error.ends_with("`cdi_directories` contains `cdi`: expected absolute paths"), "{error}");
         let error = read("node_timeout = \"soon\"", &[]).expect_err("refused").to_string();
         assert!(error.contains("node_timeout") && error.contains("soon"), "{error}");
+        let error = read("raft_multiplier = 3", &[]).expect_err("refused").to_string();
+        assert!(error.contains("`raft_multiplier` is 3: expected 1, 2, 4 or 8"), "{error}");
     }
 
     #[test]

@@ -281,6 +281,7 @@ impl Daemon {
             node_heartbeat: self.configuration.heartbeat.unwrap_or(defaults.node_heartbeat),
             image_copies: usize::from(self.configuration.image_copies),
             node_timeout: self.configuration.node_timeout.unwrap_or(defaults.node_timeout),
+            raft_multiplier: self.configuration.raft_multiplier.unwrap_or(defaults.raft_multiplier),
             ..defaults
         }
     }

@@ -69,8 +69,8 @@ impl Drop for StalledReader {
 
 #[test]
 fn stalled_readers_do_not_affect_others() {
-    // Five readers of 60 MB can starve a host of CPU for longer than the default, and its tasks would then run twice.
-    let cluster = cluster(3, 3, &["--set", "node_timeout=30s"]);
+    // Five readers of 60 MB can starve the controllers of CPU for longer than the default election timeout.
+    let cluster = cluster(3, 3, &["--set", "raft_multiplier=8"]);
     let (replicas, lines) = (20, 3000);
     let file = cluster.file("talk.yml", &talker(lines, 1000, replicas));
     cluster.stack_ok(&["deploy", &file]);

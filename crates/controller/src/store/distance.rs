@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use stack_model::NodeId;
 
+use crate::tuning::Tuning;
+
 /// The round-trip time that the default timeouts tolerate, with a margin for a busy host.
 const NEAR: Duration = Duration::from_millis(50);
 /// The possible timeout multipliers. The smallest sufficient one is used.
-const FACTORS: [u32; 4] = [1, 2, 4, 8];
+const FACTORS: [u32; 4] = Tuning::RAFT_MULTIPLIERS;
 /// The number of consecutive slow round trips after which a host counts as distant rather than briefly busy.
 const MIN_SAMPLES: usize = 4;
 

@@ -336,7 +336,8 @@ impl Store {
             }
         };
         let path = directory.join(DISTANCE_FILE);
-        let factor = std::fs::read_to_string(&path).ok().and_then(|text| distance::known(&text)).unwrap_or(1);
+        let measured = std::fs::read_to_string(&path).ok().and_then(|text| distance::known(&text));
+        let factor = measured.unwrap_or(1).max(tuning.raft_multiplier);
         let tuning = tuning.at_distance(factor);
         let network = Network::new(mesh.clone(), raft_id, tuning.snapshot_timeout, Arc::clone(&neighbours) as _);
         let raft_config = Arc::new(raft_config(&tuning)?);
