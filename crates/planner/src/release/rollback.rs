@@ -282,11 +282,23 @@ fn replicas(stack: &Stack, target: &Released<'_>, latest: &Released<'_>) -> BTre
 }
 
 /// The target for [`Scope::Latest`], if all controllers can read it.
-pub(crate) fn of_latest(state: &State, stack: &Stack) -> Option<Target> {
+fn of_latest(state: &State, stack: &Stack) -> Option<Target> {
     match choose(stack, Scope::Latest).filter(|_| state.controllers_support(PROTOCOL_0_4))? {
         Choice::Restore(target) => Some(target),
         Choice::Repeated(_) | Choice::Ambiguous(_) => None,
     }
+}
+
+/// The target after the failure of an atomic release. A user who has scaled a service to 0 does not expect it back.
+pub(crate) fn of_failed(state: &State, stack: &Stack) -> Option<Target> {
+    let mut target = of_latest(state, stack)?;
+    let released = stack.spec_at(stack.latest_release()?.0.revision)?;
+    let is_scaled_away = |name: &&ServiceName| {
+        let is_zero = |spec: &StackSpec| spec.services.get(*name).map(|service| service.mode.slots() == Some(0));
+        (is_zero(released), is_zero(&stack.spec)) == (Some(false), Some(true))
+    };
+    target.replicas.extend(stack.spec.services.keys().filter(is_scaled_away).map(|name| (name.clone(), 0)));
+    Some(target)
 }
 
 /// The command for an operator's action. `None` if it would repeat an abort.

@@ -91,7 +91,8 @@ pub(crate) fn status_of(state: &State, key: &ServiceKey, service: &Service) -> S
         && !super::stable::is_suspended(state, key, service);
     let surplus =
         state.tasks_of(key).any(|task| task.is_active() && !requested.contains(&task.slot) && !is_down(task.node));
-    status.converged = status.updated == status.desired && !service.waits && !rolling && !leftovers && !surplus;
+    let is_gated = service.waits && !service.stopped && service.spec.mode.slots() != Some(0);
+    status.converged = status.updated == status.desired && !is_gated && !rolling && !leftovers && !surplus;
     if service.runs.is_some() {
         // The runs of a scheduled job have their own outcomes.
         (status.failed, status.converged) = (0, !service.waits);

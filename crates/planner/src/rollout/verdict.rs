@@ -6,11 +6,12 @@ use serde::{Deserialize, Serialize};
 use stack_model::lifecycle::DependencyCondition;
 use stack_model::release::ReleaseOutcome;
 use stack_model::spec::RestartCondition;
-use stack_model::{DesiredState, Exit, Milliseconds, Phase, ServiceKey, ServiceName, Task, Timestamp};
+use stack_model::{DesiredState, Exit, Milliseconds, Phase, ServiceKey, ServiceName, ServiceSpec, Task, Timestamp};
 
 use crate::names::{because, located, node_name, task_name};
 use crate::rollout::status::{ServiceStatus, status_of};
 use crate::rollout::{is_current, stable};
+use crate::schedule::matches_constraints;
 use crate::state::{Service, Stack, State, UpdateState};
 
 /// The number of restarts after which a container that is not ready counts as crash-looping.
@@ -60,7 +61,7 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
     });
     for (key, service) in services.clone() {
         let (name, status) = (&key.service, status_of(state, key, service));
-        let has_replicas = |spec: &stack_model::ServiceSpec| spec.mode.slots() != Some(0);
+        let has_replicas = |spec: &ServiceSpec| spec.mode.slots() != Some(0);
         let is_scaled_away = !has_replicas(&service.spec) && released.services.get(name).is_some_and(has_replicas);
         let problem = if service.removing {
             None
@@ -69,6 +70,7 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
         } else {
             failed_update(name, service, release.atomic)
                 .or_else(|| former_version(stack, name, service))
+                .or_else(|| lost_all_hosts(state, (stack, version.revision), name, service))
                 .or_else(|| failed_since(state, (key, service), &status, version.time))
                 .or_else(|| failed_dependency(state, key, service, &release.services))
                 .or_else(|| rejected_task(state, key, service, now, &mut wake_times))
@@ -153,6 +155,26 @@ fn former_version(stack: &Stack, name: &ServiceName, service: &Service) -> Optio
         service.is_rolled_back() || service.rollout.skipped || service.is_sidecar() || service.runs.is_some();
     let released = stack.spec.services.get(name).filter(|_| !is_exempt)?;
     (released.container != service.spec.container).then(|| format!("the update of {name} is rolled back"))
+}
+
+/// A global service whose new constraints match no host converges without a task. Such a release is an outage, and no rollback target.
+fn lost_all_hosts(
+    state: &State,
+    (stack, revision): (&Stack, u64),
+    name: &ServiceName,
+    service: &Service,
+) -> Option<String> {
+    let has_host = |spec: &ServiceSpec| state.nodes.values().any(|node| matches_constraints(node, spec));
+    if service.spec.mode.slots().is_some() || service.is_sidecar() || has_host(&service.spec) {
+        return None;
+    }
+    let mut earlier = stack.versions.iter().rev().filter(|version| version.revision < revision && !version.scaled);
+    let good =
+        earlier.find(|version| version.release.as_ref().is_none_or(|release| !release.unproven.contains(name)))?;
+    let before = good.spec.as_deref()?.services.get(name)?;
+    (before.mode.slots() != Some(0) && has_host(before)).then(|| {
+        format!("no host matches the new placement constraints of {name}; label a host, or remove the service")
+    })
 }
 
 /// Describes tasks that have failed permanently or are crash-looping.

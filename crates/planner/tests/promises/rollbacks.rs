@@ -237,3 +237,37 @@ fn a_new_version_of_a_global_service_is_not_judged_while_all_its_hosts_are_down(
     cluster.set_readiness(2, Readiness::Ready);
     assert_eq!((running(&mut cluster), outcomes(&cluster).pop()), (vec!["web:2".to_owned()], Some(Succeeded)));
 }
+
+#[test]
+fn the_rollback_of_an_atomic_release_starts_nothing_that_a_user_has_stopped() {
+    for is_stop in [true, false] {
+        let mut cluster = at_version_3();
+        release(&mut cluster, version("web:4"), None, ReleaseOptions { atomic: true, ..Default::default() }).unwrap();
+        let set_running = |cluster: &mut Cluster, runs: bool| match is_stop {
+            true => cluster.must(Command::SetStopped {
+                services: [key("app/web")].into(),
+                stopped: !runs,
+                temporary: false,
+            }),
+            false => cluster.scale("app/web", runs.into()),
+        };
+        set_running(&mut cluster, false);
+        assert_eq!((running(&mut cluster), outcomes(&cluster).pop()), (vec![], Some(Succeeded)), "stop: {is_stop}");
+        set_running(&mut cluster, true);
+        assert_eq!(running(&mut cluster), ["web:3"]);
+    }
+}
+
+#[test]
+fn a_release_that_leaves_a_global_service_without_a_host_fails_and_is_no_target() {
+    let version = |image, label| stack("app", [("web", service(image).global().only_where("node.labels.role", label))]);
+    let mut cluster = Cluster::of_nodes(1);
+    cluster.label(1, "role", "web");
+    for (image, label) in [("web:1", "web"), ("web:2", "wbe"), ("web:3", "wbe")] {
+        cluster.deploy(version(image, label));
+        cluster.settle_over_time();
+    }
+    assert_eq!(outcomes(&cluster), [Succeeded, Failed, Failed]);
+    assert!(roll_back(&mut cluster, Scope::Stack));
+    assert_eq!(running(&mut cluster), ["web:1"]);
+}
