@@ -268,6 +268,9 @@ pub struct ServedRoute {
     pub is_stopped: bool,
     /// During a rollout that changes the port: the old port, and the tasks that still have it.
     pub previous: Option<PreviousPort>,
+    /// While the route moves between two services: the tasks whose versions do not have it.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub excluded: BTreeSet<TaskId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -66,6 +66,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
         state.anonymous_index.follow(&before.volumes, &state.volumes);
         stable::track(&before, state);
         crate::apply::sidecar_tracking::track(&before, state);
+        networks::track(&before, state);
         crate::ingress::track(&before, state);
         announce(&before, state);
         stamps::record(&before, state);

@@ -1,6 +1,7 @@
 //! Pure. The state of the ingress: which services have routes, on which network the proxies reach them, and the settings.
 
 pub mod certificates;
+pub mod handover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,9 +17,11 @@ use stack_model::spec::{Protocol, ServiceSpec};
 use stack_model::{Content, ContentId, ServiceKey, StackName, Task, TaskId};
 
 use self::certificates::{CertificateRecord, Issuer};
+use self::handover::{Handover, Predecessor};
 use crate::networks;
 use crate::rejected::Rejected;
 use crate::rollout::is_current;
+use crate::shared_map::sides;
 use crate::state::{Service, State};
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -60,29 +63,24 @@ pub struct RoutedService {
     pub is_stopped: bool,
     /// The ports that a rollout is replacing, by the new port.
     pub previous_ports: BTreeMap<u16, PreviousPort>,
-    /// The removed services that still get the requests of its routes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub predecessors: Vec<Predecessor>,
+    pub handovers: Vec<Handover>,
 }
 
 impl RoutedService {
+    fn handover(&self, route: &IngressRoute) -> Option<&Handover> {
+        self.handovers.iter().find(|handover| self.routes.get(handover.route) == Some(route))
+    }
+
+    /// The other service that still gets the requests of a route.
     #[must_use]
     pub fn predecessor(&self, route: &IngressRoute) -> Option<&Predecessor> {
-        self.predecessors.iter().find(|old| self.routes.get(old.route) == Some(route))
+        self.handover(route)?.predecessor.as_ref()
     }
-}
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Predecessor {
-    /// The index in [`RoutedService::routes`].
-    pub route: usize,
-    pub service: ServiceKey,
-    pub port: u16,
-    /// See [`RoutedService::previous_ports`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub previous: Option<PreviousPort>,
-    /// The networks that all hosts stay on to reach its tasks.
-    pub networks: BTreeSet<String>,
+    fn predecessors(&self) -> impl Iterator<Item = &Predecessor> {
+        self.handovers.iter().filter_map(|handover| handover.predecessor.as_ref())
+    }
 }
 
 /// An operator's change.
@@ -114,24 +112,37 @@ impl Ingress {
 
     /// The port on which a service gets the requests of a route, as its owner or as a predecessor, and that of its older tasks.
     fn upstream(&self, key: &ServiceKey, route: &IngressRoute) -> Option<(u16, Option<&PreviousPort>)> {
-        if let Some(own) = self.services.get(key) {
-            let port = own.routes.iter().find(|other| other.has_same_address(route))?.port?;
-            return Some((port, own.previous_ports.get(&port)));
-        }
-        let mut found = self
-            .of_stack(&key.stack)
-            .filter_map(|routed| routed.predecessor(routed.routes.iter().find(|other| other.has_same_address(route))?));
-        found.find(|old| old.service == *key).map(|old| (old.port, old.previous.as_ref()))
+        self.same_address(key, route).find_map(|(owner, routed, former)| {
+            if owner == key {
+                return former.port.map(|port| (port, routed.previous_ports.get(&port)));
+            }
+            routed.predecessor(former).filter(|old| old.service == *key).map(|old| (old.port, old.previous.as_ref()))
+        })
     }
 
-    fn of_stack<'a>(&'a self, stack: &StackName) -> impl Iterator<Item = &'a RoutedService> + use<'a> {
+    /// The routes of a service's stack with the address of this one, its own first.
+    fn same_address<'a>(
+        &'a self,
+        key: &ServiceKey,
+        route: &IngressRoute,
+    ) -> impl Iterator<Item = (&'a ServiceKey, &'a RoutedService, &'a IngressRoute)> {
+        let services = self.services.get_key_value(key).into_iter().chain(self.of_stack(&key.stack));
+        services.filter_map(|(owner, routed)| {
+            Some((owner, routed, routed.routes.iter().find(|other| other.has_same_address(route))?))
+        })
+    }
+
+    fn of_stack<'a>(
+        &'a self,
+        stack: &StackName,
+    ) -> impl Iterator<Item = (&'a ServiceKey, &'a RoutedService)> + use<'a> {
         let (stack, first) = (stack.clone(), ServiceKey::lower_bound(stack.clone()));
-        self.services.range(first..).take_while(move |(key, _)| key.stack == stack).map(|(_, routed)| routed)
+        self.services.range(first..).take_while(move |(key, _)| key.stack == stack)
     }
 
     /// Whether all hosts must join a network for this service.
     pub(crate) fn needs_network(&self, service: &ServiceKey, network: &str) -> bool {
-        let mut predecessors = self.of_stack(&service.stack).flat_map(|routed| &routed.predecessors);
+        let mut predecessors = self.of_stack(&service.stack).flat_map(|(_, routed)| routed.predecessors());
         self.services.get(service).is_some_and(|routed| routed.networks.contains(network))
             || predecessors.any(|old| old.service == *service && old.networks.contains(network))
     }
@@ -251,15 +262,15 @@ pub(crate) fn track(before: &State, state: &mut State) {
                 stack.spec.services.keys().map(|service| ServiceKey { stack: name.clone(), service: service.clone() });
             changed.extend(keys.filter(is_routed));
         }
-        for item in before.tasks.diff(&state.tasks) {
-            match item {
-                DiffItem::Add(_, task) | DiffItem::Remove(_, task) => {
-                    changed.extend(is_routed(&task.service).then(|| task.service.clone()));
-                    changed.extend(successors(state, task));
-                }
-                DiffItem::Update { new: (_, task), .. } => changed.extend(successors(state, task)),
-            }
+        let mut stacks = BTreeSet::new();
+        for (old, new) in before.tasks.diff(&state.tasks).map(sides) {
+            let Some((_, task)) = new.or(old) else { continue };
+            let has_come_or_gone = old.is_none() || new.is_none();
+            changed.extend((has_come_or_gone && is_routed(&task.service)).then(|| task.service.clone()));
+            stacks.insert(&task.service.stack);
         }
+        let routed = stacks.into_iter().flat_map(|stack| state.ingress.of_stack(stack));
+        changed.extend(routed.filter(|(_, routed)| !routed.handovers.is_empty()).map(|(key, _)| key.clone()));
     }
     let mut affected_networks = BTreeSet::new();
     for key in changed {
@@ -270,7 +281,7 @@ pub(crate) fn track(before: &State, state: &mut State) {
         }
         for routed in old.into_iter().chain(&new) {
             affected_networks
-                .extend(routed.predecessors.iter().flat_map(|old| &old.networks).chain(&routed.networks).cloned());
+                .extend(routed.predecessors().flat_map(|old| &old.networks).chain(&routed.networks).cloned());
         }
         match new {
             Some(new) => state.ingress.services.insert(key, new),
@@ -285,38 +296,6 @@ pub(crate) fn track(before: &State, state: &mut State) {
         unrouted.iter().for_each(|host| drop(ingress.maintenance.remove(host)));
         ingress.generation = state.revision;
     }
-}
-
-/// The services whose routes may lead to a task of another one.
-fn successors(state: &State, task: &Task) -> Vec<ServiceKey> {
-    if !state.services.get(&task.service).is_none_or(|service| service.removing) {
-        return Vec::new();
-    }
-    let keys = state.services_of(&task.service.stack).map(|(key, _)| key);
-    keys.filter(|key| state.ingress.services.get(*key).is_some_and(|one| !one.predecessors.is_empty()))
-        .cloned()
-        .collect()
-}
-
-/// A route stays with a removed service until the leader stops its tasks. It has its new options meanwhile.
-fn predecessors(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) -> Vec<Predecessor> {
-    let is_serving = |(other, old): &(&ServiceKey, &Service)| {
-        old.removing && state.tasks_of(other).any(Task::is_active) && state.controllers_support(PROTOCOL_0_4)
-    };
-    let find = |(index, route): (usize, &IngressRoute)| {
-        state.services_of(&key.stack).filter(is_serving).find_map(|(other, old)| {
-            let port = old.spec.ingress.iter().find(|former| former.has_same_address(route))?.port?;
-            let previous = before.upstream(other, route).and_then(|(_, previous)| previous.cloned());
-            route.port.map(|_| Predecessor {
-                route: index,
-                service: other.clone(),
-                port,
-                previous,
-                networks: proxied_networks(state, other, old),
-            })
-        })
-    };
-    service.spec.ingress.iter().enumerate().filter_map(find).collect()
 }
 
 /// One network of each version that has tasks. An internal network gets no hosts if the task has another one.
@@ -351,7 +330,7 @@ fn routed(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) 
             .iter()
             .filter_map(|route| Some((route.port?, previous_port(before, state, (key, service), route)?)))
             .collect(),
-        predecessors: predecessors(before, state, key, service),
+        handovers: handover::all(before, state, key, service),
     })
 }
 
@@ -414,6 +393,7 @@ pub fn document(state: &State) -> IngressDocument {
         // Without its content, the route rejects every user.
         let users = |name: &String| routed.secrets.get(name).and_then(|id| state.contents.get(id)).cloned();
         let predecessor = routed.predecessor(route);
+        let is_understood = |_: &&Handover| state.nodes.values().all(|node| node.description.protocol >= PROTOCOL_0_4);
         document.routes.push(ServedRoute {
             service: predecessor.map_or(key, |old| &old.service).clone(),
             route: IngressRoute { port: predecessor.map(|old| old.port).or(route.port), ..route.clone() },
@@ -424,6 +404,7 @@ pub fn document(state: &State) -> IngressDocument {
                 Some(old) => old.previous.clone(),
                 None => route.port.and_then(|port| routed.previous_ports.get(&port)).cloned(),
             },
+            excluded: routed.handover(route).filter(is_understood).map(|one| one.excluded.clone()).unwrap_or_default(),
         });
     }
     document

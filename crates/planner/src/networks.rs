@@ -34,8 +34,8 @@ use self::subnets::Demand;
 pub use self::subnets::address_pools;
 use crate::networks::standalone::StandaloneContainer;
 use crate::rejected::Rejected;
-use crate::shared_map::SharedMap;
-use crate::state::State;
+use crate::shared_map::{SharedMap, sides};
+use crate::state::{Service, State};
 
 /// The first VNI to allocate. Lower ones are left for manual configuration.
 const FIRST_VNI: u32 = 4096;
@@ -524,6 +524,29 @@ pub fn networks_of(state: &State, node: NodeId) -> impl Iterator<Item = (&String
     names.into_iter().filter_map(|name| state.networks.get_key_value(&*name))
 }
 
+/// Whether a service keeps its VIP on a network that its new version has left, because the rollout has not ended.
+fn keeps_former_network(state: &State, key: &ServiceKey, name: &str) -> bool {
+    let Some(service) = state.services.get(key).filter(|service| service.is_rolling_out()) else { return false };
+    let tasks = state.tasks_of(key).filter(|task| task.is_active()).map(|task| &task.spec);
+    let mut specs = tasks.chain(service.stable.as_ref().map(|stable| &stable.task_spec));
+    specs.any(|spec| spec.networks.contains_key(name)) && state.controllers_support(PROTOCOL_0_4)
+}
+
+/// Releases the VIPs that services have kept for rollouts that the entry has ended.
+pub(crate) fn track(before: &State, state: &mut State) {
+    let has_ended = |old: &Service, new: &Service| old.is_rolling_out() && !new.is_rolling_out();
+    let ended = before.services.diff(&state.services).map(sides).filter_map(|(old, new)| {
+        old.zip(new).filter(|((_, old), (_, new))| has_ended(old, new)).map(|((key, _), _)| key.clone())
+    });
+    for key in ended.collect::<Vec<_>>() {
+        let current = state.services.get(&key).map_or(0, |service| service.task_spec.networks.len());
+        if state.network_index().of_service.get(&key).is_some_and(|attached| attached.len() > current) {
+            settle_service(state, &key);
+            sweep(state);
+        }
+    }
+}
+
 /// Allocates a changed service's VIP on each of its networks, and releases it on all others.
 pub(crate) fn settle_service(state: &mut State, key: &ServiceKey) {
     let on: BTreeSet<String> =
@@ -535,9 +558,10 @@ pub(crate) fn settle_service(state: &mut State, key: &ServiceKey) {
         if on.contains(&name) && state.networks.get(&name).is_some_and(|network| !network.services.contains_key(key)) {
             subnets::make_room(state, &name, 1);
         }
+        let is_on = on.contains(&name) || keeps_former_network(state, key, &name);
         let Some(network) = state.networks.get_mut(&name) else { continue };
         let has = network.services.get(key).copied();
-        match (on.contains(&name), has) {
+        match (is_on, has) {
             (true, None) => {
                 if let Some(number) = network.take() {
                     network.services.insert(key.clone(), number);

@@ -4,7 +4,7 @@ use stack_model::{Reference, ServiceKey, ServiceSpec, Task};
 
 use crate::state::{Service, State};
 
-/// The new services that take the place of a removed one: those with its ports or routes, or else those with its image.
+/// The services that take the place of a removed one: those that get its ports or routes, or else the new ones with its image.
 pub(crate) fn successors<'a>(
     state: &'a State,
     key: &'a ServiceKey,
@@ -18,10 +18,11 @@ pub(crate) fn successors<'a>(
     let before = specs.find(|spec| spec.services.contains_key(&key.service));
     let Some(before) = before.filter(|spec| !spec.runs_once(&key.service)) else { return Vec::new() };
     let succeeds = |(other, new): &(&ServiceKey, &Service)| {
-        !new.removing
-            && !stack.spec.runs_once(&other.service)
-            && !before.services.contains_key(&other.service)
-            && is_alike(&old.spec, &new.spec)
+        let is_successor = match before.services.get(&other.service) {
+            None => is_alike(&old.spec, &new.spec),
+            Some(was) => takes_traffic(&old.spec, &new.spec) && !takes_traffic(&old.spec, was),
+        };
+        is_successor && !new.removing && !stack.spec.runs_once(&other.service)
     };
     let (with_traffic, others): (Vec<_>, Vec<_>) =
         state.services_of(&key.stack).filter(succeeds).partition(|(_, new)| takes_traffic(&old.spec, &new.spec));
@@ -29,7 +30,7 @@ pub(crate) fn successors<'a>(
     found.into_iter().filter(|(_, new)| is_server(new)).collect()
 }
 
-/// The new services for which a task of a removed one still runs.
+/// The services for which a task of a removed one still runs.
 pub fn stood_in_for<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a ServiceKey> {
     let old = state.services.get(&task.service).filter(|_| task.is_active());
     old.into_iter().flat_map(|old| successors(state, &task.service, old)).map(|(key, _)| key)

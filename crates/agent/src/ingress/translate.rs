@@ -3,12 +3,24 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use stack_model::ingress::{self, IngressDocument, IngressRoute, Tls};
+use stack_model::ingress::{self, IngressDocument, IngressRoute, ServedRoute, Tls};
 use stack_model::{EndpointState, Milliseconds, NodeId, ServiceKey, TaskId};
 use stack_proxy::protocol::{Backends, Endpoint, Host, Route, Routes, Timeouts};
 
 use crate::network::overlay::Serving;
 use crate::reconcile::networks::HostNetworks;
+
+/// Routes to the same port of a service share their backends, unless they exclude different tasks.
+fn upstream(document: &IngressDocument, served: &ServedRoute) -> String {
+    let ServedRoute { service, route, excluded, .. } = served;
+    let differs = |other: &ServedRoute| {
+        (&other.service, other.route.port) == (service, route.port) && other.excluded != *excluded
+    };
+    if !excluded.is_empty() && document.routes.iter().any(differs) {
+        return format!("{} for {}{}", route.upstream(service), route.host, route.path);
+    }
+    route.upstream(service)
+}
 
 pub(super) fn routes(document: &IngressDocument) -> Routes {
     let mut hosts: BTreeMap<String, Host> = BTreeMap::new();
@@ -25,7 +37,7 @@ pub(super) fn routes(document: &IngressDocument) -> Routes {
         let users = served.users.as_ref().and_then(|content| ingress::users(content).ok()).unwrap_or_default();
         host.routes.entry(route.path.clone()).or_insert_with(|| Route {
             service: served.service.to_string(),
-            upstream: served.route.upstream(&served.service),
+            upstream: upstream(document, served),
             redirect: route.redirect.clone(),
             strip_path: route.strip_path,
             sticky: route.sticky,
@@ -73,10 +85,8 @@ pub(super) fn backends(node: NodeId, document: &IngressDocument, networks: &Host
             let address = (*address, previous.map_or(port, |previous| previous.port)).into();
             Endpoint { address, task: task.to_string(), preferred: *is_local && !served.has_canaries }
         };
-        backends
-            .ready
-            .entry(served.route.upstream(&served.service))
-            .or_insert_with(|| tasks.iter().map(endpoint).collect());
+        let tasks = tasks.iter().filter(|(task, _)| !served.excluded.contains(task));
+        backends.ready.entry(upstream(document, served)).or_insert_with(|| tasks.map(endpoint).collect());
     }
     backends
 }

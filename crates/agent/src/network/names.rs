@@ -1,6 +1,6 @@
 //! Pure. Converts names on overlay networks to the engine's types.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::spec::EndpointMode;
 use stack_model::{NetworkEndpoint, NetworkGuest, NetworkService, NodeId, ServiceKey, Slot, StackName, TaskId};
@@ -15,6 +15,9 @@ const SHORT: usize = 12;
 /// The DNS names of all members of the host's networks.
 #[must_use]
 pub fn names(node: NodeId, networks: &HostNetworks) -> Vec<NetworkNames> {
+    let documents = networks.assigned.keys().filter_map(|name| networks.whole(name));
+    let served: BTreeSet<&ServiceKey> =
+        documents.flat_map(|(_, document)| Serving { node, ready: &networks.ready, document }.served()).collect();
     let one = |name: &String| {
         let (assigned, document) = networks.whole(name)?;
         let serving = Serving { node, ready: &networks.ready, document };
@@ -27,7 +30,7 @@ pub fn names(node: NodeId, networks: &HostNetworks) -> Vec<NetworkNames> {
                 .map(|(id, endpoint)| endpoint_names(*id, endpoint, &serving))
                 .chain(document.guests.values().map(standalone_names))
                 .collect(),
-            services: services(&serving),
+            services: services(&serving, &served),
         })
     };
     networks.assigned.keys().filter_map(one).collect()
@@ -51,8 +54,10 @@ fn standalone_names(member: &NetworkGuest) -> EndpointNames {
     EndpointNames { names: member.names.clone(), addresses: member.addresses.clone(), member: None }
 }
 
-/// A service without a serving task yields a name to one of its stack that has some, as in a rename.
-fn services(serving: &Serving<'_>) -> Vec<ServiceNames> {
+/// A service without a serving task yields a name to one of its stack that has some, as in a rename. It also yields to itself on
+/// another network, for clients that are on both while a release moves it. `served` has the services that serve on any network.
+fn services(serving: &Serving<'_>, served: &BTreeSet<&ServiceKey>) -> Vec<ServiceNames> {
+    let served_here = serving.served();
     let mut owners: BTreeMap<(&StackName, &str), Vec<&ServiceKey>> = BTreeMap::new();
     for (key, service) in &serving.document.services {
         service.names.iter().for_each(|name| owners.entry((&key.stack, name)).or_default().push(key));
@@ -60,7 +65,7 @@ fn services(serving: &Serving<'_>) -> Vec<ServiceNames> {
     let one = |(key, service): (&ServiceKey, &NetworkService)| {
         let yields = |name: &str| {
             let mut others = owners.get(&(&key.stack, name)).into_iter().flatten().filter(|other| **other != key);
-            others.any(|other| serving.has_tasks(other)) && !serving.has_tasks(key)
+            !served_here.contains(key) && (served.contains(key) || others.any(|other| served_here.contains(other)))
         };
         let mut names = service_names(key, service);
         names.aliases.retain(|alias| !yields(alias));

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
-use stack_model::spec::{PublishMode, PublishedPort};
+use stack_model::spec::{Protocol, PublishMode, PublishedPort};
 use stack_model::{
     AssignedNetwork, AssignedTask, EndpointState, NetworkDocument, NetworkEndpoint, NetworkHost, NetworkService,
-    NodeId, ServiceKey, TaskId,
+    NodeId, ServiceKey, StackName, TaskId,
 };
 use stack_network::encryption::PublicKey;
 use stack_network::overlay::{
@@ -66,11 +66,15 @@ pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Ov
         }
         made.networks.insert(name.clone(), network);
     }
+    // A port that a release has given up is free for other stacks, although its old tasks may still run.
+    let current = offers.iter().map(|(_, offer)| offer).filter(|offer| !offer.is_former);
+    let owners: BTreeMap<_, _> = current.map(|offer| (offer.port(), offer.stack.clone())).collect();
+    offers.retain(|(_, offer)| !offer.is_former || owners.get(&offer.port()).is_none_or(|owner| *owner == offer.stack));
     // The engine rejects all networks of the host if one port is published twice.
     offers.sort_by_key(|(_, offer)| Reverse(offer.rank()));
     let mut published = BTreeSet::new();
-    offers.retain(|(_, Offer { ingress, .. })| published.insert((ingress.protocol, ingress.port)));
-    offers.sort_by_key(|(_, Offer { ingress, .. })| (ingress.port, ingress.protocol));
+    offers.retain(|(_, offer)| published.insert(offer.port()));
+    offers.sort_by_key(|(_, offer)| offer.port());
     for (name, offer) in offers {
         if let Some(network) = made.networks.get_mut(name) {
             network.ingress.push(offer.ingress);
@@ -80,14 +84,19 @@ pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Ov
 }
 
 /// Tasks that could get the connections of a published port. There are several offers for one port while a service is renamed, and
-/// while a release changes its network or its target port.
+/// while a release changes the port's network, target or service.
 struct Offer {
     ingress: Ingress,
+    stack: StackName,
     /// Its tasks are of an earlier version.
     is_former: bool,
 }
 
 impl Offer {
+    const fn port(&self) -> (u16, Protocol) {
+        (self.ingress.port, self.ingress.protocol)
+    }
+
     /// The majority serves, and a canary does not displace a single old task.
     const fn rank(&self) -> (usize, bool) {
         (self.ingress.local.len() + self.ingress.remote.len(), self.is_former)
@@ -126,8 +135,10 @@ pub(crate) struct Serving<'a> {
 }
 
 impl<'a> Serving<'a> {
-    pub(crate) fn has_tasks(&self, service: &'a ServiceKey) -> bool {
-        self.of(service).next().is_some()
+    /// The services that have a serving task.
+    pub(crate) fn served(&self) -> BTreeSet<&'a ServiceKey> {
+        let serving = self.document.endpoints.iter().filter(|(task, endpoint)| self.serves(**task, endpoint));
+        serving.map(|(_, endpoint)| &endpoint.service).collect()
     }
 
     fn of(&self, service: &'a ServiceKey) -> impl Iterator<Item = &'a NetworkEndpoint> {
@@ -165,9 +176,8 @@ impl<'a> Serving<'a> {
             let service = self.document.services.get(key);
             for port in former.or(service.map(|service| &service.published)).into_iter().flatten() {
                 let sticky = service.is_some_and(|service| service.sticky);
-                offers.extend(
-                    self.ingress(key, port, sticky).map(|ingress| Offer { ingress, is_former: former.is_some() }),
-                );
+                let offer = |ingress| Offer { ingress, stack: key.stack.clone(), is_former: former.is_some() };
+                offers.extend(self.ingress(key, port, sticky).map(offer));
             }
         }
         offers
@@ -337,6 +347,31 @@ mod tests {
         let services = &mut networks.documents.get_mut("net").expect("it").services;
         services.values_mut().for_each(|service| service.published.extend_from_within(..));
         assert_eq!(network(&networks).ingress.len(), 1);
+    }
+
+    #[test]
+    fn old_tasks_keep_a_port_until_its_new_owner_serves_unless_that_is_another_stack() {
+        let port = |target: u16| serde_json::json!([{"target": target, "published": 9090}]);
+        for (owner, target) in [("shop/site", 80), ("blog/site", 81)] {
+            let mut networks = told(false, &[]);
+            let document = networks.documents.get_mut("net").expect("it");
+            let service = serde_json::json!({"addresses": ["10.0.0.10"], "endpoint_mode": "vip", "names": [], "published": port(81)});
+            document
+                .services
+                .insert(owner.parse().expect("a service"), serde_json::from_value(service).expect("valid"));
+            let endpoint = NetworkEndpoint {
+                service: "shop/web".parse().expect("a service"),
+                slot: stack_model::Slot::Replica(1),
+                node: NodeId::from_bits(2),
+                addresses: vec![IpAddr::from([10, 0, 0, 20])],
+                state: EndpointState::Serving,
+                names: Vec::new(),
+                published: serde_json::from_value(port(80)).expect("ports"),
+            };
+            document.endpoints.insert(TaskId::from_bits(1), endpoint);
+            let published: Vec<u16> = network(&networks).ingress.iter().map(|ingress| ingress.target).collect();
+            assert_eq!(published, [target], "{owner}");
+        }
     }
 
     #[test]

@@ -147,12 +147,21 @@ impl Changed {
                 DiffItem::Add(_, service) | DiffItem::Remove(_, service) => {
                     self.networks.extend(on(&service.task_spec))
                 }
-                DiffItem::Update { old: (_, old), new: (key, new) } if published(old) != published(new) => {
-                    // Tasks of any version get the present ports.
-                    self.networks.extend(state.tasks_of(key).flat_map(|task| task.addresses.keys().cloned()));
-                    self.networks.extend(on(&old.task_spec).into_iter().chain(on(&new.task_spec)));
+                DiffItem::Update { old: (_, old), new: (key, new) } => {
+                    let is_changed = published(old) != published(new);
+                    if is_changed {
+                        self.networks.extend(on(&old.task_spec).into_iter().chain(on(&new.task_spec)));
+                    }
+                    // The service stays on the networks of its stable version, with the names that it has there.
+                    let [was, is] = [old, new].map(|service| service.stable.as_ref().map(|stable| &stable.task_spec));
+                    if (is_changed || was != is) && state.controllers_support(PROTOCOL_0_4) {
+                        let former = was.into_iter().chain(is).flat_map(on);
+                        self.networks.extend(former.filter(|name| !new.task_spec.networks.contains_key(name)));
+                    }
+                    if is_changed && state.controllers_support(PROTOCOL_0_4) {
+                        self.networks.extend(state.tasks_of(key).flat_map(|task| task.addresses.keys().cloned()));
+                    }
                 }
-                DiffItem::Update { .. } => {}
             }
         }
     }

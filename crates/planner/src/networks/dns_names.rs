@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use stack_model::swarm::service_name;
 use stack_model::{ServiceKey, ServiceName, StackName, StackSpec, TaskSpec};
 
-use crate::state::State;
+use crate::state::{Service, State};
 
 /// The spellings of a service's own name.
 pub(crate) fn spellings(stack: &StackName, service: &ServiceName) -> [String; 3] {
@@ -13,8 +13,16 @@ pub(crate) fn spellings(stack: &StackName, service: &ServiceName) -> [String; 3]
 }
 
 /// The aliases, which include the names of its sidecars, and the host name, which may have placeholders.
-pub(crate) fn additional<'a>(spec: &'a TaskSpec, network: &str) -> Option<impl Iterator<Item = &'a String> + use<'a>> {
+fn additional<'a>(spec: &'a TaskSpec, network: &str) -> Option<impl Iterator<Item = &'a String> + use<'a>> {
     Some(spec.networks.get(network)?.aliases.iter().chain(&spec.container.hostname))
+}
+
+/// The [`additional`] names of a service. On a network that its rollout leaves, they are those of its stable version.
+pub(crate) fn of_service<'a>(
+    service: &'a Service,
+    network: &str,
+) -> Option<impl Iterator<Item = &'a String> + use<'a>> {
+    additional(&service.task_spec, network).or_else(|| additional(&service.stable.as_ref()?.task_spec, network))
 }
 
 /// The names, other than its aliases, with which a new version of a service could attract connections that are meant for another stack,
@@ -23,9 +31,8 @@ pub(crate) fn additional<'a>(spec: &'a TaskSpec, network: &str) -> Option<impl I
 pub fn contested(state: &State, spec: &StackSpec, name: &ServiceName, network: &str) -> BTreeSet<String> {
     let (mut own, mut taken) = (BTreeSet::new(), BTreeSet::new());
     for (key @ ServiceKey { stack, service }, found) in state.services.iter() {
-        let served = additional(&found.task_spec, network)
-            .into_iter()
-            .flat_map(|names| names.cloned().chain(spellings(stack, service)));
+        let served =
+            of_service(found, network).into_iter().flat_map(|names| names.cloned().chain(spellings(stack, service)));
         // Clients that are on both networks may use its full name.
         let full = (*stack != spec.name).then(|| service_name(key, &found.spec.labels));
         let names = if *stack == spec.name { &mut own } else { &mut taken };

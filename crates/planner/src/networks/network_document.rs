@@ -73,7 +73,8 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
     let service = |(key, number): (&ServiceKey, &u32)| {
         let service = state.services.get(key)?;
         // A per-task host name is not a name of the service.
-        let names = super::dns_names::additional(&service.task_spec, name)?.filter(|name| !name.contains("{{"));
+        let names =
+            super::dns_names::of_service(service, name).into_iter().flatten().filter(|name| !name.contains("{{"));
         let service = NetworkService {
             addresses: network.addresses(*number),
             endpoint_mode: service.spec.endpoint_mode,

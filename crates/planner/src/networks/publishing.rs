@@ -6,32 +6,29 @@ use std::sync::Arc;
 use stack_model::spec::PublishedPort;
 use stack_model::{ServiceKey, Task, TaskSpec};
 
-use crate::state::{Service, State};
+use crate::state::State;
 
 /// The ports that a service publishes through a network.
 pub(crate) fn published(state: &State, name: &str, key: &ServiceKey) -> Vec<PublishedPort> {
-    state.services.get(key).map(|service| leading_to(state, name, service, &service.task_spec)).unwrap_or_default()
+    let service = state.services.get(key);
+    service.map(|service| through(state, name, &service.task_spec, &service.spec.ports)).unwrap_or_default()
 }
 
-/// The ports that reach a task of another version through a network, unless they are those of its service.
+/// The ports that reach a task of another version through a network, unless they are those of its service. A task gets only the
+/// ports that its own version declares, because another one may lead to a server that is not meant to be public.
 pub(crate) fn former_ports(state: &State, name: &str, task: &Task) -> Option<Vec<PublishedPort>> {
     let service = state.services.get(&task.service).filter(|service| !Arc::ptr_eq(&service.task_spec, &task.spec))?;
-    Some(leading_to(state, name, service, &task.spec)).filter(|ports| *ports != published(state, name, &task.service))
+    let ports = if task.spec.ports == service.task_spec.ports { &service.spec.ports } else { &task.spec.ports };
+    Some(through(state, name, &task.spec, ports)).filter(|ports| *ports != published(state, name, &task.service))
 }
 
-/// The present ports of a service, with the targets that they have in one version. All use the network that has the default route,
-/// so that replies take the same path as requests. This includes `host` mode ports, which each host publishes for its own tasks.
-fn leading_to(state: &State, name: &str, service: &Service, version: &TaskSpec) -> Vec<PublishedPort> {
+/// All ports of a version use the network that has its default route, so that replies take the same path as requests. This includes
+/// `host` mode ports, which each host publishes for its own tasks.
+fn through(state: &State, name: &str, version: &TaskSpec, ports: &[PublishedPort]) -> Vec<PublishedPort> {
     let has_external_route = |name: &String| state.networks.get(name).is_some_and(|network| !network.spec.internal);
     let external = version.networks.iter().filter(|(name, _)| has_external_route(name));
     if external.min_by_key(|(_, attachment)| Reverse(attachment.gateway_priority)).is_none_or(|(by, _)| by != name) {
         return Vec::new();
     }
-    let in_version = |port: &PublishedPort| {
-        let is_same = |own: &&PublishedPort| {
-            (own.published, own.protocol, own.host_ip) == (port.published, port.protocol, port.host_ip)
-        };
-        PublishedPort { target: version.ports.iter().find(is_same).unwrap_or(port).target, ..port.clone() }
-    };
-    service.spec.ports.iter().filter(|port| port.published.is_some()).map(in_version).collect()
+    ports.iter().filter(|port| port.published.is_some()).cloned().collect()
 }

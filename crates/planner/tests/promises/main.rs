@@ -19,6 +19,7 @@ mod files;
 mod full_disks;
 mod gates;
 mod groups;
+mod handovers;
 mod healing;
 mod history;
 mod images;

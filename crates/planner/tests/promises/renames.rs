@@ -34,7 +34,7 @@ fn upstream(cluster: &Cluster) -> String {
     served.route.upstream(&served.service)
 }
 
-fn end_migration(cluster: &mut Cluster, phase: Phase) {
+pub fn end_migration(cluster: &mut Cluster, phase: Phase) {
     cluster.settle_over_time();
     let job = cluster.active("app/migrate").remove(0).id;
     cluster.report_phase(job, phase, "");
@@ -164,4 +164,12 @@ fn a_rename_ends_if_it_keeps_a_sidecar_or_turns_a_mesh_port_into_a_host_port() {
         cluster.settle_over_time();
         assert_eq!(outcomes(&cluster), [Succeeded, Succeeded]);
     }
+}
+
+#[test]
+fn a_new_name_that_waits_for_its_migration_can_be_scaled_to_0() {
+    let mut cluster = after_failed_rename(service);
+    cluster.scale("app/site", 0);
+    cluster.settle_over_time();
+    assert!(cluster.status("app/site").converged);
 }

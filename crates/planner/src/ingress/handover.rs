@@ -1,0 +1,105 @@
+//! Pure. A route that a release moves to another service of the stack. It stays with its former service until the new one can serve
+//! it, and never leads to a task of a version that did not have it.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use stack_model::ingress::{IngressRoute, PreviousPort};
+use stack_model::node::PROTOCOL_0_4;
+use stack_model::{ServiceKey, Task, TaskId};
+
+use super::{Ingress, proxied_networks};
+use crate::rollout::is_current;
+use crate::state::{Service, State};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handover {
+    /// The index in [`super::RoutedService::routes`].
+    pub route: usize,
+    /// The revision that moved the route.
+    pub since: u64,
+    /// The service that still gets the requests.
+    pub predecessor: Option<Predecessor>,
+    /// The tasks of the service that gets the requests whose versions are from the other side of the move.
+    pub excluded: BTreeSet<TaskId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Predecessor {
+    pub service: ServiceKey,
+    pub port: u16,
+    /// See [`super::RoutedService::previous_ports`].
+    pub previous: Option<PreviousPort>,
+    /// The networks that all hosts stay on to reach its tasks.
+    pub networks: BTreeSet<String>,
+}
+
+/// The unfinished handovers of a service's routes. `before` is the ingress before the entry.
+pub(super) fn all(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) -> Vec<Handover> {
+    let routes = service.spec.ingress.iter().enumerate();
+    let routes = routes.filter(|(_, route)| route.port.is_some() && state.controllers_support(PROTOCOL_0_4));
+    routes.filter_map(|route| handover(before, state, (key, service), route)).collect()
+}
+
+fn handover(
+    before: &Ingress,
+    state: &State,
+    (key, service): (&ServiceKey, &Service),
+    (index, route): (usize, &IngressRoute),
+) -> Option<Handover> {
+    let (since, predecessor) = origin(before, state, key, route)?;
+    let is_unfit = |task: &&Task| task.spec_version < since && !is_current(service, task);
+    let can_serve = !service.rollout.canary
+        && state.tasks_of(key).any(|task| task.is_active() && task.status.ready && !is_unfit(&task));
+    let kept = predecessor.and_then(|predecessor| {
+        let old = state.services.get(&predecessor.service)?;
+        let (had_route, later): (Vec<&Task>, Vec<&Task>) =
+            state.tasks_of(&predecessor.service).partition(|task| task.spec_version < since);
+        // The leader decides how long a removed service serves. See `crate::renames`.
+        let is_needed = old.removing || !(can_serve || service.stopped || service.spec.mode.slots() == Some(0));
+        let networks = proxied_networks(state, &predecessor.service, old);
+        (is_needed && had_route.iter().any(|task| task.is_active()))
+            .then_some((Predecessor { networks, ..predecessor }, later))
+    });
+    let (predecessor, excluded) = match kept {
+        Some((predecessor, later)) => (Some(predecessor), later),
+        None => (None, state.tasks_of(key).filter(is_unfit).collect()),
+    };
+    let excluded: BTreeSet<TaskId> =
+        excluded.into_iter().filter(|task| !task.status.phase.is_terminal()).map(|task| task.id).collect();
+    let may_heal = service.stable.as_ref().is_some_and(|stable| stable.version < since) && service.version >= since;
+    let is_unfinished = predecessor.is_some() || !excluded.is_empty() || may_heal;
+    is_unfinished.then_some(Handover { route: index, since, predecessor, excluded })
+}
+
+/// The revision at which a route came from another service, and that service if it may still get the requests.
+fn origin(
+    before: &Ingress,
+    state: &State,
+    key: &ServiceKey,
+    route: &IngressRoute,
+) -> Option<(u64, Option<Predecessor>)> {
+    let (owner, routed, former) = before.same_address(key, route).next()?;
+    let (since, predecessor) = match routed.handover(former) {
+        Some(Handover { since, predecessor, .. }) if owner == key || predecessor.is_some() => {
+            (*since, predecessor.clone())
+        }
+        None if owner == key => return None,
+        // That service has tasks that never had the route.
+        Some(_) => (state.revision, None),
+        None => {
+            let predecessor = |port| Predecessor {
+                service: owner.clone(),
+                port,
+                previous: routed.previous_ports.get(&port).cloned(),
+                networks: BTreeSet::new(),
+            };
+            (state.revision, former.port.map(predecessor))
+        }
+    };
+    // A route has its new options at once, and they must not expose a service that was protected.
+    let is_as_protected = (former.basic_auth.is_none() || former.basic_auth == route.basic_auth)
+        && (former.allow.is_empty() || former.allow == route.allow);
+    let has_returned = predecessor.as_ref().is_some_and(|predecessor| predecessor.service == *key);
+    (!has_returned).then(|| (since, predecessor.filter(|_| is_as_protected)))
+}

@@ -1,0 +1,117 @@
+//! Ports, routes and names lead only to tasks whose version has them, and stay with those until others can serve.
+
+use std::collections::BTreeSet;
+
+use stack_model::ingress::IngressRoute;
+use stack_model::lifecycle::{Dependency, DependencyCondition};
+use stack_model::release::RolloutAction;
+use stack_model::spec::{NetworkAttachment, NetworkSpec};
+use stack_model::{EndpointState, Phase, StackSpec};
+use stack_planner::ingress::document;
+use stack_planner::network_document;
+use stack_testkit::cluster::Cluster;
+use stack_testkit::specs::{Service, key, service, stack};
+
+use crate::releases::{control, deployed};
+use crate::renames::end_migration;
+
+/// A service that is reached at a port, and at a host name with that number.
+fn public(image: &str, port: u16) -> Service {
+    let route = IngressRoute::new(&format!("{port}.test"), 80);
+    service(image).replicas(2).publish(80, Some(port)).with(|spec| spec.ingress.push(route))
+}
+
+/// All services wait for a migration.
+fn migrated(mut spec: StackSpec) -> StackSpec {
+    let dependency = Dependency { condition: DependencyCondition::Completed, ..Dependency::default() };
+    spec.services.values_mut().for_each(|spec| _ = spec.depends_on.insert("migrate".parse().unwrap(), dependency));
+    spec.services.insert("migrate".parse().unwrap(), service("migrate").job(1, 1).spec());
+    spec
+}
+
+/// The images of the serving tasks that a port may lead to, and those that its route does.
+fn reached(cluster: &Cluster, port: u16) -> [BTreeSet<String>; 2] {
+    let network = network_document(&cluster.state, "app_default").unwrap();
+    let served =
+        document(&cluster.state).routes.into_iter().find(|one| one.route.host == format!("{port}.test")).unwrap();
+    let mut reached = [BTreeSet::new(), BTreeSet::new()];
+    for (id, endpoint) in network.endpoints.iter().filter(|(_, endpoint)| endpoint.state == EndpointState::Serving) {
+        let ports = endpoint.published.as_ref().unwrap_or(&network.services[&endpoint.service].published);
+        let image = &cluster.state.tasks[id].spec.container.image.reference;
+        reached[0].extend(ports.iter().any(|one| one.published == Some(port)).then(|| image.clone()));
+        reached[1].extend((served.service == endpoint.service && !served.excluded.contains(id)).then(|| image.clone()));
+    }
+    reached
+}
+
+fn only(image: &str) -> [BTreeSet<String>; 2] {
+    [(); 2].map(|()| [image.to_owned()].into())
+}
+
+#[test]
+fn a_port_and_a_route_that_move_reach_no_task_of_the_wrong_version() {
+    let (site, admin) = (|| public("public:1", 9000), || service("secret:1").replicas(2));
+    let changes = [
+        (
+            "swap",
+            stack("app", [("a", site()), ("b", public("secret:1", 9001))]),
+            stack("app", [("a", public("secret:2", 9001)), ("b", public("public:2", 9000))]),
+        ),
+        ("removal", stack("app", [("a", site()), ("b", admin())]), stack("app", [("b", public("public:2", 9000))])),
+        (
+            "split",
+            stack("app", [("a", site())]),
+            stack("app", [("a", service("secret:2")), ("b", public("public:2", 9000))]),
+        ),
+    ];
+    for (name, old, new) in changes {
+        let mut cluster = deployed(2, old);
+        cluster.deploy(migrated(new));
+        let mut failed = cluster.clone();
+        end_migration(&mut failed, Phase::Failed);
+        assert_eq!(reached(&failed, 9000), only("public:1"), "{name}");
+        control(&mut failed, RolloutAction::Abort).unwrap();
+        assert_eq!(reached(&failed, 9000), only("public:1"), "{name}");
+
+        cluster.settle_over_time();
+        cluster.report_phase(cluster.active("app/migrate")[0].id, Phase::Complete, "");
+        for _ in 0..60 {
+            cluster.turn();
+            cluster.follow_assignments();
+            let found = reached(&cluster, 9000);
+            assert!(found.iter().flatten().all(|image| image.starts_with("public")), "{name}: {found:?}");
+            cluster.pass(1000);
+        }
+        assert_eq!(reached(&cluster, 9000), only("public:2"), "{name}");
+        assert!(cluster.state.ingress.services.values().all(|routed| routed.handovers.is_empty()), "{name}");
+    }
+}
+
+#[test]
+fn a_route_that_loses_its_protection_does_not_lead_to_its_former_service() {
+    let admin = public("secret:1", 9000).with(|spec| spec.ingress[0].allow = vec!["192.0.2.0/24".parse().unwrap()]);
+    let mut cluster = deployed(1, stack("app", [("admin", admin)]));
+    cluster.deploy(migrated(stack("app", [("site", public("public:2", 9000))])));
+    assert_eq!(reached(&cluster, 9000)[1], BTreeSet::new());
+}
+
+#[test]
+fn a_service_keeps_its_address_and_aliases_on_a_network_until_its_rollout_has_left_it() {
+    let version = |network: &str| {
+        let attachment = NetworkAttachment { aliases: vec!["api".to_owned()], ..NetworkAttachment::default() };
+        let mut spec = stack(
+            "app",
+            [("web", service(network).with(|spec| _ = spec.networks.insert(network.to_owned(), attachment)))],
+        );
+        spec.networks.insert(network.to_owned(), NetworkSpec::default());
+        spec
+    };
+    let on_old = |cluster: &Cluster| network_document(&cluster.state, "app_old")?.services.remove(&key("app/web"));
+    let mut cluster = deployed(1, version("old"));
+    let before = on_old(&cluster).unwrap();
+    cluster.deploy(migrated(version("new")));
+    cluster.settle_over_time();
+    assert_eq!(on_old(&cluster), Some(before));
+    end_migration(&mut cluster, Phase::Complete);
+    assert_eq!(on_old(&cluster), None);
+}
