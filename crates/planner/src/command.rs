@@ -26,8 +26,9 @@ use crate::ingress::certificates::CertificateChange;
 use crate::networks::standalone::DeclarationId;
 use crate::release::ReleaseOptions;
 use crate::release::rollback::Target;
+use crate::rollout::machine::Update;
 use crate::rollout::verdict::Verdict;
-use crate::state::{Unplaced, Update};
+use crate::state::Unplaced;
 use crate::volumes::claims::Chosen;
 use crate::volumes::moves::{GroupMove, VolumeChange};
 

@@ -270,7 +270,7 @@ pub fn user(state: &State, image: &Digest) -> Option<ServiceKey> {
     let uses = |(_, service): &(&ServiceKey, &crate::state::Service)| {
         let specs = std::iter::once(&service.spec)
             .chain(&service.previous)
-            .chain(service.stable.iter().map(|stable| &stable.spec));
+            .chain(service.rollout.stable().into_iter().map(|stable| &stable.spec));
         specs.flat_map(|spec| spec.container.image_digests()).any(|digest| is_it(Some(digest)))
     };
     state.services.iter().find(uses).map(|(key, _)| key.clone()).or_else(|| {

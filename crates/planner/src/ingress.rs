@@ -222,7 +222,7 @@ pub(crate) fn check(
     // An unfinished update may still be rolled back automatically, which nothing checks.
     let others = state.services.iter().filter(|(key, service)| key.stack != *stack && !service.removing);
     let others = others.flat_map(|(key, service)| {
-        let previous = service.previous.iter().filter(|_| service.is_rolling_out());
+        let previous = service.previous.iter().filter(|_| service.rollout.is_unfinished());
         previous.chain([&service.spec]).map(move |spec| (key, &**spec))
     });
     let hosts: BTreeMap<&str, &ServiceKey> =
@@ -324,7 +324,7 @@ fn routed(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) 
         routes: routes.clone(),
         networks: if has_ports { proxied_networks(state, key, service) } else { BTreeSet::new() },
         secrets: routes.iter().flat_map(IngressRoute::secrets).filter_map(content).collect(),
-        has_canaries: service.rollout.canary,
+        has_canaries: service.rollout.has_canaries(),
         is_stopped: service.stopped || service.spec.mode.slots() == Some(0),
         previous_ports: routes
             .iter()
@@ -351,7 +351,7 @@ fn previous_port(
     let is_outdated =
         |task: &&Task| task.spec_version < until && !is_current(service, task) && !task.status.phase.is_terminal();
     let tasks: BTreeSet<TaskId> = state.tasks_of(key).filter(is_outdated).map(|task| task.id).collect();
-    let may_heal = service.stable.as_ref().is_some_and(|stable| stable.version < until);
+    let may_heal = service.rollout.stable().is_some_and(|stable| stable.version < until);
     (!tasks.is_empty() || may_heal).then_some(PreviousPort { port, until, tasks })
 }
 

@@ -526,15 +526,15 @@ pub fn networks_of(state: &State, node: NodeId) -> impl Iterator<Item = (&String
 
 /// Whether a service keeps its VIP on a network that its new version has left, because the rollout has not ended.
 fn keeps_former_network(state: &State, key: &ServiceKey, name: &str) -> bool {
-    let Some(service) = state.services.get(key).filter(|service| service.is_rolling_out()) else { return false };
+    let Some(service) = state.services.get(key).filter(|service| service.rollout.is_unfinished()) else { return false };
     let tasks = state.tasks_of(key).filter(|task| task.is_active()).map(|task| &task.spec);
-    let mut specs = tasks.chain(service.stable.as_ref().map(|stable| &stable.task_spec));
+    let mut specs = tasks.chain(service.rollout.stable().map(|stable| &stable.task_spec));
     specs.any(|spec| spec.networks.contains_key(name)) && state.controllers_support(PROTOCOL_0_4)
 }
 
 /// Releases the VIPs that services have kept for rollouts that the entry has ended.
 pub(crate) fn track(before: &State, state: &mut State) {
-    let has_ended = |old: &Service, new: &Service| old.is_rolling_out() && !new.is_rolling_out();
+    let has_ended = |old: &Service, new: &Service| old.rollout.is_unfinished() && !new.rollout.is_unfinished();
     let ended = before.services.diff(&state.services).map(sides).filter_map(|(old, new)| {
         old.zip(new).filter(|((_, old), (_, new))| has_ended(old, new)).map(|((key, _), _)| key.clone())
     });

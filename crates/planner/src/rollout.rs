@@ -6,6 +6,7 @@
 pub mod drain;
 pub(crate) mod gates;
 pub(crate) mod jobs;
+pub mod machine;
 pub mod runs;
 pub mod sidecars;
 pub mod stable;
@@ -26,9 +27,10 @@ use stack_model::{
 
 use crate::networks::ports;
 use crate::partners;
+use crate::rollout::machine::{Rollout, Update, UpdateState};
 use crate::rollout::stable::Lanes;
 use crate::schedule::{self, affinity, is_on_drained_node};
-use crate::state::{Service, State, Update, UpdateState};
+use crate::state::{Service, State};
 use crate::volumes::{self, location, reconciliation};
 
 /// The number of finished tasks kept per slot, with their logs.
@@ -158,9 +160,7 @@ impl Needs<'_> {
 
 /// The policy for the current rollout and for moving tasks. A rollback uses its own policy if it has one.
 fn policy(service: &Service) -> &UpdatePolicy {
-    let rolls_back = service.rollout.rollback
-        || service.update.as_ref().is_some_and(|update| matches!(update.state, UpdateState::RollingBack { .. }));
-    service.spec.rollback.as_ref().filter(|_| rolls_back).unwrap_or(&service.spec.update)
+    service.spec.rollback.as_ref().filter(|_| service.rollout.is_rollback()).unwrap_or(&service.spec.update)
 }
 
 /// Whether a new task starts before the slot's old task stops.
@@ -289,7 +289,7 @@ pub(crate) fn needs<'a>(
     let slots = tasks_by_slot(state, key, &desired);
 
     let failure = check_rollout(state, key, service, desired.len(), now, &mut needs);
-    let conditions = (is_gated, failure || service.has_failed_update());
+    let conditions = (is_gated, failure || service.rollout.has_failed());
     let lanes = stable.map(|stable| Lanes::new(state, (key, service, stable), &desired, conditions, now));
     let mut in_flux = 0;
     let mut candidates: Vec<Candidate<'a>> = Vec::new();
@@ -341,8 +341,9 @@ pub(crate) fn needs<'a>(
                 let is_misplaced = matches!(standing, SlotState::Misplaced(_));
                 let avoid = rejecting_nodes(service, tasks, now);
                 // A paused restart, or a paused return to the stable version, has a target that is known to work.
-                let is_safe = service.rollout.rollback || reconciliation::is_same_spec(&task.spec, &service.task_spec);
-                if is_on_drained_node(state, task) && (is_misplaced || (is_safe && is_paused(service))) {
+                let is_safe = service.rollout.is_requested_rollback()
+                    || reconciliation::is_same_spec(&task.spec, &service.task_spec);
+                if is_on_drained_node(state, task) && (is_misplaced || (is_safe && service.rollout.is_halted())) {
                     needs.evictions.push(Candidate { task, is_misplaced: true, is_stable: false, avoid });
                 } else {
                     candidates.push(Candidate { task, is_misplaced, is_stable: false, avoid });
@@ -494,7 +495,7 @@ fn stand_without_good_one<'a>(
     // Keep one task for now, preferring a reachable one, then a ready one, then the stable version, then the newest.
     let incumbent = active.iter().copied().enumerate().max_by_key(|(age, task)| {
         let reachable = !is_down(task);
-        let is_stable = service.stable.as_ref().is_some_and(|stable| stable.task_spec == task.spec);
+        let is_stable = service.rollout.stable().is_some_and(|stable| stable.task_spec == task.spec);
         (reachable, reachable && task.status.ready, !task.held, is_stable, *age)
     });
     let Some((_, incumbent)) = incumbent else { return SlotState::Empty };
@@ -579,20 +580,18 @@ fn check_rollout(
     now: Timestamp,
     needs: &mut Needs<'_>,
 ) -> bool {
-    let Some(update) = &service.update else { return false };
-    let rolling_back = match &update.state {
-        UpdateState::Rolling => service.rollout.rollback,
-        UpdateState::RollingBack { .. } => true,
-        UpdateState::Paused { .. } | UpdateState::RolledBack { .. } => return false,
+    let rollout = &service.rollout;
+    let Some(started_at) = rollout.started_at().filter(|_| rollout.is_replacing() && !rollout.is_gated()) else {
+        return false;
     };
     let policy = policy(service);
     let failed: Vec<&Task> = state
         .tasks_of(key)
-        .filter(|task| task.spec_version == service.version && task.created_at >= update.started_at)
+        .filter(|task| task.spec_version == service.version && task.created_at >= started_at)
         .filter_map(|task| {
             partners::with_sidecars(state, task).find(|task| {
                 let proved = task.ready_since.is_some_and(|since| now.since(since) >= policy.monitor)
-                    || (!service.rollout.canary && has_outlasted(task, policy.monitor));
+                    || (!service.rollout.has_canaries() && has_outlasted(task, policy.monitor));
                 matches!(task.status.phase, Phase::Failed | Phase::Rejected) || (task.status.restarts > 0 && !proved)
             })
         })
@@ -601,7 +600,7 @@ fn check_rollout(
     let allowed =
         u64::try_from(desired).unwrap_or(u64::MAX).saturating_mul(u64::from(policy.max_failure_ratio_permille));
     let happened = u64::try_from(failed.len()).unwrap_or(u64::MAX).saturating_mul(1000);
-    if happened <= allowed && !service.rollout.canary {
+    if happened <= allowed && !service.rollout.has_canaries() {
         return false;
     }
     let node = state.nodes.get(&first.node).map_or_else(|| first.node.short(), |node| node.name.clone());
@@ -614,13 +613,13 @@ fn check_rollout(
     let sidecar = if first.service == *key { String::new() } else { format!("sidecar `{}`: ", first.service.service) };
     let reason = format!("task {} on {node}: {sidecar}{message}", first.slot);
     match policy.failure_action {
-        FailureAction::Continue if !service.rollout.canary => false,
-        FailureAction::Rollback if !rolling_back && can_roll_back(state, key, service) => {
+        FailureAction::Continue if !service.rollout.has_canaries() => false,
+        FailureAction::Rollback if !rollout.is_rollback() && can_roll_back(state, key, service) => {
             needs.roll_back = Some(reason);
             true
         }
         FailureAction::Rollback | FailureAction::Pause | FailureAction::Continue => {
-            needs.update = Some(Some(Update { started_at: update.started_at, state: UpdateState::Paused { reason } }));
+            needs.update = Some(Some(Update { started_at, state: UpdateState::Paused { reason } }));
             true
         }
     }
@@ -631,11 +630,6 @@ fn has_outlasted(task: &Task, monitor: Milliseconds) -> bool {
     task.was_ready_for >= Some(monitor)
         && task.status.restarts < verdict::CRASH_LOOP_RESTARTS
         && task.status.exits.last().is_some_and(|exit| exit.time.since(exit.started_at) >= monitor)
-}
-
-/// Whether outdated tasks stay as they are.
-fn is_paused(service: &Service) -> bool {
-    service.has_failed_update() || service.rollout.paused || service.rollout.canary
 }
 
 /// Orders the outdated and misplaced tasks for replacement, if the next batch is due.
@@ -649,17 +643,18 @@ fn take_turns<'a>(
     needs: &mut Needs<'a>,
 ) {
     let policy = policy(service);
-    candidates.retain(|candidate| candidate.is_misplaced || !is_paused(service));
+    candidates.retain(|candidate| candidate.is_misplaced || !service.rollout.is_halted());
     // A version is monitored for failures before the next batch. So is a rollback from one that works, because the old version may
     // no longer suit the data.
-    let rolling = service.update.as_ref().is_some_and(|update| update.state == UpdateState::Rolling);
-    let risks_availability = service.stable.is_some() && candidates.iter().all(|candidate| candidate.task.status.ready);
-    let is_monitored = rolling && (!service.rollout.rollback || risks_availability);
+    let rolling = service.rollout.is_unproved() && !service.rollout.has_failed();
+    let risks_availability =
+        service.rollout.stable().is_some() && candidates.iter().all(|candidate| candidate.task.status.ready);
+    let is_monitored = rolling && (!service.rollout.is_requested_rollback() || risks_availability);
     let pause = if is_monitored { policy.delay.max(policy.monitor) } else { policy.delay };
     if candidates.is_empty() {
         return;
     }
-    let started = service.update.as_ref().map(|update| update.started_at);
+    let started = service.rollout.started_at();
     if let (Some(ready), Some(started)) = (last_ready, started)
         && pause.0 > 0
         && ready >= started
@@ -690,19 +685,15 @@ fn finish_rollout(
     now: Timestamp,
     needs: &mut Needs<'_>,
 ) {
-    let Some(update) = &service.update else { return };
-    if needs.update.is_some() {
-        return;
-    }
-    let ended = match &update.state {
-        UpdateState::Rolling => None,
-        UpdateState::RollingBack { reason } => {
-            Some(Update { started_at: update.started_at, state: UpdateState::RolledBack { reason: reason.clone() } })
+    let Some(started_at) = service.rollout.started_at().filter(|_| needs.update.is_none()) else { return };
+    let ended = match &service.rollout {
+        Rollout::RollingBack { reason, .. } => {
+            Some(Update { started_at, state: UpdateState::RolledBack { reason: reason.clone() } })
         }
+        Rollout::RolledBack { .. } => return,
         // Keep reporting the failure until the next deploy.
-        UpdateState::Paused { .. } if failed => return,
-        UpdateState::Paused { .. } => None,
-        UpdateState::RolledBack { .. } => return,
+        rollout if rollout.has_failed() && failed => return,
+        _ => None,
     };
     let until = last_ready.map_or(now, |ready| ready + policy(service).monitor);
     if until > now {

@@ -25,10 +25,11 @@ use crate::ingress::Ingress;
 use crate::networks::standalone::DeclarationId;
 use crate::networks::{Network, NetworkIndex};
 use crate::release::history::Version;
+use crate::rollout::machine::Rollout;
 use crate::rollout::runs::Runs;
-use crate::rollout::stable::StableVersion;
 use crate::rollout::task_moves::TaskMove;
 use crate::shared_map::SharedMap;
+use crate::stored_service::StoredService;
 use crate::stored_state::StoredState;
 use crate::volumes::Volume;
 use crate::volumes::anonymous::AnonymousIndex;
@@ -163,6 +164,7 @@ pub struct Stack {
 
 /// A service and its planner state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(from = "StoredService", into = "StoredService")]
 pub struct Service {
     /// The desired spec, with every published port allocated.
     pub spec: Arc<ServiceSpec>,
@@ -174,65 +176,26 @@ pub struct Service {
     pub previous: Option<Arc<ServiceSpec>>,
     /// The task spec of `previous`, stored because the stack may no longer have the volumes and networks that it was
     /// derived from.
-    #[serde(default)]
     pub previous_task_spec: Option<Arc<TaskSpec>>,
-    /// The rollout in progress, or the failure of the last one.
-    pub update: Option<Update>,
+    pub rollout: Rollout,
     /// The service was removed from the stack file: its tasks are stopped, then it is deleted.
     pub removing: bool,
     /// The user stopped the service: it has no tasks until it is started or deployed.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
     /// The last stop was that of a restore, which starts the service again.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stop_is_temporary: bool,
-    /// This version starts no tasks yet because its dependencies are not met. Set by a deploy and cleared by the
-    /// leader's plan, once per version.
-    #[serde(default)]
-    pub waits: bool,
     /// The user request that last changed the service.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,
     /// Slots that cannot be scheduled now, and why. Set by the leader's plan.
     pub unplaced: Option<Unplaced>,
     /// The service's last change. `None` if that change was made by an older release.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record: Option<ServiceRecord>,
-    /// The version that slots keep until the rollout reaches them. `None` if there is no such rollout.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stable: Option<StableVersion>,
-    /// How the current version is rolled out.
-    #[serde(default, skip_serializing_if = "RolloutFlags::is_default")]
-    pub rollout: RolloutFlags,
     /// The runs of a scheduled job.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub runs: Option<Runs>,
     /// The digests that were rolled back most recently. A timed pull policy does not deploy them again.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rolled_back_digests: Vec<Digest>,
     /// The unfinished moves of a rebalance, by the task that is to leave.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub moves: BTreeMap<TaskId, TaskMove>,
-}
-
-/// How the current version of a service is rolled out.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RolloutFlags {
-    /// An operator has paused the rollout.
-    pub paused: bool,
-    /// Only canaries run this version until they are promoted.
-    pub canary: bool,
-    /// The version is the target of a rollback, so it follows the rollback policy and has no canaries.
-    pub rollback: bool,
-    /// The service is a job that a rollback restored. It does not run, and its dependents do not wait for it.
-    pub skipped: bool,
-}
-
-impl RolloutFlags {
-    fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
 }
 
 impl Service {
@@ -243,16 +206,13 @@ impl Service {
             version,
             previous: None,
             previous_task_spec: None,
-            update: None,
+            rollout: Rollout::Complete,
             removing: false,
             stopped: false,
             stop_is_temporary: false,
-            waits: false,
             request: None,
             unplaced: None,
             record: None,
-            stable: None,
-            rollout: RolloutFlags::default(),
             runs: None,
             rolled_back_digests: Vec::new(),
             moves: BTreeMap::new(),
@@ -267,38 +227,14 @@ impl Service {
 
     /// The task specs of the current, the previous and the stable version.
     pub(crate) fn task_specs(&self) -> impl Iterator<Item = &Arc<TaskSpec>> {
-        let stable = self.stable.iter().map(|stable| &stable.task_spec);
+        let stable = self.rollout.stable().map(|stable| &stable.task_spec);
         std::iter::once(&self.task_spec).chain(&self.previous_task_spec).chain(stable)
     }
 
     /// Whether the service should have no tasks for now, but keeps its finished ones.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.stopped || self.rollout.skipped || self.runs.as_ref().is_some_and(|runs| runs.active().is_none())
-    }
-
-    /// Whether too many new tasks failed, so that the rollout stopped.
-    #[must_use]
-    pub fn has_failed_update(&self) -> bool {
-        self.update.as_ref().is_some_and(|update| matches!(update.state, UpdateState::Paused { .. }))
-    }
-
-    /// Whether a failed update was rolled back, or is being rolled back. The stack's spec still has the failed version.
-    #[must_use]
-    pub fn is_rolled_back(&self) -> bool {
-        self.update.as_ref().is_some_and(|update| !update.is_unproved())
-    }
-
-    /// Whether its rollout replaces no tasks for now, so that slots are filled with the stable version.
-    #[must_use]
-    pub fn is_frozen(&self) -> bool {
-        self.stable.is_some() && (self.waits || self.has_failed_update() || self.rollout.paused || self.rollout.canary)
-    }
-
-    /// Whether the current version has not reached all slots yet.
-    #[must_use]
-    pub fn is_rolling_out(&self) -> bool {
-        self.waits || self.update.as_ref().is_some_and(Update::is_unproved)
+        self.stopped || self.rollout.is_skipped() || self.runs.as_ref().is_some_and(|runs| runs.active().is_none())
     }
 }
 
@@ -315,35 +251,6 @@ pub struct ServiceRecord {
     /// The start and end time of its rollout, once that has finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<(Timestamp, Timestamp)>,
-}
-
-/// The rollout of a changed spec.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Update {
-    pub started_at: Timestamp,
-    pub state: UpdateState,
-}
-
-/// The state of a rollout.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum UpdateState {
-    /// Tasks are being replaced.
-    Rolling,
-    /// Tasks are being rolled back to the previous spec.
-    RollingBack { reason: String },
-    /// Too many tasks failed; no more are replaced until the next deploy.
-    Paused { reason: String },
-    /// The previous spec has been restored.
-    RolledBack { reason: String },
-}
-
-impl Update {
-    /// Whether the spec being rolled out is not yet known to work.
-    #[must_use]
-    pub const fn is_unproved(&self) -> bool {
-        matches!(self.state, UpdateState::Rolling | UpdateState::Paused { .. })
-    }
 }
 
 /// Slots that cannot be scheduled.

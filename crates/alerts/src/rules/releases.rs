@@ -31,15 +31,15 @@ pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String,
         let of_stack = |service: &ServiceName| ServiceKey { stack: name.clone(), service: service.clone() };
         let (key, failed) = (format!("release:{name}"), of_stack(failed));
         let service = state.services.get(&failed);
-        let is_reverted =
-            release.outcome == ReleaseOutcome::RolledBack || service.is_some_and(|service| service.is_rolled_back());
+        let is_reverted = release.outcome == ReleaseOutcome::RolledBack
+            || service.is_some_and(|service| service.rollout.is_rolled_back());
         let (summary, hint) = if is_reverted {
             if now.since(ended_at) >= DAY {
                 continue;
             }
             ("failed and was rolled back", "correct it, and deploy again".to_owned())
         } else {
-            let is_paused = service.is_some_and(|service| service.has_failed_update() && !service.stopped);
+            let is_paused = service.is_some_and(|service| service.rollout.has_failed() && !service.stopped);
             let is_broken = findings.contains_key(&service_key(&failed))
                 || service_status(state, &failed).is_some_and(|status| !status.converged);
             // Once the service has recovered, its later problems are its own.

@@ -97,7 +97,7 @@ impl Subject<'_> {
         let key = self.sibling(name);
         let works = |task: &Task| self.serves(task) && last_crash(task, self.now).is_none();
         let is_job = self.state.services.get(&key).is_some_and(|other| other.spec.mode.is_job());
-        self.service.waits || !(is_job || self.state.tasks_of(&key).any(works))
+        self.service.rollout.is_gated() || !(is_job || self.state.tasks_of(&key).any(works))
     }
 
     fn serves(&self, task: &Task) -> bool {
@@ -236,7 +236,7 @@ impl Subject<'_> {
         let finding = finding
             .critical_if(ready == 0)
             .details(self.service.unplaced.iter().map(|unplaced| unplaced.reason.clone()))
-            .details(self.service.waits.then(|| "it waits for its dependencies".to_owned()))
+            .details(self.service.rollout.is_gated().then(|| "it waits for its dependencies".to_owned()))
             .details(tasks.iter().map(describe));
         Some(finding.caused_by(hosts.into_iter().flatten().chain(group)))
     }
@@ -277,7 +277,11 @@ impl Subject<'_> {
 
     /// The old tasks keep serving, so no replica is missing.
     fn blocked_update(&self) -> Option<Finding> {
-        let unplaced = self.service.unplaced.as_ref().filter(|_| !self.service.waits && !self.service.is_sidecar())?;
+        let unplaced = self
+            .service
+            .unplaced
+            .as_ref()
+            .filter(|_| !self.service.rollout.is_gated() && !self.service.is_sidecar())?;
         self.live_tasks().find(|task| !is_current(self.service, task))?;
         let hint = format!("`stack ps {}` shows its tasks", self.key);
         let finding = self.finding(AlertKind::MissingReplicas, "cannot replace its outdated tasks", hint);

@@ -164,7 +164,7 @@ pub async fn rollback(
         ..ReleaseOptions::default()
     };
     let is_skipped = |(key, job): &(&ServiceKey, &stack_planner::Service)| {
-        job.rollout.skipped && asked.service.as_ref().is_none_or(|one| *one == key.service)
+        job.rollout.is_skipped() && asked.service.as_ref().is_none_or(|one| *one == key.service)
     };
     if let Some((job, _)) = state.services_of(&name).find(is_skipped).filter(|_| run_jobs && spec == *stack.spec) {
         let message = format!("the stack is already rolled back to revision {to}, without running {job}");

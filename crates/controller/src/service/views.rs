@@ -86,18 +86,18 @@ fn ports(ports: &[PublishedPort]) -> Vec<String> {
 
 pub(super) fn service(state: &State, key: &ServiceKey, service: &Service) -> ServiceView {
     let status = service_status(state, key);
-    let (update, update_reason) = match service.update.as_ref().map(|update| &update.state) {
+    let (update, update_reason) = match service.rollout.update().map(|update| update.state) {
         None => (None, None),
-        Some(UpdateState::Rolling) if service.rollout.paused => {
+        Some(UpdateState::Rolling) if service.rollout.is_paused() => {
             (Some("rolling"), Some("paused by an operator".to_owned()))
         }
-        Some(UpdateState::Rolling) if service.rollout.canary => {
+        Some(UpdateState::Rolling) if service.rollout.has_canaries() => {
             (Some("rolling"), Some("only canaries until promoted".to_owned()))
         }
         Some(UpdateState::Rolling) => (Some("rolling"), None),
-        Some(UpdateState::RollingBack { reason }) => (Some("rolling back"), Some(reason.clone())),
-        Some(UpdateState::Paused { reason }) => (Some("paused"), Some(reason.clone())),
-        Some(UpdateState::RolledBack { reason }) => (Some("rolled back"), Some(reason.clone())),
+        Some(UpdateState::RollingBack { reason }) => (Some("rolling back"), Some(reason)),
+        Some(UpdateState::Paused { reason }) => (Some("paused"), Some(reason)),
+        Some(UpdateState::RolledBack { reason }) => (Some("rolled back"), Some(reason)),
     };
     let image = &service.task_spec.container.image;
     ServiceView {
@@ -126,8 +126,8 @@ pub(super) fn service(state: &State, key: &ServiceKey, service: &Service) -> Ser
             },
         }),
         stopped: service.stopped,
-        frozen: service.is_frozen(),
-        skipped: service.rollout.skipped,
+        frozen: service.rollout.is_frozen(),
+        skipped: service.rollout.is_skipped(),
         pre_start_of: service.spec.pre_start_of().map(str::to_owned),
         schedule: service.spec.schedule.as_ref().map(|schedule| schedule.cron.clone()),
     }

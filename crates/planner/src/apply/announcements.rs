@@ -153,7 +153,7 @@ impl Changed {
                         self.networks.extend(on(&old.task_spec).into_iter().chain(on(&new.task_spec)));
                     }
                     // The service stays on the networks of its stable version, with the names that it has there.
-                    let [was, is] = [old, new].map(|service| service.stable.as_ref().map(|stable| &stable.task_spec));
+                    let [was, is] = [old, new].map(|service| service.rollout.stable().map(|stable| &stable.task_spec));
                     if (is_changed || was != is) && state.controllers_support(PROTOCOL_0_4) {
                         let former = was.into_iter().chain(is).flat_map(on);
                         self.networks.extend(former.filter(|name| !new.task_spec.networks.contains_key(name)));
@@ -197,8 +197,8 @@ impl Changed {
             let (key, services) = match difference {
                 DiffItem::Add(key, service) | DiffItem::Remove(key, service) => (key, [service, service]),
                 DiffItem::Update { old: (_, old), new: (key, new) }
-                    if (old.removing, &old.task_spec.volumes, old.stable.is_some())
-                        != (new.removing, &new.task_spec.volumes, new.stable.is_some()) =>
+                    if (old.removing, &old.task_spec.volumes, old.rollout.stable().is_some())
+                        != (new.removing, &new.task_spec.volumes, new.rollout.stable().is_some()) =>
                 {
                     (key, [old, new])
                 }

@@ -15,10 +15,11 @@ use crate::rejected::Rejected;
 use crate::release::history::is_same_service;
 use crate::release::rollback::Target;
 use crate::release::{ReleaseOptions, replay};
+use crate::rollout::machine::Rollout;
 use crate::rollout::status::status_of;
 use crate::rollout::verdict::{self, Verdict};
 use crate::rollout::{is_current, stable};
-use crate::state::{Service, Stack, State, Update, UpdateState};
+use crate::state::{Service, Stack, State};
 
 fn find<'a>(state: &'a State, name: &StackName) -> Result<&'a Stack, Rejected> {
     state.stacks.get(name).filter(|stack| !stack.removing).ok_or_else(|| Rejected::UnknownStack { stack: name.clone() })
@@ -83,11 +84,13 @@ fn check_skipped_jobs(state: &State, deploy: &Deploy) -> Result<(), Rejected> {
 pub(super) fn prepare_service(state: &mut State, key: &ServiceKey, stack: &StackSpec, options: &ReleaseOptions) {
     let Some(service) = state.services.get(key).filter(|service| !service.removing) else { return };
     let (is_new, is_rollback) = (service.version == state.revision, options.kind == ReleaseKind::Rollback);
-    let has_failed =
-        || service.waits || verdict::failed_tasks(state, key, service, &status_of(state, key, service)).is_some();
+    let has_failed = || {
+        service.rollout.is_gated()
+            || verdict::failed_tasks(state, key, service, &status_of(state, key, service)).is_some()
+    };
     // An old migration may reject the newer schema, or undo it.
     let is_skipped = is_rollback && !options.run_jobs && stack.runs_once(&key.service) && (is_new || has_failed());
-    let is_resumed = options.resume && (service.has_failed_update() || options.kind == ReleaseKind::Retry);
+    let is_resumed = options.resume && (service.rollout.has_failed() || options.kind == ReleaseKind::Retry);
     let is_failed = |task: &&Task| {
         let is_crashing = is_resumed && task.is_active() && !task.status.ready && task.status.restarts > 0;
         is_current(service, task) && (is_crashing || matches!(task.status.phase, Phase::Failed | Phase::Rejected))
@@ -99,18 +102,11 @@ pub(super) fn prepare_service(state: &mut State, key: &ServiceKey, stack: &Stack
         state.tasks.get_mut(&id).into_iter().for_each(|task| task.desired = DesiredState::Stopped);
     }
     let Some(service) = state.services.get_mut(key) else { return };
-    service.rollout.paused = false;
-    service.rollout.rollback |= is_rollback && is_new;
-    if let Some(update) =
-        service.update.as_mut().filter(|update| matches!(update.state, UpdateState::RollingBack { .. }))
-    {
-        // The target of the automatic rollback is now the desired version.
-        (update.state, service.rollout.rollback) = (UpdateState::Rolling, true);
-    }
+    service.rollout.release(is_rollback && is_new);
     if is_skipped {
-        (service.rollout.skipped, service.waits, service.update) = (true, false, None);
-    } else if is_resumed && service.has_failed_update() {
-        service.update = Some(Update { started_at: state.time, state: UpdateState::Rolling });
+        service.rollout = Rollout::Skipped;
+    } else if is_resumed && service.rollout.has_failed() {
+        service.rollout.restart(Some(state.time));
     }
 }
 
@@ -218,12 +214,12 @@ pub(super) fn control_rollout(
     };
     let (keys, change): (_, fn(&mut Service)) = match action {
         RolloutAction::Pause => {
-            (select(&|_, service| service.is_rolling_out()), |service| service.rollout.paused = true)
+            (select(&|_, service| service.rollout.is_unfinished()), |service| service.rollout.set_paused(true))
         }
         RolloutAction::Resume => {
-            let paused = select(&|_, service| service.rollout.paused);
+            let paused = select(&|_, service| service.rollout.is_paused());
             let is_unproven = |name: &ServiceName| latest.is_some_and(|(_, release)| release.unproven.contains(name));
-            let failed = select(&|key, service| service.has_failed_update() || is_unproven(&key.service));
+            let failed = select(&|key, service| service.rollout.has_failed() || is_unproven(&key.service));
             if stack.release_in_progress().is_none() && !failed.is_empty() {
                 let services = Some(failed.into_iter().chain(paused).map(|key| key.service).collect());
                 let options = ReleaseOptions { kind: ReleaseKind::Retry, resume: true, ..ReleaseOptions::default() };
@@ -234,16 +230,16 @@ pub(super) fn control_rollout(
                     entry,
                 );
             }
-            (paused, |service| service.rollout.paused = false)
+            (paused, |service| service.rollout.set_paused(false))
         }
         RolloutAction::Promote => {
-            let has_canaries = |service: &Service| service.rollout.canary && !service.waits;
+            let has_canaries = |service: &Service| service.rollout.has_canaries() && !service.rollout.is_gated();
             let unready =
                 select(&|key, service| has_canaries(service) && !stable::awaits_promotion(state, key, service));
             if let Some(key) = unready.first() {
                 return reject(format!("the canaries of {} are not ready", key.service));
             }
-            (select(&|_, service| has_canaries(service)), |service| service.rollout.canary = false)
+            (select(&|_, service| has_canaries(service)), |service| service.rollout.set_canaries(false))
         }
         RolloutAction::Abort => {
             let is_unfinished = |release: &crate::release::Release| release.outcome != ReleaseOutcome::Succeeded;
@@ -304,7 +300,7 @@ pub(super) fn update_file(
             if service.removing || !is_outdated(service) {
                 continue;
             }
-            if service.is_rolled_back() {
+            if service.rollout.is_rolled_back() {
                 let reason = format!(
                     "that would deploy the failed version of `{key}` again; deploy or roll back its stack first"
                 );

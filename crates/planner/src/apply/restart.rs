@@ -9,7 +9,7 @@ use crate::apply::{Applied, changed, restart_dependents, unchanged};
 use crate::partners;
 use crate::rejected::Rejected;
 use crate::rollout::{sidecars, verdict};
-use crate::state::{Service, State, Update, UpdateState};
+use crate::state::{Service, State};
 use crate::volumes::reconciliation::check_replaceable;
 
 /// Restarts services, skipping those that have had a new version since the revision `before`.
@@ -48,12 +48,14 @@ pub(crate) fn restart(
 
 /// Rejects a restart that would wait for an operator: it restarts into the new version, which may not start yet.
 fn check_not_frozen(state: &State, key: &ServiceKey, restarted: &BTreeSet<ServiceKey>) -> Result<(), Rejected> {
-    let Some(service) = state.services.get(key).filter(|service| service.stable.is_some()) else { return Ok(()) };
+    let Some(service) = state.services.get(key).filter(|service| service.rollout.stable().is_some()) else {
+        return Ok(());
+    };
     let stack = &key.stack;
     let rerun = restarted.iter().filter(|other| other.stack == *stack).map(|other| other.service.clone()).collect();
     let (problem, remedy) = match verdict::failed_dependency(state, key, service, &rerun) {
         Some(problem) => (problem, "resume"),
-        None if service.rollout.canary => ("its canaries are not promoted".to_owned(), "promote"),
+        None if service.rollout.has_canaries() => ("its canaries are not promoted".to_owned(), "promote"),
         None => return Ok(()),
     };
     Err(Rejected::NotPossible {
@@ -107,10 +109,9 @@ pub(crate) fn begin_round(state: &mut State, key: &ServiceKey, request: Option<&
     if let Some(service) = state.services.get_mut(key) {
         Arc::make_mut(&mut service.task_spec).round = revision;
         service.version = revision;
-        service.update = runs.then_some(Update { started_at: now, state: UpdateState::Rolling });
+        service.rollout.restart(runs.then_some(now));
         service.request = request.cloned();
         service.stopped = false;
-        service.rollout.skipped = false;
         forget_previous(service);
     }
 }

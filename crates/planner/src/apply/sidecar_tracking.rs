@@ -10,6 +10,7 @@ use crate::apply::secrets;
 use crate::apply::tasks::{lose, stop_task};
 use crate::partners::{partner_name, sibling};
 use crate::rollout::is_current;
+use crate::rollout::machine::Rollout;
 use crate::shared_map::sides;
 use crate::state::{Service, State, Unplaced};
 use crate::{networks, schedule};
@@ -78,25 +79,31 @@ fn drop_former_sidecars(state: &mut State, key: &ServiceKey) {
         return;
     }
     let Some(service) = state.services.get_mut(key) else { return };
+    let mut stable = service.rollout.stable().cloned();
     if !service.is_sidecar() {
-        service.stable.take_if(|stable| was_sidecar(&stable.task_spec));
+        stable.take_if(|stable| was_sidecar(&stable.task_spec));
         if service.previous_task_spec.take_if(|spec| was_sidecar(spec)).is_some() {
             service.previous = None;
         }
     }
-    let stable = service.stable.iter_mut().map(|stable| &mut stable.task_spec);
-    for spec in stable.chain(&mut service.previous_task_spec).chain([&mut service.task_spec]) {
+    for spec in stable
+        .iter_mut()
+        .map(|stable| &mut stable.task_spec)
+        .chain(&mut service.previous_task_spec)
+        .chain([&mut service.task_spec])
+    {
         if former.iter().any(|name| spec.sidecars.contains_key(name)) {
             Arc::make_mut(spec).sidecars.retain(|name, _| !former.contains(name));
         }
     }
+    service.rollout.set_stable(stable);
 }
 
 /// Gives a sidecar's service the version and the rollout of its partner.
 fn follow_service(state: &mut State, key: &ServiceKey) {
     let Some(service) = state.services.get(key).filter(|service| !service.removing) else { return };
     let Some(name) = partner_name(&service.spec.container) else { return };
-    let mut next = Service { stable: None, ..service.clone() };
+    let mut next = service.clone();
     let partner = state.services.get(&sibling(key, name)).filter(|partner| !partner.removing);
     match partner.and_then(|partner| Some((partner, partner.task_spec.sidecars.get(&key.service)?))) {
         Some((partner, spec)) => {
@@ -113,16 +120,15 @@ fn follow_service(state: &mut State, key: &ServiceKey) {
                 next.spec = Arc::new(desired);
             }
             next.task_spec = Arc::clone(spec);
-            (next.version, next.waits, next.stopped) = (partner.version, partner.waits, partner.stopped);
-            (next.update, next.unplaced) = (partner.update.clone(), partner.unplaced.clone());
-            next.rollout.paused = partner.rollout.paused;
+            (next.version, next.stopped, next.unplaced) = (partner.version, partner.stopped, partner.unplaced.clone());
+            next.rollout.follow(&partner.rollout);
             crate::rollout::stable::note_rolled_back_digest(service, &mut next);
         }
         None => {
             let problem = if partner.is_some() { "was rolled back to a version without it" } else { "is not deployed" };
             let count = service.spec.mode.slots().unwrap_or(1);
             next.unplaced = Some(Unplaced { count, reason: format!("its partner `{name}` {problem}") });
-            (next.update, next.waits) = (None, false);
+            next.rollout.follow(&Rollout::Complete);
         }
     }
     if next != *service {

@@ -14,9 +14,10 @@ use crate::networks::{self, ports};
 use crate::rejected::Rejected;
 use crate::release::history::{self, NewVersion};
 use crate::release::{self, ReleaseOptions};
+use crate::rollout::machine::Rollout;
 use crate::rollout::verdict::Verdict;
 use crate::rollout::{can_roll_back, sidecars};
-use crate::state::{RolloutFlags, Service, Stack, State, Update, UpdateState};
+use crate::state::{Service, Stack, State};
 use crate::volumes::reconciliation;
 
 /// A new specification for a stack.
@@ -116,7 +117,7 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
         let is_same = |existing: &Service| {
             // An external file may have been updated or rolled back without this service.
             let has_same_files = !has_releases || existing.task_spec.files == task_spec.files;
-            let is_resumed = options.resume && existing.has_failed_update();
+            let is_resumed = options.resume && existing.rollout.has_failed();
             let has_same_spec = *existing.spec == *service && existing.task_spec.sidecars == task_spec.sidecars;
             !existing.removing && !existing.stopped && has_same_spec && has_same_files && !is_resumed
         };
@@ -235,16 +236,15 @@ pub(crate) fn restart_dependents(state: &mut State, keys: &[ServiceKey], request
         if let Some(service) = state.services.get_mut(key) {
             Arc::make_mut(&mut service.task_spec).round = revision;
             service.version = revision;
-            service.update = runs.then_some(Update { started_at: now, state: UpdateState::Rolling });
+            service.rollout.restart(runs.then_some(now));
             service.request = request.cloned();
-            service.rollout.skipped = false;
         }
     }
     for key in keys {
         if let Some(service) = state.services.get_mut(key)
             && service.version == revision
         {
-            service.waits = !service.spec.depends_on.is_empty();
+            service.rollout.set_gated(!service.spec.depends_on.is_empty());
         }
     }
 }
@@ -267,10 +267,10 @@ fn put_service(
                 service.removing = false;
                 service.previous = None;
                 service.previous_task_spec = None;
-                service.update = None;
+                service.rollout.set_update(None);
             }
             // A return to the stable version keeps the tasks that still run it.
-            let stable = service.stable.as_ref().map(|stable| &stable.task_spec);
+            let stable = service.rollout.stable().map(|stable| &stable.task_spec);
             let is_restored = |stable: &&Arc<TaskSpec>| {
                 reconciliation::is_same_spec(stable, &task_spec)
                     && !reconciliation::is_same_spec(&service.task_spec, &task_spec)
@@ -278,25 +278,20 @@ fn put_service(
             task_spec.round =
                 if force { revision } else { stable.filter(is_restored).unwrap_or(&service.task_spec).round };
             // This also covers a rollout that has just stopped the only task.
-            let runs = runs || service.update.as_ref().is_some_and(Update::is_unproved);
+            let runs = runs || service.rollout.is_unproved();
             if *service.task_spec != task_spec {
                 if !is_placeholder {
                     remember_previous(service, &task_spec);
                 }
                 service.task_spec = Arc::new(task_spec);
                 service.version = revision;
-                service.rollout = RolloutFlags { canary: service.rollout.canary, ..RolloutFlags::default() };
-                service.update = runs.then_some(Update { started_at: now, state: UpdateState::Rolling });
-            } else if service
-                .update
-                .as_ref()
-                .is_some_and(|update| matches!(update.state, UpdateState::RolledBack { .. }))
-            {
+                service.rollout.begin(runs.then_some(now));
+            } else if matches!(service.rollout, Rollout::RolledBack { .. }) {
                 // The rolled-back spec is now the desired one.
-                service.update = None;
-            } else if *service.spec != spec && service.has_failed_update() && !only_scales {
+                service.rollout = Rollout::Complete;
+            } else if *service.spec != spec && service.rollout.has_failed() && !only_scales {
                 // Any deploy resumes a paused rollout, even one that only changes the update policy.
-                service.update = Some(Update { started_at: now, state: UpdateState::Rolling });
+                service.rollout.restart(Some(now));
             }
             if *service.spec != spec || service.version == revision || service.stopped {
                 service.request = request.cloned();
@@ -317,8 +312,7 @@ fn put_service(
 /// Records the rollback target: the last spec whose rollout was not interrupted. A spec that is not yet known to work
 /// is never a target.
 fn remember_previous(service: &mut Service, desired: &TaskSpec) {
-    let is_unproved = service.update.as_ref().is_some_and(Update::is_unproved);
-    if !is_unproved || service.previous.is_none() {
+    if !service.rollout.is_unproved() || service.previous.is_none() {
         service.previous = Some(Arc::clone(&service.spec));
         service.previous_task_spec = Some(Arc::clone(&service.task_spec));
     } else if service.previous_task_spec.as_deref() == Some(desired) {
@@ -469,7 +463,6 @@ pub(super) fn roll_back(state: &mut State, key: &ServiceKey, version: u64, reaso
     };
     // Keep the current replica count.
     let spec = ServiceSpec { mode: service.spec.mode, ..(*previous).clone() };
-    let update = Update { started_at: state.time, state: UpdateState::RollingBack { reason } };
     let revision = state.revision;
     if let Some(service) = state.services.get_mut(key) {
         service.spec = Arc::new(spec);
@@ -477,10 +470,8 @@ pub(super) fn roll_back(state: &mut State, key: &ServiceKey, version: u64, reaso
         service.version = revision;
         service.previous = None;
         service.previous_task_spec = None;
-        service.update = Some(update);
-        // The previous spec's dependencies were already met.
-        service.waits = false;
-        service.rollout = RolloutFlags::default();
+        // No gate closes, because the previous spec's dependencies were already met.
+        service.rollout = Rollout::RollingBack { started_at: state.time, reason };
     }
     networks::settle_service(state, key);
     true

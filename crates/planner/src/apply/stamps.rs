@@ -6,7 +6,7 @@ use imbl::ordmap::DiffItem;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_model::{Node, ServiceKey, Stamp, Timestamp};
 
-use crate::state::{Service, ServiceRecord, State, UpdateState};
+use crate::state::{Service, ServiceRecord, State};
 
 /// The stamp for the current entry. It is unknown while a controller runs an older release, because that controller
 /// would not record the same stamp.
@@ -80,9 +80,11 @@ fn next(old: &Service, new: &Service, stamp: Stamp, oldest: Timestamp) -> Option
         return Some(ServiceRecord { created_at, stamp, former: previous, rollout: None });
     }
     let mut record = new.record.clone()?;
-    let has_ended = new.update.as_ref().is_none_or(|update| matches!(update.state, UpdateState::RolledBack { .. }));
-    if let Some(update) = old.update.as_ref().filter(|_| has_ended && old.update != new.update) {
-        record.rollout = Some((update.started_at, stamp.time));
+    let has_ended = !new.rollout.is_replacing() && !new.rollout.has_failed();
+    if let Some(started_at) =
+        old.rollout.started_at().filter(|_| has_ended && old.rollout.update() != new.rollout.update())
+    {
+        record.rollout = Some((started_at, stamp.time));
     }
     Some(record)
 }

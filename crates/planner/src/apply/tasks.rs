@@ -177,14 +177,14 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
         }
         Change::SetUpdate { service, version, update } => match state.services.get_mut(&service) {
             Some(service) if service.version == version => {
-                service.update = update;
+                service.rollout.set_update(update);
                 true
             }
             _ => false,
         },
         Change::OpenGate { service, version } => match state.services.get_mut(&service) {
-            Some(service) if service.version == version && service.waits => {
-                service.waits = false;
+            Some(service) if service.version == version && service.rollout.is_gated() => {
+                service.rollout.set_gated(false);
                 true
             }
             _ => false,
@@ -314,9 +314,13 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
     let services = state.services.clone();
     let Some(current) = services.get(&start.service).filter(|service| !service.is_sidecar()) else { return false };
     let stable =
-        current.stable.as_ref().filter(|stable| stable.version == start.version).and_then(|_| current.as_stable());
+        current.rollout.stable().filter(|stable| stable.version == start.version).and_then(|_| current.as_stable());
     let service = stable.as_ref().unwrap_or(current);
-    if current.removing || service.waits || service.version != start.version || state.tasks.contains_key(&start.id) {
+    if current.removing
+        || service.rollout.is_gated()
+        || service.version != start.version
+        || state.tasks.contains_key(&start.id)
+    {
         return false;
     }
     // A stale plan must not start a job that was skipped or whose run has ended.
@@ -342,12 +346,12 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
         .filter(|task| Some(task.id) != instead_of)
         .filter(|task| schedule::occupies_slot(state, task))
         // A canary and the slot's old task do not exclude each other.
-        .filter(|task| !current.rollout.canary || current.is_canary(task) == stable.is_none())
+        .filter(|task| !current.rollout.has_canaries() || current.is_canary(task) == stable.is_none())
         .collect();
     let is_leaving = |task: &&Task| schedule::is_on_drained_node(state, task) || current.moves.contains_key(&task.id);
     let is_surge = start.surge && in_slot.iter().any(is_leaving);
     let overlaps = is_surge || rollout::allows_two(service) || rollout::allows_two(current);
-    let allowed = usize::from(start.held || (overlaps && (stable.is_some() || !current.rollout.canary)));
+    let allowed = usize::from(start.held || (overlaps && (stable.is_some() || !current.rollout.has_canaries())));
     if in_slot.len() > allowed {
         return false;
     }

@@ -49,7 +49,7 @@ fn handover(
 ) -> Option<Handover> {
     let (since, predecessor) = origin(before, state, key, route)?;
     let is_unfit = |task: &&Task| task.spec_version < since && !is_current(service, task);
-    let can_serve = !service.rollout.canary
+    let can_serve = !service.rollout.has_canaries()
         && state.tasks_of(key).any(|task| task.is_active() && task.status.ready && !is_unfit(&task));
     let kept = predecessor.and_then(|predecessor| {
         let old = state.services.get(&predecessor.service)?;
@@ -67,7 +67,7 @@ fn handover(
     };
     let excluded: BTreeSet<TaskId> =
         excluded.into_iter().filter(|task| !task.status.phase.is_terminal()).map(|task| task.id).collect();
-    let may_heal = service.stable.as_ref().is_some_and(|stable| stable.version < since) && service.version >= since;
+    let may_heal = service.rollout.stable().is_some_and(|stable| stable.version < since) && service.version >= since;
     let is_unfinished = predecessor.is_some() || !excluded.is_empty() || may_heal;
     is_unfinished.then_some(Handover { route: index, since, predecessor, excluded })
 }

@@ -22,7 +22,7 @@ pub(crate) fn of_service<'a>(
     service: &'a Service,
     network: &str,
 ) -> Option<impl Iterator<Item = &'a String> + use<'a>> {
-    additional(&service.task_spec, network).or_else(|| additional(&service.stable.as_ref()?.task_spec, network))
+    additional(&service.task_spec, network).or_else(|| additional(&service.rollout.stable()?.task_spec, network))
 }
 
 /// The names, other than its aliases, with which a new version of a service could attract connections that are meant for another stack,

@@ -67,7 +67,7 @@ impl Planner {
 
     fn classify(&mut self, state: &State, stack: &StackName) {
         let services = || state.services_of(stack).map(|(_, service)| service);
-        let stable = services().filter_map(|service| service.stable.as_ref()).map(|stable| &stable.task_spec);
+        let stable = services().filter_map(|service| service.rollout.stable()).map(|stable| &stable.task_spec);
         let mut specs = services().map(|service| &service.task_spec).chain(stable);
         let found = [
             services().any(|service| service.spec.mode.slots().is_none()),

@@ -16,7 +16,7 @@ use crate::rollout::task_moves::{TaskMove, successor};
 use crate::rollout::{desired_slots, is_current};
 use crate::schedule::balance::{Movable, balance};
 use crate::schedule::{self, affinity, is_on_drained_node};
-use crate::state::{Service, State, UpdateState};
+use crate::state::{Service, State};
 use crate::volumes;
 
 /// The maximum number of moves of one request, which keeps its log entry small.
@@ -62,8 +62,6 @@ fn is_replicated(service: &Service) -> bool {
 fn obstacle(state: &State, key: &ServiceKey, service: &Service) -> Option<&'static str> {
     let mut networks = service.task_spec.networks.keys().filter_map(|name| state.networks.get(name));
     let has_anonymous_volumes = |task: &Task| task.is_active() && volumes::has_anonymous(state, task);
-    let is_updating =
-        service.update.as_ref().is_some_and(|update| !matches!(update.state, UpdateState::RolledBack { .. }));
     if service.task_spec.with_sidecars().any(|spec| volumes::has_local_data(state, spec))
         || state.tasks_of(key).any(has_anonymous_volumes)
     {
@@ -75,7 +73,7 @@ fn obstacle(state: &State, key: &ServiceKey, service: &Service) -> Option<&'stat
     } else if !service.spec.placement.affinity.is_empty() || affinity::followers(state, key).next().is_some() {
         Some("an affinity ties it to another service")
     } else {
-        (is_updating || service.waits).then_some("its rollout has not finished")
+        (service.rollout.is_replacing() || service.rollout.is_unfinished()).then_some("its rollout has not finished")
     }
 }
 

@@ -40,7 +40,7 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
     /// Returns whether the service is settled: nothing is left whose outcome depends on the rest of the cluster.
     pub(crate) fn build(mut self, ids: &mut Ids<'_>, scheduler: &mut Scheduler) -> bool {
         let Self { state, key, service, now, .. } = self;
-        let has_gate = service.waits && !service.removing && !service.stopped;
+        let has_gate = service.rollout.is_gated() && !service.removing && !service.stopped;
         let gate = has_gate.then(|| gates::unmet(state, key, service)).flatten();
         let mut needs = rollout::needs(state, key, service, self.stable, gate.is_some(), now);
         let held = volume_steps::hold(state, service, &mut needs, key);

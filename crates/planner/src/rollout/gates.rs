@@ -9,7 +9,7 @@ use crate::state::{Service, State};
 
 /// Why the service cannot start tasks yet, or `None` if its dependencies are met.
 pub(crate) fn unmet(state: &State, key: &ServiceKey, service: &Service) -> Option<String> {
-    if service.rollout.paused {
+    if service.rollout.is_paused() {
         return Some("the rollout is paused".to_owned());
     }
     service.spec.depends_on.iter().find_map(|(name, dependency)| unmet_dependency(state, key, name, *dependency))
@@ -30,10 +30,10 @@ fn unmet_dependency(state: &State, key: &ServiceKey, name: &ServiceName, depende
         tasks.any(|task| has_reached(state, task, dependency.condition))
     };
     let missing = slots.filter(|slot| !reached(*slot)).collect::<Vec<_>>();
-    if missing.is_empty() && !service.waits && !service.rollout.canary {
+    if missing.is_empty() && !service.rollout.is_gated() && !service.rollout.has_canaries() {
         return None;
     }
-    let failed = service.has_failed_update() || missing.iter().any(|slot| has_failed(state, &other, service, *slot));
+    let failed = service.rollout.has_failed() || missing.iter().any(|slot| has_failed(state, &other, service, *slot));
     if failed && dependency.optional {
         return None;
     }

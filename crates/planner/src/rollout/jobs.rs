@@ -37,7 +37,7 @@ pub(crate) fn has_room(state: &State, key: &ServiceKey, service: &Service, slot:
 
 pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, now: Timestamp) -> Needs<'a> {
     let mut needs = Needs::default();
-    if service.update.is_some() {
+    if service.rollout.started_at().is_some() {
         // A new version replaces all running tasks at once.
         needs.update = Some(None);
     }

@@ -128,7 +128,7 @@ pub(crate) fn start(state: &mut State, service: &Service, task: &Task, copies: &
 pub(crate) fn is_needed(state: &State, key: &ServiceKey, service: &Service) -> bool {
     partner(state, key, &service.spec.container).is_some_and(|(_, partner)| {
         !partner.removing
-            && (partner.is_rolling_out() || partner.task_spec.sidecars.contains_key(&key.service))
+            && (partner.rollout.is_unfinished() || partner.task_spec.sidecars.contains_key(&key.service))
             && partner.task_specs().any(|spec| spec.sidecars.contains_key(&key.service))
     })
 }

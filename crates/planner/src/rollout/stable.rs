@@ -17,7 +17,7 @@ use stack_model::{Phase, ServiceKey, ServiceSpec, Slot, Task, TaskSpec, Timestam
 
 use crate::rollout::{self, Candidate, Needs, SlotState, desired_slots, is_current, runs};
 use crate::schedule::{self, is_on_drained_node};
-use crate::state::{RolloutFlags, Service, State};
+use crate::state::{Service, State};
 use crate::volumes;
 use crate::volumes::reconciliation::is_same_spec;
 
@@ -35,7 +35,7 @@ pub struct StableVersion {
 impl Service {
     /// The service as it would be with its stable version and its current replica count.
     pub(crate) fn as_stable(&self) -> Option<Self> {
-        let stable = self.stable.as_ref()?;
+        let stable = self.rollout.stable()?;
         let spec = ServiceSpec { mode: self.spec.mode, ..ServiceSpec::clone(&stable.spec) };
         Some(Self { request: self.request.clone(), ..Self::new(spec, Arc::clone(&stable.task_spec), stable.version) })
     }
@@ -43,7 +43,7 @@ impl Service {
     /// Whether a task is a canary that has not been promoted.
     #[must_use]
     pub fn is_canary(&self, task: &Task) -> bool {
-        self.rollout.canary && is_current(self, task)
+        self.rollout.has_canaries() && is_current(self, task)
     }
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn track(before: &State, state: &mut State) {
         };
         // The old name of a renamed service may return while it still serves.
         let has_served_on = |old: &Service| {
-            !old.is_rolling_out()
+            !old.rollout.is_unfinished()
                 && before.controllers_support(PROTOCOL_0_4)
                 && before.tasks_of(key).any(Task::is_active)
         };
@@ -70,36 +70,36 @@ pub(crate) fn track(before: &State, state: &mut State) {
         if let Some(old) = old.filter(|old| old.version != service.version && (!old.removing || has_served_on(old))) {
             begin_version(old, service);
         }
-        if !service.is_rolling_out() {
-            service.rollout = RolloutFlags { skipped: service.rollout.skipped, ..RolloutFlags::default() };
-        }
+        service.rollout.end_entry();
         // A restart, or a return to the stable version, needs no fallback unless a gate blocks it.
-        let is_risky = |stable: &StableVersion| !is_same_spec(&stable.task_spec, &service.task_spec);
-        let is_needed = service.is_rolling_out() && !service.removing && !service.spec.mode.is_job();
-        service.rollout.canary &= is_needed
-            && !service.rollout.rollback
-            && service.spec.canary.is_some()
-            && service.stable.as_ref().is_some_and(is_risky);
-        if !is_needed || !(service.waits || service.stable.as_ref().is_some_and(is_risky)) {
-            service.stable = None;
+        let is_risky =
+            service.rollout.stable().is_some_and(|stable| !is_same_spec(&stable.task_spec, &service.task_spec));
+        let is_needed = !service.removing && !service.spec.mode.is_job();
+        if !(is_needed && is_risky && service.spec.canary.is_some()) {
+            service.rollout.set_canaries(false);
+        }
+        if !(is_needed && (is_risky || service.rollout.is_gated())) {
+            service.rollout.set_stable(None);
         }
     }
 }
 
 fn begin_version(old: &Service, service: &mut Service) {
     // A rollout without a stable version is a restart, or a return to that version.
-    let is_old_proven = old.stable.is_none() && !old.waits && !old.has_failed_update();
+    let is_old_proven = old.rollout.stable().is_none() && !old.rollout.is_gated() && !old.rollout.has_failed();
     // Without an update, no old task was running.
-    if is_old_proven && service.update.is_some() && !old.spec.mode.is_job() {
+    if is_old_proven && service.rollout.is_unproved() && !old.spec.mode.is_job() {
         let (spec, task_spec) = (Arc::clone(&old.spec), Arc::clone(&old.task_spec));
-        service.stable = Some(StableVersion { spec, task_spec, version: old.version });
+        service.rollout.set_stable(Some(StableVersion { spec, task_spec, version: old.version }));
     }
-    service.rollout.canary |= !is_same_spec(&old.task_spec, &service.task_spec);
+    if !is_same_spec(&old.task_spec, &service.task_spec) {
+        service.rollout.set_canaries(true);
+    }
     note_rolled_back_digest(old, service);
 }
 
 pub(crate) fn note_rolled_back_digest(old: &Service, service: &mut Service) {
-    let is_rollback = service.rollout.rollback || service.is_rolled_back();
+    let is_rollback = service.rollout.is_requested_rollback() || service.rollout.is_rolled_back();
     let left = old.spec.container.image.digest.as_ref().filter(|_| is_rollback && old.spec.refresh.is_some());
     if let Some(digest) = left.filter(|digest| service.spec.container.image.digest.as_ref() != Some(*digest)) {
         service.rolled_back_digests.retain(|known| known != digest);
@@ -110,7 +110,7 @@ pub(crate) fn note_rolled_back_digest(old: &Service, service: &mut Service) {
 
 /// The slots that get a canary: the first ones, skipping the nodes of a global service that are down.
 fn canary_slots(state: &State, service: &Service, desired: &BTreeSet<Slot>) -> BTreeSet<Slot> {
-    let count = service.spec.canary.filter(|_| service.rollout.canary).unwrap_or(0);
+    let count = service.spec.canary.filter(|_| service.rollout.has_canaries()).unwrap_or(0);
     let usable = desired.iter().filter(|slot| !matches!(slot, Slot::Node(node) if !state.is_up(*node)));
     usable.take(usize::try_from(count).unwrap_or(usize::MAX)).copied().collect()
 }
@@ -120,9 +120,9 @@ fn canary_slots(state: &State, service: &Service, desired: &BTreeSet<Slot>) -> B
 pub fn awaits_promotion(state: &State, key: &ServiceKey, service: &Service) -> bool {
     let serves =
         |task: &Task| task.is_active() && task.status.ready && state.is_up(task.node) && service.is_canary(task);
-    service.rollout.canary
-        && !service.waits
-        && !service.has_failed_update()
+    service.rollout.has_canaries()
+        && !service.rollout.is_gated()
+        && !service.rollout.has_failed()
         && canary_slots(state, service, &desired_slots(state, key, service))
             .into_iter()
             .all(|slot| state.tasks_in(key, slot).any(serves))
@@ -138,8 +138,8 @@ pub(crate) fn is_suspended(state: &State, key: &ServiceKey, service: &Service) -
         Some(is_undecided || release.unproven.contains(&key.service))
     };
     // Scaling forgets the tasks, which show whether the new version has written to the data.
-    let may_restart_stable = || service.rollout.canary || !volumes::has_local_data(state, &service.task_spec);
-    service.is_frozen()
+    let may_restart_stable = || service.rollout.has_canaries() || !volumes::has_local_data(state, &service.task_spec);
+    service.rollout.is_frozen()
         && (service.stopped || (service.spec.mode.slots() == Some(0) && may_restart_stable()))
         && is_unproven() == Some(true)
 }
@@ -168,8 +168,8 @@ impl<'a, 'b> Lanes<'a, 'b> {
         Self { state, key, service, stable, is_gated, has_failed, canary_slots, now }
     }
 
-    pub(crate) const fn is_frozen(&self) -> bool {
-        self.is_gated || self.has_failed || self.service.rollout.paused || self.service.rollout.canary
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.is_gated || self.has_failed || self.service.rollout.is_halted()
     }
 
     /// Splits the tasks of a slot into those of the new version and the others.
@@ -204,7 +204,7 @@ impl<'a, 'b> Lanes<'a, 'b> {
     /// Plans a slot of a frozen rollout. Returns false if the slot is left to the rollout.
     pub(crate) fn plan_frozen(&self, slot: Slot, tasks: &[&'a Task], needs: &mut Needs<'a>) -> bool {
         let (new, old) = self.split(tasks);
-        let has_canaries = self.service.rollout.canary && !self.is_gated;
+        let has_canaries = self.service.rollout.has_canaries() && !self.is_gated;
         if !self.is_frozen() || !(has_canaries || self.is_unreached(tasks)) {
             return false;
         }

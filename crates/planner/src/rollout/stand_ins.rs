@@ -23,7 +23,7 @@ pub(crate) fn is_needed(
     let holds_anything = holds_anything(state, key, old);
     let is_blocked = |(_, other): (_, &Service)| {
         let needs_port = !old.spec.ports.is_empty() && !ports::may_start_first(&other.spec);
-        other.unplaced.is_some() && !other.waits && !other.removing && (holds_anything || needs_port)
+        other.unplaced.is_some() && !other.rollout.is_gated() && !other.removing && (holds_anything || needs_port)
     };
     if state.services_of(&key.stack).any(is_blocked) {
         return false;
@@ -34,8 +34,8 @@ pub(crate) fn is_needed(
         // A new sidecar waits for the old one with its name or its volume, and is not reported as pending.
         let has_sidecars = !old.task_spec.sidecars.is_empty() || !new.task_spec.sidecars.is_empty();
         let may_overlap = (new.spec.update.order == UpdateOrder::StartFirst || is_rolling) && !has_sidecars;
-        if new.waits || !may_overlap {
-            return new.waits;
+        if new.rollout.is_gated() || !may_overlap {
+            return new.rollout.is_gated();
         }
         let proven_at = proven_at(state, successor, new);
         proven_at.filter(|at| *at > now).into_iter().for_each(|at| needs.wake(at));

@@ -5,7 +5,7 @@ use stack_model::{DesiredState, Phase, Readiness, ServiceKey, Slot};
 use crate::partners;
 use crate::rollout::{desired_slots, is_current};
 use crate::schedule::matches_constraints;
-use crate::state::{Service, State, UpdateState};
+use crate::state::{Service, State};
 
 /// The task counts of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,18 +84,14 @@ pub(crate) fn status_of(state: &State, key: &ServiceKey, service: &Service) -> S
         status.completed += u32::from(completed);
         status.failed += u32::from(failed && !updated);
     }
-    let rolling = service
-        .update
-        .as_ref()
-        .is_some_and(|update| matches!(update.state, UpdateState::Rolling | UpdateState::RollingBack { .. }))
-        && !super::stable::is_suspended(state, key, service);
+    let rolling = service.rollout.is_replacing() && !super::stable::is_suspended(state, key, service);
     let surplus =
         state.tasks_of(key).any(|task| task.is_active() && !requested.contains(&task.slot) && !is_down(task.node));
-    let is_gated = service.waits && !service.stopped && service.spec.mode.slots() != Some(0);
+    let is_gated = service.rollout.is_gated() && !service.stopped && service.spec.mode.slots() != Some(0);
     status.converged = status.updated == status.desired && !is_gated && !rolling && !leftovers && !surplus;
     if service.runs.is_some() {
         // The runs of a scheduled job have their own outcomes.
-        (status.failed, status.converged) = (0, !service.waits);
+        (status.failed, status.converged) = (0, !service.rollout.is_gated());
     }
     status
 }

@@ -9,10 +9,11 @@ use stack_model::spec::RestartCondition;
 use stack_model::{DesiredState, Exit, Milliseconds, Phase, ServiceKey, ServiceName, ServiceSpec, Task, Timestamp};
 
 use crate::names::{because, located, node_name, task_name};
+use crate::rollout::machine::Rollout;
 use crate::rollout::status::{ServiceStatus, status_of};
 use crate::rollout::{is_current, stable};
 use crate::schedule::matches_constraints;
-use crate::state::{Service, Stack, State, UpdateState};
+use crate::state::{Service, Stack, State};
 
 /// The number of restarts after which a container that is not ready counts as crash-looping.
 pub(crate) const CRASH_LOOP_RESTARTS: u32 = 3;
@@ -82,8 +83,8 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
             reasons.push(format!("{name} runs a version that is newer than the restored backup"));
         } else if status.desired == 0 && is_untried(state, key, service) {
             reasons.push(format!("{name}: all its hosts are down"));
-        } else if !status.converged || service.removing || service.is_rolled_back() {
-            needs_operator |= service.rollout.paused || stable::awaits_promotion(state, key, service);
+        } else if !status.converged || service.removing || service.rollout.is_rolled_back() {
+            needs_operator |= service.rollout.is_paused() || stable::awaits_promotion(state, key, service);
             reasons.push(waiting_reason(state, key, service, &status));
         } else if ready_at > now {
             wake_times.push(ready_at);
@@ -106,9 +107,9 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
         });
     };
     let mut outcome = ReleaseOutcome::Failed;
-    if service.is_rolled_back() && !release.atomic {
+    if service.rollout.is_rolled_back() && !release.atomic {
         let previous = stack.versions.iter().map(|other| other.revision).rfind(|other| *other < version.revision);
-        let is_new = |other: &Service| Some(other.version) > previous && !other.is_rolled_back();
+        let is_new = |other: &Service| Some(other.version) > previous && !other.rollout.is_rolled_back();
         let kept: Vec<&str> =
             services.filter(|(_, other)| is_new(other)).map(|(key, _)| key.service.as_str()).collect();
         if kept.is_empty() {
@@ -140,19 +141,21 @@ fn last_ready(state: &State, key: &ServiceKey, service: &Service) -> Option<Time
 
 /// An automatic rollback is awaited, so that the client returns when the old version serves again.
 fn failed_update(name: &ServiceName, service: &Service, is_atomic: bool) -> Option<String> {
-    let (state, reason) = match &service.update.as_ref()?.state {
-        UpdateState::Paused { reason } => ("paused", reason),
-        UpdateState::RolledBack { reason } => ("rolled back", reason),
-        UpdateState::RollingBack { reason } if is_atomic => ("rolled back", reason),
-        UpdateState::RollingBack { .. } | UpdateState::Rolling => return None,
+    let reason = service.rollout.failure()?;
+    let state = match service.rollout {
+        Rollout::RollingBack { .. } if !is_atomic => return None,
+        Rollout::RollingBack { .. } | Rollout::RolledBack { .. } => "rolled back",
+        _ => "paused",
     };
     Some(format!("the update of {name} is {state}: {reason}"))
 }
 
 /// A restart during an automatic rollback replaces the record of that, and the service keeps the former version.
 fn former_version(stack: &Stack, name: &ServiceName, service: &Service) -> Option<String> {
-    let is_exempt =
-        service.is_rolled_back() || service.rollout.skipped || service.is_sidecar() || service.runs.is_some();
+    let is_exempt = service.rollout.is_rolled_back()
+        || service.rollout.is_skipped()
+        || service.is_sidecar()
+        || service.runs.is_some();
     let released = stack.spec.services.get(name).filter(|_| !is_exempt)?;
     (released.container != service.spec.container).then(|| format!("the update of {name} is rolled back"))
 }
@@ -220,7 +223,7 @@ pub(crate) fn failed_dependency(
     released: &BTreeSet<ServiceName>,
 ) -> Option<String> {
     let mut awaited = service.spec.depends_on.iter().filter(|(name, dependency)| {
-        service.waits
+        service.rollout.is_gated()
             && dependency.condition == DependencyCondition::Completed
             && !dependency.optional
             && !released.contains(*name)
@@ -268,9 +271,9 @@ fn waiting_reason(state: &State, key: &ServiceKey, service: &Service, status: &S
         format!("{name} serves until {} can", new.service)
     } else if service.removing {
         format!("{name} is being removed")
-    } else if service.is_rolled_back() {
+    } else if service.rollout.is_rolled_back() {
         format!("{name} is being rolled back")
-    } else if service.rollout.paused {
+    } else if service.rollout.is_paused() {
         format!("the rollout of {name} is paused")
     } else if stable::awaits_promotion(state, key, service) {
         format!("the canaries of {name} are ready and await promotion")

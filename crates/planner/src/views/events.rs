@@ -8,7 +8,8 @@ use imbl::ordmap::DiffItem;
 use stack_model::event::{Action, Event, EventKind, NodeAction, UpdateProgress};
 use stack_model::{Availability, Node, NodeRole, Readiness, ServiceKey, Task};
 
-use crate::state::{Service, Stack, State, StoredFile, UpdateState};
+use crate::rollout::machine::UpdateState;
+use crate::state::{Service, Stack, State, StoredFile};
 
 /// The events between two states, in causal order: user requests, then decisions, then tasks.
 #[must_use]
@@ -85,10 +86,9 @@ pub fn touched_services(before: &State, after: &State) -> Option<BTreeSet<Servic
     touched.extend(tasks.map(|task| task.service.clone()));
     // A service without a record uses its stack's timestamps, and a gated one reports the outcome of its release.
     let stacks: BTreeSet<_> = changed_keys(before.stacks.diff(&after.stacks)).collect();
-    let unrecorded = after
-        .services
-        .iter()
-        .filter(|(key, service)| (service.record.is_none() || service.waits) && stacks.contains(&key.stack));
+    let unrecorded = after.services.iter().filter(|(key, service)| {
+        (service.record.is_none() || service.rollout.is_gated()) && stacks.contains(&key.stack)
+    });
     touched.extend(unrecorded.map(|(key, _)| key.clone()));
     Some(touched)
 }
@@ -138,15 +138,16 @@ const fn removal(before: bool, after: bool) -> Option<Action> {
 }
 
 fn update(key: &ServiceKey, old: &Service, new: &Service) -> Option<EventKind> {
-    if old.update == new.update || new.removing {
+    let update = new.rollout.update();
+    if old.rollout.update() == update || new.removing {
         return None;
     }
-    let (state, reason) = match new.update.as_ref().map(|update| &update.state) {
+    let (state, reason) = match update.map(|update| update.state) {
         None => (UpdateProgress::Completed, None),
         Some(UpdateState::Rolling) => (UpdateProgress::Started, None),
-        Some(UpdateState::Paused { reason }) => (UpdateProgress::Paused, Some(reason.clone())),
-        Some(UpdateState::RollingBack { reason }) => (UpdateProgress::RollingBack, Some(reason.clone())),
-        Some(UpdateState::RolledBack { reason }) => (UpdateProgress::RolledBack, Some(reason.clone())),
+        Some(UpdateState::Paused { reason }) => (UpdateProgress::Paused, Some(reason)),
+        Some(UpdateState::RollingBack { reason }) => (UpdateProgress::RollingBack, Some(reason)),
+        Some(UpdateState::RolledBack { reason }) => (UpdateProgress::RolledBack, Some(reason)),
     };
     Some(EventKind::Update { service: key.clone(), state, reason })
 }

@@ -330,7 +330,7 @@ pub(crate) fn preferred(state: &State, key: &ServiceKey, service: &Service, slot
 /// The node of a replica's copy during an update. A task that fails there is more likely the fault of the new version than of the node,
 /// and one that tried another node would not return with the rollback.
 pub(crate) fn during_update(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<NodeId> {
-    let node = service.is_rolling_out().then(|| preferred(state, key, service, slot))??;
+    let node = service.rollout.is_unfinished().then(|| preferred(state, key, service, slot))??;
     let is_written = |access: &Access<'_>| access.writes && access.volume.is_some_and(|volume| !volume.start_empty);
     let mut written = accesses(&service.task_spec, slot).filter(is_written);
     written

@@ -167,7 +167,7 @@ pub(crate) fn host_paths(spec: &TaskSpec) -> impl Iterator<Item = Cow<'_, str>> 
 
 /// The task specs that a service may run, with those of its sidecars. After a failed release, the stable version keeps running.
 pub(crate) fn versions<'a>(state: &State, service: &'a Service) -> impl Iterator<Item = &'a TaskSpec> + use<'a> {
-    let stable = service.stable.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4));
+    let stable = service.rollout.stable().filter(|_| state.controllers_support(PROTOCOL_0_4));
     std::iter::once(&*service.task_spec)
         .chain(stable.map(|stable| &*stable.task_spec))
         .flat_map(TaskSpec::with_sidecars)

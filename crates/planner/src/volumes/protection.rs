@@ -19,7 +19,7 @@ pub(crate) struct Declared<'a> {
 
 /// Until a rollout has succeeded, the stable version may run. Its volumes keep the settings of the last file that had them.
 pub(crate) fn declared<'a>(stack: &'a Stack, service: &'a Service) -> impl Iterator<Item = Declared<'a>> {
-    let stable = service.stable.iter().map(|stable| &stable.task_spec);
+    let stable = service.rollout.stable().into_iter().map(|stable| &stable.task_spec);
     let all = std::iter::once(&service.task_spec).chain(stable).flat_map(|spec| &spec.volumes);
     all.filter_map(move |(key, mounted)| {
         let older = stack.versions.iter().rev().filter_map(|version| version.spec.as_ref());

@@ -21,7 +21,7 @@ fn writes(spec: &TaskSpec, slot: Slot, storage: &Access<'_>) -> bool {
 fn waits_for(state: &State, key: &ServiceKey, awaited: &ServiceKey) -> bool {
     let (mut seen, mut next) = (Vec::new(), vec![key.clone()]);
     while let Some(key) = next.pop() {
-        let gated = state.services.get(&key).filter(|service| service.waits && !seen.contains(&key));
+        let gated = state.services.get(&key).filter(|service| service.rollout.is_gated() && !seen.contains(&key));
         next.extend(
             gated.into_iter().flat_map(|service| service.spec.depends_on.keys()).map(|name| sibling(&key, name)),
         );

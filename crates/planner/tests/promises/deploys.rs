@@ -94,7 +94,7 @@ fn deploying_the_rolled_back_spec_completes_at_once() {
     let successor = cluster.active("app/web").into_iter().find(|task| task.held).expect("a successor");
     cluster.report_phase(successor.id, Phase::Rejected, "no such program");
     cluster.settle_over_time();
-    let update = |cluster: &Cluster| cluster.service("app/web").update.as_ref().map(|update| update.state.clone());
+    let update = |cluster: &Cluster| cluster.service("app/web").rollout.update().map(|update| update.state);
     assert!(matches!(update(&cluster), Some(UpdateState::RolledBack { .. })), "{:?}", update(&cluster));
     cluster.deploy(stack("app", [("web", web(1))]));
     assert_eq!(update(&cluster), None);

@@ -224,7 +224,7 @@ fn a_rollback_uses_its_own_policy() {
     let new = new.expect("one of the new version").id;
     cluster.report_phase(new, Phase::Failed, "exit code 1");
     cluster.turn();
-    let update = cluster.service("app/web").update.clone().expect("a rollback");
+    let update = cluster.service("app/web").rollout.update().expect("a rollback");
     assert!(matches!(update.state, UpdateState::RollingBack { .. }), "{update:?}");
     let running = cluster.active("app/web").len();
     cluster.turn();

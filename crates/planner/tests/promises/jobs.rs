@@ -97,7 +97,7 @@ fn a_new_version_replaces_all_running_tasks_at_once() {
     cluster.settle();
     assert!(cluster.active("app/job").iter().all(|task| task.spec.container.image.reference == "job:2"));
     assert_eq!(cluster.active("app/job").len(), 4);
-    assert!(cluster.service("app/job").update.is_none(), "there is no rollout that could be paused");
+    assert!(cluster.service("app/job").rollout.update().is_none(), "there is no rollout that could be paused");
 }
 
 #[test]

@@ -192,7 +192,7 @@ fn a_rollback_never_skips_a_job_that_failed_in_its_target() {
     assert!(rejected.to_string().contains("`--run-jobs`"), "{rejected}");
     release(&mut cluster, with_migration(2, |web| web), None, ReleaseOptions { run_jobs: true, ..options }).unwrap();
     cluster.decide();
-    assert!(cluster.service("app/web").waits);
+    assert!(cluster.service("app/web").rollout.is_gated());
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn a_rollback_runs_no_job_unless_asked() {
         cluster.deploy(with_migration(2, |web| web));
         cluster.decide();
         assert_eq!(cluster.service("app/migrate").task_spec.container.image.reference, "migrate:2");
-        assert!(cluster.service("app/web").waits || run_jobs, "the next deploy migrates again");
+        assert!(cluster.service("app/web").rollout.is_gated() || run_jobs, "the next deploy migrates again");
     }
 }
 

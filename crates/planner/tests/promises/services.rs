@@ -413,7 +413,7 @@ fn stop_first_respects_the_parallelism() {
         cluster.deploy(app(version(2).replicas(6).parallelism(parallelism)));
         assert_eq!(min_ready(&mut cluster, "app/web").0, min, "parallelism {parallelism}");
         assert!(cluster.all_run("app/web", "v2"));
-        assert_eq!(cluster.service("app/web").update, None);
+        assert_eq!(cluster.service("app/web").rollout.update(), None);
         assert!(cluster.status("app/web").converged);
     }
 }
@@ -480,7 +480,7 @@ fn fail_update(action: FailureAction) -> Cluster {
 #[test]
 fn a_failed_update_pauses() {
     let mut cluster = fail_update(FailureAction::Pause);
-    let update = cluster.service("app/web").update.clone().expect("it is told");
+    let update = cluster.service("app/web").rollout.update().expect("it is told");
     assert!(
         matches!(&update.state, UpdateState::Paused { reason } if reason.ends_with(": ended with exit code 1")),
         "{update:?}"
@@ -521,7 +521,7 @@ fn a_failed_update_rolls_back_if_configured() {
     let mut cluster = fail_update(FailureAction::Rollback);
     assert!(cluster.all_run("app/web", "v1"));
     assert_eq!(cluster.ready("app/web"), 3);
-    let update = cluster.service("app/web").update.clone().expect("it is told");
+    let update = cluster.service("app/web").rollout.update().expect("it is told");
     assert!(
         matches!(&update.state, UpdateState::RolledBack { reason } if reason.contains("exit code 1")),
         "{update:?}"
@@ -544,7 +544,7 @@ fn a_restart_during_the_monitor_period_fails_the_update() {
         status.last_end = Some("ended with exit code 3".to_owned());
     });
     cluster.decide();
-    let update = cluster.service("app/web").update.clone().expect("it is told");
+    let update = cluster.service("app/web").rollout.update().expect("it is told");
     assert!(
         matches!(&update.state, UpdateState::Paused { reason } if reason.ends_with(": ended with exit code 3")),
         "{update:?}"
@@ -680,7 +680,7 @@ fn a_rollback_does_not_take_a_port_that_another_stack_now_uses() {
     let new = cluster.active("app/web")[0].id;
     cluster.report_phase(new, Phase::Failed, "ended with exit code 1");
     cluster.settle_over_time();
-    let update = cluster.service("app/web").update.clone().expect("it is told");
+    let update = cluster.service("app/web").rollout.update().expect("it is told");
     assert!(matches!(update.state, UpdateState::Paused { .. }), "{update:?}");
     assert!(cluster.service("app/web").spec.ports.iter().all(|port| port.mode == PublishMode::Ingress));
     assert_eq!(cluster.spread("other/web"), [1]);
@@ -759,6 +759,6 @@ fn a_failed_restart_does_not_roll_back() {
     cluster.report_phase(successor.id, Phase::Rejected, "no such program");
     cluster.settle_over_time();
     assert!(cluster.all_run("app/web", "v2"));
-    let update = cluster.service("app/web").update.as_ref().map(|update| update.state.clone());
+    let update = cluster.service("app/web").rollout.update().map(|update| update.state);
     assert!(matches!(update, Some(UpdateState::Paused { .. })), "{update:?}");
 }

@@ -2,7 +2,7 @@
 
 use stack_model::spec::{NetworkSpec, ServiceSpec, VolumeSpec};
 use stack_model::{ServiceKey, SharedFile, StackSpec, TaskSpec};
-use stack_planner::{Service, State, UpdateState};
+use stack_planner::{Service, State};
 
 use super::types as docker;
 use crate::SwarmError;
@@ -11,17 +11,16 @@ use crate::SwarmError;
 pub fn previous_spec(service: &Service) -> Option<(&ServiceSpec, &TaskSpec)> {
     let previous = service.previous.as_deref().zip(service.previous_task_spec.as_deref());
     match service.record.as_ref().and_then(|record| record.former.as_deref()) {
-        Some(spec) if previous.is_none() || !service.is_rolling_out() => Some((spec, &service.task_spec)),
+        Some(spec) if previous.is_none() || !service.rollout.is_unfinished() => Some((spec, &service.task_spec)),
         Some(_) | None => previous,
     }
 }
 
 /// Whether a failed update rolled the service back to a specification that differs from its stack's.
 pub fn is_rolled_back(service: &Service, requested: &ServiceSpec) -> bool {
-    let state = service.update.as_ref().map(|update| &update.state);
     // A restart clears the update state, so also compare the specs. Ignore ports, which differ if the cluster allocated
     // them.
-    matches!(state, Some(UpdateState::RollingBack { .. } | UpdateState::RolledBack { .. }))
+    service.rollout.is_rolled_back()
         || *service.spec != ServiceSpec { ports: service.spec.ports.clone(), ..requested.clone() }
 }
 

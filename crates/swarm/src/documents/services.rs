@@ -3,8 +3,7 @@
 use serde::Serialize;
 use stack_model::spec::EndpointMode;
 use stack_model::{ServiceKey, TaskSpec, Timestamp};
-use stack_planner::state::{Service, UpdateState};
-use stack_planner::{State, service_status};
+use stack_planner::{Rollout, Service, State, service_status};
 
 use super::names::{is_named, service_name};
 use super::previous::previous_spec;
@@ -130,18 +129,18 @@ fn virtual_addresses(state: &State, key: &ServiceKey, spec: &TaskSpec) -> Vec<Vi
 
 /// Swarm's name for the state of the last update, and its message.
 pub fn update_state(service: &Service) -> Option<(&'static str, &str)> {
-    Some(match service.update.as_ref().map(|update| &update.state) {
-        None => service.record.as_ref()?.rollout.map(|_| ("completed", "update completed"))?,
-        Some(UpdateState::Rolling) => ("updating", "update in progress"),
-        Some(UpdateState::RollingBack { reason }) => ("rollback_started", reason),
-        Some(UpdateState::Paused { reason }) => ("paused", reason),
-        Some(UpdateState::RolledBack { reason }) => ("rollback_completed", reason),
+    Some(match (&service.rollout, service.rollout.failure()) {
+        (Rollout::RollingBack { .. }, Some(reason)) => ("rollback_started", reason),
+        (Rollout::RolledBack { .. }, Some(reason)) => ("rollback_completed", reason),
+        (_, Some(reason)) => ("paused", reason),
+        (rollout, None) if rollout.is_replacing() => ("updating", "update in progress"),
+        (_, None) => service.record.as_ref()?.rollout.map(|_| ("completed", "update completed"))?,
     })
 }
 
 /// Why the release of a service has failed while the service waits for a dependency. Clients would otherwise wait forever.
 fn blocking_failure<'a>(state: &'a State, key: &ServiceKey, service: &Service) -> Option<&'a str> {
-    let (_, release) = state.stacks.get(&key.stack).filter(|_| service.waits)?.latest_release()?;
+    let (_, release) = state.stacks.get(&key.stack).filter(|_| service.rollout.is_gated())?.latest_release()?;
     release.reason.as_deref().filter(|_| release.outcome.is_failure() && release.services.contains(&key.service))
 }
 
@@ -151,7 +150,7 @@ fn update(cluster: &State, key: &ServiceKey, service: &Service) -> Option<Update
     let (state, message) =
         blocking_failure(cluster, key, service).map_or((state, message), |reason| ("paused", reason));
     let (started, completed) = service.record.as_ref().and_then(|record| record.rollout).unzip();
-    let started = service.update.as_ref().map(|update| update.started_at).or(started)?;
+    let started = service.rollout.started_at().or(started)?;
     let completed_at = completed.map(|time| milliseconds(time.0));
     Some(UpdateStatus { state, started_at: milliseconds(started.0), completed_at, message: message.to_owned() })
 }

@@ -56,7 +56,7 @@ impl World {
         for (key, service) in after.services.iter() {
             let bad = |service: &stack_planner::Service| {
                 matches!(
-                    service.update.as_ref().map(|update| &update.state),
+                    service.rollout.update().map(|update| update.state),
                     Some(UpdateState::Paused { .. } | UpdateState::RolledBack { .. })
                 )
             };
@@ -220,7 +220,7 @@ impl World {
                 continue;
             }
             if unplaced == 0 {
-                return Err(format!("{key} has not converged and does not say why: {status:?}, {:?}", service.update));
+                return Err(format!("{key} has not converged and does not say why: {status:?}, {:?}", service.rollout));
             }
             // A sidecar has the reason of its partner.
             if !service.is_sidecar() {
@@ -443,7 +443,7 @@ fn check_new_task(before: &State, state: &State, task: &Task) -> Result<(), Stri
         })
         .collect();
     // The same entry may have ended the rollout, and dropped the stable version.
-    let stable = before.services.get(&task.service).and_then(|service| service.stable.as_ref());
+    let stable = before.services.get(&task.service).and_then(|service| service.rollout.stable());
     let stable = stable.filter(|stable| stable.version == task.spec_version);
     let (spec, task_spec) =
         stable.map_or((&service.spec, &service.task_spec), |stable| (&stable.spec, &stable.task_spec));
@@ -452,7 +452,7 @@ fn check_new_task(before: &State, state: &State, task: &Task) -> Result<(), Stri
     if !fits(node, &here, &task.service, &with_reservations_of_sidecars(spec, task_spec)) {
         return Err(format!("t{id} of {} was placed on {}, which cannot take it", task.service, node.name));
     }
-    if task.spec != *task_spec || (service.waits && stable.is_none()) {
+    if task.spec != *task_spec || (service.rollout.is_gated() && stable.is_none()) {
         return Err(format!("t{id} does not run what {} should", task.service));
     }
     let others = state

@@ -138,15 +138,23 @@ impl World {
     /// Checks, once all hosts work again, that no slot is empty because its rollout is stuck.
     pub(super) fn check_healing(&mut self) -> Result<(), String> {
         let key = specs::key("app/web");
-        let Some(service) = self.state.services.get(&key).filter(|service| service.is_frozen()) else { return Ok(()) };
+        let Some(service) = self.state.services.get(&key).filter(|service| service.rollout.is_frozen()) else {
+            return Ok(());
+        };
         self.summary.frozen_rollouts += 1;
-        let command =
-            service.stable.iter().flat_map(|stable| stable.task_spec.container.command.iter().flatten()).next();
+        let command = service
+            .rollout
+            .stable()
+            .into_iter()
+            .flat_map(|stable| stable.task_spec.container.command.iter().flatten())
+            .next();
         if command.is_none_or(|word| word != "serve") {
             return Ok(());
         }
         for slot in (1..=service.spec.mode.slots().unwrap_or(0)).map(Slot::Replica) {
-            let is_reached = |task: &Task| !service.waits && !service.rollout.canary && is_current(service, task);
+            let is_reached = |task: &Task| {
+                !service.rollout.is_gated() && !service.rollout.has_canaries() && is_current(service, task)
+            };
             let is_filled = |task: &Task| task.is_active() && (task.status.ready || task.status.restarts > 0);
             if !self.state.tasks_in(&key, slot).any(|task| is_filled(task) || is_reached(task)) {
                 return Err(format!(
@@ -209,7 +217,7 @@ fn check_success(state: &State, name: &stack_model::StackName) -> Result<(), Str
     for (service_name, spec) in stack.spec.services.iter().filter(|(name, _)| release.services.contains(*name)) {
         let key = ServiceKey { stack: name.clone(), service: service_name.clone() };
         let service = state.services.get(&key).ok_or_else(|| format!("{key} was released and does not exist"))?;
-        if spec.schedule.is_some() || service.rollout.skipped {
+        if spec.schedule.is_some() || service.rollout.is_skipped() {
             continue;
         }
         let is_exact = |task: &Task| task.spec.container == spec.container && task.desired == DesiredState::Running;

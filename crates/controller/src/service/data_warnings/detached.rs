@@ -18,7 +18,7 @@ fn mounted_by_stable<'a>(state: &State, stack: &'a Stack) -> Vec<Mounted<'a>> {
     let current = mounted(&stack.spec);
     let is_only_stable = |old: &Mounted<'_>| {
         let key = ServiceKey { stack: stack.spec.name.clone(), service: old.service.clone() };
-        let stable = state.services.get(&key).and_then(|service| service.stable.as_ref());
+        let stable = state.services.get(&key).and_then(|service| service.rollout.stable());
         stable.is_some_and(|stable| stable.task_spec.volumes.contains_key(old.key))
             && current.iter().all(|new| new.name != old.name)
             && [old.name.clone(), format!("{}.1", old.name)]
