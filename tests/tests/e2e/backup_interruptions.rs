@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use stack_testenv::namespaced::{NamespacedCluster, text};
 
 use crate::storage::{deploy, host_of, must, other_worker, project, shell};
-use crate::{cluster, failover_cluster};
+use crate::{cluster, disk, failover_cluster};
 
 /// Deploys `shop/db` with backups of `shop_rows`. Returns the volume's directory.
 fn deploy_with_backups(cluster: &NamespacedCluster, service_keys: &str, backup_keys: &str) -> PathBuf {
@@ -125,6 +125,32 @@ fn a_restore_fails_if_a_task_has_run_meanwhile() {
         must(&cluster, &["start", "shop"]);
         assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), node);
     }
+    cluster.down();
+}
+
+#[test]
+fn a_full_disk_costs_no_working_task_in_a_restart_or_a_restore() {
+    let cluster = cluster(2, 1, &[]);
+    disk::give_small_disk(&cluster, "node2");
+    deploy_with_backups(&cluster, "", "");
+    must(&cluster, &["backup", "run", "shop_rows"]);
+    let task = cluster.wait_ready("shop/db", 1)[0]["id"].clone();
+    let filler = disk::fill(&cluster, "node2");
+    // Usually before the leader knows of the disk, so the agent has to decline.
+    must(&cluster, &["restart", "shop/db", "--detach"]);
+    cluster.wait("the full disk", || {
+        let status = text(&cluster.stack(&["status"]));
+        status.contains("critical: the disk of node2 is").then_some(()).ok_or(status)
+    });
+    let output = text(&cluster.stack(&["backup", "restore", "shop_rows"]));
+    assert!(output.contains("has a full disk, so `shop/db` might not start again"), "{output}");
+    let tasks = cluster.tasks("shop/db");
+    assert!(tasks.iter().any(|one| one["id"] == task && one["ready"] == true), "{tasks:#?}");
+    filler.remove();
+    cluster.wait("the restart", || {
+        let tasks = cluster.tasks("shop/db");
+        tasks.iter().any(|one| one["id"] != task && one["ready"] == true).then_some(()).ok_or(tasks)
+    });
     cluster.down();
 }
 

@@ -145,6 +145,11 @@ fn a_host_that_is_down_does_not_prevent_the_backup_of_another() {
     let prefix = format!("shop_rows.{}-", workers[1]);
     let is_written = || backups.exists() && names(&backups).iter().any(|name| name.starts_with(&prefix));
     cluster.wait("a backup", || is_written().then_some(()).ok_or("none"));
+    cluster.wait("a backup that names the missing copy", || {
+        let output = cluster.stack(&["backup", "run", "shop_rows"]);
+        assert!(!output.status.success(), "{}", text(&output));
+        Some(text(&output)).filter(|output| !output.contains(workers[0])).map_or(Ok(()), Err)
+    });
     cluster.down();
 }
 

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use stack_testenv::namespaced::{NamespacedCluster, get, programs, text};
 
-use crate::container::addresses;
+use crate::container::{addresses, inside};
 use crate::{cluster, failover_cluster};
 
 fn file(cluster: &NamespacedCluster, keys: &str) -> String {
@@ -162,6 +162,57 @@ fn ports_routes_and_aliases_stay_with_the_old_tasks_after_a_failed_migration() {
     assert!(!deploy("web", 85, "false"));
     cluster.stack_ok(&["stop", "shop"]);
     cluster.wait_ready("shop/app", 0);
+    cluster.down();
+}
+
+#[test]
+fn swapped_ports_and_routes_and_a_new_network_take_effect_only_with_the_new_tasks() {
+    let cluster = cluster(2, 1, &[]);
+    // A server answers with its port, so a request that crosses over is noticed.
+    let deploy = |names: [&str; 2], network: &str, migration: &str| {
+        let server = |name: &str, port: u16| {
+            format!(
+                "{name}: {{image: 'busybox:test', command: [sh, -c, 'echo {port}-{network} >/www/index.html; exec httpd -f -h /www'], \
+                 stop_grace_period: 0s, pre_start: [{{command: ['{migration}']}}], ports: ['{port}:80'], \
+                 networks: {{{network}: {{aliases: [api{port}]}}}}, x-stack-ingress: [{{host: p{port}.test, port: 80, tls: none}}]}}"
+            )
+        };
+        let client =
+            "client: {image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s, networks: [old, new]}";
+        let (one, two) = (server(names[0], 8081), server(names[1], 8082));
+        let file = format!("name: shop\nservices: {{{one}, {two}, {client}}}\nnetworks: {{old: {{}}, new: {{}}}}");
+        cluster.stack(&["deploy", &cluster.file("app.yml", &file), "--stable", "0s"])
+    };
+    let answers = |network: &str| {
+        let client = cluster.wait_ready("shop/client", 1).remove(0);
+        for (host, port) in [("node1", 8081), ("node2", 8082)] {
+            let expected = format!("{port}-{network}");
+            cluster.wait(&expected, || {
+                let found = [
+                    get((cluster.host(host).address, port), "/").map_err(|error| error.to_string())?,
+                    crate::ingress::curl(&cluster, host, &[&format!("http://p{port}.test/")]),
+                    inside(&client, &["/bin/busybox", "wget", "-qO-", &format!("http://api{port}/")])?,
+                ];
+                found.iter().all(|one| one.contains(&expected)).then_some(()).ok_or(found.join(", "))
+            });
+        }
+    };
+    assert!(deploy(["a", "b"], "old", "true").status.success());
+    assert!(!deploy(["b", "a"], "new", "false").status.success());
+    answers("old");
+    assert!(deploy(["b", "a"], "new", "true").status.success());
+    answers("new");
+    cluster.down();
+}
+
+#[test]
+fn a_rename_says_that_it_has_no_canaries() {
+    let cluster = cluster(1, 1, &[]);
+    let path = file(&cluster, "x-stack-canary: 1");
+    cluster.stack_ok(&["deploy", &path, "--detach"]);
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("{web:", "{site:")).unwrap();
+    let output = text(&cluster.stack(&["deploy", &path, "--detach"]));
+    assert!(output.contains("`site` replaces `web` without canaries"), "{output}");
     cluster.down();
 }
 

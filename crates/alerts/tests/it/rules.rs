@@ -185,6 +185,18 @@ fn the_host_of_a_database_explains_its_dependents_and_its_copies() {
 }
 
 #[test]
+fn other_teams_see_that_a_host_is_down_but_not_what_it_had() {
+    let mut watched = Watched::with(2, with_database());
+    let home = u64::try_from(watched.cluster.active("shop/db")[0].node.bits()).unwrap();
+    watched.cluster.set_readiness(home, Readiness::Down);
+    watched.heal(300);
+    let [problem] = watched.problems().try_into().unwrap();
+    let public = rules::public_part(&problem).unwrap();
+    assert_eq!((problem.details.len(), &public.details[..]), (2, &problem.details[..1]), "{problem:?}");
+    assert_eq!(public.summary, problem.summary);
+}
+
+#[test]
 fn a_drained_host_may_be_down_unless_the_quorum_needs_it() {
     let mut watched = Watched::new(4);
     watched.promote(&[2, 3]);

@@ -467,6 +467,24 @@ fn stranger(host: &Host) -> rustls::ClientConfig {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_join_waits_for_a_quorum() {
+    let mut hosts = three(tuning()).await;
+    let target = target("late", &hosts[0].tokens().await.worker, &hosts[0]);
+    for host in &mut hosts[1..] {
+        host.kill().await;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let (joined, ()) = tokio::join!(join_cluster(directory.path(), &target), async {
+        // Two reads outlast the first attempt.
+        for _ in 0..2 {
+            until("no quorum", async || hosts[0].controller().store().read_barrier().await.err()).await;
+        }
+        hosts[1].start().await;
+    });
+    assert_eq!(joined.unwrap().role, NodeRole::Worker);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_retried_join_creates_no_second_member() {
     let host = Host::first(tuning()).await;
     let tokens = host.tokens().await;

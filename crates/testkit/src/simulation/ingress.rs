@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use stack_planner::State;
+use stack_model::Task;
 use stack_planner::ingress::document;
+use stack_planner::{State, is_current};
 
 /// Runs after each log entry.
 pub(super) fn check(before: &State, after: &State) -> Result<(), String> {
@@ -13,8 +14,21 @@ pub(super) fn check(before: &State, after: &State) -> Result<(), String> {
     }
     let services = after.services.iter().filter(|(_, service)| !service.removing);
     let desired = services.flat_map(|(key, service)| service.spec.ingress.iter().map(move |route| (key, route)));
-    if !desired.eq(served.routes.iter().map(|served| (&served.service, &served.route))) {
+    if !desired.clone().map(|(_, route)| &route.host).eq(served.routes.iter().map(|served| &served.route.host)) {
         return Err(format!("the served routes are not those of the services: {:?}", served.routes));
+    }
+    for ((key, route), served) in desired.zip(&served.routes) {
+        let (owner, mut tasks) = (after.services.get(key), after.tasks_of(&served.service));
+        let is_right = if served.service == *key {
+            let is_new = |task: &Task| owner.is_some_and(|owner| is_current(owner, task));
+            served.route == *route && !tasks.any(|task| is_new(task) && served.excluded.contains(&task.id))
+        } else {
+            served.service.stack == key.stack
+                && tasks.any(|task| task.is_active() && !served.excluded.contains(&task.id))
+        };
+        if !is_right {
+            return Err(format!("a route of {key} is kept from its tasks: {served:?}"));
+        }
     }
     let mut owners = BTreeMap::new();
     for served in &served.routes {

@@ -13,7 +13,7 @@ use stack_planner::release::ReleaseOptions;
 use stack_planner::release::history::Version;
 use stack_planner::release::rollback::{self, Scope};
 use stack_planner::rollout::verdict::{Evaluation, evaluate};
-use stack_planner::{Change, Command, Plan, State, is_current};
+use stack_planner::{Change, Command, Plan, Rollout, State, is_current};
 
 use super::world::World;
 use crate::specs;
@@ -107,10 +107,10 @@ impl World {
         let action = if self.dice.chance(30) { FailureAction::Rollback } else { FailureAction::Pause };
         let mut web = specs::service("web").replicas(self.count(2, 4)).command(&[behaviour, "1", "400", &version]);
         let route = self.dice.chance(80).then(|| IngressRoute::new(HOST, if self.dice.chance(70) { 80 } else { 81 }));
+        let completion = Dependency { condition: DependencyCondition::Completed, ..Dependency::default() };
         web = web.monitor(1_000).on_failure(action).with(|spec| {
             spec.ingress.extend(route);
             spec.canary = has_canary.then_some(1);
-            let completion = Dependency { condition: DependencyCondition::Completed, ..Dependency::default() };
             spec.depends_on.insert(specs::key("app/migrate").service, completion);
         });
         if self.dice.chance(50) {
@@ -125,7 +125,17 @@ impl World {
         let report = specs::service("report").job(2, 0).command(&["exit", "0", "4000", &version]);
         let report = report.with(|spec| spec.schedule = adventurous.then_some(schedule));
         let migrate = migrate.with(|spec| spec.restart.condition = RestartCondition::None);
-        specs::stack(STACK, [("migrate", migrate), ("web", web), ("report", report)])
+        // The route moves to another service and back.
+        let mut site = None;
+        if adventurous && self.deploys.is_multiple_of(3) {
+            let mut other = specs::service("site").command(&["serve", &version]).spec();
+            other.depends_on.insert(specs::key("app/migrate").service, completion);
+            web = web.with(|spec| other.ingress = std::mem::take(&mut spec.ingress));
+            site = Some((specs::key("app/site").service, other));
+        }
+        let mut stack = specs::stack(STACK, [("migrate", migrate), ("web", web), ("report", report)]);
+        stack.services.extend(site);
+        stack
     }
 
     /// Deploys a version that works, as the first or the last release of a run.
@@ -170,6 +180,15 @@ impl World {
     pub(super) fn check_releases_end(&self) -> Result<(), String> {
         for (name, stack) in &self.state.stacks {
             let mut services = self.state.services.iter().filter(|(key, _)| key.stack == *name);
+            let is_complete =
+                |(_, service): (_, &stack_planner::Service)| service.rollout == Rollout::Complete && !service.removing;
+            let mut routed = self.state.ingress.services.iter().filter(|(key, _)| key.stack == *name);
+            if stack.latest_release().is_some_and(|(_, release)| release.outcome == ReleaseOutcome::Succeeded)
+                && self.state.services_of(name).all(is_complete)
+                && let Some((key, routed)) = routed.find(|(_, routed)| !routed.handovers.is_empty())
+            {
+                return Err(format!("a route of {key} is still moving: {:?}", routed.handovers));
+            }
             match evaluate(&self.state, stack, self.leader_clock()) {
                 None | Some(Evaluation::Waiting { needs_operator: true, .. }) => {}
                 Some(Evaluation::Waiting { reasons, .. })
