@@ -41,19 +41,25 @@ pub fn only(mut status: StackStatus, asked: &BTreeSet<ServiceKey>) -> (StackStat
 }
 
 /// Removes what a failed or unfinished update contributes to a status, for commands that change only the number of tasks.
-pub fn ignore_updates(status: &mut StackStatus) {
+/// `started_all` means that the command has also started the tasks of that update, and answers for them.
+pub fn ignore_updates(status: &mut StackStatus, started_all: bool) {
     for service in &mut status.services {
         service.update.take_if(|update| service.frozen || update == "rolled back");
         if !service.frozen {
             continue;
         }
-        // A slot that the update has reached is the update's concern.
-        let is_settled = |task: &&TaskView| task.current || (task.ready && task.node_ready);
+        // Otherwise a slot that the update has reached is the update's concern.
+        let is_settled = |task: &&TaskView| {
+            (task.ready && task.node_ready) || (task.current && (!started_all || task.phase == Phase::Complete))
+        };
         let tasks =
             status.tasks.iter().filter(|task| task.service == service.key && task.desired == DesiredState::Running);
         let settled: BTreeSet<_> = tasks.filter(is_settled).map(|task| task.slot).collect();
-        (service.converged, service.failed) = (u32::try_from(settled.len()) == Ok(service.desired), 0);
-        status.tasks.retain(|task| task.service != service.key || !task.current);
+        service.converged = u32::try_from(settled.len()) == Ok(service.desired);
+        if !started_all {
+            service.failed = 0;
+            status.tasks.retain(|task| task.service != service.key || !task.current);
+        }
     }
     if let Some(stack) = &mut status.stack {
         stack.converged = status.services.iter().all(|service| service.converged);

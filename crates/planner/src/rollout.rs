@@ -4,6 +4,7 @@
 //! the slots.
 
 pub mod drain;
+pub(crate) mod former_slots;
 pub(crate) mod gates;
 pub(crate) mod jobs;
 pub mod machine;
@@ -14,6 +15,7 @@ pub(crate) mod stand_ins;
 pub(crate) mod start_order;
 pub mod status;
 pub mod task_moves;
+pub mod transfers;
 pub mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -289,7 +291,8 @@ pub(crate) fn needs<'a>(
     let slots = tasks_by_slot(state, key, &desired);
 
     let failure = check_rollout(state, key, service, desired.len(), now, &mut needs);
-    let conditions = (is_gated, failure || service.rollout.has_failed());
+    let is_held = transfers::awaited(state, key, service).is_some();
+    let conditions = (is_gated, failure || service.rollout.has_failed(), is_held);
     let lanes = stable.map(|stable| Lanes::new(state, (key, service, stable), &desired, conditions, now));
     let mut in_flux = 0;
     let mut candidates: Vec<Candidate<'a>> = Vec::new();
@@ -297,6 +300,8 @@ pub(crate) fn needs<'a>(
     let mut failed = false;
     let mut last_ready = None;
     let stands_in = stand_ins::is_needed(state, (key, service), now, &mut needs);
+    let keeps_former_slots =
+        slots.len() > desired.len() && former_slots::are_needed(state, (key, service), &desired, now, &mut needs);
     for (slot, tasks) in &slots {
         if service.is_idle() && !service.removing {
             rest(state, service, tasks, &mut needs);
@@ -309,7 +314,9 @@ pub(crate) fn needs<'a>(
                 if service.removing {
                     return stands_in && stand_ins::may_stay(state, task);
                 }
-                task.is_adopted_run() || (task.newer && task.is_active() && !is_drained(task))
+                task.is_adopted_run()
+                    || (task.newer && task.is_active() && !is_drained(task))
+                    || (keeps_former_slots && former_slots::has(state, service, task))
             };
             let leaving: Vec<&Task> = tasks.iter().copied().filter(|task| !stays(task)).collect();
             retire(state, &leaving, &mut needs);
@@ -361,8 +368,10 @@ pub(crate) fn needs<'a>(
     if service.removing || failure {
         return needs;
     }
+    candidates.retain(|candidate| candidate.is_misplaced || !(is_held || service.rollout.is_halted()));
     take_turns(state, service, candidates, in_flux, last_ready, now, &mut needs);
-    if settled && !stable::is_suspended(state, key, service) {
+    // The stable version has the names and the ports of the tasks in former slots.
+    if settled && !keeps_former_slots && !stable::is_suspended(state, key, service) {
         finish_rollout(service, failed, last_ready, now, &mut needs);
     }
     needs
@@ -643,7 +652,6 @@ fn take_turns<'a>(
     needs: &mut Needs<'a>,
 ) {
     let policy = policy(service);
-    candidates.retain(|candidate| candidate.is_misplaced || !service.rollout.is_halted());
     // A version is monitored for failures before the next batch. So is a rollback from one that works, because the old version may
     // no longer suit the data.
     let rolling = service.rollout.is_unproved() && !service.rollout.has_failed();

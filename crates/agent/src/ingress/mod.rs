@@ -28,6 +28,8 @@ use crate::session::Session;
 
 /// How soon a crashed proxy is noticed, and a failed start is retried.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const BIND_ATTEMPTS: u32 = 10;
+const BIND_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the proxy is asked whether a draining task still has requests.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(25);
 const POLL_BACKOFF: Duration = Duration::from_secs(1);
@@ -71,20 +73,37 @@ impl Ingress {
         }
     }
 
+    /// Why the proxy could not start. `known` is the result if it runs.
+    async fn obstacle(&self, known: Option<String>) -> Option<String> {
+        let mut taken = None;
+        // A proxy that is starting or ending has the ports without answering, and so has a concurrent check.
+        for attempt in 0..BIND_ATTEMPTS {
+            tokio::time::sleep(if attempt == 0 { Duration::ZERO } else { BIND_INTERVAL }).await;
+            if !matches!(self.process.status().await, Ok(None)) {
+                return known;
+            }
+            if let Err(error) = self.process.build() {
+                return Some(full_text(&error));
+            }
+            let is_taken = |address: &std::net::SocketAddr| {
+                std::net::TcpListener::bind(address).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+            };
+            taken = [self.process.http, self.process.https].into_iter().find(is_taken);
+            if taken.is_none() {
+                break;
+            }
+        }
+        taken.map(|address| format!("another process listens on port {}", address.port()))
+    }
+
     pub async fn status(&self, ProxyRequest { preflight, probe }: ProxyRequest) -> ProxyStatus {
         let mut status = self.status.borrow().clone();
         if let Some(prefix) = probe {
             let backends = Arc::clone(&self.backends.borrow());
             status.accepts = probe::local_backends(&backends, &prefix).await;
         }
-        if preflight && self.is_enabled && matches!(self.process.status().await, Ok(None)) {
-            let bind = |address: std::net::SocketAddr| {
-                let error =
-                    std::net::TcpListener::bind(address).err().filter(|error| error.kind() == io::ErrorKind::AddrInUse);
-                error.map(|_| format!("another process listens on port {}", address.port()))
-            };
-            let missing = self.process.build().err().map(|error| full_text(&error));
-            status.problem = missing.or_else(|| bind(self.process.http)).or_else(|| bind(self.process.https));
+        if preflight && self.is_enabled {
+            status.problem = self.obstacle(status.problem).await;
         }
         status
     }

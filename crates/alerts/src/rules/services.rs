@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use stack_model::alert::{AlertKind, OOM_WINDOW, Severity};
 use stack_model::job::RunOutcome;
+use stack_model::release::ReleaseOutcome;
 use stack_model::spec::RestartCondition;
 use stack_model::{DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, Task, Timestamp};
 use stack_planner::names::{because, located};
@@ -277,11 +278,13 @@ impl Subject<'_> {
 
     /// The old tasks keep serving, so no replica is missing.
     fn blocked_update(&self) -> Option<Finding> {
-        let unplaced = self
-            .service
-            .unplaced
-            .as_ref()
-            .filter(|_| !self.service.rollout.is_gated() && !self.service.is_sidecar())?;
+        // A gate is the concern of its release, unless a later one has succeeded without opening it.
+        let latest = self.state.stacks.get(&self.key.stack).and_then(stack_planner::Stack::latest_release);
+        let is_left_behind = latest.is_some_and(|(_, release)| {
+            release.outcome == ReleaseOutcome::Succeeded && release.unproven.contains(&self.key.service)
+        });
+        let counts = (!self.service.rollout.is_gated() || is_left_behind) && !self.service.is_sidecar();
+        let unplaced = self.service.unplaced.as_ref().filter(|_| counts)?;
         self.live_tasks().find(|task| !is_current(self.service, task))?;
         let hint = format!("`stack ps {}` shows its tasks", self.key);
         let finding = self.finding(AlertKind::MissingReplicas, "cannot replace its outdated tasks", hint);

@@ -470,6 +470,26 @@ fn an_update_that_cannot_be_placed_is_a_problem_while_the_old_task_serves() {
 }
 
 #[test]
+fn a_version_that_waits_for_a_removed_dependency_is_a_problem() {
+    let mut watched = Watched::with(1, shop("1", 1));
+    let mut spec = shop("2", 1);
+    let dependency = serde_json::from_value(serde_json::json!({"condition": "completed"})).unwrap();
+    spec.services.values_mut().for_each(|web| _ = web.depends_on.insert(key("shop/job").service, dependency));
+    let without_job = Box::new(spec.clone());
+    spec.services.insert(key("shop/job").service, service("job").job(1, 1).spec());
+    let cluster = &mut watched.cluster;
+    let expected_revision = cluster.deploy(spec).revision;
+    cluster.settle_over_time();
+    cluster.report_phase(cluster.active("shop/job")[0].id, Phase::Failed, "");
+    cluster.settle_over_time();
+    let service = Some(key("shop/job").service);
+    cluster.must(Command::EditStack { spec: without_job, expected_revision, service, force: false });
+    cluster.settle_over_time();
+    let [problem] = watched.problems().try_into().unwrap();
+    assert_eq!(problem.details, ["waiting for `job` to be deployed"]);
+}
+
+#[test]
 fn a_second_total_outage_is_sent_and_the_alert_follows_its_problem() {
     let mut watched = Watched::with(1, shop("web:1", 2));
     for _ in 0..2 {

@@ -136,7 +136,7 @@ pub async fn wait_for(client: &Client, stack: &str, goal: Goal<'_>, timeout: Tim
         }
         progress.changed_lines(&status).iter().for_each(|line| output::progress(line));
         if goal.ignores_updates {
-            progress::ignore_updates(&mut status);
+            progress::ignore_updates(&mut status, goal.must_run);
         }
         match progress.evaluate(&status, goal.stable, output::now()) {
             Outcome::Done => return Ok(()),

@@ -126,7 +126,8 @@ pub(super) fn service(state: &State, key: &ServiceKey, service: &Service) -> Ser
             },
         }),
         stopped: service.stopped,
-        frozen: service.rollout.is_frozen(),
+        frozen: service.rollout.is_frozen()
+            || stack_planner::rollout::transfers::awaited(state, key, service).is_some(),
         skipped: service.rollout.is_skipped(),
         pre_start_of: service.spec.pre_start_of().map(str::to_owned),
         schedule: service.spec.schedule.as_ref().map(|schedule| schedule.cron.clone()),

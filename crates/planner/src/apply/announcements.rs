@@ -152,13 +152,10 @@ impl Changed {
                     if is_changed {
                         self.networks.extend(on(&old.task_spec).into_iter().chain(on(&new.task_spec)));
                     }
-                    // The service stays on the networks of its stable version, with the names that it has there.
+                    // The stable version has names, too, and tasks of any version have ports.
                     let [was, is] = [old, new].map(|service| service.rollout.stable().map(|stable| &stable.task_spec));
                     if (is_changed || was != is) && state.controllers_support(PROTOCOL_0_4) {
-                        let former = was.into_iter().chain(is).flat_map(on);
-                        self.networks.extend(former.filter(|name| !new.task_spec.networks.contains_key(name)));
-                    }
-                    if is_changed && state.controllers_support(PROTOCOL_0_4) {
+                        self.networks.extend(was.into_iter().chain(is).chain([&new.task_spec]).flat_map(on));
                         self.networks.extend(state.tasks_of(key).flat_map(|task| task.addresses.keys().cloned()));
                     }
                 }

@@ -461,8 +461,11 @@ pub(super) fn roll_back(state: &mut State, key: &ServiceKey, version: u64, reaso
     let (Some(previous), Some(task_spec)) = (service.previous.clone(), service.previous_task_spec.clone()) else {
         return false;
     };
-    // Keep the current replica count.
-    let spec = ServiceSpec { mode: service.spec.mode, ..(*previous).clone() };
+    // Keep the current replica count, but not another kind of slots: the old version would get other volumes in them.
+    let has_other_slots = service.spec.mode.slots().is_some() != previous.mode.slots().is_some();
+    let mode =
+        if has_other_slots && state.controllers_support(PROTOCOL_0_4) { previous.mode } else { service.spec.mode };
+    let spec = ServiceSpec { mode, ..(*previous).clone() };
     let revision = state.revision;
     if let Some(service) = state.services.get_mut(key) {
         service.spec = Arc::new(spec);

@@ -17,12 +17,33 @@ fn additional<'a>(spec: &'a TaskSpec, network: &str) -> Option<impl Iterator<Ite
     Some(spec.networks.get(network)?.aliases.iter().chain(&spec.container.hostname))
 }
 
-/// The [`additional`] names of a service. On a network that its rollout leaves, they are those of its stable version.
-pub(crate) fn of_service<'a>(
-    service: &'a Service,
-    network: &str,
-) -> Option<impl Iterator<Item = &'a String> + use<'a>> {
-    additional(&service.task_spec, network).or_else(|| additional(&service.rollout.stable()?.task_spec, network))
+fn of_stable<'a>(service: &'a Service, network: &'a str) -> impl Iterator<Item = &'a String> {
+    service.rollout.stable().and_then(|stable| additional(&stable.task_spec, network)).into_iter().flatten()
+}
+
+/// The [`additional`] names of a service. During a rollout it also has those of its stable version. One that moves to another service
+/// of the stack does so when the rollout of that service has ended, because a VIP leads to tasks of all versions.
+pub(crate) fn of_service(state: &State, key: &ServiceKey, service: &Service, network: &str) -> BTreeSet<String> {
+    let has = |service: &Service, name: &String| {
+        additional(&service.task_spec, network).is_some_and(|mut all| all.any(|own| own == name))
+    };
+    let had = |service: &Service, name: &String| of_stable(service, network).any(|own| own == name);
+    let others = || state.services_of(&key.stack).filter(|(other, _)| *other != key);
+    let is_early = |name: &&String| {
+        service.rollout.stable().is_some()
+            && !had(service, name)
+            && others().any(|(_, other)| had(other, name) && !has(other, name))
+    };
+    let has_moved = |name: &String| {
+        others().any(|(other, new)| {
+            has(new, name)
+                && new.rollout.stable().is_none()
+                && state.tasks_of(other).any(|task| task.is_active() && task.status.ready)
+        })
+    };
+    let present = additional(&service.task_spec, network).into_iter().flatten().filter(|name| !is_early(name));
+    let former = of_stable(service, network).filter(|name| !has(service, name) && !has_moved(name));
+    present.chain(former).cloned().collect()
 }
 
 /// The names, other than its aliases, with which a new version of a service could attract connections that are meant for another stack,
@@ -31,8 +52,9 @@ pub(crate) fn of_service<'a>(
 pub fn contested(state: &State, spec: &StackSpec, name: &ServiceName, network: &str) -> BTreeSet<String> {
     let (mut own, mut taken) = (BTreeSet::new(), BTreeSet::new());
     for (key @ ServiceKey { stack, service }, found) in state.services.iter() {
-        let served =
-            of_service(found, network).into_iter().flat_map(|names| names.cloned().chain(spellings(stack, service)));
+        let is_member = found.task_spec.networks.contains_key(network) || of_stable(found, network).next().is_some();
+        let names = additional(&found.task_spec, network).into_iter().flatten().chain(of_stable(found, network));
+        let served = names.cloned().chain(spellings(stack, service)).filter(|_| is_member);
         // Clients that are on both networks may use its full name.
         let full = (*stack != spec.name).then(|| service_name(key, &found.spec.labels));
         let names = if *stack == spec.name { &mut own } else { &mut taken };

@@ -72,14 +72,14 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
     };
     let service = |(key, number): (&ServiceKey, &u32)| {
         let service = state.services.get(key)?;
+        let mut names = super::dns_names::of_service(state, key, service, name);
         // A per-task host name is not a name of the service.
-        let names =
-            super::dns_names::of_service(service, name).into_iter().flatten().filter(|name| !name.contains("{{"));
+        names.retain(|name| !name.contains("{{"));
         let service = NetworkService {
             addresses: network.addresses(*number),
             endpoint_mode: service.spec.endpoint_mode,
             sticky: service.spec.sticky,
-            names: names.cloned().collect(),
+            names,
             published: published(state, name, key),
         };
         Some((key.clone(), service))

@@ -4,6 +4,8 @@
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::{Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
 
+use crate::partners::sibling;
+use crate::release::history::is_same_service;
 use crate::rollout::{desired_slots, is_current};
 use crate::state::{Service, State};
 
@@ -12,7 +14,69 @@ pub(crate) fn unmet(state: &State, key: &ServiceKey, service: &Service) -> Optio
     if service.rollout.is_paused() {
         return Some("the rollout is paused".to_owned());
     }
-    service.spec.depends_on.iter().find_map(|(name, dependency)| unmet_dependency(state, key, name, *dependency))
+    let mut dependencies = service.spec.depends_on.iter();
+    dependencies.find_map(|(name, dependency)| {
+        let undone = is_undone(state, (key, service), name, *dependency)
+            .map(|how| format!("waiting for `{name}`, but it {how}"));
+        undone.or_else(|| unmet_dependency(state, key, name, *dependency))
+    })
+}
+
+/// Describes a dependency that will never open the gate of a service.
+pub(crate) fn undone_dependency(state: &State, key: &ServiceKey, service: &Service) -> Option<String> {
+    // An automatic rollback is reported as the failure of that dependency, once it has ended.
+    let is_automatic =
+        |name| state.services.get(&sibling(key, name)).is_some_and(|other| other.rollout.is_rolled_back());
+    let mut dependencies =
+        service.spec.depends_on.iter().filter(|(name, _)| service.rollout.is_gated() && !is_automatic(name));
+    dependencies.find_map(|(name, dependency)| {
+        Some(format!(
+            "{} depends on {name}, which {}",
+            key.service,
+            is_undone(state, (key, service), name, *dependency)?
+        ))
+    })
+}
+
+/// How the version of a dependency that the gate waits for was withdrawn. What runs instead proves nothing about it.
+fn is_undone(
+    state: &State,
+    (key, gated): (&ServiceKey, &Service),
+    name: &ServiceName,
+    dependency: Dependency,
+) -> Option<&'static str> {
+    let other = state.services.get(&sibling(key, name)).filter(|other| !other.removing && !dependency.optional)?;
+    let stack = state.stacks.get(&key.stack)?;
+    let (version, latest) = stack.latest_release()?;
+    let is_rolled_back_alone = || {
+        let (_, rollback) = stack.release_at(other.version).filter(|(one, _)| one.revision == other.version)?;
+        Some(!is_same_service(stack.spec_at(rollback.target?)?, &stack.spec, &key.service))
+    };
+    let is_withdrawn = || match other.rollout.is_rolled_back() {
+        // A later release of this service alone accepts the dependency as it is.
+        true => latest.services.contains(name) || latest.unproven.contains(&key.service),
+        false => is_rolled_back_alone() == Some(true),
+    };
+    if other.version > gated.version && is_withdrawn() {
+        return Some("was rolled back");
+    }
+    let released = version.spec.as_deref().unwrap_or(&stack.spec).services.get(name)?;
+    let is_scaled_away = other.spec.mode.slots() == Some(0)
+        && (released.mode.slots() != Some(0) || latest.unproven.contains(&key.service));
+    (is_scaled_away && dependency.condition == DependencyCondition::Completed).then_some("was scaled to 0")
+}
+
+/// Whether the gate of one service waits for another, directly or through others.
+pub(crate) fn waits_for(state: &State, key: &ServiceKey, awaited: &ServiceKey) -> bool {
+    let (mut seen, mut next) = (Vec::new(), vec![key.clone()]);
+    while let Some(key) = next.pop() {
+        let gated = state.services.get(&key).filter(|service| service.rollout.is_gated() && !seen.contains(&key));
+        next.extend(
+            gated.into_iter().flat_map(|service| service.spec.depends_on.keys()).map(|name| sibling(&key, name)),
+        );
+        seen.push(key);
+    }
+    seen.contains(awaited)
 }
 
 fn unmet_dependency(state: &State, key: &ServiceKey, name: &ServiceName, dependency: Dependency) -> Option<String> {

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
-use stack_model::{Phase, ServiceKey, ServiceSpec, Slot, Task, TaskSpec, Timestamp};
+use stack_model::{DesiredState, Phase, ServiceKey, ServiceSpec, Slot, Task, TaskSpec, Timestamp};
 
-use crate::rollout::{self, Candidate, Needs, SlotState, desired_slots, is_current, runs};
+use crate::rollout::{self, Candidate, Needs, SlotState, desired_slots, former_slots, is_current, runs};
 use crate::schedule::{self, is_on_drained_node};
 use crate::state::{Service, State};
 use crate::volumes;
@@ -152,6 +152,8 @@ pub(crate) struct Lanes<'a, 'b> {
     stable: &'b Service,
     is_gated: bool,
     has_failed: bool,
+    /// See [`rollout::transfers`].
+    is_held: bool,
     canary_slots: BTreeSet<Slot>,
     now: Timestamp,
 }
@@ -161,15 +163,15 @@ impl<'a, 'b> Lanes<'a, 'b> {
         state: &'a State,
         (key, service, stable): (&'b ServiceKey, &'b Service, &'b Service),
         desired: &BTreeSet<Slot>,
-        (is_gated, has_failed): (bool, bool),
+        (is_gated, has_failed, is_held): (bool, bool, bool),
         now: Timestamp,
     ) -> Self {
         let canary_slots = canary_slots(state, service, desired);
-        Self { state, key, service, stable, is_gated, has_failed, canary_slots, now }
+        Self { state, key, service, stable, is_gated, has_failed, is_held, canary_slots, now }
     }
 
     pub(crate) fn is_frozen(&self) -> bool {
-        self.is_gated || self.has_failed || self.service.rollout.is_halted()
+        self.is_gated || self.has_failed || self.is_held || self.service.rollout.is_halted()
     }
 
     /// Splits the tasks of a slot into those of the new version and the others.
@@ -189,7 +191,31 @@ impl<'a, 'b> Lanes<'a, 'b> {
             return !new.iter().any(|task| task.is_active() && task.status.ready);
         }
         let has_successor = new.iter().any(|task| task.is_active() || task.revision > last.revision);
-        !has_successor && (self.is_frozen() || last.status.phase == Phase::Lost)
+        // A version that has failed and has left no data is not started again after a stop.
+        let is_abandoned = || {
+            self.has_failed
+                && new
+                    .iter()
+                    .all(|task| task.desired == DesiredState::Stopped && !volumes::has_anonymous(self.state, task))
+                && !self.service.task_spec.with_sidecars().any(|spec| volumes::has_local_data(self.state, spec))
+        };
+        (!has_successor || is_abandoned()) && (self.is_frozen() || last.status.phase == Phase::Lost)
+    }
+
+    /// Whether the stable version may run in a slot. One of another mode would give it other volumes, or double its tasks.
+    fn suits_stable(&self, slot: Slot) -> bool {
+        let Self { state, key, service, stable, .. } = *self;
+        let was_global = service.rollout.stable().is_some_and(|stable| stable.spec.mode.slots().is_none());
+        let is_allowed =
+            |node| state.nodes.get(&node).is_some_and(|node| schedule::matches_constraints(node, &stable.spec));
+        let is_harmless = || {
+            !stable.task_spec.with_sidecars().any(|spec| volumes::has_local_data(state, spec))
+                && !state.tasks_of(key).any(|task| former_slots::has(state, service, task))
+        };
+        match slot {
+            Slot::Replica(_) => !was_global || is_harmless(),
+            Slot::Node(node) => is_allowed(node) && (was_global || is_harmless()),
+        }
     }
 
     /// Whether a slot without a task gets one of the stable version. Not if only that version needs the data of a lost host.
@@ -229,6 +255,7 @@ impl<'a, 'b> Lanes<'a, 'b> {
                 let avoid = rollout::rejecting_nodes(self.stable, &old, self.now);
                 needs.evictions.push(Candidate { task, is_misplaced: true, is_stable: true, avoid });
             }
+            _ if !self.suits_stable(slot) => {}
             standing => needs.refill(self.state, (self.key, self.stable), (slot, &old), &standing, true, self.now),
         }
         true

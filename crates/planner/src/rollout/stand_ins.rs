@@ -17,42 +17,61 @@ pub(crate) fn is_needed(
     needs: &mut Needs<'_>,
 ) -> bool {
     let successors = renames::successors(state, key, old);
-    if successors.is_empty() {
+    if successors.is_empty() || is_in_the_way(state, key, old) {
         return false;
     }
-    let holds_anything = holds_anything(state, key, old);
-    let is_blocked = |(_, other): (_, &Service)| {
-        let needs_port = !old.spec.ports.is_empty() && !ports::may_start_first(&other.spec);
-        other.unplaced.is_some() && !other.rollout.is_gated() && !other.removing && (holds_anything || needs_port)
-    };
-    if state.services_of(&key.stack).any(is_blocked) {
-        return false;
-    }
-    let mut is_awaited = |(successor, new): (&ServiceKey, &Service)| {
-        // With several replicas, two versions also run at once in a rolling update.
-        let is_rolling = old.spec.mode.slots() > Some(1) && !holds_anything;
-        // A new sidecar waits for the old one with its name or its volume, and is not reported as pending.
-        let has_sidecars = !old.task_spec.sidecars.is_empty() || !new.task_spec.sidecars.is_empty();
-        let may_overlap = (new.spec.update.order == UpdateOrder::StartFirst || is_rolling) && !has_sidecars;
-        if new.rollout.is_gated() || !may_overlap {
+    let mut is_awaited = |successor: &ServiceKey, new: &Service| {
+        if new.rollout.is_gated() || !may_overlap(state, (key, old, old.spec.mode.slots() > Some(1)), new) {
             return new.rollout.is_gated();
         }
-        let proven_at = proven_at(state, successor, new);
-        proven_at.filter(|at| *at > now).into_iter().for_each(|at| needs.wake(at));
-        proven_at.is_none_or(|at| at > now)
+        let tasks = state.tasks_of(successor).filter(|task| is_current(new, task));
+        let times = tasks
+            .filter(|task| task.is_active() || task.status.phase == Phase::Complete)
+            .map(|task| proven_at(new, task));
+        is_pending(times.collect::<Option<Vec<_>>>().and_then(|times| times.into_iter().max()), now, needs)
     };
-    successors.into_iter().any(|(key, new)| !desired_slots(state, key, new).is_empty() && is_awaited((key, new)))
+    successors.into_iter().any(|(key, new)| !desired_slots(state, key, new).is_empty() && is_awaited(key, new))
 }
 
-/// When all tasks of a service will have been ready for `monitor`.
-fn proven_at(state: &State, key: &ServiceKey, service: &Service) -> Option<Timestamp> {
-    let tasks = state.tasks_of(key).filter(|task| is_current(service, task));
-    let proven = |task: &Task| match task.status.phase {
+/// Whether a task of the stack cannot be placed, possibly because of the old tasks of this service.
+pub(super) fn is_in_the_way(state: &State, key: &ServiceKey, old: &Service) -> bool {
+    state.services_of(&key.stack).any(|(_, other)| {
+        let needs_port = !old.spec.ports.is_empty() && !ports::may_start_first(&other.spec);
+        other.unplaced.is_some()
+            && !other.rollout.is_gated()
+            && !other.removing
+            && (needs_port || holds_anything(state, key, old))
+    })
+}
+
+/// Whether the old tasks may run beside those that take their place.
+pub(super) fn may_overlap(
+    state: &State,
+    (key, old, are_several): (&ServiceKey, &Service, bool),
+    new: &Service,
+) -> bool {
+    // With several replicas, two versions also run at once in a rolling update.
+    let is_rolling = are_several && !holds_anything(state, key, old);
+    // A new sidecar waits for the old one with its name or its volume, and is not reported as pending.
+    let has_sidecars = !old.task_spec.sidecars.is_empty() || !new.task_spec.sidecars.is_empty();
+    (new.spec.update.order == UpdateOrder::StartFirst || is_rolling) && !has_sidecars
+}
+
+/// When a task will have been ready for `monitor`.
+pub(super) fn proven_at(service: &Service, task: &Task) -> Option<Timestamp> {
+    match task.status.phase {
         Phase::Complete => Some(task.created_at),
-        _ => task.ready_since.filter(|_| task.status.ready).map(|since| since + service.spec.update.monitor),
-    };
-    let times = tasks.filter(|task| task.is_active() || task.status.phase == Phase::Complete).map(proven);
-    times.collect::<Option<Vec<_>>>()?.into_iter().max()
+        _ => task
+            .ready_since
+            .filter(|_| task.is_active() && task.status.ready)
+            .map(|since| since + service.spec.update.monitor),
+    }
+}
+
+/// Whether that time is unknown or still to come.
+pub(super) fn is_pending(proven_at: Option<Timestamp>, now: Timestamp, needs: &mut Needs<'_>) -> bool {
+    proven_at.filter(|at| *at > now).into_iter().for_each(|at| needs.wake(at));
+    proven_at.is_none_or(|at| at > now)
 }
 
 /// Whether its tasks have something that another task may be waiting for.

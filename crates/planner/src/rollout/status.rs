@@ -3,7 +3,7 @@
 use stack_model::{DesiredState, Phase, Readiness, ServiceKey, Slot};
 
 use crate::partners;
-use crate::rollout::{desired_slots, is_current};
+use crate::rollout::{desired_slots, former_slots, is_current};
 use crate::schedule::matches_constraints;
 use crate::state::{Service, State};
 
@@ -88,6 +88,11 @@ pub(crate) fn status_of(state: &State, key: &ServiceKey, service: &Service) -> S
     let surplus =
         state.tasks_of(key).any(|task| task.is_active() && !requested.contains(&task.slot) && !is_down(task.node));
     let is_gated = service.rollout.is_gated() && !service.stopped && service.spec.mode.slots() != Some(0);
+    if surplus {
+        let serving = state.tasks_of(key).filter(|task| task.status.ready && former_slots::has(state, service, task));
+        status.ready =
+            status.ready.saturating_add(u32::try_from(serving.count()).unwrap_or(u32::MAX)).min(status.desired);
+    }
     status.converged = status.updated == status.desired && !is_gated && !rolling && !leftovers && !surplus;
     if service.runs.is_some() {
         // The runs of a scheduled job have their own outcomes.

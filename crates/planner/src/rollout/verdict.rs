@@ -11,8 +11,7 @@ use stack_model::{DesiredState, Exit, Milliseconds, Phase, ServiceKey, ServiceNa
 use crate::names::{because, located, node_name, task_name};
 use crate::rollout::machine::Rollout;
 use crate::rollout::status::{ServiceStatus, status_of};
-use crate::rollout::{is_current, stable};
-use crate::schedule::matches_constraints;
+use crate::rollout::{former_slots, gates, is_current, stable, transfers};
 use crate::state::{Service, Stack, State};
 
 /// The number of restarts after which a container that is not ready counts as crash-looping.
@@ -71,7 +70,8 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
         } else {
             failed_update(name, service, release.atomic)
                 .or_else(|| former_version(stack, name, service))
-                .or_else(|| lost_all_hosts(state, (stack, version.revision), name, service))
+                .or_else(|| lost_all_hosts(state, key, service))
+                .or_else(|| gates::undone_dependency(state, key, service))
                 .or_else(|| failed_since(state, (key, service), &status, version.time))
                 .or_else(|| failed_dependency(state, key, service, &release.services))
                 .or_else(|| rejected_task(state, key, service, now, &mut wake_times))
@@ -160,23 +160,10 @@ fn former_version(stack: &Stack, name: &ServiceName, service: &Service) -> Optio
     (released.container != service.spec.container).then(|| format!("the update of {name} is rolled back"))
 }
 
-/// A global service whose new constraints match no host converges without a task. Such a release is an outage, and no rollback target.
-fn lost_all_hosts(
-    state: &State,
-    (stack, revision): (&Stack, u64),
-    name: &ServiceName,
-    service: &Service,
-) -> Option<String> {
-    let has_host = |spec: &ServiceSpec| state.nodes.values().any(|node| matches_constraints(node, spec));
-    if service.spec.mode.slots().is_some() || service.is_sidecar() || has_host(&service.spec) {
-        return None;
-    }
-    let mut earlier = stack.versions.iter().rev().filter(|version| version.revision < revision && !version.scaled);
-    let good =
-        earlier.find(|version| version.release.as_ref().is_none_or(|release| !release.unproven.contains(name)))?;
-    let before = good.spec.as_deref()?.services.get(name)?;
-    (before.mode.slots() != Some(0) && has_host(before)).then(|| {
-        format!("no host matches the new placement constraints of {name}; label a host, or remove the service")
+/// Such a release would be an outage, and the target of later rollbacks.
+fn lost_all_hosts(state: &State, key: &ServiceKey, service: &Service) -> Option<String> {
+    former_slots::has_lost_all_hosts(state, key, service).then(|| {
+        format!("no host matches the new placement constraints of {}; label a host, or remove the service", key.service)
     })
 }
 
@@ -277,6 +264,8 @@ fn waiting_reason(state: &State, key: &ServiceKey, service: &Service, status: &S
         format!("the rollout of {name} is paused")
     } else if stable::awaits_promotion(state, key, service) {
         format!("the canaries of {name} are ready and await promotion")
+    } else if let Some(other) = transfers::awaited(state, key, service) {
+        format!("{name} keeps its old tasks until {} can take their ports, routes and aliases", other.service)
     } else if let Some(unplaced) = &service.unplaced {
         format!("{name}: {}", unplaced.reason)
     } else if let Some(task) = unready {

@@ -4,15 +4,17 @@ use std::collections::BTreeSet;
 
 use stack_model::ingress::IngressRoute;
 use stack_model::lifecycle::{Dependency, DependencyCondition};
+use stack_model::release::ReleaseOutcome::Succeeded;
 use stack_model::release::RolloutAction;
-use stack_model::spec::{NetworkAttachment, NetworkSpec};
+use stack_model::spec::{FailureAction, NetworkAttachment, NetworkSpec, VolumeSpec};
 use stack_model::{EndpointState, Phase, StackSpec};
 use stack_planner::ingress::document;
 use stack_planner::network_document;
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{Service, key, service, stack};
 
-use crate::releases::{control, deployed};
+use crate::groups::mounting;
+use crate::releases::{control, deployed, end_newest, outcomes};
 use crate::renames::end_migration;
 
 /// A service that is reached at a port, and at a host name with that number.
@@ -114,4 +116,104 @@ fn a_service_keeps_its_address_and_aliases_on_a_network_until_its_rollout_has_le
     assert_eq!(on_old(&cluster), Some(before));
     end_migration(&mut cluster, Phase::Complete);
     assert_eq!(on_old(&cluster), None);
+}
+
+#[test]
+fn a_service_keeps_its_old_tasks_until_the_one_that_gets_its_port_route_and_alias_can_serve() {
+    let with_alias = |service: Service| {
+        let attachment = NetworkAttachment { aliases: vec!["api".to_owned()], ..NetworkAttachment::default() };
+        service.with(|spec| _ = spec.networks.insert("default".to_owned(), attachment))
+    };
+    let owners = |cluster: &Cluster| -> Vec<String> {
+        let services = network_document(&cluster.state, "app_default").unwrap().services.into_iter();
+        services
+            .filter(|(_, service)| service.names.contains("api"))
+            .map(|(key, _)| key.to_string())
+            .collect()
+    };
+    for canary in [None, Some(1)] {
+        let mut cluster =
+            deployed(2, stack("app", [("a", with_alias(public("public:1", 9000))), ("b", service("secret:1"))]));
+        let mut spec =
+            migrated(stack("app", [("b", with_alias(public("public:2", 9000)).with(|spec| spec.canary = canary))]));
+        spec.services.insert("a".parse().unwrap(), service("secret:2").replicas(2).spec());
+        cluster.deploy(spec);
+        let mut failed = cluster.clone();
+        end_migration(&mut failed, Phase::Failed);
+        assert_eq!((reached(&failed, 9000), owners(&failed)), (only("public:1"), vec!["app/a".to_owned()]));
+        end_migration(&mut cluster, Phase::Complete);
+        if canary.is_some() {
+            assert_eq!(cluster.status("app/a").updated, 0);
+            control(&mut cluster, RolloutAction::Promote).unwrap();
+            cluster.settle_over_time();
+        }
+        assert_eq!((reached(&cluster, 9000), owners(&cluster)), (only("public:2"), vec!["app/b".to_owned()]));
+        assert_eq!(outcomes(&cluster), [Succeeded; 2]);
+    }
+}
+
+#[test]
+fn a_port_can_move_to_a_service_that_depends_on_its_former_owner() {
+    let mut cluster = deployed(1, stack("app", [("a", public("public:1", 9000))]));
+    let proxy =
+        public("public:2", 9000).with(|spec| _ = spec.depends_on.insert("a".parse().unwrap(), Dependency::default()));
+    cluster.deploy(stack("app", [("a", service("secret:2")), ("b", proxy)]));
+    cluster.settle_over_time();
+    assert_eq!((reached(&cluster, 9000), outcomes(&cluster)), (only("public:2"), vec![Succeeded; 2]));
+}
+
+#[test]
+fn tasks_outlive_a_change_of_the_mode_or_of_global_constraints_until_the_new_ones_are_proven() {
+    let on = |image: &str, host: &str| service(image).global().only_where("node.hostname", host).start_first();
+    let everywhere = |image: &str| service(image).global().start_first();
+    let replicated = |image: &str| service(image).start_first();
+    for (old, new) in [
+        (on("web:1", "node-1"), on("web:2", "node-2")),
+        (replicated("web:1"), everywhere("web:2")),
+        (everywhere("web:1"), replicated("web:2")),
+    ] {
+        let mut cluster = deployed(2, stack("app", [("web", old)]));
+        let before = cluster.active("app/web");
+        let has_old = |cluster: &Cluster| before.iter().all(|task| cluster.active("app/web").contains(task));
+        cluster.deploy(migrated(stack("app", [("web", new)])));
+        let mut failed = cluster.clone();
+        end_migration(&mut failed, Phase::Failed);
+        assert_eq!(failed.active("app/web"), before);
+        assert!(failed.ready("app/web") > 0);
+
+        cluster.settle_over_time();
+        cluster.report_phase(cluster.active("app/migrate")[0].id, Phase::Complete, "");
+        let mut crashed = cluster.clone();
+        end_newest(&mut crashed, "app/web", Phase::Failed);
+        crashed.settle_over_time();
+        assert!(has_old(&crashed));
+        control(&mut crashed, RolloutAction::Abort).unwrap();
+        crashed.settle_over_time();
+        assert_eq!(crashed.active("app/web"), before);
+
+        cluster.settle_over_time();
+        assert!(cluster.all_run_image("app/web", "web:2") && outcomes(&cluster) == [Succeeded; 2]);
+    }
+}
+
+#[test]
+fn the_old_version_of_a_single_writer_never_becomes_global() {
+    let version = |web: Service| {
+        let mut spec = stack("app", [("web", web.on_failure(FailureAction::Rollback))]);
+        spec.volumes.insert("x".to_owned(), VolumeSpec::default());
+        spec
+    };
+    for migration in [Phase::Failed, Phase::Complete] {
+        let mut cluster = deployed(3, version(mounting("web:1", &["x"])));
+        let home = cluster.active("app/web")[0].node;
+        cluster.deploy(migrated(version(mounting("web:2", &["x"]).global())));
+        cluster.settle_over_time();
+        cluster.report_phase(cluster.active("app/migrate")[0].id, migration, "");
+        if migration == Phase::Complete {
+            end_newest(&mut cluster, "app/web", Phase::Failed);
+        }
+        cluster.settle_over_time();
+        let nodes: Vec<_> = cluster.active("app/web").iter().map(|task| task.node).collect();
+        assert!(cluster.all_run_image("app/web", "web:1") && nodes == [home], "{migration:?}: {nodes:?}");
+    }
 }

@@ -1,5 +1,6 @@
 //! A rollback goes to the last good release, whatever was scaled or repeated, and a release is judged by its own time.
 
+use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::{Failed, InProgress, Succeeded};
 use stack_model::release::{ReleaseKind, RolloutAction};
 use stack_model::spec::FailureAction;
@@ -10,7 +11,7 @@ use stack_planner::release::rollback::Scope;
 use stack_testkit::cluster::{Cluster, rollback_of};
 use stack_testkit::specs::{key, service, stack};
 
-use crate::releases::{app, control, deployed, end_newest, outcomes, release};
+use crate::releases::{app, control, deployed, end_newest, migrate, outcomes, release, with_migration};
 
 fn version(image: &str) -> StackSpec {
     stack("app", [("web", service(image).start_first()), ("worker", service("worker"))])
@@ -267,7 +268,67 @@ fn a_release_that_leaves_a_global_service_without_a_host_fails_and_is_no_target(
         cluster.deploy(version(image, label));
         cluster.settle_over_time();
     }
-    assert_eq!(outcomes(&cluster), [Succeeded, Failed, Failed]);
+    assert_eq!(
+        (outcomes(&cluster), running(&mut cluster)),
+        (vec![Succeeded, Failed, Failed], vec!["web:1".to_owned()])
+    );
     assert!(roll_back(&mut cluster, Scope::Stack));
     assert_eq!(running(&mut cluster), ["web:1"]);
+}
+
+#[test]
+fn undoing_only_a_migration_does_not_start_the_version_that_waits_for_it() {
+    let job = key("app/migrate").service;
+    for (phase, scales) in
+        [(Phase::Failed, false), (Phase::Failed, true), (Phase::Running, false), (Phase::Running, true)]
+    {
+        let mut cluster = Cluster::of_nodes(1);
+        migrate(&mut cluster, with_migration(1, |web| web), Phase::Complete);
+        migrate(&mut cluster, with_migration(2, |web| web), phase);
+        if scales {
+            cluster.scale("app/migrate", 0);
+        } else {
+            let (target, spec) = rollback_of(app(&cluster), Scope::Service(&job)).unwrap();
+            let options = ReleaseOptions { kind: ReleaseKind::Rollback, target: Some(target), ..Default::default() };
+            release(&mut cluster, spec, Some("migrate"), options).unwrap();
+        }
+        assert_eq!(running(&mut cluster), ["web:1"; 2], "{phase:?}, scales: {scales}");
+        assert!(!outcomes(&cluster).contains(&InProgress));
+        migrate(&mut cluster, with_migration(3, |web| web), Phase::Complete);
+        assert_eq!(running(&mut cluster), ["web:3"; 2]);
+    }
+}
+
+#[test]
+fn the_automatic_rollback_of_a_dependency_keeps_its_dependents_in_their_version() {
+    let version = |number: u32| {
+        let healthy = Dependency { condition: DependencyCondition::Healthy, ..Dependency::default() };
+        let web =
+            service(&format!("web:{number}")).with(|spec| _ = spec.depends_on.insert(key("app/db").service, healthy));
+        stack(
+            "app",
+            [("db", service(&format!("db:{number}")).start_first().on_failure(FailureAction::Rollback)), ("web", web)],
+        )
+    };
+    let mut cluster = deployed(1, version(1));
+    cluster.deploy(version(2));
+    end_newest(&mut cluster, "app/db", Phase::Failed);
+    assert_eq!(running(&mut cluster), ["web:1"]);
+    cluster.deploy(version(2));
+    assert_eq!((running(&mut cluster), outcomes(&cluster).pop()), (vec!["web:2".to_owned()], Some(Succeeded)));
+}
+
+#[test]
+fn a_stateless_version_that_has_failed_does_not_return_after_a_stop() {
+    let mut cluster = at_version_3();
+    cluster.deploy(version("web:bad"));
+    cluster.decide();
+    let new = cluster.active("app/web").into_iter().max_by_key(|task| task.revision).unwrap().id;
+    cluster.say(new, |status| (status.phase, status.restarts) = (Phase::Running, 1));
+    cluster.decide();
+    for stopped in [true, false] {
+        cluster.must(Command::SetStopped { services: [key("app/web")].into(), stopped, temporary: false });
+        cluster.settle_over_time();
+    }
+    assert_eq!(running(&mut cluster), ["web:3"]);
 }

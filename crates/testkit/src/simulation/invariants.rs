@@ -219,6 +219,10 @@ impl World {
             if status.converged && unplaced == 0 {
                 continue;
             }
+            // The other service has to say why.
+            if stack_planner::rollout::transfers::awaited(&self.state, key, service).is_some() {
+                continue;
+            }
             if unplaced == 0 {
                 return Err(format!("{key} has not converged and does not say why: {status:?}, {:?}", service.rollout));
             }
