@@ -190,6 +190,17 @@ impl<'a> TaskRequest<'a> {
     }
 }
 
+/// Whether some node could take a task of the service if other tasks made room for it, or joined it.
+pub(crate) fn fits_an_empty_node(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    // The old tasks may be what fills a disk.
+    let (empty, request) =
+        (Load::default(), TaskRequest { tolerates_full_disk: true, ..TaskRequest::new(key, service, None) });
+    state
+        .nodes
+        .values()
+        .any(|node| matches!(rejection(state, node, &empty, request), None | Some(Unschedulable::Affinity(_))))
+}
+
 /// The first reason why `node`, with `load` on it, cannot take a task, or `None` if it can.
 pub(crate) fn rejection(state: &State, node: &Node, load: &Load, desired: TaskRequest<'_>) -> Option<Unschedulable> {
     let TaskRequest { service, task, .. } = desired;

@@ -7,6 +7,7 @@ use stack_model::release::ReleaseOutcome;
 use stack_model::{ServiceKey, ServiceName, Timestamp};
 use stack_planner::release::Release;
 use stack_planner::release::rollback::{self, Scope};
+use stack_planner::rollout::verdict;
 use stack_planner::{Stack, State, service_status};
 
 use super::{DAY, Finding, HOUR, service_key};
@@ -33,8 +34,9 @@ pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String,
         let service = state.services.get(&failed);
         let is_reverted = release.outcome == ReleaseOutcome::RolledBack
             || service.is_some_and(|service| service.rollout.is_rolled_back());
+        let is_stuck = release.unproven.iter().any(|service| verdict::held_back(state, &of_stack(service)).is_some());
         let (summary, hint) = if is_reverted {
-            if now.since(ended_at) >= DAY {
+            if now.since(ended_at) >= DAY && !is_stuck {
                 continue;
             }
             ("failed and was rolled back", "correct it, and deploy again".to_owned())
@@ -44,7 +46,7 @@ pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String,
                 || service_status(state, &failed).is_some_and(|status| !status.converged);
             // Once the service has recovered, its later problems are its own.
             let is_same_fault = now.since(ended_at) < HOUR || state.alerts.open.contains_key(&key);
-            if !(is_paused || (is_broken && is_same_fault)) {
+            if !(is_paused || is_stuck || (is_broken && is_same_fault)) {
                 continue;
             }
             for service in release.unproven.iter().chain([&failed.service]) {

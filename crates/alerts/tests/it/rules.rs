@@ -470,7 +470,7 @@ fn an_update_that_cannot_be_placed_is_a_problem_while_the_old_task_serves() {
 }
 
 #[test]
-fn a_version_that_waits_for_a_removed_dependency_is_a_problem() {
+fn a_version_that_waits_for_a_removed_or_scaled_away_job_is_a_problem() {
     let mut watched = Watched::with(1, shop("1", 1));
     let mut spec = shop("2", 1);
     let dependency = serde_json::from_value(serde_json::json!({"condition": "completed"})).unwrap();
@@ -482,6 +482,13 @@ fn a_version_that_waits_for_a_removed_dependency_is_a_problem() {
     cluster.settle_over_time();
     cluster.report_phase(cluster.active("shop/job")[0].id, Phase::Failed, "");
     cluster.settle_over_time();
+    let mut scaled = cluster.clone();
+    scaled.scale("shop/job", 0);
+    scaled.settle_over_time();
+    scaled.pass(2 * DAY);
+    let keys: Vec<_> = rules::find(&scaled.state, scaled.now).into_iter().map(|found| found.problem.key).collect();
+    assert_eq!(keys, ["release:shop"]);
+
     let service = Some(key("shop/job").service);
     cluster.must(Command::EditStack { spec: without_job, expected_revision, service, force: false });
     cluster.settle_over_time();

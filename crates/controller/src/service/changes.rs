@@ -10,6 +10,7 @@ use stack_model::node::PROTOCOL_0_3;
 use stack_model::release::ReleaseKind;
 use stack_model::{Contents, RegistryCredential, ServiceName, ServiceSpec, StackName, StackSpec, TaskId};
 use stack_planner::release::ReleaseOptions;
+use stack_planner::rollout::verdict;
 use stack_planner::{Applied, Change, Command, Plan, Rejected, State};
 
 use super::stacks::{harden, same_name};
@@ -160,6 +161,10 @@ pub async fn restart(context: &Context, body: RestartRequest) -> Result<Written,
     let state = context.read().await?;
     if let Some(task) = body.tasks.iter().find(|task| !state.tasks.contains_key(*task)) {
         return Err(Failure::new(ErrorCode::NotFound, format!("there is no task {task}")));
+    }
+    if let Some((key, reason)) = body.services.iter().find_map(|key| Some((key, verdict::held_back(&state, key)?))) {
+        let hint = format!("let its release end, or run `stack rollback {}`", key.stack);
+        return Err(Failure::new(ErrorCode::Conflict, format!("cannot restart `{key}`: {reason}")).with_hint(hint));
     }
     tracing::info!(services = listed(&body.services), tasks = listed(&body.tasks), "restart");
     let mut applied = Applied { revision: state.revision, changed: false, skipped: 0 };

@@ -80,14 +80,19 @@ fn origin(
     route: &IngressRoute,
 ) -> Option<(u64, Option<Predecessor>)> {
     let (owner, routed, former) = before.same_address(key, route).next()?;
+    let has_unfit = |last: &Handover| {
+        let stable = state.services.get(owner).and_then(|service| service.rollout.stable());
+        last.excluded.iter().filter_map(|id| state.tasks.get(id)).any(Task::is_active)
+            || stable.is_some_and(|stable| stable.version < last.since)
+    };
     let (since, predecessor) = match routed.handover(former) {
         Some(Handover { since, predecessor, .. }) if owner == key || predecessor.is_some() => {
             (*since, predecessor.clone())
         }
         None if owner == key => return None,
         // That service has tasks that never had the route.
-        Some(_) => (state.revision, None),
-        None => {
+        Some(last) if has_unfit(last) => (state.revision, None),
+        Some(_) | None => {
             let predecessor = |port| Predecessor {
                 service: owner.clone(),
                 port,

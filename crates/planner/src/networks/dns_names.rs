@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use stack_model::swarm::service_name;
-use stack_model::{ServiceKey, ServiceName, StackName, StackSpec, TaskSpec};
+use stack_model::{DesiredState, ServiceKey, ServiceName, StackName, StackSpec, TaskSpec};
 
 use crate::state::{Service, State};
 
@@ -38,7 +38,9 @@ pub(crate) fn of_service(state: &State, key: &ServiceKey, service: &Service, net
         others().any(|(other, new)| {
             has(new, name)
                 && new.rollout.stable().is_none()
-                && state.tasks_of(other).any(|task| task.is_active() && task.status.ready)
+                && state.tasks_of(other).any(|task| {
+                    task.desired == DesiredState::Running && task.status.ready && task.addresses.contains_key(network)
+                })
         })
     };
     let present = additional(&service.task_spec, network).into_iter().flatten().filter(|name| !is_early(name));

@@ -133,6 +133,11 @@ impl Stack {
         Some(version.spec.as_deref().unwrap_or(&self.spec))
     }
 
+    /// Whether a service is now as it was at a revision. `None` if that has left the history.
+    pub(crate) fn has_service_as_at(&self, revision: u64, name: &ServiceName) -> Option<bool> {
+        Some(is_same_service(self.spec_at(revision)?, &self.spec, name))
+    }
+
     /// A description of each version's changes. The oldest one has nothing to compare with.
     #[must_use]
     pub fn changes(&self) -> Vec<(&Version, Vec<String>)> {

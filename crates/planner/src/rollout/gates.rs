@@ -5,9 +5,9 @@ use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::{Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
 
 use crate::partners::sibling;
-use crate::release::history::is_same_service;
-use crate::rollout::{desired_slots, is_current};
+use crate::rollout::{desired_slots, is_current, stable};
 use crate::state::{Service, State};
+use crate::volumes::reconciliation::is_same_spec;
 
 /// Why the service cannot start tasks yet, or `None` if its dependencies are met.
 pub(crate) fn unmet(state: &State, key: &ServiceKey, service: &Service) -> Option<String> {
@@ -24,11 +24,7 @@ pub(crate) fn unmet(state: &State, key: &ServiceKey, service: &Service) -> Optio
 
 /// Describes a dependency that will never open the gate of a service.
 pub(crate) fn undone_dependency(state: &State, key: &ServiceKey, service: &Service) -> Option<String> {
-    // An automatic rollback is reported as the failure of that dependency, once it has ended.
-    let is_automatic =
-        |name| state.services.get(&sibling(key, name)).is_some_and(|other| other.rollout.is_rolled_back());
-    let mut dependencies =
-        service.spec.depends_on.iter().filter(|(name, _)| service.rollout.is_gated() && !is_automatic(name));
+    let mut dependencies = service.spec.depends_on.iter().filter(|_| service.rollout.is_gated());
     dependencies.find_map(|(name, dependency)| {
         Some(format!(
             "{} depends on {name}, which {}",
@@ -50,33 +46,22 @@ fn is_undone(
     let (version, latest) = stack.latest_release()?;
     let is_rolled_back_alone = || {
         let (_, rollback) = stack.release_at(other.version).filter(|(one, _)| one.revision == other.version)?;
-        Some(!is_same_service(stack.spec_at(rollback.target?)?, &stack.spec, &key.service))
+        Some(!stack.has_service_as_at(rollback.target?, &key.service)?)
     };
-    let is_withdrawn = || match other.rollout.is_rolled_back() {
-        // A later release of this service alone accepts the dependency as it is.
-        true => latest.services.contains(name) || latest.unproven.contains(&key.service),
-        false => is_rolled_back_alone() == Some(true),
+    let (is_later, is_unproven) = (other.version > gated.version, latest.unproven.contains(&key.service));
+    let is_withdrawn = if stable::has_lost_its_update(state, &sibling(key, name), other) {
+        // Neither a restart nor a later release of this service alone waits for the version that was lost.
+        let is_new = gated.rollout.stable().is_some_and(|stable| !is_same_spec(&stable.task_spec, &gated.task_spec));
+        (is_later && latest.services.contains(name)) || (is_unproven && (is_later || is_new))
+    } else {
+        is_later && is_rolled_back_alone() == Some(true)
     };
-    if other.version > gated.version && is_withdrawn() {
+    if is_withdrawn {
         return Some("was rolled back");
     }
     let released = version.spec.as_deref().unwrap_or(&stack.spec).services.get(name)?;
-    let is_scaled_away = other.spec.mode.slots() == Some(0)
-        && (released.mode.slots() != Some(0) || latest.unproven.contains(&key.service));
+    let is_scaled_away = other.spec.mode.slots() == Some(0) && (released.mode.slots() != Some(0) || is_unproven);
     (is_scaled_away && dependency.condition == DependencyCondition::Completed).then_some("was scaled to 0")
-}
-
-/// Whether the gate of one service waits for another, directly or through others.
-pub(crate) fn waits_for(state: &State, key: &ServiceKey, awaited: &ServiceKey) -> bool {
-    let (mut seen, mut next) = (Vec::new(), vec![key.clone()]);
-    while let Some(key) = next.pop() {
-        let gated = state.services.get(&key).filter(|service| service.rollout.is_gated() && !seen.contains(&key));
-        next.extend(
-            gated.into_iter().flat_map(|service| service.spec.depends_on.keys()).map(|name| sibling(&key, name)),
-        );
-        seen.push(key);
-    }
-    seen.contains(awaited)
 }
 
 fn unmet_dependency(state: &State, key: &ServiceKey, name: &ServiceName, dependency: Dependency) -> Option<String> {

@@ -108,6 +108,13 @@ pub(crate) fn note_rolled_back_digest(old: &Service, service: &mut Service) {
     }
 }
 
+/// Whether an automatic rollback has left a service in another version than its stack has. A restart replaces the record of that.
+pub(crate) fn has_lost_its_update(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let is_exempt = service.rollout.is_skipped() || service.is_sidecar() || service.runs.is_some();
+    let released = || state.stacks.get(&key.stack)?.spec.services.get(&key.service).filter(|_| !is_exempt);
+    service.rollout.is_rolled_back() || released().is_some_and(|released| released.container != service.spec.container)
+}
+
 /// The slots that get a canary: the first ones, skipping the nodes of a global service that are down.
 fn canary_slots(state: &State, service: &Service, desired: &BTreeSet<Slot>) -> BTreeSet<Slot> {
     let count = service.spec.canary.filter(|_| service.rollout.has_canaries()).unwrap_or(0);
@@ -139,8 +146,8 @@ pub(crate) fn is_suspended(state: &State, key: &ServiceKey, service: &Service) -
     };
     // Scaling forgets the tasks, which show whether the new version has written to the data.
     let may_restart_stable = || service.rollout.has_canaries() || !volumes::has_local_data(state, &service.task_spec);
-    service.rollout.is_frozen()
-        && (service.stopped || (service.spec.mode.slots() == Some(0) && may_restart_stable()))
+    (service.stopped || (service.spec.mode.slots() == Some(0) && may_restart_stable()))
+        && (service.rollout.is_frozen() || rollout::transfers::awaited(state, key, service).is_some())
         && is_unproven() == Some(true)
 }
 

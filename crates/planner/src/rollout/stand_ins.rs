@@ -1,11 +1,11 @@
 //! Pure. Which tasks of a renamed service stay for now. See [`crate::renames`].
 
 use stack_model::spec::{NetworkMode, UpdateOrder};
-use stack_model::{Phase, ServiceKey, Task, Timestamp};
+use stack_model::{Phase, ServiceKey, StackName, Task, Timestamp};
 
 use crate::networks::ports;
 use crate::rollout::{Needs, desired_slots, drain, is_current};
-use crate::schedule::is_on_drained_node;
+use crate::schedule::{fits_an_empty_node, is_on_drained_node};
 use crate::state::{Service, State};
 use crate::{renames, volumes};
 
@@ -35,13 +35,16 @@ pub(crate) fn is_needed(
 
 /// Whether a task of the stack cannot be placed, possibly because of the old tasks of this service.
 pub(super) fn is_in_the_way(state: &State, key: &ServiceKey, old: &Service) -> bool {
-    state.services_of(&key.stack).any(|(_, other)| {
-        let needs_port = !old.spec.ports.is_empty() && !ports::may_start_first(&other.spec);
-        other.unplaced.is_some()
-            && !other.rollout.is_gated()
-            && !other.removing
-            && (needs_port || holds_anything(state, key, old))
+    crowded_out(state, &key.stack).any(|other| {
+        (!old.spec.ports.is_empty() && !ports::may_start_first(&other.spec)) || holds_anything(state, key, old)
     })
+}
+
+/// The services with pending tasks for which an empty node would do. No old task stands in the way of the others.
+pub(super) fn crowded_out<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item = &'a Service> {
+    let pending =
+        state.services_of(stack).filter(|(_, one)| one.unplaced.is_some() && !one.rollout.is_gated() && !one.removing);
+    pending.filter(|(key, service)| fits_an_empty_node(state, key, service)).map(|(_, service)| service)
 }
 
 /// Whether the old tasks may run beside those that take their place.

@@ -1,45 +1,94 @@
 //! Pure. A service that gives a published port, a route or an alias to another one keeps its old tasks until that one can serve.
 
-use stack_model::spec::PublishedPort;
-use stack_model::{ServiceKey, ServiceSpec, TaskSpec};
+use std::collections::BTreeSet;
 
-use crate::rollout::{desired_slots, gates, is_current, stand_ins};
+use stack_model::spec::PublishedPort;
+use stack_model::{ServiceKey, ServiceSpec, Task, TaskSpec};
+
+use crate::partners::{partner, sibling};
+use crate::rollout::{desired_slots, is_current, stable, stand_ins};
 use crate::state::{Service, State};
 
 /// The service for which this one's rollout waits.
 #[must_use]
 pub fn awaited<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Service) -> Option<&'a ServiceKey> {
-    let gives_any = |(key, service): (&ServiceKey, &Service)| recipients(state, key, service).next().is_some();
-    // Two services that wait for each other would never go on.
-    let cannot_serve = |&(other, new): &(&ServiceKey, &Service)| {
-        if new.rollout.is_gated() {
-            let mut siblings = state.services_of(&key.stack).filter(|(third, _)| *third != other);
-            return !siblings.any(|third| gates::waits_for(state, other, third.0) && gives_any(third));
-        }
-        let is_ready = state.tasks_of(other).any(|task| task.is_active() && task.status.ready && is_current(new, task));
-        new.rollout.is_halted()
-            || new.rollout.is_rolled_back()
-            || ((new.rollout.is_unfinished() || !is_ready) && !gives_any((other, new)))
+    let gives_to = |key: &ServiceKey| recipients(state, key).collect::<Vec<_>>();
+    let waits_for = |key: &ServiceKey| recipients(state, key).chain(dependencies(state, key)).collect::<Vec<_>>();
+    // Services that wait for each other would never go on.
+    let waits_for_this = |first: Vec<&'a ServiceKey>| reachable(first, waits_for).contains(key);
+    let is_stopped_short = |other: &&'a ServiceKey| {
+        state.services.get(*other).is_some_and(|new| {
+            if new.rollout.is_gated() {
+                return !waits_for_this(dependencies(state, other).collect());
+            }
+            new.rollout.is_halted() || stable::has_lost_its_update(state, other, new)
+        })
     };
-    let (other, _) = recipients(state, key, service).find(cannot_serve)?;
-    service.as_stable().filter(|old| !stand_ins::is_in_the_way(state, key, old)).map(|_| other)
+    let cannot_serve = |other: &&'a ServiceKey| {
+        let is_done = state.services.get(*other).is_some_and(|new| {
+            let is_ready = |task: &Task| task.is_active() && task.status.ready && is_current(new, task);
+            !new.rollout.is_unfinished() && state.tasks_of(other).any(is_ready)
+        });
+        let but_this = |third: &ServiceKey| if third == key { Vec::new() } else { gives_to(third) };
+        (!is_done && !waits_for_this(vec![*other]))
+            || reachable(vec![*other], but_this).iter().filter(|third| **third != key).any(is_stopped_short)
+    };
+    recipients(state, key).find(cannot_serve).filter(|_| !must_yield(state, key, service))
 }
 
-fn recipients<'a>(
-    state: &'a State,
-    key: &'a ServiceKey,
-    service: &'a Service,
-) -> impl Iterator<Item = (&'a ServiceKey, &'a Service)> {
-    service.rollout.stable().into_iter().flat_map(move |old| {
-        state.services_of(&key.stack).filter(move |(other, new)| {
+/// Whether a task of the stack may be pending because the old tasks stay.
+fn must_yield(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let has_dependent =
+        || state.services_of(&key.stack).any(|(other, _)| dependencies(state, other).any(|one| one == key));
+    let is_tied =
+        |other: &Service| !other.spec.placement.affinity.is_empty() || !other.spec.placement.anti_affinity.is_empty();
+    service.as_stable().is_some_and(|old| stand_ins::is_in_the_way(state, key, &old))
+        || stand_ins::crowded_out(state, &key.stack).any(|other| is_tied(other) || has_dependent())
+}
+
+fn reachable<'a>(
+    mut next: Vec<&'a ServiceKey>,
+    edges: impl Fn(&ServiceKey) -> Vec<&'a ServiceKey>,
+) -> BTreeSet<&'a ServiceKey> {
+    let mut seen = BTreeSet::new();
+    while let Some(key) = next.pop() {
+        if seen.insert(key) {
+            next.extend(edges(key));
+        }
+    }
+    seen
+}
+
+/// The services that the gate of this one waits for. A sidecar is updated with its partner.
+fn dependencies<'a>(state: &'a State, key: &ServiceKey) -> impl Iterator<Item = &'a ServiceKey> + use<'a> {
+    let gated = state.services.get_key_value(key).filter(|(_, service)| service.rollout.is_gated());
+    gated.into_iter().flat_map(move |(key, service)| {
+        let names = service.spec.depends_on.keys();
+        let found = names.filter_map(move |name| state.services.get_key_value(&sibling(key, name)));
+        found.map(|(other, service)| {
+            partner(state, other, &service.spec.container).map_or(other, |(partner, _)| partner)
+        })
+    })
+}
+
+/// The services that get something which the stable version of this one has.
+fn recipients<'a>(state: &'a State, key: &ServiceKey) -> impl Iterator<Item = &'a ServiceKey> + use<'a> {
+    let giver =
+        state.services.get_key_value(key).and_then(|(key, service)| Some((key, service, service.rollout.stable()?)));
+    giver.into_iter().flat_map(move |(key, service, old)| {
+        let found = state.services_of(&key.stack).filter(move |(other, new)| {
             // After an automatic rollback, only the stack's spec says what the service was to get.
             let released = state.stacks.get(&key.stack).and_then(|stack| stack.spec.services.get(&other.service));
-            let spec = released.filter(|_| new.rollout.is_rolled_back()).unwrap_or(&new.spec);
-            (takes_port_or_route(&old.spec, &service.spec, spec)
-                || takes_alias(&old.task_spec, &service.task_spec, &new.task_spec))
+            let takes = |spec: &ServiceSpec| takes_port_or_route(&old.spec, &service.spec, spec);
+            *other != key
+                && (takes(&new.spec)
+                    || released.is_some_and(takes)
+                    || takes_alias(&old.task_spec, &service.task_spec, &new.task_spec))
                 && !new.spec.mode.is_job()
+                && !new.is_sidecar()
                 && !desired_slots(state, other, new).is_empty()
-        })
+        });
+        found.map(|(other, _)| other)
     })
 }
 

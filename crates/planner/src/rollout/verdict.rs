@@ -9,6 +9,7 @@ use stack_model::spec::RestartCondition;
 use stack_model::{DesiredState, Exit, Milliseconds, Phase, ServiceKey, ServiceName, ServiceSpec, Task, Timestamp};
 
 use crate::names::{because, located, node_name, task_name};
+use crate::partners::sibling;
 use crate::rollout::machine::Rollout;
 use crate::rollout::status::{ServiceStatus, status_of};
 use crate::rollout::{former_slots, gates, is_current, stable, transfers};
@@ -69,9 +70,9 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
             Some(format!("{name} was stopped before its release ended"))
         } else {
             failed_update(name, service, release.atomic)
-                .or_else(|| former_version(stack, name, service))
+                .or_else(|| former_version(state, key, service))
                 .or_else(|| lost_all_hosts(state, key, service))
-                .or_else(|| gates::undone_dependency(state, key, service))
+                .or_else(|| undone_dependency(state, key, service))
                 .or_else(|| failed_since(state, (key, service), &status, version.time))
                 .or_else(|| failed_dependency(state, key, service, &release.services))
                 .or_else(|| rejected_task(state, key, service, now, &mut wake_times))
@@ -150,14 +151,28 @@ fn failed_update(name: &ServiceName, service: &Service, is_atomic: bool) -> Opti
     Some(format!("the update of {name} is {state}: {reason}"))
 }
 
-/// A restart during an automatic rollback replaces the record of that, and the service keeps the former version.
-fn former_version(stack: &Stack, name: &ServiceName, service: &Service) -> Option<String> {
-    let is_exempt = service.rollout.is_rolled_back()
-        || service.rollout.is_skipped()
-        || service.is_sidecar()
-        || service.runs.is_some();
-    let released = stack.spec.services.get(name).filter(|_| !is_exempt)?;
-    (released.container != service.spec.container).then(|| format!("the update of {name} is rolled back"))
+fn former_version(state: &State, key: &ServiceKey, service: &Service) -> Option<String> {
+    (!service.rollout.is_rolled_back() && stable::has_lost_its_update(state, key, service))
+        .then(|| format!("the update of {} is rolled back", key.service))
+}
+
+/// An automatic rollback is reported as the failure of that dependency, once it has ended.
+fn undone_dependency(state: &State, key: &ServiceKey, service: &Service) -> Option<String> {
+    let mut dependencies = service.spec.depends_on.keys().filter_map(|name| state.services.get(&sibling(key, name)));
+    let is_automatic = dependencies.any(|other| other.rollout.is_rolled_back());
+    gates::undone_dependency(state, key, service).filter(|_| !is_automatic)
+}
+
+/// Why the new version of a service waits for another service that may never get there. A restart would wait, too.
+#[must_use]
+pub fn held_back(state: &State, key: &ServiceKey) -> Option<String> {
+    let service = state.services.get(key)?;
+    gates::undone_dependency(state, key, service).or_else(|| awaited_transfer(state, key, service))
+}
+
+fn awaited_transfer(state: &State, key: &ServiceKey, service: &Service) -> Option<String> {
+    let (name, other) = (&key.service, &transfers::awaited(state, key, service)?.service);
+    Some(format!("{name} keeps its old tasks until {other} can take their ports, routes and aliases"))
 }
 
 /// Such a release would be an outage, and the target of later rollbacks.
@@ -264,8 +279,8 @@ fn waiting_reason(state: &State, key: &ServiceKey, service: &Service, status: &S
         format!("the rollout of {name} is paused")
     } else if stable::awaits_promotion(state, key, service) {
         format!("the canaries of {name} are ready and await promotion")
-    } else if let Some(other) = transfers::awaited(state, key, service) {
-        format!("{name} keeps its old tasks until {} can take their ports, routes and aliases", other.service)
+    } else if let Some(reason) = awaited_transfer(state, key, service) {
+        reason
     } else if let Some(unplaced) = &service.unplaced {
         format!("{name}: {}", unplaced.reason)
     } else if let Some(task) = unready {

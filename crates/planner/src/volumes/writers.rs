@@ -8,14 +8,26 @@ use super::groups::Member;
 use super::location::{self, Hold};
 use super::mounts::{Access, accesses, is_alone};
 use crate::names::located;
-use crate::partners;
+use crate::partners::{self, sibling};
 use crate::renames;
-use crate::rollout::gates::waits_for;
 use crate::schedule;
 use crate::state::State;
 
 fn writes(spec: &TaskSpec, slot: Slot, storage: &Access<'_>) -> bool {
     accesses(spec, slot).any(|access| access.writes && access.overlaps(storage))
+}
+
+/// Whether the gate of one service waits for another, directly or through others.
+fn waits_for(state: &State, key: &ServiceKey, awaited: &ServiceKey) -> bool {
+    let (mut seen, mut next) = (Vec::new(), vec![key.clone()]);
+    while let Some(key) = next.pop() {
+        let gated = state.services.get(&key).filter(|service| service.rollout.is_gated() && !seen.contains(&key));
+        next.extend(
+            gated.into_iter().flat_map(|service| service.spec.depends_on.keys()).map(|name| sibling(&key, name)),
+        );
+        seen.push(key);
+    }
+    seen.contains(awaited)
 }
 
 /// Why a slot's new task cannot start on a node yet.

@@ -9,7 +9,8 @@ use stack_model::release::RolloutAction;
 use stack_model::spec::{FailureAction, NetworkAttachment, NetworkSpec, VolumeSpec};
 use stack_model::{EndpointState, Phase, StackSpec};
 use stack_planner::ingress::document;
-use stack_planner::network_document;
+use stack_planner::rollout::verdict::held_back;
+use stack_planner::{Command, network_document};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{Service, key, service, stack};
 
@@ -126,10 +127,7 @@ fn a_service_keeps_its_old_tasks_until_the_one_that_gets_its_port_route_and_alia
     };
     let owners = |cluster: &Cluster| -> Vec<String> {
         let services = network_document(&cluster.state, "app_default").unwrap().services.into_iter();
-        services
-            .filter(|(_, service)| service.names.contains("api"))
-            .map(|(key, _)| key.to_string())
-            .collect()
+        services.filter(|(_, service)| service.names.contains("api")).map(|(key, _)| key.to_string()).collect()
     };
     for canary in [None, Some(1)] {
         let mut cluster =
@@ -216,4 +214,48 @@ fn the_old_version_of_a_single_writer_never_becomes_global() {
         let nodes: Vec<_> = cluster.active("app/web").iter().map(|task| task.node).collect();
         assert!(cluster.all_run_image("app/web", "web:1") && nodes == [home], "{migration:?}: {nodes:?}");
     }
+}
+
+#[test]
+fn a_chain_or_a_cycle_of_handovers_waits_for_its_last_member() {
+    for is_cycle in [false, true] {
+        let last = if is_cycle { public("c:1", 9002) } else { service("c:1") };
+        let mut cluster =
+            deployed(2, stack("app", [("a", public("a:1", 9000)), ("b", public("b:1", 9001)), ("c", last)]));
+        let mut spec = migrated(stack("app", [("c", public("c:2", 9001))]));
+        let first = if is_cycle { public("a:2", 9002) } else { service("a:2") };
+        spec.services.extend(stack("app", [("a", first), ("b", public("b:2", 9000))]).services);
+        cluster.deploy(spec);
+        let mut failed = cluster.clone();
+        end_migration(&mut failed, Phase::Failed);
+        // Neither a stop nor a start ends the wait.
+        for stopped in [true, false] {
+            assert!(held_back(&failed.state, &key("app/a")).is_some());
+            failed.must(Command::SetStopped { services: [key("app/a")].into(), stopped, temporary: false });
+            failed.settle_over_time();
+        }
+        assert_eq!(
+            [9000, 9001].map(|port| reached(&failed, port)[0].clone()),
+            ["a:1", "b:1"].map(|image| only(image)[0].clone())
+        );
+        end_migration(&mut cluster, Phase::Complete);
+        assert_eq!((reached(&cluster, 9000), outcomes(&cluster)), (only("b:2"), vec![Succeeded; 2]));
+    }
+}
+
+#[test]
+fn old_tasks_yield_only_to_a_task_that_could_use_their_place() {
+    let (on, old) =
+        (|one: Service, host| one.only_where("node.hostname", host), || public("public:1", 9000).reserve_memory(1024));
+    let mut cluster = deployed(2, stack("app", [("a", old())]));
+    cluster.deploy(stack("app", [("a", service("secret:2")), ("b", on(public("public:2", 9000), "none"))]));
+    cluster.settle_over_time();
+    assert_eq!(reached(&cluster, 9000), only("public:1"));
+
+    let mut cluster = deployed(2, stack("app", [("a", on(public("public:1", 9000), "node-1"))]));
+    let apart =
+        on(public("public:2", 9000), "node-1").with(|spec| spec.placement.anti_affinity.extend([key("app/a").service]));
+    cluster.deploy(stack("app", [("a", on(service("secret:2"), "node-2")), ("b", apart)]));
+    cluster.settle_over_time();
+    assert_eq!((reached(&cluster, 9000), outcomes(&cluster)), (only("public:2"), vec![Succeeded; 2]));
 }

@@ -314,6 +314,8 @@ fn the_automatic_rollback_of_a_dependency_keeps_its_dependents_in_their_version(
     cluster.deploy(version(2));
     end_newest(&mut cluster, "app/db", Phase::Failed);
     assert_eq!(running(&mut cluster), ["web:1"]);
+    cluster.must(Command::Restart { services: [key("app/db")].into(), before: None });
+    assert_eq!(running(&mut cluster), ["web:1"]);
     cluster.deploy(version(2));
     assert_eq!((running(&mut cluster), outcomes(&cluster).pop()), (vec!["web:2".to_owned()], Some(Succeeded)));
 }

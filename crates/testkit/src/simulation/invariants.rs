@@ -220,7 +220,8 @@ impl World {
                 continue;
             }
             // The other service has to say why.
-            if stack_planner::rollout::transfers::awaited(&self.state, key, service).is_some() {
+            let (planned_key, planned) = partner.unwrap_or((key, service));
+            if stack_planner::rollout::transfers::awaited(&self.state, planned_key, planned).is_some() {
                 continue;
             }
             if unplaced == 0 {
