@@ -206,6 +206,28 @@ fn swapped_ports_and_routes_and_a_new_network_take_effect_only_with_the_new_task
 }
 
 #[test]
+fn a_restart_that_would_wait_and_a_scaling_that_would_leave_only_broken_replicas_are_rejected() {
+    let cluster = cluster(1, 1, &[]);
+    let is_rejected = |arguments: &[&str], reason: &str| {
+        let output = cluster.stack(arguments);
+        assert!(!output.status.success() && text(&output).contains(reason), "{}", text(&output));
+    };
+    cluster.stack_ok(&["deploy", &file(&cluster, "deploy: {replicas: 2}"), "--stable", "0s"]);
+    cluster.stack_ok(&[
+        "deploy",
+        &file(&cluster, "deploy: {replicas: 2}, init: true, pre_start: [{command: [sleep, '9999']}]"),
+        "--detach",
+    ]);
+    cluster.stack_ok(&["rollout", "pause", "shop"]);
+    is_rejected(&["restart", "shop/web"], "its rollout is paused");
+    cluster.stack_ok(&["rollout", "abort", "shop"]);
+    let crashing = file(&cluster, "deploy: {replicas: 2, update_config: {monitor: 1m}}, entrypoint: ['false']");
+    is_rejected(&["deploy", &crashing], "the update of web is paused");
+    is_rejected(&["scale", "shop/web=1"], "only the replicas that its failed update has broken");
+    cluster.down();
+}
+
+#[test]
 fn a_rename_says_that_it_has_no_canaries() {
     let cluster = cluster(1, 1, &[]);
     let path = file(&cluster, "x-stack-canary: 1");

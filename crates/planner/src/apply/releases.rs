@@ -129,22 +129,16 @@ pub(super) fn decide(
         let is_stopped = |(_, service): &(_, &Service)| service.stopped && state.controllers_support(PROTOCOL_0_4);
         let stopped: Vec<ServiceKey> = state.services_of(name).filter(is_stopped).map(|(key, _)| key.clone()).collect();
         let Err(rejected) = roll_back(state, name, verdict.clone(), target, &entry) else {
-            stopped.iter().for_each(|key| keep_stopped(state, key));
+            // Only a user starts a service.
+            for key in &stopped {
+                state.services.get_mut(key).into_iter().for_each(|service| service.stopped = true);
+            }
             return true;
         };
         verdict.reason = verdict.reason.map(|reason| format!("{reason}; {rejected}"));
     }
     let release = state.stacks.get_mut(name).and_then(Stack::release_in_progress_mut);
     release.map(|release| release.end(verdict, state.time)).is_some()
-}
-
-/// Only a user starts a service. The rollback that has just begun restores its definition, and does not wait for its tasks.
-fn keep_stopped(state: &mut State, key: &ServiceKey) {
-    let Some(service) = state.services.get_mut(key).filter(|service| !service.removing) else { return };
-    service.stopped = true;
-    if let Some(release) = state.stacks.get_mut(&key.stack).and_then(Stack::release_in_progress_mut) {
-        release.services.remove(&key.service);
-    }
 }
 
 /// Ends the release in progress, if any, and restores the target. Changes nothing if that is not possible.

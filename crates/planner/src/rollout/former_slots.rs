@@ -1,5 +1,5 @@
-//! Pure. The slots that a release takes from a service by changing its mode, or the constraints of a global service. Their tasks serve
-//! until the new slots can, as those of a [renamed service](super::stand_ins) do.
+//! Pure. The slots that a release takes from a service by changing its mode, its count, or the constraints of a global service. Their tasks
+//! serve until the new slots can, as those of a [renamed service](super::stand_ins) do.
 
 use std::collections::BTreeSet;
 
@@ -45,9 +45,17 @@ pub(crate) fn has(state: &State, service: &Service, task: &Task) -> bool {
     };
     let is_server = !(service.removing || service.is_idle() || service.spec.mode.is_job());
     is_server
-        && !is_in(&service.spec)
+        && (!is_in(&service.spec) || is_surplus_behind_gate(state, service, task))
         && stand_ins::may_stay(state, task)
         && last_proven(state, &task.service).is_some_and(is_of)
+}
+
+/// The lower replica count of a release applies once its version may start. That of a scaling applies at once.
+fn is_surplus_behind_gate(state: &State, service: &Service, task: &Task) -> bool {
+    let last = || state.stacks.get(&task.service.stack)?.versions.last();
+    service.rollout.is_gated()
+        && service.spec.mode.slots().is_some_and(|count| count > 0 && task.slot > Slot::Replica(count))
+        && last().is_some_and(|version| !version.scaled)
 }
 
 /// Whether those tasks are still needed, and not in the way of the new ones.

@@ -2,6 +2,7 @@
 //! fails later, the service's tasks can still be replaced.
 
 use stack_model::lifecycle::{Dependency, DependencyCondition};
+use stack_model::release::ReleaseKind;
 use stack_model::{Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
 
 use crate::partners::sibling;
@@ -45,8 +46,12 @@ fn is_undone(
     let stack = state.stacks.get(&key.stack)?;
     let (version, latest) = stack.latest_release()?;
     let is_rolled_back_alone = || {
-        let (_, rollback) = stack.release_at(other.version).filter(|(one, _)| one.revision == other.version)?;
-        Some(!stack.has_service_as_at(rollback.target?, &key.service)?)
+        let releases = stack.versions.iter().filter_map(|version| Some((version.revision, version.release.as_ref()?)));
+        let (revision, last) = releases.rev().find(|(_, release)| release.services.contains(name))?;
+        let (awaited, _) = stack.release_at(gated.version)?;
+        let has_restored_both = |target| stack.has_service_as_at(target, &key.service) == Some(true);
+        let is_alone = last.kind == ReleaseKind::Rollback && !last.target.is_some_and(has_restored_both);
+        Some(is_alone && revision > gated.version && !stack.has_service_as_at(awaited.revision, name)?)
     };
     let (is_later, is_unproven) = (other.version > gated.version, latest.unproven.contains(&key.service));
     let is_withdrawn = if stable::has_lost_its_update(state, &sibling(key, name), other) {
@@ -54,7 +59,7 @@ fn is_undone(
         let is_new = gated.rollout.stable().is_some_and(|stable| !is_same_spec(&stable.task_spec, &gated.task_spec));
         (is_later && latest.services.contains(name)) || (is_unproven && (is_later || is_new))
     } else {
-        is_later && is_rolled_back_alone() == Some(true)
+        is_rolled_back_alone() == Some(true)
     };
     if is_withdrawn {
         return Some("was rolled back");

@@ -57,6 +57,11 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
     let released = version.spec.as_deref().unwrap_or(&stack.spec);
     let (mut reasons, mut unproven, mut wake_times) = (Vec::new(), BTreeSet::new(), Vec::new());
     let (mut failure, mut needs_operator) = (None, false);
+    // It restores the definition of a stopped service without starting it.
+    let is_automatic_rollback =
+        stack.versions.iter().filter_map(|other| other.release.as_ref()).any(|failed| {
+            failed.atomic && failed.failed_service.is_some() && failed.successor == Some(version.revision)
+        });
     let services = release.services.iter().filter_map(|name| {
         state.services.get_key_value(&ServiceKey { stack: stack.spec.name.clone(), service: name.clone() })
     });
@@ -64,7 +69,7 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
         let (name, status) = (&key.service, status_of(state, key, service));
         let has_replicas = |spec: &ServiceSpec| spec.mode.slots() != Some(0);
         let is_scaled_away = !has_replicas(&service.spec) && released.services.get(name).is_some_and(has_replicas);
-        let problem = if service.removing {
+        let problem = if service.removing || (service.stopped && is_automatic_rollback) {
             None
         } else if service.stopped || is_scaled_away {
             Some(format!("{name} was stopped before its release ended"))

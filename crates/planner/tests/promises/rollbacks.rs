@@ -253,6 +253,8 @@ fn the_rollback_of_an_atomic_release_starts_nothing_that_a_user_has_stopped() {
             false => cluster.scale("app/web", runs.into()),
         };
         set_running(&mut cluster, false);
+        cluster.decide();
+        assert!(!control(&mut cluster, RolloutAction::Abort).unwrap().changed);
         assert_eq!((running(&mut cluster), outcomes(&cluster).pop()), (vec![], Some(Succeeded)), "stop: {is_stop}");
         set_running(&mut cluster, true);
         assert_eq!(running(&mut cluster), ["web:3"]);
@@ -316,6 +318,10 @@ fn the_automatic_rollback_of_a_dependency_keeps_its_dependents_in_their_version(
     assert_eq!(running(&mut cluster), ["web:1"]);
     cluster.must(Command::Restart { services: [key("app/db")].into(), before: None });
     assert_eq!(running(&mut cluster), ["web:1"]);
+    let (target, spec) = rollback_of(app(&cluster), Scope::Service(&key("app/db").service)).unwrap();
+    let options = ReleaseOptions { kind: ReleaseKind::Rollback, target: Some(target), ..Default::default() };
+    release(&mut cluster, spec, Some("db"), options).unwrap();
+    assert_eq!(running(&mut cluster), ["web:1"]);
     cluster.deploy(version(2));
     assert_eq!((running(&mut cluster), outcomes(&cluster).pop()), (vec!["web:2".to_owned()], Some(Succeeded)));
 }
@@ -333,4 +339,14 @@ fn a_stateless_version_that_has_failed_does_not_return_after_a_stop() {
         cluster.settle_over_time();
     }
     assert_eq!(running(&mut cluster), ["web:3"]);
+}
+
+#[test]
+fn the_lower_count_of_a_release_waits_for_its_migration_and_that_of_a_scaling_does_not() {
+    let mut cluster = Cluster::of_nodes(1);
+    migrate(&mut cluster, with_migration(1, |web| web.replicas(4)), Phase::Complete);
+    migrate(&mut cluster, with_migration(2, |web| web), Phase::Failed);
+    assert_eq!(running(&mut cluster), ["web:1"; 4]);
+    cluster.scale("app/web", 3);
+    assert_eq!(running(&mut cluster), ["web:1"; 3]);
 }

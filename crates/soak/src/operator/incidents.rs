@@ -32,6 +32,8 @@ struct OnCall<'a> {
     /// The starts of the keys of the alerts that have had a cause.
     causes: Vec<&'static str>,
     is_full: bool,
+    /// Of the latest release.
+    is_atomic: bool,
     /// The name of the service in each version.
     names: Vec<&'static str>,
     /// No release or command since the last good one may have ended its tasks.
@@ -42,7 +44,17 @@ pub fn run(incidents: &[Incident], options: &Options) -> io::Result<Transcript> 
     let (shell, transcript, releases) = (Shell::new(&options.programs)?, Transcript::default(), Releases::default());
     // The hosts share the disk of this machine, which may be nearly full.
     let (causes, names) = (vec!["disk:"], vec!["web"]);
-    let mut operator = OnCall { options, shell, transcript, releases, causes, is_full: false, names, is_intact: true };
+    let mut operator = OnCall {
+        options,
+        shell,
+        transcript,
+        releases,
+        causes,
+        is_full: false,
+        is_atomic: false,
+        names,
+        is_intact: true,
+    };
     match operator.carry_out(incidents) {
         Ok(()) => {}
         Err(End::Violation(violation)) => {
@@ -90,6 +102,11 @@ impl OnCall<'_> {
     }
 
     fn release(&mut self, version: Version, atomic: bool, renames: bool) -> Result<(), End> {
+        let (number, name) = (self.names.len(), if (self.good_name() == "web") == renames { "app" } else { "web" });
+        // The return to the old name is a rename as well, and so has no canaries.
+        let has_canaries = matches!(version, Version::Promoted | Version::Canary);
+        let is_return = self.releases.is_unfinished() && self.names.last() != Some(&name);
+        let version = if has_canaries && is_return { Version::Good } else { version };
         let (command, migration, keys) = match version {
             Version::Good => (SERVER, ":", ""),
             Version::Promoted | Version::Canary => (SERVER, ":", "x-stack-canary: 1,"),
@@ -97,8 +114,8 @@ impl OnCall<'_> {
             Version::FailingMigration => (SERVER, "exit 1", ""),
             Version::HangingMigration => (SERVER, SERVER, ""),
         };
-        let (number, name) = (self.names.len(), if (self.good_name() == "web") == renames { "app" } else { "web" });
         self.names.push(name);
+        self.is_atomic = atomic;
         self.assign("service", name);
         self.releases.begin();
         let flags = if atomic { "--atomic --detach" } else { "--detach" };
@@ -146,7 +163,13 @@ impl OnCall<'_> {
             // The old name has left the stack file, so nothing starts it again.
             self.is_intact &= self.names.last() == Some(&self.good_name());
         }
-        self.must("stack stop $(server) && stack start $(server) --detach")?;
+        self.must("stack stop $(server)")?;
+        if self.is_atomic && self.releases.is_unfinished() {
+            // The stop fails the release, which rolls back.
+            self.eventually("5-atomic", "is_decided")?;
+            self.is_intact = self.releases.revert(true);
+        }
+        self.must("stack start $(server) --detach")?;
         self.check_still_served()
     }
 
