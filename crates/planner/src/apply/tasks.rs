@@ -87,7 +87,8 @@ pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
             continue;
         }
         any = true;
-        let is_interrupted = task.is_active() && (!status.ready || task.status.restarts != status.restarts);
+        // Not the count of restarts: an agent may report that only after the container is ready again.
+        let is_interrupted = task.is_active() && (!status.ready || task.status.exits.last() != status.exits.last());
         if let Some(since) = task.ready_since.filter(|_| is_interrupted && records_readiness) {
             task.was_ready_for = Some(now.since(since));
         }

@@ -139,7 +139,9 @@ fn a_restart_fails_an_update_only_within_monitor() {
         cluster.settle();
         let new = cluster.active("app/web").into_iter().max_by_key(|task| task.revision).unwrap().id;
         restart_after(&mut cluster, new, run);
-        cluster.say(new, |status| status.ready = true);
+        // The restart is counted late.
+        cluster.say(new, |status| (status.ready, status.restarts) = (true, 0));
+        cluster.say(new, |status| status.restarts = 1);
         cluster.settle_over_time();
         assert_eq!(outcomes(&cluster).last() == Some(&Succeeded), succeeds);
     }
