@@ -15,7 +15,6 @@ use crate::rejected::Rejected;
 use crate::release::history::is_same_service;
 use crate::release::rollback::Target;
 use crate::release::{ReleaseOptions, replay};
-use crate::rollout::machine::Rollout;
 use crate::rollout::status::status_of;
 use crate::rollout::verdict::{self, Verdict};
 use crate::rollout::{is_current, stable};
@@ -104,7 +103,7 @@ pub(super) fn prepare_service(state: &mut State, key: &ServiceKey, stack: &Stack
     let Some(service) = state.services.get_mut(key) else { return };
     service.rollout.release(is_rollback && is_new);
     if is_skipped {
-        service.rollout = Rollout::Skipped;
+        service.rollout.skip();
     } else if is_resumed && service.rollout.has_failed() {
         service.rollout.restart(Some(state.time));
     }

@@ -288,7 +288,7 @@ fn put_service(
                 service.rollout.begin(runs.then_some(now));
             } else if matches!(service.rollout, Rollout::RolledBack { .. }) {
                 // The rolled-back spec is now the desired one.
-                service.rollout = Rollout::Complete;
+                service.rollout.set_update(None);
             } else if *service.spec != spec && service.rollout.has_failed() && !only_scales {
                 // Any deploy resumes a paused rollout, even one that only changes the update policy.
                 service.rollout.restart(Some(now));
@@ -474,7 +474,7 @@ pub(super) fn roll_back(state: &mut State, key: &ServiceKey, version: u64, reaso
         service.previous = None;
         service.previous_task_spec = None;
         // No gate closes, because the previous spec's dependencies were already met.
-        service.rollout = Rollout::RollingBack { started_at: state.time, reason };
+        service.rollout.roll_back(state.time, reason);
     }
     networks::settle_service(state, key);
     true

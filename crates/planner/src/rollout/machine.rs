@@ -287,6 +287,16 @@ impl Rollout {
         }
     }
 
+    /// `failure_action: rollback` has restored the previous version.
+    pub(crate) fn roll_back(&mut self, started_at: Timestamp, reason: String) {
+        *self = Self::RollingBack { started_at, reason };
+    }
+
+    /// A rollback has restored a job without running it.
+    pub(crate) fn skip(&mut self) {
+        *self = Self::Skipped;
+    }
+
     pub(crate) fn set_paused(&mut self, is_paused: bool) {
         self.adjust(|forward| forward.is_paused = is_paused);
     }
