@@ -213,7 +213,10 @@ pub struct Draining {
 }
 
 impl Draining {
-    /// The maximum time to wait for hosts to acknowledge.
+    /// How long the leader waits for a host that is not down. Such a host still sends connections to the task, so this outlasts
+    /// an election, a stalled disk and a lost long poll.
+    pub const ACKNOWLEDGEMENT_TIMEOUT: Milliseconds = Milliseconds::from_seconds(60);
+    /// How long a host holds back its acknowledgement, once it has learnt of the change.
     pub const MAX_WAIT: Milliseconds = Milliseconds::from_seconds(10);
     #[deprecated = "renamed to `MAX_WAIT`"]
     pub const LONGEST: Milliseconds = Self::MAX_WAIT;

@@ -139,7 +139,7 @@ fn plan_cluster(state: &State, now: Timestamp, plan: &mut Plan) {
     // A sidecar is released with its partner.
     for task in state.draining().filter(|task| !forgotten.contains(&task.id) && task.spec.container.sidecar.is_none()) {
         let Some(draining) = task.draining else { continue };
-        let at = draining.since + Draining::MAX_WAIT;
+        let at = draining.since + Draining::ACKNOWLEDGEMENT_TIMEOUT;
         if at <= now || networks::is_drained(state, task) {
             plan.changes.push(Change::ReleaseTask { task: task.id });
         } else {

@@ -19,7 +19,7 @@ use crate::now;
 const MAX_IDLE_MS: u64 = 1_000;
 /// How long a backend is avoided after a failed connect, in milliseconds.
 const EJECTION_MS: u64 = 3_000;
-/// How long requests delay the stop of a draining task, in milliseconds. The leader waits for 10 s.
+/// How long requests delay the stop of a draining task, in milliseconds. The agent waits for 10 s.
 const MAX_DRAIN_MS: u64 = 8_000;
 
 /// One port of one task.

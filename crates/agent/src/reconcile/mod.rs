@@ -7,6 +7,7 @@ pub mod ledger;
 mod lingering;
 pub mod metrics;
 pub mod networks;
+mod overdue;
 pub mod pass;
 pub mod plan;
 pub mod report;

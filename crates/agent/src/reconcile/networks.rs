@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::reconcile::backends::Backends;
 use crate::reconcile::host::{Host, StepFailure};
 use crate::reconcile::lingering::Lingering;
+use crate::reconcile::overdue::Overdue;
 
 /// The interval for repairing external changes and retrying failures.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
@@ -87,6 +88,8 @@ pub struct Networks {
     applied: watch::Sender<Option<Arc<HostNetworks>>>,
     /// The highest revision whose draining tasks have no requests from this host's proxy.
     drained: watch::Sender<u64>,
+    /// The highest revision that is acknowledged because its deadline has passed.
+    overdue: watch::Sender<u64>,
 }
 
 impl Networks {
@@ -99,6 +102,7 @@ impl Networks {
             in_force: watch::Sender::new(AppliedNetworks::default()),
             applied: watch::Sender::new(None),
             drained: watch::Sender::new(u64::MAX),
+            overdue: watch::Sender::new(0),
         }
     }
 
@@ -166,14 +170,21 @@ impl Networks {
     /// The revision up to which this host sends nothing new to draining tasks.
     pub(crate) fn acknowledged(&self) -> u64 {
         let applied = self.in_force.borrow().revision;
-        applied.min(*self.drained.borrow())
+        applied.min(*self.drained.borrow()).max(*self.overdue.borrow())
     }
 
     /// Waits until [`Self::acknowledged`] exceeds a revision.
     pub(crate) async fn acknowledged_after(&self, revision: u64) {
         // The senders live as long as `self`.
-        let _ = self.in_force.subscribe().wait_for(|state| state.revision > revision).await;
-        let _ = self.drained.subscribe().wait_for(|limit| *limit > revision).await;
+        let drained = async {
+            let _ = self.in_force.subscribe().wait_for(|state| state.revision > revision).await;
+            let _ = self.drained.subscribe().wait_for(|limit| *limit > revision).await;
+        };
+        let mut overdue = self.overdue.subscribe();
+        tokio::select! {
+            () = drained => {}
+            _ = overdue.wait_for(|overdue| *overdue > revision) => {}
+        }
     }
 
     /// Waits until all these networks are applied, each with the subnets of these addresses.
@@ -232,7 +243,7 @@ impl Networks {
             () = stop.cancelled() => return,
             seen = desired.wait_for(|desired| desired.observed) => if seen.is_err() { return },
         }
-        let mut lingering = Lingering::default();
+        let (mut lingering, mut overdue) = (Lingering::default(), Overdue::default());
         loop {
             let target = desired.borrow_and_update().clone();
             let mut extended = target.clone();
@@ -246,7 +257,15 @@ impl Networks {
             let now = tokio::time::Instant::now();
             self.backends.send_modify(|backends| backends.applied(&target.documents, &target.ready, now));
             let next_pass = lingering.applied(extended.documents, now).unwrap_or(now + RECONCILE_INTERVAL);
+            // An acknowledgement also tells peers that this host has their new keys.
+            if outcome.is_ok() || !target.assigned.values().any(|network| network.encrypted) {
+                overdue.begin(target.revision, now);
+            }
             self.take_outcome(&target, outcome);
+            if let Some(revision) = overdue.take(self.acknowledged(), now) {
+                self.overdue.send_replace(revision);
+            }
+            let next_pass = overdue.next_deadline().map_or(next_pass, |deadline| deadline.min(next_pass));
             self.applied.send_if_modified(|applied| {
                 let is_changed = applied.as_deref() != Some(&target);
                 if is_changed {

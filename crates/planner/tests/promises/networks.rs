@@ -167,8 +167,8 @@ fn draining_times_out_on_a_silent_host_and_skips_a_down_host() {
     let mut cluster = running(3, stack("app", [("web", service("web").replicas(3))]));
     cluster.must(Command::Scale { replicas: [(key("app/web"), 2)].into() });
     let rest = cluster.decide();
-    assert_eq!(rest.wake_at.map(|at| at.since(cluster.now)), Some(Draining::MAX_WAIT));
-    cluster.pass(Draining::MAX_WAIT.0);
+    assert_eq!(rest.wake_at.map(|at| at.since(cluster.now)), Some(Draining::ACKNOWLEDGEMENT_TIMEOUT));
+    cluster.pass(Draining::ACKNOWLEDGEMENT_TIMEOUT.0);
     assert!(matches!(cluster.plan().changes.as_slice(), [Change::ReleaseTask { .. }]));
 
     let mut cluster = running(3, stack("app", [("web", service("web").replicas(2))]));

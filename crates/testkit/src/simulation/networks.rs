@@ -105,7 +105,7 @@ fn check_tasks(before: &State, after: &State) -> Result<(), String> {
         let Some(draining) = before.tasks.get(&id).and_then(|task| task.draining) else { continue };
         let assigned = reported.entry(task.node).or_insert_with(|| assignment(after, task.node));
         if assigned.tasks.get(&id).is_some_and(|task| task.desired == DesiredState::Stopped) {
-            let late = after.time >= draining.since + stack_model::Draining::MAX_WAIT;
+            let late = after.time >= draining.since + stack_model::Draining::ACKNOWLEDGEMENT_TIMEOUT;
             // A host that joined the network later never routed to the task.
             let missing = task.spec.networks.keys().filter_map(|name| before.networks.get(name)).any(|network| {
                 network

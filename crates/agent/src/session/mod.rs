@@ -3,18 +3,18 @@
 //! The loops share the current leader's address. They make no decisions about tasks: they store assignments in the
 //! ledger and send the latest report.
 
+mod leader;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use stack_api::access::{AccessRequest, AccessResponse};
 use stack_api::alerts::ResourceReport;
 use stack_api::ingress::{IngressRequest, IngressResponse};
-use stack_api::routes::{self, Route};
+use stack_api::routes;
 use stack_api::session::{
     AllNetworksQuery, AssignmentQuery, AssignmentResponse, CopiesNews, CopiesRequest, CopiesResponse, GuestsRequest,
     GuestsResponse, HeartbeatRequest, HeartbeatResponse, ImagesAnswer, ImagesQuestion, ImagesRequest, LeavingRequest,
@@ -22,7 +22,7 @@ use stack_api::session::{
     RegistryRequest, RoleRequest, RoleResponse, Seat,
 };
 use stack_api::views::NetworkView;
-use stack_api::{Client, ClientError, ErrorCode};
+use stack_api::{ClientError, ErrorCode};
 use stack_faults::Backoff;
 use stack_model::access::AccessDocument;
 use stack_model::ingress::IngressDocument;
@@ -30,6 +30,8 @@ use stack_model::{Digest, HostState, NodeDescription, NodeId, Report};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+pub use self::leader::Connect;
+use self::leader::{Leader, WATCH_TIMEOUT};
 use crate::network::encryption::KeyRing;
 use crate::network::standalone::StandaloneContainers;
 use crate::reconcile::Contact;
@@ -51,16 +53,11 @@ const OLDER_LEADER: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// If the leader takes longer than this, another controller is tried.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1200);
-/// The controller answers a long poll within 30 s.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
 /// How often a host that states a capacity registers again. The leader drops the capacity until all controllers are upgraded.
 const CAPACITY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An unchanged report is resent at this interval. The leader only writes changes to the log.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
-
-/// Creates a client for one controller, with the node's current certificate.
-pub type Connect = Arc<dyn Fn(SocketAddr) -> Result<Client, ClientError> + Send + Sync>;
 
 /// Receives the controllers' addresses whenever a controller sends them, to save for the next start.
 pub type KeepControllers = Arc<dyn Fn(&[SocketAddr]) + Send + Sync>;
@@ -110,15 +107,10 @@ pub struct SessionConfig {
     pub clone_address: CloneAddress,
 }
 
-struct KnownControllers {
-    controllers: Vec<SocketAddr>,
-    current: Option<(SocketAddr, Client)>,
-}
-
 /// One node's session.
 pub struct Session {
     config: SessionConfig,
-    known: Mutex<KnownControllers>,
+    leader: Leader,
     ledger: SharedLedger,
     contact: Contact,
     wake: Arc<Notify>,
@@ -154,10 +146,10 @@ impl Session {
         metrics: AgentMetrics,
         standalone: StandaloneContainers,
     ) -> Self {
-        let known = Mutex::new(KnownControllers { controllers: config.controllers.clone(), current: None });
+        let leader = Leader::new(config.controllers.clone(), Arc::clone(&config.connect), metrics.clone());
         Self {
             config,
-            known,
+            leader,
             ledger,
             contact,
             wake,
@@ -181,7 +173,7 @@ impl Session {
     pub async fn leave(&self, force: bool) -> Result<(), ClientError> {
         let request = LeavingRequest { node: self.config.node, force };
         let left: Result<serde::de::IgnoredAny, _> =
-            self.call(routes::NODE_LEAVE, None::<&()>, Some(&request), CALL_TIMEOUT).await;
+            self.leader.call(routes::NODE_LEAVE, None::<&()>, Some(&request), CALL_TIMEOUT).await;
         left.map(|_| ())
     }
 
@@ -197,7 +189,7 @@ impl Session {
     /// Fails if its controller is still needed or no leader responds.
     pub async fn ask_for_role(&self, certificate_request: String) -> Result<RoleResponse, ClientError> {
         let request = RoleRequest { node: self.config.node, certificate_request };
-        self.call(routes::NODE_ROLE, None::<&()>, Some(&request), CALL_TIMEOUT).await
+        self.leader.call(routes::NODE_ROLE, None::<&()>, Some(&request), CALL_TIMEOUT).await
     }
 
     /// Makes the agent remove all of this host's tasks and networks. Later assignments are ignored.
@@ -245,7 +237,7 @@ impl Session {
             let (node, address, incarnation) = (self.config.node, self.config.address, self.incarnation());
             let request = RegisterRequest { node, address, description, life: incarnation };
             let registered: Result<RegisterResponse, _> =
-                self.call(routes::NODE_REGISTER, None::<&()>, Some(&request), CALL_TIMEOUT).await;
+                self.leader.call(routes::NODE_REGISTER, None::<&()>, Some(&request), CALL_TIMEOUT).await;
             match registered {
                 Ok(response) => {
                     backoff.reset();
@@ -323,7 +315,7 @@ impl Session {
             interval.tick().await;
             let request = HeartbeatRequest { node: self.config.node, life: self.incarnation() };
             let answer: Result<HeartbeatResponse, _> =
-                self.call(routes::NODE_HEARTBEAT, None::<&()>, Some(&request), HEARTBEAT_TIMEOUT).await;
+                self.leader.call(routes::NODE_HEARTBEAT, None::<&()>, Some(&request), HEARTBEAT_TIMEOUT).await;
             match answer {
                 Ok(response) => {
                     if failures >= FAILURES_BEFORE_WARNING {
@@ -369,7 +361,7 @@ impl Session {
             // The first request asks for any generation, so that contact is made even if nothing changed.
             let query = AssignmentQuery { node: self.config.node, after: after.unwrap_or(0) };
             let response: Result<AssignmentResponse, _> =
-                self.call(routes::NODE_ASSIGNMENT, Some(&query), None::<&()>, WATCH_TIMEOUT).await;
+                self.leader.poll(routes::NODE_ASSIGNMENT, Some(&query), None::<&()>).await;
             let response = match response {
                 Ok(response) => response,
                 Err(error) => {
@@ -421,7 +413,7 @@ impl Session {
                     // current.
                     tracing::warn!(error = stack_faults::full_text(&error));
                     tokio::time::sleep(backoff.next_delay()).await;
-                    self.turn_to_next();
+                    self.leader.switch_to_next();
                 }
                 Err(error) => {
                     tracing::error!(error = stack_faults::full_text(&error), "the assignment is not for this host");
@@ -450,7 +442,7 @@ impl Session {
         let services = documents.map(|(name, document)| (name, document.services)).collect();
         let host = HostState { assignment, services, report };
         let _: serde::de::IgnoredAny =
-            self.call(routes::NODE_RECONCILE, None::<&()>, Some(&host), CALL_TIMEOUT).await?;
+            self.leader.call(routes::NODE_RECONCILE, None::<&()>, Some(&host), CALL_TIMEOUT).await?;
         tracing::info!("the cluster was restored or recovered, and has adopted the tasks and volumes of this host");
         Ok(())
     }
@@ -467,7 +459,7 @@ impl Session {
             let applied = self.networks.acknowledged();
             let request = NetworksRequest { node: self.config.node, known: known.clone(), applied };
             let response: Result<NetworksResponse, _> = tokio::select! {
-                response = self.call(routes::NODE_NETWORKS, None::<&()>, Some(&request), WATCH_TIMEOUT) => response,
+                response = self.leader.poll(routes::NODE_NETWORKS, None::<&()>, Some(&request)) => response,
                 // Acknowledge a slow change immediately: a stopping task waits for it, and the next update may be far
                 // off.
                 () = self.networks.acknowledged_after(applied) => continue,
@@ -509,7 +501,7 @@ impl Session {
                     guests: now.standalone,
                 };
                 let response: Result<GuestsResponse, _> =
-                    self.call(routes::NODE_GUESTS, None::<&()>, Some(&request), CALL_TIMEOUT).await;
+                    self.leader.call(routes::NODE_GUESTS, None::<&()>, Some(&request), CALL_TIMEOUT).await;
                 match response {
                     Ok(response) => {
                         backoff.reset();
@@ -532,7 +524,7 @@ impl Session {
     /// Lists the cluster's overlay networks from the leader.
     pub async fn all_networks(&self) -> Result<Vec<NetworkView>, ClientError> {
         let query = AllNetworksQuery { node: self.config.node };
-        self.call(routes::NODE_ALL_NETWORKS, Some(&query), None::<&()>, CALL_TIMEOUT).await
+        self.leader.call(routes::NODE_ALL_NETWORKS, Some(&query), None::<&()>, CALL_TIMEOUT).await
     }
 
     async fn send_reports(&self) {
@@ -546,7 +538,7 @@ impl Session {
                     report.inventory = None;
                 }
                 let sent: Result<serde::de::IgnoredAny, _> =
-                    self.call(routes::NODE_REPORT, None::<&()>, Some(&report), CALL_TIMEOUT).await;
+                    self.leader.call(routes::NODE_REPORT, None::<&()>, Some(&report), CALL_TIMEOUT).await;
                 match sent {
                     Ok(_) => {
                         backoff.reset();
@@ -573,7 +565,7 @@ impl Session {
     /// Fails if no leader responds or it does not support the request.
     pub async fn ask_about_images(&self, question: ImagesQuestion) -> Result<ImagesAnswer, ClientError> {
         let request = ImagesRequest { node: self.config.node, question };
-        self.call(routes::NODE_IMAGE_SOURCES, None::<&()>, Some(&request), CALL_TIMEOUT).await
+        self.leader.call(routes::NODE_IMAGE_SOURCES, None::<&()>, Some(&request), CALL_TIMEOUT).await
     }
 
     /// The cluster images that this host should keep, if they changed since generation `known`. `present` lists the
@@ -583,8 +575,7 @@ impl Session {
     /// Fails if no leader responds or it does not support the request.
     pub async fn copies(&self, known: u64, present: BTreeSet<Digest>) -> Result<Option<CopiesNews>, ClientError> {
         let request = CopiesRequest { node: self.config.node, known, present };
-        let response: CopiesResponse =
-            self.call(routes::NODE_COPIES, None::<&()>, Some(&request), WATCH_TIMEOUT).await?;
+        let response: CopiesResponse = self.leader.poll(routes::NODE_COPIES, None::<&()>, Some(&request)).await?;
         Ok(response.news)
     }
 
@@ -595,8 +586,7 @@ impl Session {
     pub async fn ingress(&self, known: u64) -> Result<Option<IngressDocument>, ClientError> {
         self.until_admitted().await;
         let request = IngressRequest { node: self.config.node, known };
-        let response: IngressResponse =
-            self.call(routes::NODE_INGRESS, None::<&()>, Some(&request), WATCH_TIMEOUT).await?;
+        let response: IngressResponse = self.leader.poll(routes::NODE_INGRESS, None::<&()>, Some(&request)).await?;
         Ok(response.document)
     }
 
@@ -609,8 +599,7 @@ impl Session {
         let controllers = known.map(|known| known.controllers.clone()).unwrap_or_default();
         let request =
             AccessRequest { node: self.config.node, generation: known.map(|known| known.generation), controllers };
-        let response: AccessResponse =
-            self.call(routes::NODE_ACCESS, None::<&()>, Some(&request), WATCH_TIMEOUT).await?;
+        let response: AccessResponse = self.leader.poll(routes::NODE_ACCESS, None::<&()>, Some(&request)).await?;
         Ok(response.document)
     }
 
@@ -620,14 +609,12 @@ impl Session {
     /// Fails if no leader responds, or it rejects or does not support the request.
     pub async fn report_resources(&self, report: impl FnOnce(NodeId) -> ResourceReport) -> Result<(), ClientError> {
         self.until_admitted().await;
-        self.call(routes::NODE_RESOURCES, None::<&()>, Some(&report(self.config.node)), WATCH_TIMEOUT).await
+        self.leader.call(routes::NODE_RESOURCES, None::<&()>, Some(&report(self.config.node)), WATCH_TIMEOUT).await
     }
 
     /// Makes later requests use the node's current certificate and CA.
     pub fn reconnect(&self) {
-        let mut known = self.known.lock();
-        let address = known.current.take().map(|(address, _)| address);
-        known.current = address.and_then(|address| Some((address, (self.config.connect)(address).ok()?)));
+        self.leader.reconnect();
     }
 
     /// Queries the leader about the names and tags of the cluster's images.
@@ -636,100 +623,12 @@ impl Session {
     /// Fails if no leader responds, or it rejects or does not support the request.
     pub async fn ask_registry(&self, question: RegistryQuestion) -> Result<RegistryAnswer, ClientError> {
         let request = RegistryRequest { node: self.config.node, question };
-        self.call(routes::NODE_REGISTRY, None::<&()>, Some(&request), WATCH_TIMEOUT).await
+        self.leader.call(routes::NODE_REGISTRY, None::<&()>, Some(&request), WATCH_TIMEOUT).await
     }
 
     fn learn(&self, controllers: &[SocketAddr]) {
-        if controllers.is_empty() {
-            return;
-        }
-        let mut known = self.known.lock();
-        if known.controllers != controllers {
-            known.controllers = controllers.to_vec();
-            drop(known);
+        if self.leader.set_controllers(controllers) {
             (self.config.keep_controllers)(controllers);
-        }
-    }
-
-    /// Calls the presumed leader and follows one redirect. On any other failure, moves on to the next controller.
-    async fn call<Q, B, A>(
-        &self,
-        route: Route,
-        query: Option<&Q>,
-        body: Option<&B>,
-        timeout: Duration,
-    ) -> Result<A, ClientError>
-    where
-        Q: Serialize + Sync,
-        B: Serialize + Sync,
-        A: DeserializeOwned,
-    {
-        let mut tried = 0;
-        loop {
-            let (address, client) = self.current()?;
-            match client.call(route, &[], query, body, timeout).await {
-                Ok(response) => return Ok(response),
-                Err(error) => {
-                    self.metrics.failed_call();
-                    let hint = error
-                        .refused()
-                        .filter(|body| body.code == ErrorCode::NotLeader)
-                        .and_then(|body| body.leader.as_deref())
-                        .and_then(|leader| leader.parse::<SocketAddr>().ok());
-                    let transient = error.is_transient();
-                    if transient {
-                        self.turn_from(address, hint);
-                    } else if error.refused().is_some_and(|body| body.code == ErrorCode::Unauthenticated) {
-                        // The client may still have the certificate from before a renewal.
-                        self.reconnect();
-                    }
-                    tried += 1;
-                    if hint.is_none() || tried > 2 {
-                        return Err(error);
-                    }
-                }
-            }
-        }
-    }
-
-    fn current(&self) -> Result<(SocketAddr, Client), ClientError> {
-        let mut known = self.known.lock();
-        if let Some(current) = &known.current {
-            return Ok(current.clone());
-        }
-        let Some(&address) = known.controllers.first() else {
-            return Err(ClientError::Unexpected {
-                target: "the controllers".to_owned(),
-                reason: "no address is known".to_owned(),
-            });
-        };
-        let client = (self.config.connect)(address)?;
-        known.current = Some((address, client.clone()));
-        Ok((address, client))
-    }
-
-    /// Switches from the current controller to the next.
-    fn turn_to_next(&self) {
-        let current = self.known.lock().current.as_ref().map(|(address, _)| *address);
-        if let Some(current) = current {
-            self.turn_from(current, None);
-        }
-    }
-
-    /// Switches from a controller that failed to the one that it redirected to, or else to the next one.
-    fn turn_from(&self, address: SocketAddr, hint: Option<SocketAddr>) {
-        let mut known = self.known.lock();
-        if known.current.as_ref().is_some_and(|(current, _)| *current != address) {
-            return;
-        }
-        known.current = None;
-        let next = hint.or_else(|| {
-            let position = known.controllers.iter().position(|known| *known == address);
-            let next = position.map_or(0, |position| position + 1);
-            known.controllers.get(next).or_else(|| known.controllers.first()).copied()
-        });
-        if let Some(next) = next {
-            known.current = (self.config.connect)(next).ok().map(|client| (next, client));
         }
     }
 }
