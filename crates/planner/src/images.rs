@@ -269,7 +269,7 @@ pub fn user(state: &State, image: &Digest) -> Option<ServiceKey> {
     };
     let uses = |(_, service): &(&ServiceKey, &crate::state::Service)| {
         let specs = std::iter::once(&service.spec)
-            .chain(&service.previous)
+            .chain(service.previous.as_ref().map(|previous| &previous.spec))
             .chain(service.rollout.stable().into_iter().map(|stable| &stable.spec));
         specs.flat_map(|spec| spec.container.image_digests()).any(|digest| is_it(Some(digest)))
     };

@@ -223,7 +223,7 @@ pub(crate) fn check(
     let others = state.services.iter().filter(|(key, service)| key.stack != *stack && !service.removing);
     let others = others.flat_map(|(key, service)| {
         let previous = service.previous.iter().filter(|_| service.rollout.is_unfinished());
-        previous.chain([&service.spec]).map(move |spec| (key, &**spec))
+        previous.map(|previous| &previous.spec).chain([&service.spec]).map(move |spec| (key, &**spec))
     });
     let hosts: BTreeMap<&str, &ServiceKey> =
         own().flat_map(|(key, spec)| spec.ingress.iter().map(move |route| (route.host.as_str(), key))).collect();

@@ -714,8 +714,7 @@ fn finish_rollout(
 /// Whether the service has a previous spec whose ports are still free.
 pub(crate) fn can_roll_back(state: &State, key: &ServiceKey, service: &Service) -> bool {
     let Some(previous) = &service.previous else { return false };
-    service.previous_task_spec.is_some()
-        && state.services.iter().filter(|(other, _)| *other != key).all(|(_, other)| {
-            previous.ports.iter().all(|port| other.spec.ports.iter().all(|theirs| !ports::exclude(port, theirs)))
-        })
+    state.services.iter().filter(|(other, _)| *other != key).all(|(_, other)| {
+        previous.spec.ports.iter().all(|port| other.spec.ports.iter().all(|theirs| !ports::exclude(port, theirs)))
+    })
 }

@@ -173,10 +173,7 @@ pub struct Service {
     /// The revision that last changed `task_spec`.
     pub version: u64,
     /// The rollback target for a failed update.
-    pub previous: Option<Arc<ServiceSpec>>,
-    /// The task spec of `previous`, stored because the stack may no longer have the volumes and networks that it was
-    /// derived from.
-    pub previous_task_spec: Option<Arc<TaskSpec>>,
+    pub previous: Option<PreviousVersion>,
     pub rollout: Rollout,
     /// The service was removed from the stack file: its tasks are stopped, then it is deleted.
     pub removing: bool,
@@ -198,6 +195,14 @@ pub struct Service {
     pub moves: BTreeMap<TaskId, TaskMove>,
 }
 
+/// The version that `failure_action: rollback` restores.
+#[derive(Debug, Clone, PartialEq)]
+pub struct PreviousVersion {
+    pub spec: Arc<ServiceSpec>,
+    /// Stored because the stack may no longer have the volumes and networks that it was derived from.
+    pub task_spec: Arc<TaskSpec>,
+}
+
 impl Service {
     pub(crate) fn new(spec: ServiceSpec, task_spec: Arc<TaskSpec>, version: u64) -> Self {
         Self {
@@ -205,7 +210,6 @@ impl Service {
             task_spec,
             version,
             previous: None,
-            previous_task_spec: None,
             rollout: Rollout::Complete,
             removing: false,
             stopped: false,
@@ -228,7 +232,8 @@ impl Service {
     /// The task specs of the current, the previous and the stable version.
     pub(crate) fn task_specs(&self) -> impl Iterator<Item = &Arc<TaskSpec>> {
         let stable = self.rollout.stable().map(|stable| &stable.task_spec);
-        std::iter::once(&self.task_spec).chain(&self.previous_task_spec).chain(stable)
+        let previous = self.previous.as_ref().map(|previous| &previous.task_spec);
+        std::iter::once(&self.task_spec).chain(previous).chain(stable)
     }
 
     /// Whether the service should have no tasks for now, but keeps its finished ones.

@@ -10,7 +10,7 @@ use crate::rollout::machine::{Rollout, Update};
 use crate::rollout::runs::Runs;
 use crate::rollout::stable::StableVersion;
 use crate::rollout::task_moves::TaskMove;
-use crate::state::{Service, ServiceRecord, Unplaced};
+use crate::state::{PreviousVersion, Service, ServiceRecord, Unplaced};
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct StoredService {
@@ -78,8 +78,10 @@ impl From<StoredService> for Service {
             spec: stored.spec,
             task_spec: stored.task_spec,
             version: stored.version,
-            previous: stored.previous,
-            previous_task_spec: stored.previous_task_spec,
+            previous: stored
+                .previous
+                .zip(stored.previous_task_spec)
+                .map(|(spec, task_spec)| PreviousVersion { spec, task_spec }),
             rollout,
             removing: stored.removing,
             stopped: stored.stopped,
@@ -97,12 +99,14 @@ impl From<StoredService> for Service {
 impl From<Service> for StoredService {
     fn from(service: Service) -> Self {
         let rollout = service.rollout;
+        let (previous, previous_task_spec) =
+            service.previous.map(|previous| (previous.spec, previous.task_spec)).unzip();
         Self {
             spec: service.spec,
             task_spec: service.task_spec,
             version: service.version,
-            previous: service.previous,
-            previous_task_spec: service.previous_task_spec,
+            previous,
+            previous_task_spec,
             update: rollout.update(),
             removing: service.removing,
             stopped: service.stopped,

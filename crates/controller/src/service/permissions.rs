@@ -233,7 +233,7 @@ impl Context {
                 let stable =
                     state.services.iter().filter(|(key, _)| key.stack == *stack && *action == RolloutAction::Abort);
                 let stable =
-                    stable.filter_map(|(key, service)| Some((key, service.previous_task_spec.as_ref()?, service)));
+                    stable.filter_map(|(key, service)| Some((key, &service.previous.as_ref()?.task_spec, service)));
                 let changing = stable.filter(|(.., service)| service.rollout.is_unfinished());
                 self.require_exceptions(state, stack, |limits| {
                     changing.flat_map(|(key, spec, _)| limits.of_task(key, spec)).collect()

@@ -119,5 +119,4 @@ pub(crate) fn begin_round(state: &mut State, key: &ServiceKey, request: Option<&
 /// Clears the rollback target: a failed restart is not caused by a new version.
 fn forget_previous(service: &mut Service) {
     service.previous = None;
-    service.previous_task_spec = None;
 }

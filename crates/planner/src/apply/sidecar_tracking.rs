@@ -82,14 +82,12 @@ fn drop_former_sidecars(state: &mut State, key: &ServiceKey) {
     let mut stable = service.rollout.stable().cloned();
     if !service.is_sidecar() {
         stable.take_if(|stable| was_sidecar(&stable.task_spec));
-        if service.previous_task_spec.take_if(|spec| was_sidecar(spec)).is_some() {
-            service.previous = None;
-        }
+        service.previous.take_if(|previous| was_sidecar(&previous.task_spec));
     }
     for spec in stable
         .iter_mut()
         .map(|stable| &mut stable.task_spec)
-        .chain(&mut service.previous_task_spec)
+        .chain(service.previous.as_mut().map(|previous| &mut previous.task_spec))
         .chain([&mut service.task_spec])
     {
         if former.iter().any(|name| spec.sidecars.contains_key(name)) {

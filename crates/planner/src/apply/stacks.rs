@@ -17,7 +17,7 @@ use crate::release::{self, ReleaseOptions};
 use crate::rollout::machine::Rollout;
 use crate::rollout::verdict::Verdict;
 use crate::rollout::{can_roll_back, sidecars};
-use crate::state::{Service, Stack, State};
+use crate::state::{PreviousVersion, Service, Stack, State};
 use crate::volumes::reconciliation;
 
 /// A new specification for a stack.
@@ -175,7 +175,7 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
         put_service(state, key.clone(), service, task_spec, (options.force, only_scales), request);
         // The version of the backup may not suit the data any more.
         if let Some(service) = state.services.get_mut(&key).filter(|_| ran_newer) {
-            (service.previous, service.previous_task_spec, follows_restore) = (None, None, true);
+            (service.previous, follows_restore) = (None, true);
         }
         // New content is no reason to start a service.
         if was_stopped && options.kind == ReleaseKind::FileUpdate {
@@ -266,7 +266,6 @@ fn put_service(
             if service.removing {
                 service.removing = false;
                 service.previous = None;
-                service.previous_task_spec = None;
                 service.rollout.set_update(None);
             }
             // A return to the stable version keeps the tasks that still run it.
@@ -313,11 +312,10 @@ fn put_service(
 /// is never a target.
 fn remember_previous(service: &mut Service, desired: &TaskSpec) {
     if !service.rollout.is_unproved() || service.previous.is_none() {
-        service.previous = Some(Arc::clone(&service.spec));
-        service.previous_task_spec = Some(Arc::clone(&service.task_spec));
-    } else if service.previous_task_spec.as_deref() == Some(desired) {
-        service.previous = None;
-        service.previous_task_spec = None;
+        service.previous =
+            Some(PreviousVersion { spec: Arc::clone(&service.spec), task_spec: Arc::clone(&service.task_spec) });
+    } else {
+        service.previous.take_if(|previous| *previous.task_spec == *desired);
     }
 }
 
@@ -458,7 +456,7 @@ pub(super) fn roll_back(state: &mut State, key: &ServiceKey, version: u64, reaso
     if service.version != version || !can_roll_back(state, key, service) {
         return false;
     }
-    let (Some(previous), Some(task_spec)) = (service.previous.clone(), service.previous_task_spec.clone()) else {
+    let Some(PreviousVersion { spec: previous, task_spec }) = service.previous.clone() else {
         return false;
     };
     // Keep the current replica count, but not another kind of slots: the old version would get other volumes in them.
@@ -472,7 +470,6 @@ pub(super) fn roll_back(state: &mut State, key: &ServiceKey, version: u64, reaso
         service.task_spec = task_spec;
         service.version = revision;
         service.previous = None;
-        service.previous_task_spec = None;
         // No gate closes, because the previous spec's dependencies were already met.
         service.rollout.roll_back(state.time, reason);
     }

@@ -9,7 +9,7 @@ use crate::SwarmError;
 
 /// The service before its last change. Scaling does not hide the version before an unfinished update.
 pub fn previous_spec(service: &Service) -> Option<(&ServiceSpec, &TaskSpec)> {
-    let previous = service.previous.as_deref().zip(service.previous_task_spec.as_deref());
+    let previous = service.previous.as_ref().map(|previous| (&*previous.spec, &*previous.task_spec));
     match service.record.as_ref().and_then(|record| record.former.as_deref()) {
         Some(spec) if previous.is_none() || !service.rollout.is_unfinished() => Some((spec, &service.task_spec)),
         Some(_) | None => previous,
