@@ -223,7 +223,13 @@ fn a_restart_that_would_wait_and_a_scaling_that_would_leave_only_broken_replicas
     cluster.stack_ok(&["rollout", "abort", "shop"]);
     let crashing = file(&cluster, "deploy: {replicas: 2, update_config: {monitor: 1m}}, entrypoint: ['false']");
     is_rejected(&["deploy", &crashing], "the update of web is paused");
-    is_rejected(&["scale", "shop/web=1"], "only the replicas that its failed update has broken");
+    let reason = "only the replicas that its failed update has broken";
+    is_rejected(&["scale", "shop/web=1"], reason);
+    let fewer = file(&cluster, "deploy: {replicas: 1, update_config: {monitor: 1m}}, entrypoint: ['false']");
+    is_rejected(&["deploy", &fewer], reason);
+    let scaled = crate::standalone::docker(&cluster, "node1", &["service", "scale", "--detach", "shop_web=1"]);
+    assert!(!scaled.status.success() && text(&scaled).contains(reason), "{}", text(&scaled));
+    cluster.stack_ok(&["deploy", &file(&cluster, "deploy: {replicas: 1}"), "--stable", "0s"]);
     cluster.down();
 }
 

@@ -1,21 +1,24 @@
 //! Pure. Rejects valid commands that are unsafe in the current state: they would lose data, or a host could not read their result.
 //! These checks are not part of `apply`, because controllers of different releases must agree on the result of each log entry.
 
+use std::cell::LazyCell;
+
 use stack_api::ErrorCode;
 use stack_model::access::ObjectKind;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::Protocol;
-use stack_model::{Availability, Contents, NodeRole, ServiceKey, StackSpec};
+use stack_model::{Availability, Contents, NodeRole, ServiceKey, Slot, StackSpec, Task};
 use stack_planner::access::{AccessChange, owners};
 use stack_planner::protocol::{self, MinProtocol};
 use stack_planner::volumes::reconciliation;
 use stack_planner::volumes::writers::{self, BlockedHandover};
-use stack_planner::{Command, Entry, Service, State};
+use stack_planner::{Command, Entry, Service, State, is_current};
 
 use super::{Failure, ingress_checks, shipping, volumes};
 
 pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     check_handovers(state, command)?;
+    check_working_replicas_stay(state, command)?;
     match command {
         Command::PutStack { spec, contents, .. } | Command::Release { spec, contents, services: None, .. } => {
             stack(state, spec, contents)
@@ -93,6 +96,47 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     }
 }
 
+/// The state after a command. `None` if `apply` rejects it, which the proposal itself reports.
+fn applied(state: &State, command: &Command) -> Option<State> {
+    let mut after = state.clone();
+    stack_planner::apply(&mut after, Entry::new(state.revision + 1, state.time), command.clone()).ok()?;
+    Some(after)
+}
+
+/// Scaling removes the last slots, and a failed update has broken the first ones.
+fn check_working_replicas_stay(state: &State, command: &Command) -> Result<(), Failure> {
+    let services: Vec<(&ServiceKey, &Service)> = match command {
+        Command::Scale { replicas } => {
+            replicas.keys().filter_map(|key| Some((key, state.services.get(key)?))).collect()
+        }
+        Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. } => {
+            state.services_of(&spec.name).collect()
+        }
+        _ => return Ok(()),
+    };
+    let after = LazyCell::new(|| applied(state, command));
+    for (key, service) in services.into_iter().filter(|(_, service)| service.rollout.has_failed()) {
+        // A new version may mend the first slots.
+        let scaled =
+            after.as_ref().and_then(|after| after.services.get(key)).filter(|new| new.version == service.version);
+        let count = scaled.and_then(|scaled| scaled.spec.mode.slots());
+        let Some(count) = count.filter(|count| *count > 0 && Some(*count) < service.spec.mode.slots()) else {
+            continue;
+        };
+        let works = |task: &&Task| {
+            task.is_active() && task.status.ready && (task.status.restarts == 0 || !is_current(service, task))
+        };
+        if state.tasks_of(key).filter(works).map(|task| task.slot).min() > Some(Slot::Replica(count)) {
+            let message = format!(
+                "cannot scale `{key}` to {count}: only the replicas that its failed update has broken would be left"
+            );
+            let hint = format!("run `stack rollback {}` first", key.stack);
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+        }
+    }
+    Ok(())
+}
+
 /// A rename would stop a service although its successor cannot reach the data.
 fn check_handovers(state: &State, command: &Command) -> Result<(), Failure> {
     let (Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. }) = command
@@ -107,10 +151,8 @@ fn check_handovers(state: &State, command: &Command) -> Result<(), Failure> {
     if state.services_of(&spec.name).all(stays) {
         return Ok(());
     }
-    let mut after = state.clone();
-    // The proposal itself reports a rejection.
-    let applied = stack_planner::apply(&mut after, Entry::new(state.revision + 1, state.time), command.clone());
-    let blocked = applied.ok().and_then(|_| writers::blocked_handover(&after, &spec.name));
+    let after = applied(state, command);
+    let blocked = after.as_ref().and_then(|after| writers::blocked_handover(after, &spec.name));
     let Some(BlockedHandover { task, successor, reason }) = blocked else { return Ok(()) };
     let message = format!("this would stop {}, and {successor} could not start: {reason}", task.service);
     let hint = format!("resolve that first, or accept the downtime: `stack stop {}`, then deploy again", task.service);

@@ -8,12 +8,10 @@ use stack_api::changes::{EditStackRequest, ServicesRequest};
 use stack_api::views::{Written, WrittenWithWarnings};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::release::ReleaseKind;
-use stack_model::{
-    Contents, RegistryCredential, ServiceKey, ServiceName, ServiceSpec, Slot, StackName, StackSpec, Task, TaskId,
-};
+use stack_model::{Contents, RegistryCredential, ServiceKey, ServiceName, ServiceSpec, StackName, StackSpec, TaskId};
 use stack_planner::release::ReleaseOptions;
 use stack_planner::rollout::verdict;
-use stack_planner::{Applied, Change, Command, Plan, Rejected, State, is_current};
+use stack_planner::{Applied, Change, Command, Plan, Rejected, State};
 
 use super::stacks::{harden, same_name};
 use super::{Context, Deadline, Failure, cluster, data_warnings, images, preview, releases, written};
@@ -152,25 +150,6 @@ fn listed<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
     names.into_iter().map(|name| name.to_string()).collect::<Vec<_>>().join(",")
 }
 
-/// Scaling removes the last slots, and a failed update has broken the first ones.
-fn check_working_replica_stays(state: &State, key: &ServiceKey, count: u32) -> Result<(), Failure> {
-    let Some(service) = state.services.get(key).filter(|service| count > 0 && service.rollout.has_failed()) else {
-        return Ok(());
-    };
-    let works = |task: &&Task| {
-        task.is_active() && task.status.ready && (task.status.restarts == 0 || !is_current(service, task))
-    };
-    if state.tasks_of(key).filter(works).map(|task| task.slot).min() > Some(Slot::Replica(count)) {
-        let message = format!(
-            "cannot scale `{key}` to {count}: only the replicas that its failed update has broken would be left"
-        );
-        return Err(
-            Failure::new(ErrorCode::Conflict, message).with_hint(format!("run `stack rollback {}` first", key.stack))
-        );
-    }
-    Ok(())
-}
-
 fn check_restartable(state: &State, key: &ServiceKey) -> Result<(), Failure> {
     let (reason, remedy) = match verdict::held_back(state, key) {
         Some(reason) => (reason, "let its release end".to_owned()),
@@ -186,7 +165,6 @@ fn check_restartable(state: &State, key: &ServiceKey) -> Result<(), Failure> {
 pub async fn scale(context: &Context, body: ScaleRequest) -> Result<WrittenWithWarnings, Failure> {
     tracing::info!(services = listed(body.replicas.iter().map(|(key, count)| format!("{key}={count}"))), "scale");
     let before = context.store.state();
-    body.replicas.iter().try_for_each(|(key, count)| check_working_replica_stays(&before, key, *count))?;
     let Written { revision, changed } = context.write(Command::Scale { replicas: body.replicas.clone() }).await?;
     Ok(WrittenWithWarnings { revision, changed, data_warnings: data_warnings::of_scaling(&before, &body.replicas) })
 }
