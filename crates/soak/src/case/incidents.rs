@@ -51,7 +51,11 @@ pub enum Incident {
 pub fn generate(seed: u64) -> Vec<Incident> {
     use Version::{Canary, Crashing, FailingMigration, Good, HangingMigration, Promoted};
     let mut random = Random(seed);
-    let incident = |_| match random.below(21) {
+    // Swarm testing: a case has only some kinds, so they recur, and a fault of a frequent kind does not hide the others.
+    let kinds = [0..=3, 4..=7, 8..=12, 13..=14, 15..=15, 16..=16, 17..=17, 18..=18, 19..=19, 20..=20];
+    let mut numbers: Vec<usize> = kinds.into_iter().filter(|_| random.percent(60)).flatten().collect();
+    numbers.push(0);
+    let incident = |_| match random.pick(&numbers) {
         number @ 0..=7 => {
             let bad = [Canary, Crashing, FailingMigration, HangingMigration];
             let version = random.pick(if number < 4 { &[Good, Good, Promoted][..] } else { &bad });
@@ -64,7 +68,10 @@ pub fn generate(seed: u64) -> Vec<Incident> {
         }
         13 | 14 => Incident::Scale(1 + random.below(5)),
         15 => Incident::LongHistory(5 + random.below(8)),
-        16 => Incident::Outage((0..=random.below(4)).map(|_| 1 + random.below(2)).collect()),
+        16 => {
+            let first = random.below(2);
+            Incident::Outage((0..=random.below(4)).map(|step| 1 + (first + step) % 2).collect())
+        }
         17 => Incident::FullDisk,
         18 => Incident::ReplaceController { number: 1 + random.below(3), entries: random.below(500) },
         19 => Incident::StopAndStart,

@@ -11,7 +11,7 @@ use crate::oracle::{Breach, Outcome, Violation};
 use crate::transcript::Transcript;
 
 const WORKER: &str = "node4";
-const SERVER: &str = "sleep 99999";
+const SERVER: &str = "echo $$VERSION >/index.html; exec busybox httpd -f -h / -p $$PORT";
 
 enum End {
     Violation(Violation),
@@ -85,7 +85,7 @@ impl OnCall<'_> {
         match *incident {
             Incident::Release { version, atomic, renames } => self.release(version, atomic, renames),
             Incident::Revert { abort, times, detach } => self.revert(abort, times, detach),
-            Incident::Scale(count) => self.must(&format!("stack scale $(server)={count} --detach")),
+            Incident::Scale(count) => self.scale(count),
             Incident::StopAndStart => self.stop_and_start(),
             Incident::LongHistory(count) => {
                 (0..count).try_for_each(|_| self.release(Version::FailingMigration, false, false))
@@ -112,7 +112,7 @@ impl OnCall<'_> {
             Version::Promoted | Version::Canary => (SERVER, ":", "x-stack-canary: 1,"),
             Version::Crashing => ("exit 1", ":", ""),
             Version::FailingMigration => (SERVER, "exit 1", ""),
-            Version::HangingMigration => (SERVER, SERVER, ""),
+            Version::HangingMigration => (SERVER, "sleep 99999", ""),
         };
         self.names.push(name);
         self.is_atomic = atomic;
@@ -155,6 +155,17 @@ impl OnCall<'_> {
         } else {
             Ok(())
         }
+    }
+
+    fn scale(&mut self, count: usize) -> Result<(), End> {
+        let line = format!("stack scale $(server)={count} --detach");
+        // A count that would leave only broken replicas may be rejected.
+        if self.is_intact {
+            self.must(&line)?
+        } else {
+            drop(self.execute(&line)?)
+        }
+        self.check_still_served()
     }
 
     fn stop_and_start(&mut self) -> Result<(), End> {

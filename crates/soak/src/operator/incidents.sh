@@ -19,11 +19,13 @@ END
         stack token create other --role deployer --stack other --exec --allow image:box >"$WORK/other.token"
 }
 
-# release VERSION COMMAND MIGRATION KEYS [FLAG...]
+# release VERSION COMMAND MIGRATION KEYS [FLAG...]: every fourth version moves the target of the published port.
 release() {
+    local port=$((8000 + $1 / 4))
     cat >shop.yml <<END
 services:
-  $service: {$box, environment: {VERSION: "$1"}, command: [sh, -c, "$2"], pre_start: [{command: [sh, -c, "$3"]}], $4
+  $service: {$box, environment: {VERSION: "$1", PORT: "$port"}, ports: ["8080:$port"],
+    command: [sh, -c, "$2"], pre_start: [{command: [sh, -c, "$3"]}], $4
     deploy: {replicas: 4, update_config: {parallelism: 2, monitor: 1s}}}
 END
     stack deploy -n shop shop.yml --stable 1s "${@:5}"
@@ -39,8 +41,19 @@ versions() {
         stack exec "$task" sh -c 'echo $VERSION'
     done | sort -u | xargs
 }
-answers() { [ "$(versions)" = "$1" ] || ! echo "shop answers with version $(versions)"; }
-serves() { versions | grep -qw "$1"; }
+# Whether the published port answers with a version. A host prefers its own tasks, which may be canaries, so any host counts.
+port_answers() {
+    local task
+    for task in $(stack ps pager --format json | jq -r '.[] | select(.desired == "running" and .ready).id'); do
+        [ "$(limit=10 stack exec "$task" busybox wget -qO- http://127.0.0.1:8080/)" != "$1" ] || return 0
+    done
+    return 1
+}
+answers() {
+    [ "$(versions)" = "$1" ] || ! echo "shop answers with version $(versions)" || return
+    within 30 port_answers "$1" || ! echo "the published port does not lead to version $1"
+}
+serves() { versions | grep -qw "$1" && port_answers "$1"; }
 
 problems() { stack status --format json | jq "[.problems[] | .problem // . | select($1)]"; }
 has_problem() { problems "$1" | jq -e 'length > 0' >/dev/null; }
