@@ -45,5 +45,5 @@ pub use rollout::status::{ServiceStatus, service_status};
 pub use rollout::{HISTORY, desired_slots, is_current};
 pub use schedule::{is_full, matches_constraints};
 pub use shared_map::SharedMap;
-pub use state::{ControllerMember, Service, Stack, State, StoredFile, Unplaced};
+pub use state::{ControllerMember, PreviousVersion, Service, Stack, State, StoredFile, Unplaced};
 pub use views::assignment::assignment;

@@ -66,14 +66,16 @@ use std::io::Read as _;
 use stack_testenv::namespaced::{NamespacedCluster, Shape};
 use stack_testenv::root::busybox_tar_file;
 
-/// Hosts with the image `busybox:test`. Unless `flags` say otherwise, none is declared down because a busy machine has stalled it.
+/// Hosts with the image `busybox:test`. Unless `flags` say otherwise, none is declared down or loses the leadership because a busy
+/// machine has stalled it.
 fn cluster(nodes: u8, controllers: u8, flags: &[&str]) -> NamespacedCluster {
-    let has_timeout = flags.iter().any(|flag| flag.starts_with("node_timeout"));
-    let timeout: &[&str] = if has_timeout { &[] } else { &["--set", "node_timeout=60s"] };
-    failover_cluster(nodes, controllers, &[timeout, flags].concat())
+    let defaults = ["node_timeout=60s"].into_iter().chain((controllers > 1).then_some("raft_multiplier=4"));
+    let is_unset = |setting: &&str| flags.iter().all(|flag| flag.split('=').next() != setting.split('=').next());
+    let settings = defaults.filter(is_unset).flat_map(|setting| ["--set", setting]);
+    failover_cluster(nodes, controllers, &settings.chain(flags.iter().copied()).collect::<Vec<_>>())
 }
 
-/// Like [`cluster`], with the short timeout of production, for tests that wait for the detection of a failure.
+/// Like [`cluster`], with the short timeouts of production, for tests that wait for the detection of a failure.
 fn failover_cluster(nodes: u8, controllers: u8, flags: &[&str]) -> NamespacedCluster {
     let flags = flags.iter().map(|&flag| flag.to_owned()).collect();
     let cluster = NamespacedCluster::up(&Shape { nodes, controllers, flags });

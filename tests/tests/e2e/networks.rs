@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 use stack_testenv::namespaced::{NamespacedCluster, get, text};
 
@@ -281,6 +283,25 @@ fn no_request_fails_while_a_service_is_replaced_or_scaled() {
     let path = cluster.file("three.yml", &file(6, "three", "start-first"));
     update_under_load(&cluster, &["deploy", &path]);
     update_under_load(&cluster, &["scale", "net/web=2"]);
+    cluster.down();
+}
+
+#[test]
+fn no_request_fails_on_a_host_that_learns_late_of_a_scaling() {
+    let cluster = cluster(2, 1, &[]);
+    let on_node1 = file(2, "one", "stop-first")
+        .replace("replicas: 2", "replicas: 2\n      placement: {constraints: [node.hostname==node1]}");
+    cluster.stack_ok(&["deploy", &cluster.file("net.yml", &on_node1)]);
+    let clients = cluster.wait_ready("net/client", 2);
+    let daemon = Pid::from_raw(cluster.host("node2").pid.expect("a daemon"));
+    under_load(&cluster, &clients, || {
+        kill(daemon, Signal::SIGSTOP).expect("stopped");
+        cluster.stack_ok(&["scale", "net/web=1", "--detach"]);
+        // The fault itself: longer than a host may hold back its acknowledgement.
+        std::thread::sleep(Duration::from_secs(13));
+        kill(daemon, Signal::SIGCONT).expect("continued");
+        cluster.wait_ready("net/web", 1);
+    });
     cluster.down();
 }
 
