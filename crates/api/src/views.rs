@@ -489,7 +489,7 @@ pub struct TrustView {
 pub struct PrunedView {
     /// Names and digests.
     pub removed: Vec<String>,
-    /// The bytes freed, measured as transfer size.
+    /// The bytes freed.
     pub freed_bytes: u64,
 }
 

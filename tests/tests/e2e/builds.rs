@@ -245,6 +245,19 @@ fn a_deploy_builds_what_changed_and_every_host_runs_it() {
 }
 
 #[test]
+fn a_prune_counts_unpacked_layers_and_names_the_copy_that_stays() {
+    let cluster = cluster(1, 1, &[]);
+    let project = Project::new(&cluster);
+    project.write("app.yml", "services: {web: {build: ., command: [sleep, '9999'], deploy: {replicas: 0}}}");
+    project.run(&["deploy"], true);
+    cluster.stack_ok(&["builder", "prune"]);
+    let pruned = text(&cluster.stack(&["image", "prune", "--all", "--node", "node1"]));
+    assert!(pruned.contains("the cluster keeps a copy of") && pruned.contains("MiB freed"), "{pruned}");
+    cluster.stack_ok(&["scale", "shop/web=1"]);
+    cluster.down();
+}
+
+#[test]
 fn builds_can_use_secrets_named_contexts_and_other_services_images() {
     let cluster = cluster(2, 1, &[]);
     let project = Project::new(&cluster);

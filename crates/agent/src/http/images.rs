@@ -1,5 +1,8 @@
 //! Maintenance of a host's images, for controllers: prune, history, check.
 
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
 use axum::Json;
 use axum::extract::{Query, State};
 use stack_api::ErrorCode;
@@ -22,11 +25,22 @@ pub(crate) async fn prune(
         let user = containers.iter().find(|container| container.needs_image(digest.as_str()));
         user.map(|container| container.name.clone())
     };
+    let layers = layer_sizes(&engine).await?;
     let removed = engine.images().prune(scope, &in_use).await;
     let removed = removed.map_err(|error| Rejection::of(ErrorCode::Internal, &error))?;
     let digests = removed.deleted.iter().map(ToString::to_string);
     let names = removed.untagged.iter().filter(|name| !name.contains('@')).cloned();
-    Ok(Json(PrunedView { removed: names.chain(digests).collect(), freed_bytes: removed.freed_bytes }))
+    let unpacked: u64 = layers.iter().filter(|(layer, _)| !layer.exists()).map(|(_, bytes)| bytes).sum();
+    Ok(Json(PrunedView { removed: names.chain(digests).collect(), freed_bytes: removed.freed_bytes + unpacked }))
+}
+
+/// The unpacked size of each layer of the host's images, by its directory.
+async fn layer_sizes(engine: &Engine) -> Result<BTreeMap<PathBuf, u64>, Rejection> {
+    let store = engine.images().clone();
+    let listed = tokio::task::spawn_blocking(move || store.list()).await;
+    let images = listed.map_err(|error| Rejection::of(ErrorCode::Internal, &error))?;
+    let images = images.map_err(|error| Rejection::of(ErrorCode::Internal, &error))?;
+    Ok(images.into_iter().flat_map(|image| image.layers.into_iter().zip(image.layer_bytes)).collect())
 }
 
 pub(crate) async fn history(

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use stack_api::bodies::{CheckImagesRequest, CreateImageTokenRequest, ImageQuery, PruneImagesRequest, SetTrustRequest};
 use stack_api::views::{
-    CheckedView, ClusterView, HistoryView, ImageTokenView, NodeView, PrunedView, TrustView, Written,
+    CheckedView, ClusterImageView, ClusterView, HistoryView, ImageTokenView, NodeView, PrunedView, TrustView, Written,
 };
 use stack_api::{Client, routes};
 use stack_model::Digest;
@@ -33,11 +33,21 @@ pub async fn prune(
         }
     })
     .await?;
+    // Older clusters have no built-in registry.
+    let kept: Vec<ClusterImageView> = client.invoke(routes::IMAGES, &[], QUICK).await.unwrap_or_default();
     let mut freed = 0;
     for (node, pruned) in outcomes {
         freed += pruned.freed_bytes;
         for image in pruned.removed {
             output::data(&format!("{}: removed {image}", node.name));
+            if let Some(copy) =
+                kept.iter().find(|copy| copy.digest.as_str() == image && copy.hosts.contains(&node.name))
+            {
+                let (node, name) = (&node.name, &copy.reference);
+                output::progress(&format!(
+                    "{node}: only its unpacked layers are gone; the cluster keeps a copy of {name} there"
+                ));
+            }
         }
     }
     output::progress(&format!("{} freed", output::bytes(freed)));
