@@ -1,7 +1,7 @@
 //! Simulated controllers: one replicated state and a leader. Raft is modelled by its guarantees: entries are totally
 //! ordered, and a previous leader's proposal may be lost or committed late.
 
-use stack_model::{Milliseconds, NodeId, Report, Timestamp};
+use stack_model::{Draining, Milliseconds, NodeId, Report, Timestamp};
 use stack_planner::leader::liveness::Liveness;
 use stack_planner::leader::{CaRotation, Decision, Now, PureStep, backups, images};
 use stack_planner::{Applied, Command, Entry, Planner, Rejected, State, apply, assignment, is_acknowledgement_awaited};
@@ -116,8 +116,8 @@ impl World {
         self.announce_networks();
     }
 
-    /// Sends network changes to the hosts and collects their acknowledgements. A message may be lost: the next change
-    /// resends what is missing, and the wait eventually times out.
+    /// Sends network changes to the hosts and collects their acknowledgements. A host may hold one back. For one that is cut
+    /// off, the next change resends what is missing, or the wait times out.
     fn announce_networks(&mut self) {
         let revision = self.state.revision;
         let awaited: Vec<NodeId> = self
@@ -128,10 +128,8 @@ impl World {
             .filter(|node| is_acknowledgement_awaited(&self.state, *node, revision))
             .collect();
         for node in awaited.into_iter().filter(|node| self.can_talk(*node)).collect::<Vec<_>>() {
-            if self.troubled && self.settings.faults && self.dice.chance(10) {
-                continue;
-            }
-            let delay = self.message_delay() + self.message_delay();
+            let is_held_back = self.troubled && self.settings.faults && self.dice.chance(10);
+            let delay = if is_held_back { Draining::MAX_WAIT.0 } else { self.message_delay() + self.message_delay() };
             self.schedule(delay, Event::NetworksAreAcknowledged { node, revision });
         }
     }
