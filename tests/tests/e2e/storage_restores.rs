@@ -124,7 +124,7 @@ fn a_failed_release_does_not_return_to_the_version_of_the_backup() {
         }
     });
     let policy = "deploy: {update_config: {failure_action: rollback}, ";
-    for (stack, keys, flags) in [("shop", "deploy: {", &["--atomic"][..]), ("store", policy, &[])] {
+    for (stack, keys) in [("shop", "deploy: {"), ("store", policy)] {
         let service = format!("{stack}/db");
         wait_for_text(&cluster, &["doctor"], &format!("a task of {service} is newer than the restored state"));
         let rejects_rollback = |expected: &str| {
@@ -135,9 +135,14 @@ fn a_failed_release_does_not_return_to_the_version_of_the_backup() {
         };
         rejects_rollback("newer than");
         let failing = project(stack, "three", "{}").replace("echo", "exit 1; echo").replace("deploy: {", keys);
-        let output = cluster.stack(&[&["deploy", &cluster.file("app.yml", &failing)], flags].concat());
+        let failing = cluster.file("app.yml", &failing);
+        let output = cluster.stack(&["deploy", &failing, "--atomic"]);
+        assert!(!output.status.success() && text(&output).contains("omit `--atomic`"), "{}", text(&output));
+        wait_for_text(&cluster, &["status"], &format!("{service} runs a version that the restored backup lacks"));
+        let output = cluster.stack(&["deploy", &failing]);
         assert!(!output.status.success(), "{}", text(&output));
-        assert!(flags.is_empty() || text(&output).contains("newer than the restored backup"), "{}", text(&output));
+        let output = cluster.stack(&["rollout", "abort", stack]);
+        assert!(text(&output).contains("newer than the restored backup"), "{}", text(&output));
         rejects_rollback("are of the restored backup");
         deploy(&cluster, stack, "two", "{}");
         assert_eq!(shell(&cluster, &service, "cat /data/starts"), "one two two");

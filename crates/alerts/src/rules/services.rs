@@ -32,7 +32,8 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         } else {
             let failure = subject.crash_loop().or_else(|| subject.missing_replicas());
             let failure = failure.or_else(|| subject.without_host()).or_else(|| subject.refused_route());
-            failure.or_else(|| subject.out_of_memory()).or_else(|| subject.blocked_update())
+            let failure = failure.or_else(|| subject.out_of_memory()).or_else(|| subject.blocked_update());
+            failure.or_else(|| subject.newer_than_backup())
         }?;
         if subject.has_stand_in() {
             finding.problem.severity = Severity::Warning;
@@ -289,6 +290,13 @@ impl Subject<'_> {
         let hint = format!("`stack ps {}` shows its tasks", self.key);
         let finding = self.finding(AlertKind::MissingReplicas, "cannot replace its outdated tasks", hint);
         Some(finding.details([unplaced.reason.clone()]))
+    }
+
+    fn newer_than_backup(&self) -> Option<Finding> {
+        self.live_tasks().find(|task| task.newer)?;
+        let hint = format!("deploy the files of the running version of {}", self.key.stack);
+        let finding = self.finding(AlertKind::MissingReplicas, "runs a version that the restored backup lacks", hint);
+        Some(finding.details(["neither a replacement of its tasks nor a rollback can restore that version".to_owned()]))
     }
 
     fn failed_job(&self) -> Option<Finding> {

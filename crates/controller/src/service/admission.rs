@@ -10,6 +10,7 @@ use stack_model::spec::Protocol;
 use stack_model::{Availability, Contents, NodeRole, ServiceKey, Slot, StackSpec, Task};
 use stack_planner::access::{AccessChange, owners};
 use stack_planner::protocol::{self, MinProtocol};
+use stack_planner::release::ReleaseOptions;
 use stack_planner::volumes::reconciliation;
 use stack_planner::volumes::writers::{self, BlockedHandover};
 use stack_planner::{Command, Entry, Service, State, is_current};
@@ -19,6 +20,7 @@ use super::{Failure, ingress_checks, shipping, volumes};
 pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     check_handovers(state, command)?;
     check_working_replicas_stay(state, command)?;
+    check_atomic(state, command)?;
     match command {
         Command::PutStack { spec, contents, .. } | Command::Release { spec, contents, services: None, .. } => {
             stack(state, spec, contents)
@@ -135,6 +137,27 @@ fn check_working_replicas_stay(state: &State, command: &Command) -> Result<(), F
         }
     }
     Ok(())
+}
+
+/// The history of a restored cluster lacks the version of tasks that are newer than the backup.
+fn check_atomic(state: &State, command: &Command) -> Result<(), Failure> {
+    let Command::Release { spec, services, options: ReleaseOptions { atomic: true, .. }, .. } = command else {
+        return Ok(());
+    };
+    let after = LazyCell::new(|| applied(state, command));
+    let is_replaced = |task: &&Task| {
+        let is_released = services.as_ref().is_none_or(|names| names.contains(&task.service.service));
+        let stays =
+            |service: &Service| !service.removing && reconciliation::is_same_spec(&service.task_spec, &task.spec);
+        task.service.stack == spec.name
+            && is_released
+            && after.as_ref().is_some_and(|after| !after.services.get(&task.service).is_some_and(stays))
+    };
+    let Some(task) = state.newer_tasks().find(is_replaced) else { return Ok(()) };
+    let message =
+        format!("an atomic release could not roll back `{}`, which is newer than the restored backup", task.service);
+    let hint = "deploy the files of the running version first, or omit `--atomic`";
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
 }
 
 /// A rename would stop a service although its successor cannot reach the data.

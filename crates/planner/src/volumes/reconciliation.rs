@@ -142,7 +142,8 @@ fn newer_specs<'a>(state: &'a State, key: &'a ServiceKey) -> impl Iterator<Item 
 }
 
 /// Compares two specifications without `round`, which a restart changes.
-pub(crate) fn is_same_spec(one: &TaskSpec, other: &TaskSpec) -> bool {
+#[must_use]
+pub fn is_same_spec(one: &TaskSpec, other: &TaskSpec) -> bool {
     TaskSpec { round: other.round, ..one.clone() } == *other
 }
 
