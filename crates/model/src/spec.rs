@@ -52,6 +52,15 @@ pub struct StackSpec {
 }
 
 impl StackSpec {
+    /// Whether a service or the backup of one of its volumes reads a secret or config.
+    #[must_use]
+    pub fn needs_file(&self, service: &ServiceSpec, kind: FileKind, key: &str) -> bool {
+        let mounted =
+            self.volumes.iter().filter(|(volume, _)| kind == FileKind::Secret && service.mounts_volume(volume));
+        let mut credentials = mounted.filter_map(|(_, volume)| volume.backup.as_ref()?.credentials.as_deref());
+        service.file_keys(kind).any(|used| used == key) || credentials.any(|used| used == key)
+    }
+
     /// Whether a service runs once for each version: a job, or a service whose completion another one awaits.
     #[must_use]
     pub fn runs_once(&self, name: &ServiceName) -> bool {
@@ -151,6 +160,19 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
+    /// Whether it is on a network of its stack.
+    #[must_use]
+    pub fn uses_network(&self, key: &str) -> bool {
+        self.networks.contains_key(key) || (self.networks.is_empty() && key == "default")
+    }
+
+    /// Whether it mounts a volume of its stack.
+    #[must_use]
+    pub fn mounts_volume(&self, key: &str) -> bool {
+        let mut sources = self.container.mounts.iter().map(|mount| &mount.source);
+        sources.any(|source| matches!(source, MountSource::Volume { name: Some(name), .. } if name == key))
+    }
+
     /// Whether it asks for its replicas to run on several nodes.
     #[must_use]
     pub fn is_spread(&self) -> bool {

@@ -12,6 +12,8 @@ pub const NAMESPACE: &str = "com.docker.stack.namespace";
 /// The label on a service and its containers that holds the name a Docker client gave the service, if that differs from
 /// `STACK_SERVICE`.
 pub const OWN_NAME: &str = "stack.docker.name";
+/// The hidden label with the values that a client expects back as it sent them: a JSON object, keyed by JSON pointer.
+pub const AS_SENT: &str = "stack.docker.as-sent";
 
 /// The usual paths of Docker's socket.
 pub const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];

@@ -5,6 +5,7 @@
 
 pub mod history;
 pub mod origin;
+pub mod overlay;
 pub(crate) mod replay;
 pub mod rollback;
 

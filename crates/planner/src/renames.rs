@@ -47,7 +47,7 @@ pub fn is_alike(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     takes_traffic(old, new) || image(old) == image(new)
 }
 
-fn takes_traffic(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+pub(crate) fn takes_traffic(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     old.ports
         .iter()
         .any(|port| port.published.is_some() && new.ports.iter().any(|other| other.published == port.published))

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stack_api::ErrorCode;
-use stack_model::spec::{MountSource, ServiceSpec};
+use stack_model::spec::ServiceSpec;
 use stack_model::{FileKind, ServiceName, StackSpec};
 
 use super::Failure;
@@ -33,22 +33,16 @@ pub(super) fn merge(
     let others = merged.services.clone();
     let chosen: BTreeMap<_, _> = file.services.clone().into_iter().filter(|(name, _)| scope.contains(name)).collect();
     let users = Users { chosen: &chosen, others: &others };
-    users.take("network", &file.networks, &mut merged.networks, |service, key| {
-        service.networks.contains_key(key) || (service.networks.is_empty() && key == "default")
-    })?;
-    users.take("volume", &file.volumes, &mut merged.volumes, mounts)?;
+    users.take("network", &file.networks, &mut merged.networks, ServiceSpec::uses_network)?;
+    users.take("volume", &file.volumes, &mut merged.volumes, ServiceSpec::mounts_volume)?;
     for kind in [FileKind::Secret, FileKind::Config] {
         let mut files = file.files(kind).clone();
         // The cluster determines the content of external files.
         for (key, external) in files.iter_mut().filter(|(_, file)| file.external) {
             external.content = deployed.files(kind).get(key).and_then(|file| file.content.clone());
         }
-        users.take(kind.as_str(), &files, merged.files_mut(kind), |service, key| {
-            let mut backups = file.volumes.iter().filter_map(|(volume, spec)| Some((volume, spec.backup.as_ref()?)));
-            let is_for_backups =
-                backups.any(|(volume, backup)| backup.credentials.as_deref() == Some(key) && mounts(service, volume));
-            service.file_keys(kind).any(|used| used == key) || (kind == FileKind::Secret && is_for_backups)
-        })?;
+        users
+            .take(kind.as_str(), &files, merged.files_mut(kind), |service, key| file.needs_file(service, kind, key))?;
     }
     merged.services.extend(chosen.clone());
     for (name, service) in &chosen {
@@ -59,11 +53,6 @@ pub(super) fn merge(
         }
     }
     Ok(merged)
-}
-
-fn mounts(service: &ServiceSpec, key: &str) -> bool {
-    let mut sources = service.container.mounts.iter().map(|mount| &mount.source);
-    sources.any(|source| matches!(source, MountSource::Volume { name: Some(name), .. } if name == key))
 }
 
 struct Users<'a> {

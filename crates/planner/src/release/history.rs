@@ -8,7 +8,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_4};
+use stack_model::release::ReleaseOutcome;
 use stack_model::spec::{Image, ServiceSpec};
+use stack_model::swarm::AS_SENT;
 use stack_model::{ContentId, FileKind, RequestId, ServiceName, StackName, StackSpec, Timestamp};
 
 use crate::command::Entry;
@@ -105,18 +107,40 @@ fn trim(state: &mut State, name: &StackName) {
         let target = super::replay::last_successful(stack).filter(|_| latest.is_some());
         [target, target.and_then(|target| stack.release_at(target)).map(|(version, _)| version.revision)]
     };
-    if let Some(stack) = state.stacks.get_mut(name) {
-        let protected = [latest, target, other];
-        stack.versions.retain(|version| version.revision >= first_kept || protected.contains(&Some(version.revision)));
+    let mut protected: BTreeSet<u64> = [latest, target, other].into_iter().flatten().collect();
+    if state.controllers_support(PROTOCOL_0_4) {
+        protected.extend(last_successes(stack).filter(|revision| Some(*revision) > target));
     }
+    if let Some(stack) = state.stacks.get_mut(name) {
+        stack.versions.retain(|version| version.revision >= first_kept || protected.contains(&version.revision));
+    }
+}
+
+/// The last successful release of each service before the latest one, for [`super::overlay`].
+fn last_successes(stack: &Stack) -> impl Iterator<Item = u64> {
+    let releases =
+        stack.versions.iter().rev().filter_map(|version| Some((version.revision, version.release.as_ref()?)));
+    let successes = releases.skip(1).filter(|(_, release)| release.outcome == ReleaseOutcome::Succeeded);
+    let last = move |name| successes.clone().find(|(_, release)| release.services.contains(name));
+    stack.spec.services.keys().filter_map(last).map(|(revision, _)| revision)
+}
+
+/// A specification without what only Docker clients read back, such as the counter of their restarts.
+pub(super) fn definition(spec: &Arc<StackSpec>) -> Arc<StackSpec> {
+    let mut spec = Arc::clone(spec);
+    if spec.services.values().any(|service| service.labels.contains_key(AS_SENT)) {
+        Arc::make_mut(&mut spec).services.values_mut().for_each(|service| _ = service.labels.remove(AS_SENT));
+    }
+    spec
 }
 
 /// The last good release before the latest one, and the last that also differs from it.
 fn last_good(stack: &Stack) -> [Option<u64>; 2] {
     let mut releases = stack.versions.iter().rev().filter(|version| !version.scaled);
-    let latest = releases.next().map(|version| version.spec.as_ref().unwrap_or(&stack.spec));
+    let latest = releases.next().map(|version| definition(version.spec.as_ref().unwrap_or(&stack.spec)));
     let mut good = releases.filter(|version| version.release.as_ref().is_none_or(Release::is_good));
-    [good.clone().next(), good.find(|version| version.spec.as_ref() != latest)].map(|found| Some(found?.revision))
+    [good.clone().next(), good.find(|version| version.spec.as_ref().map(definition) != latest)]
+        .map(|found| Some(found?.revision))
 }
 
 /// The secret and config contents that a specification references.

@@ -16,5 +16,9 @@ pub(crate) fn target(stack: &Stack, revision: u64, latest: &Release) -> Option<T
     let is_good =
         |revision: &u64| stack.release_at(*revision).is_none_or(|(_, one)| one.unproven.is_disjoint(&latest.services));
     let before = stack.versions.iter().map(|version| version.revision).rfind(|other| *other < revision);
-    Some(Target { revision: before.filter(is_good).or_else(|| last_successful(stack))?, replicas: Default::default() })
+    Some(Target {
+        revision: before.filter(is_good).or_else(|| last_successful(stack))?,
+        replicas: Default::default(),
+        overlay: None,
+    })
 }

@@ -11,7 +11,8 @@ use stack_model::{FileKind, ServiceName, ServiceSpec, StackName, StackSpec};
 
 use crate::command::Command;
 use crate::release::Release;
-use crate::release::history::{Version, is_same_service};
+use crate::release::history::{Version, definition, is_same_service};
+use crate::release::overlay::Overlay;
 use crate::state::{Stack, State};
 
 /// What is to be undone.
@@ -40,13 +41,19 @@ pub struct Target {
     pub revision: u64,
     /// The counts that were set by scaling.
     pub replicas: BTreeMap<ServiceName, u32>,
+    /// Takes the place of the revision's own specification.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overlay: Option<Overlay>,
 }
 
 impl Target {
     /// `None` if the revision has left the history.
     #[must_use]
     pub fn spec(&self, stack: &Stack) -> Option<StackSpec> {
-        let mut spec = stack.spec_at(self.revision)?.clone();
+        let mut spec = match &self.overlay {
+            Some(overlay) => overlay.spec(stack)?,
+            None => stack.spec_at(self.revision)?.clone(),
+        };
         for (name, service) in &mut spec.services {
             let name = service.container.sidecar.as_ref().map_or(name, |sidecar| &sidecar.partner);
             service.mode =
@@ -77,6 +84,10 @@ struct Released<'a> {
 impl Released<'_> {
     fn is(&self, kind: ReleaseKind) -> bool {
         self.record.is_some_and(|record| record.kind == kind)
+    }
+
+    fn has_succeeded(&self) -> bool {
+        self.record.is_some_and(|record| record.outcome == ReleaseOutcome::Succeeded)
     }
 
     fn has_failed(&self) -> bool {
@@ -192,7 +203,7 @@ impl<'a> History<'a> {
     }
 
     /// A good release between the target and the last deploy that no rollback of the whole stack has undone.
-    fn passed_over(&self, target: &Released<'_>) -> Option<u64> {
+    fn passed_over(&self, target: u64) -> Option<u64> {
         let is_undone = |one: &Released<'_>| {
             self.all.iter().filter(|later| later.revision > one.revision).any(|later| {
                 self.restored_by(later)
@@ -200,7 +211,7 @@ impl<'a> History<'a> {
             })
         };
         let older = self.all.iter().skip_while(|one| one.is(ReleaseKind::Rollback)).skip(1);
-        let mut good = older.filter(|one| one.revision > target.revision && one.record.is_some_and(Release::is_good));
+        let mut good = older.filter(|one| one.revision > target && one.has_succeeded());
         good.find(|one| !self.is_current(one) && !is_undone(one)).map(|one| one.revision)
     }
 
@@ -224,9 +235,17 @@ fn with_counts_of(spec: &StackSpec, other: &StackSpec) -> StackSpec {
     spec
 }
 
+fn with_definitions(stack: &Stack) -> Stack {
+    let mut stack = stack.clone();
+    let earlier = stack.versions.iter_mut().filter_map(|version| version.spec.as_mut());
+    earlier.chain([&mut stack.spec]).for_each(|spec| *spec = definition(spec));
+    stack
+}
+
 /// `None` if no earlier release is fit.
 #[must_use]
 pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
+    let stack = &with_definitions(stack);
     let history = History::new(stack, scope)?;
     let rollback = history.last_rollback();
     if let Some((_, restored)) = rollback.filter(|(rollback, restored)| history.is_complete(rollback, *restored)) {
@@ -247,21 +266,44 @@ pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
     let proven = candidates().find(|one| one.record.is_none_or(|record| history.is_proven(record)));
     let found =
         proven.or_else(|| candidates().find(|one| one.record.is_some_and(|record| history.may_work(record))))?;
-    if scope == Scope::Latest
-        && !history.latest.has_failed()
-        && rollback
-            .is_some_and(|(rollback, restored)| restored == found.revision && history.is_whole(&rollback, restored))
-    {
-        return Some(Choice::Repeated(found.revision));
+    let is_kept = |one: &&Released<'_>| {
+        one.revision > found.revision && one.has_succeeded() && !matches!(scope, Scope::Service(_))
+    };
+    let successes: Vec<Released<'_>> = candidates().filter(is_kept).copied().collect();
+    let is_present = |target: &Target| {
+        let latest = history.latest.spec;
+        target.overlay.is_some() && target.spec(stack).is_some_and(|spec| with_counts_of(&spec, latest) == *latest)
+    };
+    let is_repeated = |target: &Target| {
+        rollback.filter(|(_, restored)| *restored == target.revision && !history.latest.has_failed()).is_some_and(
+            |(rollback, restored)| {
+                is_present(target) || (scope == Scope::Latest && history.is_whole(&rollback, restored))
+            },
+        )
+    };
+    let mut targets = (0..=successes.len()).map(|undone| target(stack, &history, found, &successes[undone..]));
+    let target = targets.find(|target| may_be_current || !is_present(target) || is_repeated(target))?;
+    if is_repeated(&target) {
+        return Some(Choice::Repeated(target.revision));
     }
-    if let Some(revision) = history.passed_over(found).filter(|_| scope == Scope::Stack) {
-        return Some(Choice::Ambiguous(revision));
-    }
-    Some(Choice::Restore(Target { revision: found.revision, replicas: replicas(stack, found, &history.latest) }))
+    let passed_over = history.passed_over(successes.first().unwrap_or(found).revision);
+    Some(passed_over.filter(|_| scope == Scope::Stack).map_or(Choice::Restore(target), Choice::Ambiguous))
+}
+
+/// `successes` are the later releases whose services stay, newest first.
+fn target(stack: &Stack, history: &History<'_>, base: &Released<'_>, successes: &[Released<'_>]) -> Target {
+    let revisions: Vec<u64> = successes.iter().map(|one| one.revision).collect();
+    let (overlay, newest) = (Overlay::new(stack, base.revision, &revisions), successes.first().unwrap_or(base));
+    let is_overlaid = |name: &ServiceName| overlay.as_ref().is_some_and(|overlay| overlay.services.contains_key(name));
+    let mut counts = replicas(stack, history, base);
+    counts.retain(|name, _| !is_overlaid(name));
+    counts.extend(replicas(stack, history, newest).into_iter().filter(|(name, _)| is_overlaid(name)));
+    Target { revision: newest.revision, replicas: counts, overlay }
 }
 
 /// Scaling since the latest release stays, except to 0. Otherwise a service gets the count that it last had in the target.
-fn replicas(stack: &Stack, target: &Released<'_>, latest: &Released<'_>) -> BTreeMap<ServiceName, u32> {
+fn replicas(stack: &Stack, history: &History<'_>, target: &Released<'_>) -> BTreeMap<ServiceName, u32> {
+    let latest = &history.latest;
     let next = stack.versions.iter().find(|version| version.revision > target.revision);
     let scaled = next.filter(|next| next.scaled).and_then(|next| next.spec.as_deref());
     let scaled = scaled.filter(|scaled| with_counts_of(target.spec, scaled) == **scaled);
@@ -275,7 +317,11 @@ fn replicas(stack: &Stack, target: &Released<'_>, latest: &Released<'_>) -> BTre
             |new: &&ServiceSpec| latest.spec.services.get(name).is_some_and(|released| released.mode != new.mode);
         let positive = |service: &ServiceSpec| service.mode.slots().filter(|count| *count > 0);
         let present = stack.spec.services.get(name).filter(is_scaled).filter(fits).and_then(positive);
-        let count = present.or_else(|| scaled?.services.get(name)?.mode.slots())?;
+        // A release has ended that maintenance window. Only its abort returns to it.
+        let has_returned =
+            history.scope != Scope::Latest && latest.spec.services.get(name).and_then(positive).is_some();
+        let former = || scaled?.services.get(name)?.mode.slots().filter(|count| *count > 0 || !has_returned);
+        let count = present.or_else(former)?;
         (old.mode.slots()? != count).then(|| (name.clone(), count))
     };
     target.spec.services.iter().filter_map(count).collect()

@@ -27,11 +27,9 @@ pub(crate) fn unmet(state: &State, key: &ServiceKey, service: &Service) -> Optio
 pub(crate) fn undone_dependency(state: &State, key: &ServiceKey, service: &Service) -> Option<String> {
     let mut dependencies = service.spec.depends_on.iter().filter(|_| service.rollout.is_gated());
     dependencies.find_map(|(name, dependency)| {
-        Some(format!(
-            "{} depends on {name}, which {}",
-            key.service,
-            is_undone(state, (key, service), name, *dependency)?
-        ))
+        let is_removed = !dependency.optional && state.services.get(&sibling(key, name)).is_none_or(|one| one.removing);
+        let how = if is_removed { "was removed" } else { is_undone(state, (key, service), name, *dependency)? };
+        Some(format!("{} depends on {name}, which {how}", key.service))
     })
 }
 

@@ -159,11 +159,11 @@ fn partial_release_beside_a_failed_service() -> Cluster {
 }
 
 #[test]
-fn a_version_with_a_failed_service_is_no_target_even_if_a_later_partial_release_succeeded() {
+fn a_rollback_to_a_partial_release_does_not_restore_the_failed_service_beside_it() {
     let mut cluster = partial_release_beside_a_failed_service();
     cluster.deploy(two("web:3", "api:3"));
     cluster.settle_over_time();
-    assert_eq!(rollback_of(app(&cluster), Scope::Stack).unwrap().1, two("web:1", "api:1"));
+    assert_eq!(rollback_of(app(&cluster), Scope::Stack).unwrap().1, two("web:1", "api:2"));
 }
 
 #[test]

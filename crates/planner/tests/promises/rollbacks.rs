@@ -4,6 +4,7 @@ use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::{Failed, InProgress, Succeeded};
 use stack_model::release::{ReleaseKind, RolloutAction};
 use stack_model::spec::FailureAction;
+use stack_model::swarm::AS_SENT;
 use stack_model::{Exit, Milliseconds, Phase, Readiness, StackSpec, TaskId};
 use stack_planner::Command;
 use stack_planner::release::ReleaseOptions;
@@ -351,4 +352,79 @@ fn the_lower_count_of_a_release_waits_for_its_migration_and_that_of_a_scaling_do
     assert_eq!(running(&mut cluster), ["web:1"; 4]);
     cluster.scale("app/web", 3);
     assert_eq!(running(&mut cluster), ["web:1"; 3]);
+}
+
+#[test]
+fn a_rollback_does_not_return_to_the_maintenance_window_before_a_release() {
+    let web = key("app/web").service;
+    for scope in [Scope::Stack, Scope::Service(&web)] {
+        let mut cluster = at_version_3();
+        cluster.scale("app/web", 0);
+        cluster.deploy(version("web:4"));
+        cluster.settle_over_time();
+        assert!(roll_back(&mut cluster, scope));
+        assert_eq!(running(&mut cluster), ["web:3"]);
+    }
+}
+
+#[test]
+fn restarts_by_a_docker_client_are_no_versions() {
+    let web = key("app/web").service;
+    for (scope, restarts) in [(Scope::Stack, 1), (Scope::Service(&web), 1), (Scope::Stack, 12)] {
+        let mut cluster = at_version_3();
+        for counter in 0..restarts {
+            let mut spec = version("web:3");
+            spec.services.get_mut(&web).unwrap().labels.insert(AS_SENT.to_owned(), counter.to_string());
+            let options = ReleaseOptions { kind: ReleaseKind::Edit, force: true, ..Default::default() };
+            release(&mut cluster, spec, Some("web"), options).unwrap();
+            cluster.settle_over_time();
+        }
+        assert!(roll_back(&mut cluster, scope));
+        assert_eq!(running(&mut cluster), ["web:2"]);
+    }
+}
+
+#[test]
+fn what_has_succeeded_beside_a_failed_service_survives_the_rollback_of_a_later_release() {
+    let with_db = |web, worker: u8| {
+        let worker = service(&format!("worker:{worker}"));
+        stack("app", [("web", service(web).start_first()), ("worker", worker), ("db", service("db"))])
+    };
+    for (how, releases) in [("atomic", 1), ("abort", 1), ("rollback", 1), ("atomic", 12), ("rollback", 12)] {
+        let mut cluster = at_version_3();
+        cluster.deploy(version("web:bad"));
+        end_newest(&mut cluster, "app/web", Phase::Failed);
+        let mut spec = version("web:bad");
+        spec.services.insert(key("app/db").service, service("db").spec());
+        let of_worker = (1..=releases).map(|number| (with_db("web:bad", number), "worker"));
+        for (spec, only) in [(spec, "db")].into_iter().chain(of_worker) {
+            release(&mut cluster, spec, Some(only), ReleaseOptions::default()).unwrap();
+            cluster.settle_over_time();
+        }
+        let db = cluster.active("app/db")[0].id;
+        let options = ReleaseOptions { atomic: how == "atomic", ..Default::default() };
+        release(&mut cluster, with_db("web:worse", 99), None, options).unwrap();
+        end_newest(&mut cluster, "app/web", Phase::Failed);
+        assert!(how != "rollback" || roll_back(&mut cluster, Scope::Stack));
+        assert_eq!(control(&mut cluster, RolloutAction::Abort).unwrap().changed, how == "abort", "{how}");
+        for _ in 0..2 {
+            assert!(!roll_back(&mut cluster, Scope::Stack), "{how}");
+            assert_eq!(running(&mut cluster), ["web:3"]);
+            assert_eq!((&*app(&cluster).spec, cluster.active("app/db")[0].id), (&with_db("web:3", releases), db));
+        }
+    }
+}
+
+#[test]
+fn a_release_fails_if_the_migration_that_it_waits_for_is_removed() {
+    let mut cluster = Cluster::of_nodes(1);
+    migrate(&mut cluster, with_migration(1, |web| web), Phase::Complete);
+    let mut spec = with_migration(2, |web| web);
+    cluster.deploy(spec.clone());
+    cluster.decide();
+    spec.services.remove(&key("app/migrate").service);
+    release(&mut cluster, spec, Some("migrate"), ReleaseOptions { kind: ReleaseKind::Edit, ..Default::default() })
+        .unwrap();
+    assert_eq!(running(&mut cluster), ["web:1"; 2]);
+    assert_eq!(outcomes(&cluster).pop(), Some(Failed));
 }

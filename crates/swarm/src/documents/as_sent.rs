@@ -7,12 +7,10 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
+use stack_model::swarm::AS_SENT;
 
 use super::describe;
 use super::types::{ServiceSpec, StringMap};
-
-/// The hidden label, which holds a JSON object of values keyed by JSON pointer.
-pub const LABEL: &str = "stack.docker.as-sent";
 
 /// The normal form of the value at a pointer. Null if it is omitted, `None` if it is not normalized.
 fn normal_form(pointer: &str, sent: &Value) -> Option<Value> {
@@ -54,15 +52,15 @@ fn collect(pointer: &str, value: Value, found: &mut serde_json::Map<String, Valu
 pub fn record(sent: &ServiceSpec, labels: &mut StringMap) {
     let mut found = serde_json::Map::new();
     collect("", serde_json::to_value(sent).unwrap_or_default(), &mut found);
-    labels.remove(LABEL);
+    labels.remove(AS_SENT);
     if !found.is_empty() {
-        labels.insert(LABEL.to_owned(), Value::Object(found).to_string());
+        labels.insert(AS_SENT.to_owned(), Value::Object(found).to_string());
     }
 }
 
 /// The document with the recorded values restored. `None` if there are none.
 pub fn restore(normal: &ServiceSpec, labels: &StringMap) -> Option<ServiceSpec> {
-    let noted: BTreeMap<String, Value> = serde_json::from_str(labels.get(LABEL)?).ok()?;
+    let noted: BTreeMap<String, Value> = serde_json::from_str(labels.get(AS_SENT)?).ok()?;
     let mut document = serde_json::to_value(normal).ok()?;
     for (pointer, sent) in noted {
         if normal_form(&pointer, &sent).as_ref() != Some(document.pointer(&pointer).unwrap_or(&Value::Null)) {

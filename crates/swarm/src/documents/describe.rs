@@ -8,6 +8,7 @@ use stack_model::spec::{
     PublishedPort, RestartCondition, RestartPolicy, SeccompProfile, ServiceMode, ServiceSpec, UpdateOrder,
     UpdatePolicy,
 };
+use stack_model::swarm::AS_SENT;
 use stack_model::{FileKind, Milliseconds, ServiceKey, TaskFile, TaskSpec};
 
 use super::as_sent;
@@ -39,7 +40,7 @@ pub fn image(image: &Image) -> String {
 pub fn labels(key: &ServiceKey, spec: &ServiceSpec) -> BTreeMap<String, String> {
     let mut labels = spec.labels.clone();
     labels.remove(OWN_NAME);
-    labels.remove(as_sent::LABEL);
+    labels.remove(AS_SENT);
     if labels.remove(ALONE).is_none() {
         labels.insert(NAMESPACE.to_owned(), key.stack.to_string());
         labels.entry(IMAGE.to_owned()).or_insert_with(|| spec.container.image.reference.clone());
