@@ -304,7 +304,7 @@ fn a_rollback_and_a_project_that_gets_its_old_name_back_say_where_the_newer_data
         &["deploy", &project(&cluster, &[("db", "volumes: ['renamed:/data']")]), "--stable", "1h", "--detach"],
     );
     let output = must(&cluster, &["rollout", "abort", "shop"]);
-    assert!(output.contains("DATA WARNING: shop no longer mounts volume shop_renamed"), "{output}");
+    assert!(output.contains("no longer mounts its data at /data. The data stays in volume shop_renamed"), "{output}");
 
     must(&cluster, &["rm", "shop"]);
     let deploy_as = |name: &str, service: &str| {

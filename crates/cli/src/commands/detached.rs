@@ -8,7 +8,6 @@ use crate::output;
 use crate::request::QUICK;
 
 /// The names of the volumes of a release. That of a volume for each replica may lack the number.
-#[derive(Default)]
 pub(super) struct ReleaseVolumes(Vec<String>);
 
 /// They only serve for warnings, so an error leaves none.
@@ -21,11 +20,6 @@ fn is_mounted(volume: &VolumeView, stack: &str) -> bool {
 }
 
 impl ReleaseVolumes {
-    pub(super) async fn mounted(client: &Client, stack: &str) -> Self {
-        let volumes = volumes(client).await.into_iter();
-        Self(volumes.filter(|volume| is_mounted(volume, stack)).map(|volume| volume.name).collect())
-    }
-
     pub(super) fn declared(spec: &StackSpec) -> Self {
         Self(spec.volumes.iter().map(|(key, volume)| spec.name.full_name(volume.name.as_ref(), key)).collect())
     }

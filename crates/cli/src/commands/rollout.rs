@@ -10,7 +10,6 @@ use stack_model::release::{ReleaseOutcome, RolloutAction};
 
 use crate::arguments::{RolloutCommand, WaitArguments};
 use crate::commands::anonymous_volumes::AnonymousVolumes;
-use crate::commands::detached::ReleaseVolumes;
 use crate::commands::names::suggest_stack;
 use crate::commands::unconfirmed::Unconfirmed;
 use crate::commands::wait::{Follower, Goal, next_steps, title, wait_for};
@@ -32,10 +31,6 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
     };
     let (client, stack, timeouts) = (session.client()?, target.stack.as_str(), Timeouts::new(timeout));
     let request = RolloutRequest { action, release: target.release };
-    let before = match action {
-        RolloutAction::Abort => ReleaseVolumes::mounted(&client, stack).await,
-        RolloutAction::Pause | RolloutAction::Resume | RolloutAction::Promote => ReleaseVolumes::default(),
-    };
     let known_volumes = AnonymousVolumes::of(&client, stack).await;
     let unconfirmed = Unconfirmed::among(known_volumes.tasks());
     let written: WrittenWithWarnings =
@@ -44,7 +39,6 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
             Err(error) => return Err(suggest_stack(&client, error.into(), stack).await),
         };
     written.data_warnings.iter().for_each(|warning| output::data_warning(warning));
-    before.warn_if_detached(&client, stack).await;
     output::progress(&match action {
         RolloutAction::Pause => {
             format!("the rollout of {stack} is paused; `stack rollout resume {stack}` continues it")

@@ -144,16 +144,18 @@ fn check_atomic(state: &State, command: &Command) -> Result<(), Failure> {
     let Command::Release { spec, services, options: ReleaseOptions { atomic: true, .. }, .. } = command else {
         return Ok(());
     };
-    let after = LazyCell::new(|| applied(state, command));
-    let is_replaced = |task: &&Task| {
-        let is_released = services.as_ref().is_none_or(|names| names.contains(&task.service.service));
-        let stays =
-            |service: &Service| !service.removing && reconciliation::is_same_spec(&service.task_spec, &task.spec);
-        task.service.stack == spec.name
-            && is_released
-            && after.as_ref().is_some_and(|after| !after.services.get(&task.service).is_some_and(stays))
+    let is_released =
+        |key: &ServiceKey| key.stack == spec.name && services.as_ref().is_none_or(|names| names.contains(&key.service));
+    let Some(task) = state.newer_tasks().find(|task| is_released(&task.service)) else { return Ok(()) };
+    let Some(after) = applied(state, command) else { return Ok(()) };
+    let stays = |task: &Task| {
+        let service = after.services.get(&task.service).filter(|service| !service.removing);
+        service.is_some_and(|service| reconciliation::is_same_spec(&service.task_spec, &task.spec))
     };
-    let Some(task) = state.newer_tasks().find(is_replaced) else { return Ok(()) };
+    let released = state.services_of(&spec.name).filter(|(key, _)| is_released(key));
+    if released.flat_map(|(key, _)| state.tasks_of(key)).filter(|task| task.is_active()).all(stays) {
+        return Ok(());
+    }
     let message =
         format!("an atomic release could not roll back `{}`, which is newer than the restored backup", task.service);
     let hint = "deploy the files of the running version first, or omit `--atomic`";

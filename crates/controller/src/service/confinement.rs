@@ -367,7 +367,7 @@ impl Limits<'_> {
         }
     }
 
-    fn of_service(&self, spec: &StackSpec, name: &ServiceName, service: &ServiceSpec) -> Vec<Violation> {
+    pub fn of_service(&self, spec: &StackSpec, name: &ServiceName, service: &ServiceSpec) -> Vec<Violation> {
         let ServiceSpec {
             container: own,
             mode,

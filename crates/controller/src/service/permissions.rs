@@ -229,7 +229,14 @@ impl Context {
             }
             Command::Rollout { stack, action, .. } => {
                 deploy(stack)?;
-                // An abort returns to the stable version, and the other actions complete the current one.
+                if let Some(spec) = super::releases::restored_by_abort(state, command) {
+                    let present = |name| state.stacks.get(stack)?.spec.services.get(name);
+                    let changing = spec.services.iter().filter(|(name, service)| present(*name) != Some(service));
+                    self.require_exceptions(state, stack, |limits| {
+                        changing.flat_map(|(name, service)| limits.of_service(&spec, name, service)).collect()
+                    })?;
+                }
+                // An abort also returns to the stable volumes and files. The other actions complete the current version.
                 let stable =
                     state.services.iter().filter(|(key, _)| key.stack == *stack && *action == RolloutAction::Abort);
                 let stable =

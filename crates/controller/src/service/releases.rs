@@ -11,7 +11,7 @@ use stack_planner::release::rollback::rollout_command;
 use stack_planner::rollout::verdict::{Evaluation, evaluate};
 use stack_planner::{Command, Stack, State, is_current};
 
-use super::{Context, Failure};
+use super::{Context, Failure, data_warnings};
 
 /// The command for a release. While a controller runs an older version, it is the closest command that this controller can read.
 pub(super) fn command(
@@ -69,11 +69,22 @@ pub async fn control_rollout(
 ) -> Result<WrittenWithWarnings, Failure> {
     tracing::info!(%stack, action = ?body.action, "rollout");
     let state = context.read().await?;
-    let Written { revision, changed } = match rollout_command(&state, stack.clone(), body.action, body.release) {
+    let command = rollout_command(&state, stack.clone(), body.action, body.release);
+    let restored = command.as_ref().and_then(|command| restored_by_abort(&state, command));
+    let warnings = |spec: StackSpec| data_warnings::of_stack(context, &state, (&spec, &Contents::new()), None);
+    let mut data_warnings = restored.map(warnings).unwrap_or_default();
+    let Written { revision, changed } = match command {
         Some(command) => context.write(command).await?,
         None => Written { revision: state.revision, changed: false },
     };
-    Ok(WrittenWithWarnings { revision, changed, data_warnings: interrupted_jobs(context, &state, &stack).await })
+    data_warnings.extend(interrupted_jobs(context, &state, &stack).await);
+    Ok(WrittenWithWarnings { revision, changed, data_warnings })
+}
+
+/// The specification that a command restores, if it is an abort.
+pub(super) fn restored_by_abort(state: &State, command: &Command) -> Option<StackSpec> {
+    let Command::Rollout { stack, target: Some(target), .. } = command else { return None };
+    target.spec(state.stacks.get(stack)?)
 }
 
 /// Warnings about the jobs that were running before a change, and that it stops.

@@ -158,3 +158,16 @@ fn a_deployer_builds_and_ships_files_but_cannot_use_the_images_and_volumes_of_ot
     rival.ok("image rm shop_eu-app");
     cluster.down();
 }
+
+#[test]
+fn an_abort_does_not_give_a_deployer_the_privileged_service_that_a_release_has_removed() {
+    let cluster = cluster(1, 1, &[]);
+    let deployer = Bearer::create(&cluster, "ci --role deployer --stack shop");
+    let tool = "  tool: {image: 'busybox:test', command: [sleep, '9999'], privileged: true, stop_grace_period: 0s}";
+    admin(&cluster, &format!("deploy {} --stable 0s", cluster.file("one.yml", &idle("shop", tool))));
+    admin(&cluster, &format!("deploy {} --stable 10m --detach", cluster.file("two.yml", &idle("shop", ""))));
+    deployer.denied("rollout abort shop", "privileged");
+    admin(&cluster, "rollout abort shop");
+    cluster.wait_ready("shop/tool", 1);
+    cluster.down();
+}
