@@ -111,15 +111,19 @@ impl Stack {
     }
 
     pub(crate) fn release_in_progress_mut(&mut self) -> Option<&mut Release> {
-        let release = self.versions.iter_mut().rfind(|version| !version.scaled)?.release.as_mut();
-        release.filter(|release| release.outcome == ReleaseOutcome::InProgress)
+        self.latest_release_mut().filter(|release| release.outcome == ReleaseOutcome::InProgress)
+    }
+
+    fn latest_release_mut(&mut self) -> Option<&mut Release> {
+        self.versions.iter_mut().rfind(|version| !version.scaled)?.release.as_mut()
     }
 }
 
-/// Creates the record of a new release, and supersedes the one in progress. `before` is `None` for a new stack.
+/// Creates the record of a new release, and supersedes the one in progress. `before` is `None` for a new stack. `recovered`
+/// are the unproven services that work by now.
 pub(crate) fn begin(
     mut before: Option<&mut Stack>,
-    mut services: BTreeSet<ServiceName>,
+    (mut services, recovered): (BTreeSet<ServiceName>, &BTreeSet<ServiceName>),
     (options, follows_restore): (ReleaseOptions, bool),
     (revision, now): (u64, Timestamp),
 ) -> NewVersion {
@@ -137,8 +141,14 @@ pub(crate) fn begin(
         last.end(Verdict { outcome: ReleaseOutcome::Superseded, reason, failed_service: None, unproven }, now);
         last.successor = Some(revision);
     }
-    let inherited = before.as_ref().and_then(|stack| stack.latest_release());
-    let mut unproven = inherited.map(|(_, last)| &last.unproven - &services).unwrap_or_default();
+    let mut unproven = BTreeSet::new();
+    if let Some(last) = before.as_mut().and_then(|stack| stack.latest_release_mut()) {
+        // A failed release stays unfit as the target of a rollback.
+        if last.outcome == ReleaseOutcome::Succeeded {
+            last.unproven = &last.unproven - recovered;
+        }
+        unproven = &(&last.unproven - recovered) - &services;
+    }
     unproven.retain(|name| before.as_ref().is_some_and(|stack| stack.spec.services.contains_key(name)));
     let release = Release {
         kind: options.kind,

@@ -617,6 +617,7 @@ fn check_rollout(
     let message = match (detail, first.status.exit_code) {
         (Some(message), _) => message.clone(),
         (None, Some(code)) => format!("exit code {code}"),
+        (None, None) if first.status.restarts > 0 => "it has exited, and was started again".to_owned(),
         (None, None) => first.status.phase.to_string(),
     };
     let sidecar = if first.service == *key { String::new() } else { format!("sidecar `{}`: ", first.service.service) };

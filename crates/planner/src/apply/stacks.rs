@@ -15,7 +15,7 @@ use crate::rejected::Rejected;
 use crate::release::history::{self, NewVersion};
 use crate::release::{self, ReleaseOptions};
 use crate::rollout::machine::Rollout;
-use crate::rollout::verdict::Verdict;
+use crate::rollout::verdict::{self, Verdict};
 use crate::rollout::{can_roll_back, sidecars};
 use crate::state::{PreviousVersion, Service, Stack, State};
 use crate::volumes::reconciliation;
@@ -153,6 +153,8 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
     let now = state.time;
     let request = entry.request.as_ref();
     let present = state.stacks.get(&spec.name).cloned();
+    let recovered = present.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4));
+    let recovered = recovered.map(|stack| verdict::recovered(state, stack)).unwrap_or_default();
     let created_at = present.as_ref().map_or(now, |stack| stack.created_at);
     // Keep the stored origin if the client sends none.
     let origin = entry.origin.clone().or_else(|| present.as_ref().and_then(|stack| stack.origin.clone()));
@@ -197,7 +199,7 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
         released.extend(keys.iter().filter(is_restarted).cloned());
         released.iter().for_each(|key| releases::prepare_service(state, key, &spec, &options));
         let services = released.into_iter().map(|key| key.service).collect();
-        Some(release::begin(before.as_mut(), services, (options, follows_restore), (revision, now)))
+        Some(release::begin(before.as_mut(), (services, &recovered), (options, follows_restore), (revision, now)))
     } else {
         before.as_ref().is_none_or(|stack| *stack.spec != spec).then_some(NewVersion::Change(None))
     };

@@ -1,85 +1,117 @@
-//! Pure. The target of a rollback whose release succeeded beside a failed service.
+//! Pure. The target of a rollback whose release succeeded beside failed services.
 //!
-//! Its specification still has the failed definition, and the last good release lacks what has succeeded since. So the target is
-//! that good release, overlaid with the services of the later successful ones.
+//! Its specification still has their failed definitions, and the last release without any failure lacks what has succeeded since.
+//! So only those services are taken from earlier releases. In a conflict they yield to the others, which work as they are.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use stack_model::release::ReleaseOutcome;
 use stack_model::{FileKind, ServiceName, ServiceSpec, StackSpec};
 
-use crate::renames::takes_traffic;
+use crate::networks::ports;
+use crate::release::Release;
+use crate::renames::{is_alike, takes_traffic};
 use crate::state::Stack;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Overlay {
-    /// The revision of the good release.
-    pub base: u64,
-    /// The later revision that each of these services is taken from. It is removed if that lacks it.
+    /// The earlier revision that each of these services is taken from. It is removed if that lacks it.
     pub services: BTreeMap<ServiceName, u64>,
 }
 
 impl Overlay {
-    /// `successes` are revisions, newest first. `None` if there are none.
-    pub(super) fn new(stack: &Stack, base: u64, successes: &[u64]) -> Option<Self> {
-        let (old, mut services) = (stack.spec_at(base)?, BTreeMap::new());
-        for &revision in successes.iter().rev() {
-            let (new, (_, release)) = (stack.spec_at(revision)?, stack.release_at(revision)?);
-            let released = || release.services.iter().filter_map(|name| new.services.get(name));
-            // A failed release has renamed it, and it must not return beside its successor.
-            let renamed = old.services.iter().filter(|(name, service)| {
-                !new.services.contains_key(*name) && released().any(|other| competes(service, other))
+    /// `None` if a failed service of the release at `revision` has no earlier state to return to.
+    pub(super) fn new(stack: &Stack, revision: u64, failed: &BTreeSet<ServiceName>) -> Option<Self> {
+        let (spec, mut services) = (stack.spec_at(revision)?, BTreeMap::new());
+        let working = || spec.services.iter().filter(|(name, _)| !failed.contains(*name)).map(|(_, service)| service);
+        for (name, new) in spec.services.iter().filter(|(name, _)| failed.contains(*name)) {
+            let source = last_success(stack, revision, name)?;
+            let earlier = stack.spec_at(source)?;
+            let is_needed = |other: &ServiceSpec| other.depends_on.contains_key(name) && !is_part_of(other, name);
+            let is_added = !earlier.services.contains_key(name);
+            if is_added && working().any(is_needed) {
+                continue;
+            }
+            // What the failed release has removed returns as a former name or a dependency, unless it has a working successor.
+            let removed = earlier.services.iter().filter(|(other, old)| {
+                !spec.services.contains_key(*other) && !working().any(|successor| competes(old, successor))
             });
-            services
-                .extend(renamed.map(|(name, _)| name).chain(&release.services).map(|name| (name.clone(), revision)));
+            let former_names = removed.clone().filter(|(_, old)| is_added && is_alike(old, new));
+            let mut pending: Vec<&ServiceName> = former_names.map(|(former, _)| former).chain([name]).collect();
+            while let Some(name) = pending.pop() {
+                if services.insert(name.clone(), source).is_some() {
+                    continue;
+                }
+                let parts = earlier.services.iter().chain(&spec.services).filter(|(_, other)| is_part_of(other, name));
+                let dependencies = removed.clone().filter(|(other, _)| {
+                    earlier.services.get(name).is_some_and(|old| old.depends_on.contains_key(*other))
+                });
+                pending.extend(parts.chain(dependencies).map(|(other, _)| other));
+            }
         }
-        let restored: Vec<_> = old.services.iter().filter(|(name, _)| !services.contains_key(*name)).collect();
-        services.retain(|name, revision| {
-            let is_removed = stack.spec_at(*revision).is_some_and(|spec| !spec.services.contains_key(name));
-            !(is_removed
-                && old.runs_once(name)
-                && restored.iter().any(|(_, other)| other.depends_on.contains_key(name)))
-        });
-        (!successes.is_empty()).then_some(Self { base, services })
+        Some(Self { services })
     }
 
     /// `None` if a revision has left the history.
-    pub(super) fn spec(&self, stack: &Stack) -> Option<StackSpec> {
-        let mut spec = stack.spec_at(self.base)?.clone();
+    pub(super) fn apply(&self, stack: &Stack, mut spec: StackSpec) -> Option<StackSpec> {
         spec.services.retain(|name, _| !self.services.contains_key(name));
-        let restored: Vec<ServiceSpec> = spec.services.values().cloned().collect();
-        let mut oldest_first: Vec<_> = self.services.iter().collect();
-        oldest_first.sort_by_key(|(_, revision)| **revision);
-        for (name, revision) in oldest_first {
+        let working = spec.services.clone();
+        let is_restored = |name: &ServiceName| {
+            let source = self.services.get(name).and_then(|revision| stack.spec_at(*revision));
+            source.is_some_and(|source| source.services.contains_key(name))
+        };
+        for (name, revision) in &self.services {
             let from = stack.spec_at(*revision)?;
-            let Some(service) = from.services.get(name) else { continue };
-            let users = (service, &restored[..]);
+            let Some(mut service) = from.services.get(name).cloned() else { continue };
+            for other in working.values() {
+                let is_taken = |port: &_| other.ports.iter().any(|theirs| ports::exclude(port, theirs));
+                service.ports.retain(|port| port.published.is_none() || !is_taken(port));
+                service.ingress.retain(|route| !other.ingress.iter().any(|theirs| theirs.has_same_address(route)));
+            }
+            service.depends_on.retain(|other, how| how.optional || working.contains_key(other) || is_restored(other));
+            let users = (&service, &working);
             take(&from.networks, &mut spec.networks, users, ServiceSpec::uses_network);
             take(&from.volumes, &mut spec.volumes, users, ServiceSpec::mounts_volume);
             for kind in [FileKind::Secret, FileKind::Config] {
                 take(from.files(kind), spec.files_mut(kind), users, |user, key| from.needs_file(user, kind, key));
             }
-            spec.services.insert(name.clone(), service.clone());
+            spec.services.insert(name.clone(), service);
         }
         Some(spec)
     }
 }
 
-fn competes(old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    let mounts = &old.container.mounts;
-    takes_traffic(old, new) || (mounts.iter().any(|mount| !mount.read_only) && *mounts == new.container.mounts)
+/// The last release before a revision in which a service worked, or did not exist.
+fn last_success(stack: &Stack, before: u64, name: &ServiceName) -> Option<u64> {
+    let range = stack.rollback_limit().unwrap_or(0)..before;
+    let is_fit = |release: &Release| release.outcome == ReleaseOutcome::Succeeded && !release.unproven.contains(name);
+    let mut earlier = stack.versions.iter().filter(|version| !version.scaled && range.contains(&version.revision));
+    earlier.rfind(|version| version.release.as_ref().is_none_or(is_fit)).map(|version| version.revision)
 }
 
-/// Copies the resources of a service. One that a restored service uses too is restored, because it may have caused the failure.
+/// Whether a service is a `pre_start` step or a sidecar of another.
+fn is_part_of(service: &ServiceSpec, owner: &ServiceName) -> bool {
+    service.pre_start_of() == Some(owner.as_str())
+        || service.container.sidecar.as_ref().is_some_and(|sidecar| sidecar.partner == *owner)
+}
+
+fn competes(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let mounts = &old.container.mounts;
+    let has_same_data = mounts.iter().any(|mount| !mount.read_only) && *mounts == new.container.mounts;
+    !new.mode.is_job() && (takes_traffic(old, new) || has_same_data)
+}
+
+/// Restores the resources of a service, except for those that a working one uses too.
 fn take<Resource: Clone>(
     from: &BTreeMap<String, Resource>,
     into: &mut BTreeMap<String, Resource>,
-    (service, restored): (&ServiceSpec, &[ServiceSpec]),
+    (service, working): (&ServiceSpec, &BTreeMap<ServiceName, ServiceSpec>),
     uses: impl Fn(&ServiceSpec, &str) -> bool,
 ) {
     for (key, resource) in from.iter().filter(|(key, _)| uses(service, key)) {
-        if !into.contains_key(key) || !restored.iter().any(|other| uses(other, key)) {
+        if !working.values().any(|other| uses(other, key)) {
             into.insert(key.clone(), resource.clone());
         }
     }

@@ -41,7 +41,7 @@ pub struct Target {
     pub revision: u64,
     /// The counts that were set by scaling.
     pub replicas: BTreeMap<ServiceName, u32>,
-    /// Takes the place of the revision's own specification.
+    /// Replaces the services that had failed before the revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlay: Option<Overlay>,
 }
@@ -50,10 +50,10 @@ impl Target {
     /// `None` if the revision has left the history.
     #[must_use]
     pub fn spec(&self, stack: &Stack) -> Option<StackSpec> {
-        let mut spec = match &self.overlay {
-            Some(overlay) => overlay.spec(stack)?,
-            None => stack.spec_at(self.revision)?.clone(),
-        };
+        let mut spec = stack.spec_at(self.revision)?.clone();
+        if let Some(overlay) = &self.overlay {
+            spec = overlay.apply(stack, spec)?;
+        }
         for (name, service) in &mut spec.services {
             let name = service.container.sidecar.as_ref().map_or(name, |sidecar| &sidecar.partner);
             service.mode =
@@ -266,10 +266,14 @@ pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
     let proven = candidates().find(|one| one.record.is_none_or(|record| history.is_proven(record)));
     let found =
         proven.or_else(|| candidates().find(|one| one.record.is_some_and(|record| history.may_work(record))))?;
-    let is_kept = |one: &&Released<'_>| {
-        one.revision > found.revision && one.has_succeeded() && !matches!(scope, Scope::Service(_))
-    };
-    let successes: Vec<Released<'_>> = candidates().filter(is_kept).copied().collect();
+    // After a rollback, such a release may be the current one, and only its failed services are left to undo.
+    let beside_failures = history.all.iter().skip(1).filter(|one| {
+        one.revision > found.revision
+            && one.has_succeeded()
+            && !matches!(scope, Scope::Service(_))
+            && (may_be_current || rollback.is_some() || !history.is_current(one))
+            && !history.was_undone(one)
+    });
     let is_present = |target: &Target| {
         let latest = history.latest.spec;
         target.overlay.is_some() && target.spec(stack).is_some_and(|spec| with_counts_of(&spec, latest) == *latest)
@@ -281,24 +285,33 @@ pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
             },
         )
     };
-    let mut targets = (0..=successes.len()).map(|undone| target(stack, &history, found, &successes[undone..]));
-    let target = targets.find(|target| may_be_current || !is_present(target) || is_repeated(target))?;
+    let mut overlaid = beside_failures.clone().filter_map(|one| without_failures(stack, &history, one));
+    let target = overlaid.find(|target| may_be_current || !is_present(target) || is_repeated(target));
+    let target = target.unwrap_or_else(|| Target {
+        revision: found.revision,
+        replicas: replicas(stack, &history, found),
+        overlay: None,
+    });
     if is_repeated(&target) {
         return Some(Choice::Repeated(target.revision));
     }
-    let passed_over = history.passed_over(successes.first().unwrap_or(found).revision);
+    let passed_over = history.passed_over(beside_failures.map(|one| one.revision).fold(found.revision, u64::max));
     Some(passed_over.filter(|_| scope == Scope::Stack).map_or(Choice::Restore(target), Choice::Ambiguous))
 }
 
-/// `successes` are the later releases whose services stay, newest first.
-fn target(stack: &Stack, history: &History<'_>, base: &Released<'_>, successes: &[Released<'_>]) -> Target {
-    let revisions: Vec<u64> = successes.iter().map(|one| one.revision).collect();
-    let (overlay, newest) = (Overlay::new(stack, base.revision, &revisions), successes.first().unwrap_or(base));
-    let is_overlaid = |name: &ServiceName| overlay.as_ref().is_some_and(|overlay| overlay.services.contains_key(name));
-    let mut counts = replicas(stack, history, base);
-    counts.retain(|name, _| !is_overlaid(name));
-    counts.extend(replicas(stack, history, newest).into_iter().filter(|(name, _)| is_overlaid(name)));
-    Target { revision: newest.revision, replicas: counts, overlay }
+fn without_failures(stack: &Stack, history: &History<'_>, release: &Released<'_>) -> Option<Target> {
+    let mut failed = release.record?.unproven.clone();
+    if let (Scope::Latest, Some(latest)) = (history.scope, history.latest.record) {
+        failed.retain(|name| latest.services.contains(name));
+    }
+    let overlay = Overlay::new(stack, release.revision, &failed)?;
+    let mut counts = replicas(stack, history, release);
+    for (name, revision) in &overlay.services {
+        let source = history.all.iter().find(|one| one.revision == *revision)?;
+        counts.remove(name);
+        counts.extend(replicas(stack, history, source).remove_entry(name));
+    }
+    Some(Target { revision: release.revision, replicas: counts, overlay: Some(overlay) })
 }
 
 /// Scaling since the latest release stays, except to 0. Otherwise a service gets the count that it last had in the target.

@@ -45,15 +45,15 @@ pub(crate) fn has(state: &State, service: &Service, task: &Task) -> bool {
     };
     let is_server = !(service.removing || service.is_idle() || service.spec.mode.is_job());
     is_server
-        && (!is_in(&service.spec) || is_surplus_behind_gate(state, service, task))
+        && (!is_in(&service.spec) || is_surplus_for_later(state, service, task))
         && stand_ins::may_stay(state, task)
         && last_proven(state, &task.service).is_some_and(is_of)
 }
 
-/// The lower replica count of a release applies once its version may start. That of a scaling applies at once.
-fn is_surplus_behind_gate(state: &State, service: &Service, task: &Task) -> bool {
+/// The lower replica count of a release applies once its version may replace tasks. That of a scaling applies at once.
+fn is_surplus_for_later(state: &State, service: &Service, task: &Task) -> bool {
     let last = || state.stacks.get(&task.service.stack)?.versions.last();
-    service.rollout.is_gated()
+    (service.rollout.is_gated() || service.rollout.has_canaries())
         && service.spec.mode.slots().is_some_and(|count| count > 0 && task.slot > Slot::Replica(count))
         && last().is_some_and(|version| !version.scaled)
 }

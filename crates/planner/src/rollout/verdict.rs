@@ -127,6 +127,26 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
     Some(Evaluation::Decided(Verdict { outcome, reason: Some(reason), failed_service: Some(name.clone()), unproven }))
 }
 
+/// The services that the latest release has left unproven, and that work by now. A release fails with its first service, and does
+/// not wait for the others.
+pub(crate) fn recovered(state: &State, stack: &Stack) -> BTreeSet<ServiceName> {
+    let Some((_, release)) = stack.latest_release() else { return BTreeSet::new() };
+    let is_steady = |task: &Task| {
+        let time = if task.status.restarts == 0 { release.min_ready } else { release.min_ready.max(MIN_STEADY_RUN) };
+        task.ready_since.is_some_and(|since| since + time <= state.time)
+    };
+    let works = |(key, service): &(&ServiceKey, &Service)| {
+        let status = status_of(state, key, service);
+        status.converged
+            && (status.desired > 0 || service.runs.is_some())
+            && service.rollout == Rollout::Complete
+            && !stable::has_lost_its_update(state, key, service)
+            && current_tasks(state, key, service).filter(|task| task.is_active()).all(is_steady)
+    };
+    let unproven = state.services_of(&stack.spec.name).filter(|(key, _)| release.unproven.contains(&key.service));
+    unproven.filter(works).map(|(key, _)| key.service.clone()).collect()
+}
+
 /// The tasks of the current version that were not told to stop.
 fn current_tasks<'a>(state: &'a State, key: &ServiceKey, service: &'a Service) -> impl Iterator<Item = &'a Task> {
     // The runs of a scheduled job have their own outcomes.

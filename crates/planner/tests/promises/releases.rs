@@ -176,7 +176,7 @@ fn a_partial_atomic_release_undoes_only_itself_beside_a_failed_service() {
     assert!(cluster.all_run_image("app/api", "api:2") && cluster.all_run_image("app/web", "web:1"));
 
     roll_back(&mut cluster, false);
-    assert_eq!(*app(&cluster).spec, two("web:1", "api:1"));
+    assert_eq!(*app(&cluster).spec, two("web:1", "api:2"));
     assert_eq!(rollback_of(app(&cluster), Scope::Stack), None, "every other version contains `web:bad`");
 }
 

@@ -428,3 +428,95 @@ fn a_release_fails_if_the_migration_that_it_waits_for_is_removed() {
     assert_eq!(running(&mut cluster), ["web:1"; 2]);
     assert_eq!(outcomes(&cluster).pop(), Some(Failed));
 }
+
+/// After version 1, `web` fails in the first of these releases, `only` succeeds in the second, and `web` fails again in an atomic one.
+fn rolled_back_beside_a_failure(first: StackSpec, failed: StackSpec, (partial, only): (StackSpec, &str)) -> Cluster {
+    let mut cluster = deployed(1, first);
+    cluster.deploy(failed);
+    end_newest(&mut cluster, "app/web", Phase::Failed);
+    release(&mut cluster, partial.clone(), Some(only), ReleaseOptions::default()).unwrap();
+    cluster.settle_over_time();
+    assert_eq!(outcomes(&cluster), [Succeeded, Failed, Succeeded]);
+    let mut worse = partial;
+    worse.services.insert(key("app/web").service, service("web:worse").start_first().spec());
+    release(&mut cluster, worse, None, ReleaseOptions { atomic: true, ..Default::default() }).unwrap();
+    end_newest(&mut cluster, "app/web", Phase::Failed);
+    cluster.settle_over_time();
+    assert_eq!(outcomes(&cluster).pop(), Some(Succeeded));
+    cluster
+}
+
+#[test]
+fn a_service_that_became_ready_after_its_release_had_failed_is_not_rolled_back_later() {
+    let with_db = |web, worker| {
+        stack("app", [("web", service(web).start_first()), ("worker", service(worker)), ("db", service("db"))])
+    };
+    for (partial, only, expected) in [
+        (with_db("web:2", "worker"), "web", with_db("web:2", "worker")),
+        (with_db("web:bad", "worker:2"), "worker", with_db("web:1", "worker:2")),
+    ] {
+        let cluster = rolled_back_beside_a_failure(version("web:1"), with_db("web:bad", "worker"), (partial, only));
+        assert_eq!(*app(&cluster).spec, expected);
+    }
+}
+
+#[test]
+fn a_failed_rename_is_undone_beside_a_later_success() {
+    let named = |name, web, worker| stack("app", [(name, service(web).start_first()), ("worker", service(worker))]);
+    let (failed, partial) = (named("web", "web:bad", "worker:1"), named("web", "web:bad", "worker:2"));
+    let cluster = rolled_back_beside_a_failure(named("old", "web:1", "worker:1"), failed, (partial, "worker"));
+    assert_eq!(*app(&cluster).spec, named("old", "web:1", "worker:2"));
+}
+
+#[test]
+fn a_restored_service_leaves_its_former_port_to_the_one_that_works() {
+    let moved = |web, worker| {
+        stack("app", [("web", service(web).start_first()), ("worker", service(worker).publish(80, Some(8080)))])
+    };
+    let mut cluster = deployed(
+        1,
+        stack("app", [("web", service("web:1").start_first().publish(80, Some(8080))), ("worker", service("worker"))]),
+    );
+    // `web` is never placed, and a stop ends its release.
+    let mut failed = moved("web:bad", "worker");
+    failed.services.insert(key("app/web").service, service("web:bad").only_where("node.labels.no", "1").spec());
+    cluster.deploy(failed.clone());
+    cluster.must(Command::SetStopped { services: [key("app/web")].into(), stopped: true, temporary: false });
+    cluster.settle_over_time();
+    failed.services.insert(key("app/worker").service, service("worker:2").publish(80, Some(8080)).spec());
+    release(&mut cluster, failed, Some("worker"), ReleaseOptions::default()).unwrap();
+    cluster.settle_over_time();
+    cluster.deploy(moved("web:3", "worker:3"));
+    control(&mut cluster, RolloutAction::Abort).unwrap();
+    assert_eq!(running(&mut cluster), ["web:1"]);
+    assert_eq!(*app(&cluster).spec, moved("web:1", "worker:2"));
+}
+
+#[test]
+fn a_rollback_after_that_of_a_partial_release_undoes_only_the_earlier_failure() {
+    let both = |web, worker| stack("app", [("web", service(web).start_first()), ("worker", service(worker))]);
+    let mut cluster = deployed(1, both("web:1", "worker:1"));
+    cluster.deploy(both("web:bad", "worker:1"));
+    end_newest(&mut cluster, "app/web", Phase::Failed);
+    for worker in ["worker:2", "worker:3"] {
+        cluster.settle_over_time();
+        release(&mut cluster, both("web:bad", worker), Some("worker"), ReleaseOptions::default()).unwrap();
+    }
+    control(&mut cluster, RolloutAction::Abort).unwrap();
+    for is_first in [true, false] {
+        cluster.settle_over_time();
+        assert_eq!(roll_back(&mut cluster, Scope::Stack), is_first);
+        assert_eq!(*app(&cluster).spec, both("web:1", "worker:2"));
+    }
+}
+
+#[test]
+fn the_lower_count_of_a_release_waits_for_its_promotion() {
+    let version =
+        |image, count| stack("app", [("web", service(image).replicas(count).with(|spec| spec.canary = Some(1)))]);
+    let mut cluster = deployed(1, version("web:1", 3));
+    cluster.deploy(version("web:2", 1));
+    assert_eq!(running(&mut cluster).iter().filter(|image| *image == "web:1").count(), 3);
+    control(&mut cluster, RolloutAction::Promote).unwrap();
+    assert_eq!(running(&mut cluster), ["web:2"]);
+}

@@ -9,9 +9,9 @@ use stack_model::spec::{FailureAction, RestartCondition};
 use stack_model::{Availability, DesiredState, Milliseconds, NodeId, Phase, ServiceKey, Slot, StackSpec, Task};
 use stack_planner::ingress::IngressChange;
 use stack_planner::ingress::certificates::{CertificateChange, Issuer};
-use stack_planner::release::ReleaseOptions;
 use stack_planner::release::history::Version;
 use stack_planner::release::rollback::{self, Scope};
+use stack_planner::release::{Release, ReleaseOptions};
 use stack_planner::rollout::verdict::{Evaluation, evaluate};
 use stack_planner::{Change, Command, Plan, Rollout, State, is_current};
 
@@ -289,7 +289,13 @@ pub(super) fn check_transition(before: &State, after: &State) -> Result<(), Stri
                 .get(name)
                 .and_then(|stack| stack.versions.iter().find(|version| version.revision == revision));
             let earlier = earlier.and_then(|version| version.release.as_ref());
-            if earlier.is_some_and(|earlier| earlier.outcome != ReleaseOutcome::InProgress && earlier != release) {
+            // A service that had failed before a successful release may recover after it.
+            let has_only_recovered = |earlier: &Release| {
+                earlier.outcome == ReleaseOutcome::Succeeded
+                    && *release == Release { unproven: &earlier.unproven & &release.unproven, ..earlier.clone() }
+            };
+            let ended = earlier.filter(|earlier| earlier.outcome != ReleaseOutcome::InProgress);
+            if ended.is_some_and(|earlier| earlier != release && !has_only_recovered(earlier)) {
                 return Err(format!("release {revision} of {name} changed after it had ended"));
             }
         }
