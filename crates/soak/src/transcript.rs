@@ -79,9 +79,15 @@ impl Transcript {
             | Breach::Incident(_) => None,
         };
         let check = check.zip(violation.store.as_ref()).map(|(check, store)| format!("{check} {store}\n"));
+        // The failed check of an earlier incident would end the script.
+        let earlier = self
+            .findings
+            .iter()
+            .filter(|one| one.lines < *lines && matches!(one.violation.breach, Breach::Incident(_)));
+        let kept = (1..=*lines).zip(&self.lines).filter(|(number, _)| earlier.clone().all(|one| one.lines != *number));
         format!(
             "#!/bin/bash\n# {violation}\n. \"$(dirname \"$(realpath \"$0\")\")/lib.sh\"\nbegin\n{}\nshow\n{}",
-            self.lines[..*lines].join("\n"),
+            kept.map(|(_, line)| line.as_str()).collect::<Vec<_>>().join("\n"),
             check.unwrap_or_default()
         )
     }

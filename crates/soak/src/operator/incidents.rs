@@ -1,4 +1,5 @@
-//! Carries out incidents on three controllers and a worker. Each check is a line of the script, and the first failed one ends the case.
+//! Carries out incidents on three controllers and a worker. Each check is a line of the script, and a failed one ends the case,
+//! except for an outage.
 
 use std::io;
 
@@ -149,12 +150,16 @@ impl OnCall<'_> {
         self.names.get(self.releases.expected()).copied().unwrap_or("web")
     }
 
+    /// An outage leaves the history as the oracle knows it, so the case goes on to other rules.
     fn check_still_served(&mut self) -> Result<(), End> {
-        if self.is_intact {
-            self.eventually("5-outage", &format!("serves {}", self.releases.expected()))
-        } else {
-            Ok(())
+        if !self.is_intact || !self.transcript.findings.is_empty() {
+            return Ok(());
         }
+        match self.eventually("5-outage", &format!("serves {}", self.releases.expected())) {
+            Err(End::Violation(violation)) => self.transcript.add_finding(violation),
+            other => return other,
+        }
+        Ok(())
     }
 
     fn scale(&mut self, count: usize) -> Result<(), End> {
