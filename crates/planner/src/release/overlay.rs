@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::release::ReleaseOutcome;
-use stack_model::{FileKind, ServiceName, ServiceSpec, StackSpec};
+use stack_model::{FileKind, ServiceName, ServiceSpec, SharedFile, StackSpec};
 
 use crate::networks::ports;
 use crate::release::Release;
@@ -71,6 +71,9 @@ impl Overlay {
                 service.ingress.retain(|route| !other.ingress.iter().any(|theirs| theirs.has_same_address(route)));
             }
             service.depends_on.retain(|other, how| how.optional || working.contains_key(other) || is_restored(other));
+            for kind in [FileKind::Secret, FileKind::Config] {
+                split_shared_files((kind, *revision), from, &mut spec, (&mut service, &working));
+            }
             let users = (&service, &working);
             take(&from.networks, &mut spec.networks, users, ServiceSpec::uses_network);
             take(&from.volumes, &mut spec.volumes, users, ServiceSpec::mounts_volume);
@@ -101,6 +104,27 @@ fn competes(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     let mounts = &old.container.mounts;
     let has_same_data = mounts.iter().any(|mount| !mount.read_only) && *mounts == new.container.mounts;
     !new.mode.is_job() && (takes_traffic(old, new) || has_same_data)
+}
+
+/// Gives a service a key of its own for each file whose content a working service has changed. Either may fail with the other's.
+fn split_shared_files(
+    (kind, revision): (FileKind, u64),
+    from: &StackSpec,
+    spec: &mut StackSpec,
+    (service, working): (&mut ServiceSpec, &BTreeMap<ServiceName, ServiceSpec>),
+) {
+    let references = match kind {
+        FileKind::Secret => &mut service.container.secrets,
+        FileKind::Config => &mut service.container.configs,
+    };
+    for key in references.iter_mut().map(|reference| &mut reference.source) {
+        let Some((old, new)) = from.files(kind).get(key).zip(spec.files(kind).get(key)) else { continue };
+        if old.content != new.content && working.values().any(|other| spec.needs_file(other, kind, key)) {
+            let name = old.external.then(|| old.name.as_ref().unwrap_or(key).clone());
+            *key = format!("{key}-{revision}");
+            spec.files_mut(kind).insert(key.clone(), SharedFile { name, ..old.clone() });
+        }
+    }
 }
 
 /// Restores the resources of a service, except for those that a working one uses too.

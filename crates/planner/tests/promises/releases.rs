@@ -49,9 +49,9 @@ pub fn control(cluster: &mut Cluster, action: RolloutAction) -> Result<Applied, 
 }
 
 fn roll_back(cluster: &mut Cluster, run_jobs: bool) {
-    let spec = rollback_of(app(cluster), Scope::Stack).unwrap().1;
-    release(cluster, spec, None, ReleaseOptions { kind: ReleaseKind::Rollback, run_jobs, ..ReleaseOptions::default() })
-        .unwrap();
+    let (target, spec) = rollback_of(app(cluster), Scope::Stack).unwrap();
+    let options = ReleaseOptions { kind: ReleaseKind::Rollback, target: Some(target), run_jobs, ..Default::default() };
+    release(cluster, spec, None, options).unwrap();
     cluster.settle_over_time();
 }
 
@@ -177,7 +177,7 @@ fn a_partial_atomic_release_undoes_only_itself_beside_a_failed_service() {
 
     roll_back(&mut cluster, false);
     assert_eq!(*app(&cluster).spec, two("web:1", "api:2"));
-    assert_eq!(rollback_of(app(&cluster), Scope::Stack), None, "every other version contains `web:bad`");
+    assert_eq!(rollback_of(app(&cluster), Scope::Stack), None, "a repetition changes nothing");
 }
 
 #[test]
@@ -340,4 +340,38 @@ fn updating_an_external_secret_replaces_only_its_users_and_can_be_rolled_back() 
     cluster.must(update());
     cluster.settle_over_time();
     assert_eq!(mounted(&cluster), id(2));
+}
+
+#[test]
+fn a_failed_service_returns_with_its_own_content_of_a_shared_secret() {
+    let id = |byte| ContentId::of_bytes([byte; 32]);
+    let mut cluster = Cluster::of_nodes(1);
+    let deploy = |cluster: &mut Cluster, (web, api), byte, only: Option<&str>| {
+        let mut spec = two(web, api);
+        let reference = || serde_json::from_value(serde_json::json!({"source": "key", "target": "/key"})).unwrap();
+        spec.services.values_mut().for_each(|service| service.container.secrets.push(reference()));
+        spec.secrets.insert("key".to_owned(), SharedFile { content: Some(id(byte)), ..SharedFile::default() });
+        cluster.must(Command::Release {
+            spec: Box::new(spec),
+            expected_revision: None,
+            contents: [(id(byte), Content(vec![byte]))].into(),
+            services: only.map(|name| [name.parse().unwrap()].into()),
+            options: ReleaseOptions::default(),
+        });
+    };
+    deploy(&mut cluster, ("web:1", "api:1"), 1, None);
+    cluster.settle_over_time();
+    deploy(&mut cluster, ("web:bad", "api:1"), 2, None);
+    end_newest(&mut cluster, "app/web", Phase::Failed);
+    for api in ["api:2", "api:3"] {
+        cluster.settle_over_time();
+        deploy(&mut cluster, ("web:bad", api), 2, Some("api"));
+    }
+    roll_back(&mut cluster, false);
+    assert!(cluster.all_run_image("app/api", "api:2") && cluster.all_run_image("app/web", "web:1"));
+    assert_eq!(
+        ["app/web", "app/api"].map(|name| cluster.active(name)[0].spec.files[0].content.clone()),
+        [id(1), id(2)]
+    );
+    assert_eq!(rollback_of(app(&cluster), Scope::Stack), None);
 }
