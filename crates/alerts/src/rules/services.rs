@@ -33,7 +33,7 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
             let failure = subject.crash_loop().or_else(|| subject.missing_replicas());
             let failure = failure.or_else(|| subject.without_host()).or_else(|| subject.refused_route());
             let failure = failure.or_else(|| subject.out_of_memory()).or_else(|| subject.blocked_update());
-            failure.or_else(|| subject.newer_than_backup())
+            failure.or_else(|| subject.forgotten_update()).or_else(|| subject.newer_than_backup())
         }?;
         if subject.has_stand_in() {
             finding.problem.severity = Severity::Warning;
@@ -290,6 +290,18 @@ impl Subject<'_> {
         let hint = format!("`stack ps {}` shows its tasks", self.key);
         let finding = self.finding(AlertKind::MissingReplicas, "cannot replace its outdated tasks", hint);
         Some(finding.details([unplaced.reason.clone()]))
+    }
+
+    /// A release of other services has taken the place of the one that failed.
+    fn forgotten_update(&self) -> Option<Finding> {
+        let (key, rollout) = (self.key, &self.service.rollout);
+        let (_, latest) = self.state.stacks.get(&key.stack)?.latest_release()?;
+        let is_left_out = latest.unproven.contains(&key.service) && !latest.services.contains(&key.service);
+        (is_left_out && rollout.is_halted() && !self.service.is_sidecar()).then_some(())?;
+        let verb = if rollout.has_failed() || rollout.is_paused() { "resume" } else { "promote" };
+        let hint = format!("`stack rollback {key}` undoes it, and `stack rollout {verb} {}` continues it", key.stack);
+        let finding = self.finding(AlertKind::MissingReplicas, "is still in the update of a failed release", hint);
+        Some(finding.details(rollout.failure().map(str::to_owned)))
     }
 
     fn newer_than_backup(&self) -> Option<Finding> {

@@ -556,3 +556,26 @@ fn work_that_is_absent_without_any_failure_is_a_problem() {
         ]
     );
 }
+
+#[test]
+fn the_release_of_another_service_does_not_hide_a_failed_canary() {
+    let version =
+        |web, api| stack("shop", [("web", service(web).with(|spec| spec.canary = Some(1))), ("api", service(api))]);
+    let mut watched = Watched::with(1, version("web:1", "api:1"));
+    let cluster = &mut watched.cluster;
+    cluster.deploy(version("web:bad", "api:1"));
+    cluster.decide();
+    let canary = cluster.active("shop/web").into_iter().max_by_key(|task| task.revision).unwrap();
+    cluster.report_phase(canary.id, Phase::Failed, "ended");
+    cluster.settle_over_time();
+    cluster.must(Command::Release {
+        spec: Box::new(version("web:bad", "api:2")),
+        expected_revision: None,
+        contents: BTreeMap::new(),
+        services: Some([key("shop/api").service].into()),
+        options: ReleaseOptions::default(),
+    });
+    cluster.settle_over_time();
+    let [problem] = watched.problems().try_into().unwrap();
+    assert_eq!(problem.summary, "shop/web is still in the update of a failed release");
+}

@@ -153,7 +153,8 @@ fn check_atomic(state: &State, command: &Command) -> Result<(), Failure> {
         service.is_some_and(|service| reconciliation::is_same_spec(&service.task_spec, &task.spec))
     };
     let released = state.services_of(&spec.name).filter(|(key, _)| is_released(key));
-    if released.flat_map(|(key, _)| state.tasks_of(key)).filter(|task| task.is_active()).all(stays) {
+    let adds_none = after.services_of(&spec.name).all(|(key, _)| state.services.contains_key(key));
+    if adds_none && released.flat_map(|(key, _)| state.tasks_of(key)).filter(|task| task.is_active()).all(stays) {
         return Ok(());
     }
     let message =
