@@ -63,7 +63,12 @@ fn a_route_without_a_server_is_a_problem_until_one_listens() {
             .then_some(())
             .ok_or(response)
     });
+    cluster.wait("a failure of the pipeline", || {
+        let output = cluster.stack(&["rollout", "status", "shop", "--wait", "--timeout", "3s"]);
+        (output.status.code() == Some(4) && text(&output).contains("does not work")).then_some(()).ok_or(text(&output))
+    });
     cluster.stack_ok(&["exec", "shop/web", "httpd", "-p", "8080"]);
+    cluster.stack_ok(&["rollout", "status", "shop", "--wait"]);
     wait_for_status(&cluster, "no problems");
     cluster.down();
 }

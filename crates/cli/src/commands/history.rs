@@ -148,9 +148,7 @@ pub async fn rollback(
         unconfirmed
             .warn_after_change(&client, stack, |task| asked.as_ref().is_none_or(|keys| keys.contains(&task.service)))
             .await;
-        if report.had_routes() {
-            report.finish(&client, stack, timeouts.left()).await?;
-        }
+        report.finish_if_routed(&client, stack, timeouts.left()).await?;
         known_volumes.report_changes(&client, stack).await;
     }
     Ok(ExitCode::Done)

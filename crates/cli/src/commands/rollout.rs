@@ -11,6 +11,7 @@ use stack_model::release::{ReleaseOutcome, RolloutAction};
 use crate::arguments::{RolloutCommand, WaitArguments};
 use crate::commands::anonymous_volumes::AnonymousVolumes;
 use crate::commands::names::suggest_stack;
+use crate::commands::route_report::RouteReport;
 use crate::commands::unconfirmed::Unconfirmed;
 use crate::commands::wait::{Follower, Goal, next_steps, title, wait_for};
 use crate::failure::{ExitCode, Failure};
@@ -63,6 +64,7 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
     wait_for(&client, stack, goal, timeouts).await?;
     unconfirmed.warn_after_change(&client, stack, |_| true).await;
     known_volumes.report_changes(&client, stack).await;
+    RouteReport::default().finish_if_routed(&client, stack, timeouts.left()).await?;
     Ok(ExitCode::Done)
 }
 
@@ -90,7 +92,8 @@ async fn status(
     let client = if wait.is_some() { session.client()? } else { session.reader()? };
     let mut status = fetch(&client, stack).await?;
     let revision = revision.or_else(|| Some(status.releases.last()?.revision));
-    let mut follower = Follower::new(&client, stack, Timeouts::new(wait.unwrap_or_default()));
+    let timeouts = Timeouts::new(wait.unwrap_or_default());
+    let mut follower = Follower::new(&client, stack, timeouts);
     let release = loop {
         let Some(release) = status.releases.iter().find(|release| Some(release.revision) == revision) else {
             let which = revision.map(|revision| format!(" {revision}")).unwrap_or_default();
@@ -118,6 +121,10 @@ async fn status(
     }
     if release.needs_operator {
         output::hint(&next_steps(stack, release));
+    }
+    let is_latest = status.releases.last().is_some_and(|latest| latest.revision == release.revision);
+    if wait.is_some() && is_latest && release.outcome == ReleaseOutcome::Succeeded {
+        RouteReport::default().finish_if_routed(&client, stack, timeouts.left()).await?;
     }
     Ok(match release.outcome {
         ReleaseOutcome::Succeeded => ExitCode::Done,

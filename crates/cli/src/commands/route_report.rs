@@ -1,16 +1,18 @@
-//! What a deploy or a rollback says about the routes of its stack.
+//! What a command that waits for a release says about the routes of its stack.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use stack_api::Client;
 use stack_api::ingress::RouteView;
+use stack_api::views::StackDetail;
+use stack_api::{Client, routes};
 use stack_model::Timestamp;
 use stack_model::ingress::serving_route;
 
 use super::ingress::{APPLY_TIMEOUT, fetch, require_proxies, target, wait, warn_about_proxies};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
+use crate::request::QUICK;
 
 /// The previous routes serve only warnings, and must not delay the error of a cluster without a quorum.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,6 +32,13 @@ impl RouteReport {
 
     pub const fn had_routes(&self) -> bool {
         !self.0.is_empty()
+    }
+
+    /// [`Self::finish`] for a command that has no stack file to tell whether there are routes.
+    pub async fn finish_if_routed(self, client: &Client, stack: &str, time_left: Duration) -> Result<(), Failure> {
+        let detail: Result<StackDetail, _> = client.invoke(routes::STACK, &[stack], QUICK).await;
+        let has_none = detail.is_ok_and(|detail| detail.spec.services.values().all(|one| one.ingress.is_empty()));
+        if has_none && !self.had_routes() { Ok(()) } else { self.finish(client, stack, time_left).await }
     }
 
     /// Prints the URLs once they are served. A missing certificate is only a warning, because DNS records often follow the first deploy.
