@@ -33,6 +33,8 @@ pub enum Incident {
     },
     Scale(usize),
     StopAndStart,
+    /// This host is drained, and activated again.
+    Drain(usize),
     /// This many releases fail in a row.
     LongHistory(usize),
     /// The numbers of broken replicas of another stack, of two, one after another. Then all recover.
@@ -52,9 +54,10 @@ pub fn generate(seed: u64) -> Vec<Incident> {
     use Version::{Canary, Crashing, FailingMigration, Good, HangingMigration, Promoted};
     let mut random = Random(seed);
     // Swarm testing: a case has only some kinds, so they recur, and a fault of a frequent kind does not hide the others.
-    let kinds = [0..=3, 4..=7, 8..=12, 13..=14, 15..=15, 16..=16, 17..=17, 18..=18, 19..=19, 20..=20];
-    let mut numbers: Vec<usize> = kinds.into_iter().filter(|_| random.percent(60)).flatten().collect();
+    let kinds = [0..=3, 4..=7, 8..=9, 10..=12, 13..=14].into_iter().chain((15..=21).map(|rare| rare..=rare));
+    let mut numbers: Vec<usize> = kinds.filter(|_| random.percent(60)).flatten().collect();
     numbers.push(0);
+    let repetitions = 1 + random.below(2);
     let incident = |_| match random.pick(&numbers) {
         number @ 0..=7 => {
             let bad = [Canary, Crashing, FailingMigration, HangingMigration];
@@ -63,9 +66,7 @@ pub fn generate(seed: u64) -> Vec<Incident> {
             let renames = random.percent(30) && matches!(version, Good | FailingMigration | HangingMigration);
             Incident::Release { version, atomic: random.percent(30), renames }
         }
-        8..=12 => {
-            Incident::Revert { abort: random.percent(50), times: 1 + random.below(2), detach: random.percent(50) }
-        }
+        number @ 8..=12 => Incident::Revert { abort: number < 10, times: repetitions, detach: random.percent(50) },
         13 | 14 => Incident::Scale(1 + random.below(5)),
         15 => Incident::LongHistory(5 + random.below(8)),
         16 => {
@@ -75,6 +76,7 @@ pub fn generate(seed: u64) -> Vec<Incident> {
         17 => Incident::FullDisk,
         18 => Incident::ReplaceController { number: 1 + random.below(3), entries: random.below(500) },
         19 => Incident::StopAndStart,
+        20 => Incident::Drain(1 + random.below(3)),
         _ => Incident::OtherTeam,
     };
     (0..12).map(incident).collect()

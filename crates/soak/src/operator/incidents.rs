@@ -88,6 +88,7 @@ impl OnCall<'_> {
             Incident::Revert { abort, times, detach } => self.revert(abort, times, detach),
             Incident::Scale(count) => self.scale(count),
             Incident::StopAndStart => self.stop_and_start(),
+            Incident::Drain(number) => self.drain(number),
             Incident::LongHistory(count) => {
                 (0..count).try_for_each(|_| self.release(Version::FailingMigration, false, false))
             }
@@ -171,6 +172,17 @@ impl OnCall<'_> {
             drop(self.execute(&line)?)
         }
         self.check_still_served()
+    }
+
+    fn drain(&mut self, number: usize) -> Result<(), End> {
+        // Nothing replaces the tasks of an old name.
+        self.is_intact &= !self.releases.is_unfinished() || self.names.last() == Some(&self.good_name());
+        self.must(&format!("stack node drain node{number}"))?;
+        if self.is_intact {
+            self.eventually("4-drain", &format!("has_left node{number}"))?;
+        }
+        self.check_still_served()?;
+        self.must(&format!("stack node activate node{number} && within 60 has_pager node{number}"))
     }
 
     fn stop_and_start(&mut self) -> Result<(), End> {

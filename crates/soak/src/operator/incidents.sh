@@ -19,14 +19,15 @@ END
         stack token create other --role deployer --stack other --exec --allow image:box >"$WORK/other.token"
 }
 
-# release VERSION COMMAND MIGRATION KEYS [FLAG...]: every fourth version moves the target of the published port.
+# release VERSION COMMAND MIGRATION KEYS [FLAG...]: every fourth version moves the target of the published port, and every third has
+# fewer replicas.
 release() {
     local port=$((8000 + $1 / 4))
     cat >shop.yml <<END
 services:
   $service: {$box, environment: {VERSION: "$1", PORT: "$port"}, ports: ["8080:$port"],
     command: [sh, -c, "$2"], pre_start: [{command: [sh, -c, "$3"]}], $4
-    deploy: {replicas: 4, update_config: {parallelism: 2, monitor: 1s}}}
+    deploy: {replicas: $(($1 % 3 ? 4 : 2)), update_config: {parallelism: 2, monitor: 1s}}}
 END
     stack deploy -n shop shop.yml --stable 1s "${@:5}"
 }
@@ -54,6 +55,9 @@ answers() {
     within 30 port_answers "$1" || ! echo "the published port does not lead to version $1"
 }
 serves() { versions | grep -qw "$1" && port_answers "$1"; }
+hosts_of() { stack ps "$1" --format json | jq -r '.[] | select(.desired == "running" and .ready).node_name'; }
+has_left() { ! hosts_of shop | grep -x "$1"; }
+has_pager() { hosts_of pager | grep -qx "$1"; }
 
 problems() { stack status --format json | jq "[.problems[] | .problem // . | select($1)]"; }
 has_problem() { problems "$1" | jq -e 'length > 0' >/dev/null; }
