@@ -175,8 +175,6 @@ impl OnCall<'_> {
     }
 
     fn drain(&mut self, number: usize) -> Result<(), End> {
-        // Nothing replaces the tasks of an old name.
-        self.is_intact &= !self.releases.is_unfinished() || self.names.last() == Some(&self.good_name());
         self.must(&format!("stack node drain node{number}"))?;
         if self.is_intact {
             self.eventually("4-drain", &format!("has_left node{number}"))?;
@@ -202,26 +200,29 @@ impl OnCall<'_> {
     }
 
     fn revert(&mut self, abort: bool, times: usize, detach: bool) -> Result<(), End> {
-        let (command, signature) = match (abort, times) {
-            (true, 1) => ("rollout abort", "5-abort"),
-            (true, _) => ("rollout abort", "5-repeated-abort"),
-            (false, 1) => ("rollback", "5-rollback"),
-            (false, _) => ("rollback", "5-repeated-rollback"),
-        };
-        for _ in 0..times {
-            let line = format!(
-                "stack {command} shop{}",
-                if detach && self.releases.is_unfinished() { " --detach" } else { "" }
-            );
-            if self.releases.revert(abort) {
+        let command = if abort { "rollout abort" } else { "rollback" };
+        for left in (0..times).rev() {
+            let detaches = detach && self.releases.is_unfinished();
+            let line = format!("stack {command} shop{}", if detaches { " --detach" } else { "" });
+            let has_effect = self.releases.revert(abort);
+            let signature = match (abort, has_effect) {
+                (true, true) => "5-abort",
+                (true, false) => "5-repeated-abort",
+                (false, true) => "5-rollback",
+                (false, false) => "5-repeated-rollback",
+            };
+            if has_effect {
                 self.check(signature, &line)?;
             } else {
                 self.execute(&line)?;
             }
+            if left == 0 || !detaches {
+                self.eventually(signature, "is_decided")?;
+                self.check(signature, &format!("answers {}", self.releases.expected()))?;
+            }
         }
-        self.eventually(signature, "is_decided")?;
         self.is_intact = true;
-        self.check(signature, &format!("answers {}", self.releases.expected()))
+        Ok(())
     }
 
     fn outage(&mut self, levels: &[usize]) -> Result<(), End> {

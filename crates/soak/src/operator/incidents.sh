@@ -55,7 +55,7 @@ answers() {
     within 30 port_answers "$1" || ! echo "the published port does not lead to version $1"
 }
 serves() { versions | grep -qw "$1" && port_answers "$1"; }
-hosts_of() { stack ps "$1" --format json | jq -r '.[] | select(.desired == "running" and .ready).node_name'; }
+hosts_of() { stack ps "$1" --format json | jq -r '.[] | select(.desired == "running" and .ready).node'; }
 has_left() { ! hosts_of shop | grep -x "$1"; }
 has_pager() { hosts_of pager | grep -qx "$1"; }
 
