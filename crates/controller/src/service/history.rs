@@ -8,7 +8,7 @@ use stack_api::releases::{DiffQuery, DiffView, RollbackQuery, ServiceDiff};
 use stack_api::views::{ImageSource, PlanAction, ResolvedImage};
 use stack_model::release::ReleaseKind;
 use stack_model::spec::Image;
-use stack_model::{Contents, ServiceKey, ServiceName, StackName, StackSpec};
+use stack_model::{Contents, FileKind, ServiceKey, ServiceName, StackName, StackSpec};
 use stack_planner::Stack;
 use stack_planner::release::ReleaseOptions;
 use stack_planner::release::history::resource_differences;
@@ -131,6 +131,27 @@ fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u
     }
 }
 
+/// Warnings about the shared secrets and configs that the rollback of one service does not restore. Fails if nothing else is left.
+fn kept_files(stack: &Stack, to: u64, after: &StackSpec, service: &ServiceName) -> Result<Vec<String>, Failure> {
+    let (name, mut kept) = (&after.name, Vec::new());
+    let hint = format!("`stack rollback {name} --to {to}` restores it for all of them");
+    for kind in [FileKind::Secret, FileKind::Config] {
+        let content = |spec: &StackSpec, key: &str| spec.files(kind).get(key)?.content.clone();
+        let keys = after.services.get(service).into_iter().flat_map(|service| service.file_keys(kind));
+        let differing =
+            keys.filter(|key| stack.spec_at(to).is_some_and(|then| content(then, key) != content(after, key)));
+        kept.extend(differing.map(|key| {
+            format!("{name}/{service} keeps the present content of {kind} `{key}`, which other services use too")
+        }));
+    }
+    if *after == *stack.spec && !kept.is_empty() {
+        return Err(
+            Failure::new(ErrorCode::Conflict, format!("nothing to roll back: {}", kept.join("; "))).with_hint(hint)
+        );
+    }
+    Ok(kept.into_iter().map(|warning| format!("{warning}; {hint}")).collect())
+}
+
 pub async fn rollback(
     context: &Context,
     name: StackName,
@@ -145,6 +166,8 @@ pub async fn rollback(
     let mut newer = state.newer_tasks().map(|task| &task.service).filter(|key| key.stack == name).filter(is_meant);
     newer.try_for_each(|key| check_replaceable(&state, key))?;
     let (to, spec) = former(stack, &name, &asked)?;
+    let kept = spec.as_ref().zip(asked.service.as_ref()).map(|(spec, service)| kept_files(stack, to, spec, service));
+    let kept = kept.transpose()?.unwrap_or_default();
     // A repetition still starts stopped services, and a lock still rejects it.
     let mut spec = spec.unwrap_or_else(|| StackSpec::clone(&stack.spec));
     // The signing rules may have changed since that version was deployed.
@@ -175,6 +198,7 @@ pub async fn rollback(
     let merged = services.as_ref().map(|scope| partial_deploy::merge(&stack.spec, &spec, scope)).transpose()?;
     let after = (merged.as_ref().unwrap_or(&spec), &Contents::new());
     let mut data_warnings = super::data_warnings::of_stack(context, &state, after, None);
+    data_warnings.extend(kept);
     let revision = stack.revision;
     let command = releases::command(&state, (spec, Contents::new()), Some(revision), services, options);
     let applied = context.propose(command).await?;

@@ -233,7 +233,13 @@ impl Context {
                     let present = |name| state.stacks.get(stack)?.spec.services.get(name);
                     let changing = spec.services.iter().filter(|(name, service)| present(*name) != Some(service));
                     self.require_exceptions(state, stack, |limits| {
-                        changing.flat_map(|(name, service)| limits.of_service(&spec, name, service)).collect()
+                        // What an admin has deployed may stay, but must not change.
+                        let mut tolerated =
+                            state.stacks.get(stack).map(|stack| limits.of_stack(&stack.spec)).unwrap_or_default();
+                        let changed: Vec<_> =
+                            changing.flat_map(|(name, service)| limits.of_service(&spec, name, service)).collect();
+                        tolerated.retain(|violation| !changed.contains(violation));
+                        limits.of_stack(&spec).into_iter().filter(|violation| !tolerated.contains(violation)).collect()
                     })?;
                 }
                 // An abort also returns to the stable volumes and files. The other actions complete the current version.

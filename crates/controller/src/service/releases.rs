@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use stack_api::releases::{LockRequest, ReleaseView, RolloutRequest};
 use stack_api::views::{Written, WrittenWithWarnings};
 use stack_model::node::PROTOCOL_0_3;
+use stack_model::release::RolloutAction;
 use stack_model::{Contents, ServiceName, StackName, StackSpec, Task};
 use stack_planner::release::ReleaseOptions;
-use stack_planner::release::rollback::rollout_command;
+use stack_planner::release::rollback::{effective_target, rollout_command};
 use stack_planner::rollout::verdict::{Evaluation, evaluate};
 use stack_planner::{Command, Stack, State, is_current};
 
@@ -83,8 +84,9 @@ pub async fn control_rollout(
 
 /// The specification that a command restores, if it is an abort.
 pub(super) fn restored_by_abort(state: &State, command: &Command) -> Option<StackSpec> {
-    let Command::Rollout { stack, target: Some(target), .. } = command else { return None };
-    target.spec(state.stacks.get(stack)?)
+    let Command::Rollout { stack, action: RolloutAction::Abort, target, .. } = command else { return None };
+    let stack = state.stacks.get(stack)?;
+    effective_target(state, stack, target.clone())?.spec(stack)
 }
 
 /// Warnings about the jobs that were running before a change, and that it stops.

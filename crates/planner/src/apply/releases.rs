@@ -12,9 +12,9 @@ use super::stacks::{Deploy, put_stack, services_of};
 use super::{Applied, Entry, adoption, changed, stamps, unchanged};
 use crate::apply::secrets;
 use crate::rejected::Rejected;
+use crate::release::ReleaseOptions;
 use crate::release::history::is_same_service;
-use crate::release::rollback::Target;
-use crate::release::{ReleaseOptions, replay};
+use crate::release::rollback::{Target, effective_target};
 use crate::rollout::status::status_of;
 use crate::rollout::verdict::{self, Verdict};
 use crate::rollout::{is_current, stable};
@@ -151,9 +151,8 @@ fn roll_back(
     let stack = find(state, name)?;
     let reject =
         |reason: &str| Rejected::NotPossible { action: format!("roll back stack `{name}`"), reason: reason.to_owned() };
-    let (version, latest) = stack.latest_release().ok_or_else(|| reject("it has no release"))?;
-    let is_replayed = !state.controllers_support(PROTOCOL_0_4);
-    let target = if is_replayed { replay::target(stack, version.revision, latest) } else { target };
+    let (_, latest) = stack.latest_release().ok_or_else(|| reject("it has no release"))?;
+    let target = effective_target(state, stack, target);
     let found = target.and_then(|target| Some((target.spec(stack)?, target)));
     let (spec, target) = found.ok_or_else(|| match stack.rollback_limit() {
         Some(_) => reject("the version that ran before is newer than the restored backup; deploy its files"),
@@ -237,7 +236,13 @@ pub(super) fn control_rollout(
         RolloutAction::Abort => {
             let is_unfinished = |release: &crate::release::Release| release.outcome != ReleaseOutcome::Succeeded;
             let Some((_, release)) = latest.filter(|(_, release)| is_unfinished(release)) else {
-                return reject(format!("its latest release has succeeded; `stack rollback {name}` undoes it"));
+                let earlier = latest.and_then(|(_, release)| release.unproven.first());
+                return reject(match earlier {
+                    Some(service) => format!(
+                        "its latest release has succeeded; `stack rollback {name}/{service}` undoes the failed one of {service}"
+                    ),
+                    None => format!("its latest release has succeeded; `stack rollback {name}` undoes it"),
+                });
             };
             let reason = Some(format!("aborted by {}", entry.by.as_deref().unwrap_or("an operator")));
             let unproven = release.services.clone();

@@ -10,7 +10,6 @@ use stack_model::release::ReleaseOutcome;
 use stack_model::{FileKind, ServiceName, ServiceSpec, SharedFile, StackSpec};
 
 use crate::networks::ports;
-use crate::release::Release;
 use crate::renames::{is_alike, takes_traffic};
 use crate::state::Stack;
 
@@ -86,12 +85,18 @@ impl Overlay {
     }
 }
 
-/// The last release before a revision in which a service worked, or did not exist.
+/// The last release before a revision in which a service worked, under this name or a former one, or did not exist.
 fn last_success(stack: &Stack, before: u64, name: &ServiceName) -> Option<u64> {
     let range = stack.rollback_limit().unwrap_or(0)..before;
-    let is_fit = |release: &Release| release.outcome == ReleaseOutcome::Succeeded && !release.unproven.contains(name);
+    let has = |revision, name| stack.spec_at(revision).is_some_and(|spec| spec.services.contains_key(name));
     let mut earlier = stack.versions.iter().filter(|version| !version.scaled && range.contains(&version.revision));
-    earlier.rfind(|version| version.release.as_ref().is_none_or(is_fit)).map(|version| version.revision)
+    let found = earlier.rfind(|version| {
+        let may_be_meant = |failed| failed == name || !(has(version.revision, name) || has(before, failed));
+        version.release.as_ref().is_none_or(|release| {
+            release.outcome == ReleaseOutcome::Succeeded && !release.unproven.iter().any(may_be_meant)
+        })
+    });
+    found.map(|version| version.revision)
 }
 
 /// Whether a service is a `pre_start` step or a sidecar of another.

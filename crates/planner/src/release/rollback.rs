@@ -86,6 +86,10 @@ impl Released<'_> {
         self.record.is_some_and(|record| record.kind == kind)
     }
 
+    fn includes(&self, name: &ServiceName) -> bool {
+        self.record.is_some_and(|record| record.services.contains(name))
+    }
+
     fn has_succeeded(&self) -> bool {
         self.record.is_some_and(|record| record.outcome == ReleaseOutcome::Succeeded)
     }
@@ -133,13 +137,46 @@ impl<'a> History<'a> {
         own.is_some_and(|own| own.revision > one.revision && mode(own) != mode(one))
     }
 
-    fn is_proven(&self, record: &Release) -> bool {
+    fn is_proven(&self, one: &Released<'_>) -> bool {
+        let Some(record) = one.record else { return true };
         match self.scope {
             Scope::Stack => record.is_good(),
             Scope::Service(name) => !record.unproven.contains(name),
             // An older release would undo more than the latest one.
-            Scope::Latest => self.latest.record.is_none_or(|latest| record.unproven.is_disjoint(&latest.services)),
+            Scope::Latest => record.unproven.iter().all(|name| self.is_left_alone(one, name)) && self.may_be_base(one),
         }
+    }
+
+    /// Whether a release may be restored, apart from its failed services. The undo of a partial release leaves the others as
+    /// they are, even after a failure.
+    fn may_be_base(&self, one: &Released<'_>) -> bool {
+        let is_partial = || !self.latest.spec.services.keys().all(|name| self.is_attempted(name));
+        let is_earlier = || self.attempts().all(|attempt| attempt.revision > one.revision);
+        one.has_succeeded() || (self.scope == Scope::Latest && one.has_failed() && is_partial() && is_earlier())
+    }
+
+    /// The latest release, and the failed ones that it resumes.
+    fn attempts(&self) -> impl Iterator<Item = &Released<'a>> {
+        let pairs = self.all.iter().zip(self.all.iter().skip(1));
+        let resumed = pairs.take_while(|(later, one)| later.is(ReleaseKind::Retry) && one.has_failed());
+        resumed.map(|(_, one)| one).chain([&self.latest])
+    }
+
+    /// Whether the undo of the latest release is not about a service, which `one` has in its present form.
+    fn is_left_alone(&self, one: &Released<'_>, name: &ServiceName) -> bool {
+        self.scope == Scope::Latest
+            && !self.is_attempted(name)
+            && is_same_service(&with_counts_of(one.spec, self.latest.spec), self.latest.spec, name)
+    }
+
+    fn is_attempted(&self, name: &ServiceName) -> bool {
+        self.attempts().any(|attempt| attempt.includes(name))
+    }
+
+    /// Whether a rollback has replaced something that was not known to work.
+    fn has_undone_failure(&self, rollback: &Released<'_>) -> bool {
+        let before = self.all.iter().find(|one| one.revision < rollback.revision).and_then(|one| one.record);
+        before.is_some_and(|before| before.unproven.iter().any(|name| rollback.includes(name)))
     }
 
     /// Whether a release was superseded before anything was known against it.
@@ -165,7 +202,7 @@ impl<'a> History<'a> {
         later.any(|later| {
             let is_affected = match self.scope {
                 Scope::Stack => true,
-                Scope::Service(name) => later.record.is_some_and(|record| record.services.contains(name)),
+                Scope::Service(name) => later.includes(name),
                 Scope::Latest => false,
             };
             is_affected && self.restored_by(later).is_some_and(|restored| restored < one.revision)
@@ -184,22 +221,22 @@ impl<'a> History<'a> {
 
     /// Whether a rollback has restored all services.
     fn is_whole(&self, rollback: &Released<'_>, restored: u64) -> bool {
-        let target =
-            self.all.iter().find(|one| one.revision == restored).map(|one| with_counts_of(one.spec, rollback.spec));
-        let before = self
-            .all
+        let target = self.all.iter().find(|one| one.revision == restored);
+        target.is_some_and(|target| with_counts_of(target.spec, rollback.spec) == *rollback.spec)
+            || (rollback.spec.services.keys().all(|name| rollback.includes(name))
+                && !self.leaves_out(rollback, restored))
+    }
+
+    /// The rollback of one service also answers for those of the release that it has superseded, without restoring them.
+    fn leaves_out(&self, rollback: &Released<'_>, restored: u64) -> bool {
+        let comparable = |one: &Released<'_>| with_counts_of(one.spec, rollback.spec);
+        let target = self.all.iter().find(|one| one.revision == restored).map(comparable);
+        let before = self.all.iter().find(|one| one.revision < rollback.revision).map(comparable);
+        let Some(((target, before), record)) = target.zip(before).zip(rollback.record) else { return false };
+        record
+            .services
             .iter()
-            .find(|one| one.revision < rollback.revision)
-            .map(|one| with_counts_of(one.spec, rollback.spec));
-        // The rollback of one service also answers for those of the release that it has superseded.
-        let is_left_out = |name: &ServiceName| {
-            target.as_ref().is_some_and(|target| !is_same_service(target, rollback.spec, name))
-                && before.as_ref().is_some_and(|before| is_same_service(before, rollback.spec, name))
-        };
-        let has_all = |record: &Release| {
-            rollback.spec.services.keys().all(|name| record.services.contains(name) && !is_left_out(name))
-        };
-        target.as_ref() == Some(rollback.spec) || rollback.record.is_some_and(has_all)
+            .any(|name| !is_same_service(&target, rollback.spec, name) && is_same_service(&before, rollback.spec, name))
     }
 
     /// A good release between the target and the last deploy that no rollback of the whole stack has undone.
@@ -221,7 +258,20 @@ impl<'a> History<'a> {
         match self.scope {
             Scope::Stack => latest.unproven.is_empty() && self.is_whole(rollback, restored),
             Scope::Service(name) => !latest.unproven.contains(name),
-            Scope::Latest => false,
+            // One that `--to` has sent elsewhere can be aborted.
+            Scope::Latest => {
+                let is_later_success = |one: &Released<'_>| {
+                    (restored + 1..rollback.revision).contains(&one.revision) && one.has_succeeded()
+                };
+                let is_unfit =
+                    |one: &Released<'_>| one.revision == restored && one.record.is_some() && !self.may_be_base(one);
+                let is_named = self.is_whole(rollback, restored)
+                    && self.all.iter().any(|one| is_later_success(one) || is_unfit(one));
+                !self.latest.has_failed()
+                    && self.has_undone_failure(rollback)
+                    && !is_named
+                    && !self.leaves_out(rollback, restored)
+            }
         }
     }
 }
@@ -263,15 +313,15 @@ pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
                 && !history.was_undone(one)
         })
     };
-    let proven = candidates().find(|one| one.record.is_none_or(|record| history.is_proven(record)));
+    let proven = candidates().find(|one| history.is_proven(one));
     let found =
         proven.or_else(|| candidates().find(|one| one.record.is_some_and(|record| history.may_work(record))))?;
     // After a rollback, such a release may be the current one, and only its failed services are left to undo.
     let beside_failures = history.all.iter().skip(1).filter(|one| {
         one.revision > found.revision
-            && one.has_succeeded()
+            && history.may_be_base(one)
             && !matches!(scope, Scope::Service(_))
-            && (may_be_current || rollback.is_some() || !history.is_current(one))
+            && (may_be_current || rollback.is_some() || !history.latest.has_succeeded() || !history.is_current(one))
             && !history.was_undone(one)
     });
     let is_present = |target: &Target| {
@@ -301,9 +351,7 @@ pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
 
 fn without_failures(stack: &Stack, history: &History<'_>, release: &Released<'_>) -> Option<Target> {
     let mut failed = release.record?.unproven.clone();
-    if let (Scope::Latest, Some(latest)) = (history.scope, history.latest.record) {
-        failed.retain(|name| latest.services.contains(name));
-    }
+    failed.retain(|name| !history.is_left_alone(release, name));
     let overlay = Overlay::new(stack, release.revision, &failed)?;
     let mut counts = replicas(stack, history, release);
     for (name, revision) in &overlay.services {
@@ -375,6 +423,16 @@ pub fn rollout_command(
         return None;
     }
     Some(Command::Rollout { stack: name, action, release, target: stack.and_then(|stack| of_latest(state, stack)) })
+}
+
+/// What an abort or a failed atomic release restores, given the target in its command.
+#[must_use]
+pub fn effective_target(state: &State, stack: &Stack, given: Option<Target>) -> Option<Target> {
+    if state.controllers_support(PROTOCOL_0_4) {
+        return given;
+    }
+    let (version, latest) = stack.latest_release()?;
+    super::replay::target(stack, version.revision, latest)
 }
 
 impl Release {
