@@ -319,7 +319,10 @@ pub(crate) fn needs<'a>(
                     || (keeps_former_slots && former_slots::has(state, service, task))
             };
             let leaving: Vec<&Task> = tasks.iter().copied().filter(|task| !stays(task)).collect();
-            retire(state, &leaving, &mut needs);
+            let is_kept = (stands_in || keeps_former_slots) && leaving.len() < tasks.len();
+            if !(is_kept && stand_ins::heal(state, (key, service, stable), (*slot, tasks), now, &mut needs)) {
+                retire(state, &leaving, &mut needs);
+            }
             continue;
         }
         forget_history(state, service, tasks, &mut needs);
@@ -594,9 +597,12 @@ fn check_rollout(
         return false;
     };
     let policy = policy(service);
+    // Such a task of an earlier attempt would keep its slot busy for ever.
+    let keeps_crashing =
+        |task: &Task| task.is_active() && !task.status.ready && task.status.restarts >= verdict::CRASH_LOOP_RESTARTS;
     let failed: Vec<&Task> = state
         .tasks_of(key)
-        .filter(|task| task.spec_version == service.version && task.created_at >= started_at)
+        .filter(|task| task.spec_version == service.version && (task.created_at >= started_at || keeps_crashing(task)))
         .filter_map(|task| {
             partners::with_sidecars(state, task).find(|task| {
                 let proved = task.ready_since.is_some_and(|since| now.since(since) >= policy.monitor)

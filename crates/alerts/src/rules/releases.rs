@@ -34,7 +34,7 @@ pub(super) fn add(state: &State, now: Timestamp, findings: &mut BTreeMap<String,
         let service = state.services.get(&failed);
         let is_reverted = release.outcome == ReleaseOutcome::RolledBack
             || service.is_some_and(|service| service.rollout.is_rolled_back());
-        let is_stuck = release.unproven.iter().any(|service| verdict::held_back(state, &of_stack(service)).is_some());
+        let is_stuck = release.unproven.iter().any(|service| verdict::is_stalled(state, &of_stack(service)));
         let (summary, hint) = if is_reverted {
             if now.since(ended_at) >= DAY && !is_stuck {
                 continue;

@@ -8,6 +8,7 @@ use stack_model::release::ReleaseOutcome;
 use stack_model::spec::RestartCondition;
 use stack_model::{DesiredState, Exit, Health, Milliseconds, Phase, ServiceKey, ServiceName, Slot, Task, Timestamp};
 use stack_planner::names::{because, located};
+use stack_planner::rollout::{stable, verdict};
 use stack_planner::{Service, ServiceStatus, State, desired_slots, is_current, renames, service_status, volumes};
 
 use super::hosts::lost_key;
@@ -296,11 +297,15 @@ impl Subject<'_> {
     fn forgotten_update(&self) -> Option<Finding> {
         let (key, rollout) = (self.key, &self.service.rollout);
         let (_, latest) = self.state.stacks.get(&key.stack)?.latest_release()?;
-        let is_left_out = latest.unproven.contains(&key.service) && !latest.services.contains(&key.service);
-        (is_left_out && rollout.is_halted() && !self.service.is_sidecar()).then_some(())?;
-        let verb = if rollout.has_failed() || rollout.is_paused() { "resume" } else { "promote" };
+        (!latest.services.contains(&key.service) && verdict::is_stalled(self.state, key)).then_some(())?;
+        let verb = if stable::awaits_promotion(self.state, key, self.service) { "promote" } else { "resume" };
         let hint = format!("`stack rollback {key}` undoes it, and `stack rollout {verb} {}` continues it", key.stack);
-        let finding = self.finding(AlertKind::MissingReplicas, "is still in the update of a failed release", hint);
+        let summary = if rollout.is_unfinished() {
+            "is still in the update of a failed release"
+        } else {
+            "runs the version from before a failed release"
+        };
+        let finding = self.finding(AlertKind::MissingReplicas, summary, hint);
         Some(finding.details(rollout.failure().map(str::to_owned)))
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::{RequestId, ServiceKey, StackName, Task};
 
 use crate::apply::{Applied, changed, restart_dependents, unchanged};
@@ -105,18 +106,16 @@ fn check(state: &State, services: &BTreeSet<ServiceKey>) -> Result<(), Rejected>
 /// Marks all tasks of a service as outdated.
 pub(crate) fn begin_round(state: &mut State, key: &ServiceKey, request: Option<&RequestId>) {
     let runs = state.tasks_of(key).any(Task::is_active);
-    let (now, revision) = (state.time, state.revision);
+    let (now, revision, is_replayed) = (state.time, state.revision, !state.controllers_support(PROTOCOL_0_4));
     if let Some(service) = state.services.get_mut(key) {
         Arc::make_mut(&mut service.task_spec).round = revision;
         service.version = revision;
         service.rollout.restart(runs.then_some(now));
         service.request = request.cloned();
         service.stopped = false;
-        forget_previous(service);
+        // A failed restart is not caused by a new version, unless that is still being rolled out.
+        if is_replayed || service.rollout.stable().is_none() {
+            service.previous = None;
+        }
     }
-}
-
-/// Clears the rollback target: a failed restart is not caused by a new version.
-fn forget_previous(service: &mut Service) {
-    service.previous = None;
 }

@@ -16,7 +16,7 @@ use crate::release::history::{self, NewVersion};
 use crate::release::{self, ReleaseOptions};
 use crate::rollout::machine::Rollout;
 use crate::rollout::verdict::{self, Verdict};
-use crate::rollout::{can_roll_back, sidecars};
+use crate::rollout::{can_roll_back, sidecars, stable};
 use crate::state::{PreviousVersion, Service, Stack, State};
 use crate::volumes::reconciliation;
 
@@ -262,11 +262,10 @@ fn put_service(
     let revision = state.revision;
     let now = state.time;
     let runs = state.tasks_of(&key).any(Task::is_active);
-    let is_placeholder = state.is_placeholder(&key);
+    let (is_placeholder, has_served_on) = (state.is_placeholder(&key), stable::may_stand_in(state, &key));
     match state.services.get_mut(&key) {
         Some(service) => {
-            if service.removing {
-                service.removing = false;
+            if std::mem::take(&mut service.removing) && !has_served_on {
                 service.previous = None;
                 service.rollout.set_update(None);
             }

@@ -317,7 +317,9 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
     let stable =
         current.rollout.stable().filter(|stable| stable.version == start.version).and_then(|_| current.as_stable());
     let service = stable.as_ref().unwrap_or(current);
-    if current.removing
+    let is_replacement = rollout::stable::may_stand_in(state, &start.service)
+        && state.tasks_in(&start.service, start.slot).any(Task::is_active);
+    if (current.removing && !is_replacement)
         || service.rollout.is_gated()
         || service.version != start.version
         || state.tasks.contains_key(&start.id)

@@ -135,7 +135,8 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
                 Some((volume, _)) => Err(format!("volume `{volume}` is moving to another host")),
                 None => placing.select(version).start(slot, &avoid),
             };
-            if placed.is_err() && is_stable && !is_frozen {
+            let is_desired = || rollout::desired_slots(self.state, self.key, self.service).contains(&slot);
+            if placed.is_err() && is_stable && !is_frozen && is_desired() {
                 // The new version may be the one that fits.
                 placed = placing.select(self.service).start(slot, &avoid);
             }

@@ -32,7 +32,8 @@ fn serves(state: &State, task: &Task) -> bool {
 pub(crate) fn blocker(state: &State, key: &ServiceKey, service: &Service) -> Option<Blocker> {
     let desired = desired_slots(state, key, service);
     let slots = tasks_by_slot(state, key, &desired).into_iter();
-    let blockers = slots.filter(|(slot, _)| desired.contains(slot)).filter_map(|(slot, mut tasks)| {
+    let used = slots.filter(|(slot, tasks)| desired.contains(slot) || tasks.iter().any(|task| task.is_active()));
+    let blockers = used.filter_map(|(slot, mut tasks)| {
         tasks.retain(|task| !service.is_canary(task));
         let last = tasks.last()?;
         let active = || tasks.iter().filter(|task| task.is_active());

@@ -6,31 +6,39 @@ use std::collections::BTreeSet;
 use stack_model::release::ReleaseOutcome;
 use stack_model::{ServiceKey, ServiceSpec, Slot, Task, Timestamp};
 
-use crate::rollout::{Needs, is_current, stand_ins};
+use crate::rollout::{Needs, stand_ins};
 use crate::schedule::matches_constraints;
 use crate::state::{Service, State};
 
-/// The last definition of a service that is known to work. `None` if that is the present one.
-fn last_proven<'a>(state: &'a State, key: &ServiceKey) -> Option<&'a ServiceSpec> {
-    let (stack, name) = (state.stacks.get(&key.stack)?, &key.service);
-    let (latest, release) = stack.latest_release()?;
-    let is_undecided = release.outcome == ReleaseOutcome::InProgress && release.services.contains(name);
-    if !is_undecided && !release.unproven.contains(name) {
-        return None;
+/// The definitions of a service back to the last one that is known to work, newest first. Empty if that is the present one.
+fn since_proven<'a>(state: &'a State, key: &ServiceKey) -> Vec<Option<&'a ServiceSpec>> {
+    let (Some(stack), name, mut found) = (state.stacks.get(&key.stack), &key.service, Vec::new()) else {
+        return Vec::new();
+    };
+    for version in stack.versions.iter().rev().filter(|version| !version.scaled) {
+        let is_unproven = version.release.as_ref().is_some_and(|release| {
+            release.unproven.contains(name)
+                || (release.outcome == ReleaseOutcome::InProgress && release.services.contains(name))
+        });
+        if is_unproven || !found.is_empty() {
+            found.push(version.spec.as_deref().unwrap_or(&stack.spec).services.get(name));
+        }
+        // It may have served on under a name that a failed release had removed.
+        if !is_unproven && found.last() != Some(&None) {
+            break;
+        }
     }
-    let mut earlier =
-        stack.versions.iter().rev().filter(|version| version.revision < latest.revision && !version.scaled);
-    let proven = earlier.find(|version| version.release.as_ref().is_none_or(|one| !one.unproven.contains(name)))?;
-    proven.spec.as_deref()?.services.get(name)
+    found
 }
 
 /// Whether the new constraints of a global service match no host. It would converge without a task.
 pub(crate) fn has_lost_all_hosts(state: &State, key: &ServiceKey, service: &Service) -> bool {
     let has_host = |spec: &ServiceSpec| state.nodes.values().any(|node| matches_constraints(node, spec));
+    let last_proven = || since_proven(state, key).into_iter().collect::<Option<Vec<_>>>()?.pop();
     service.spec.mode.slots().is_none()
         && !service.is_sidecar()
         && !has_host(&service.spec)
-        && last_proven(state, key).is_some_and(|former| former.mode.slots() != Some(0) && has_host(former))
+        && last_proven().is_some_and(|former| former.mode.slots() != Some(0) && has_host(former))
 }
 
 /// Whether a task is in such a slot, and can stay there.
@@ -47,15 +55,15 @@ pub(crate) fn has(state: &State, service: &Service, task: &Task) -> bool {
     is_server
         && (!is_in(&service.spec) || is_surplus_for_later(state, service, task))
         && stand_ins::may_stay(state, task)
-        && last_proven(state, &task.service).is_some_and(is_of)
+        && since_proven(state, &task.service).into_iter().flatten().any(is_of)
 }
 
 /// The lower replica count of a release applies once its version may replace tasks. That of a scaling applies at once.
 fn is_surplus_for_later(state: &State, service: &Service, task: &Task) -> bool {
-    let last = || state.stacks.get(&task.service.stack)?.versions.last();
+    let released = || since_proven(state, &task.service).first().copied().flatten();
     (service.rollout.is_gated() || service.rollout.has_canaries())
         && service.spec.mode.slots().is_some_and(|count| count > 0 && task.slot > Slot::Replica(count))
-        && last().is_some_and(|version| !version.scaled)
+        && released().is_some_and(|released| released.mode == service.spec.mode)
 }
 
 /// Whether those tasks are still needed, and not in the way of the new ones.
@@ -78,14 +86,6 @@ pub(crate) fn are_needed(
     if service.rollout.is_gated() || service.rollout.is_halted() {
         return true;
     }
-    if !stand_ins::may_overlap(state, (key, old, count > 1), service) {
-        return false;
-    }
-    let reachable = desired.iter().filter(|slot| !matches!(slot, Slot::Node(node) if !state.is_up(*node)));
-    let proven_at = |slot: &Slot| {
-        let current = state.tasks_in(key, *slot).filter(|task| is_current(service, task));
-        current.filter_map(|task| stand_ins::proven_at(service, task)).min()
-    };
-    let proven_at = reachable.map(proven_at).collect::<Option<Vec<_>>>().and_then(|times| times.into_iter().max());
-    stand_ins::is_pending(proven_at, now, needs)
+    stand_ins::may_overlap(state, (key, old, count > 1), service)
+        && stand_ins::is_unproven(state, (key, service), now, needs)
 }

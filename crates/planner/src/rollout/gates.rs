@@ -1,6 +1,8 @@
 //! Pure. Gates: a new version of a service waits for its dependencies. A gate opens once per version; if a dependency
 //! fails later, the service's tasks can still be replaced.
 
+use std::collections::BTreeSet;
+
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseKind;
 use stack_model::{Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
@@ -19,8 +21,28 @@ pub(crate) fn unmet(state: &State, key: &ServiceKey, service: &Service) -> Optio
     dependencies.find_map(|(name, dependency)| {
         let undone = is_undone(state, (key, service), name, *dependency)
             .map(|how| format!("waiting for `{name}`, but it {how}"));
-        undone.or_else(|| unmet_dependency(state, key, name, *dependency))
+        undone.or_else(|| unmet_dependency(state, (key, service), name, *dependency))
     })
+}
+
+/// The services outside a release that a gate waits for, directly or through each other.
+pub(crate) fn awaited_outside<'a>(
+    state: &'a State,
+    gated: (&'a ServiceKey, &'a Service),
+    released: &BTreeSet<ServiceName>,
+) -> Vec<(&'a ServiceKey, &'a Service)> {
+    let (mut found, mut pending) = (Vec::<(&ServiceKey, _)>::new(), vec![gated]);
+    while let Some((key, service)) = pending.pop() {
+        for (name, dependency) in service.spec.depends_on.iter().filter(|_| service.rollout.is_gated()) {
+            let is_new = !released.contains(name) && found.iter().all(|(known, _)| known.service != *name);
+            if is_new && unmet_dependency(state, (key, service), name, *dependency).is_some() {
+                let other = state.services.get_key_value(&sibling(key, name));
+                found.extend(other);
+                pending.extend(other);
+            }
+        }
+    }
+    found
 }
 
 /// Describes a dependency that will never open the gate of a service.
@@ -67,14 +89,30 @@ fn is_undone(
     (is_scaled_away && dependency.condition == DependencyCondition::Completed).then_some("was scaled to 0")
 }
 
-fn unmet_dependency(state: &State, key: &ServiceKey, name: &ServiceName, dependency: Dependency) -> Option<String> {
+fn unmet_dependency(
+    state: &State,
+    (key, gated): (&ServiceKey, &Service),
+    name: &ServiceName,
+    dependency: Dependency,
+) -> Option<String> {
     let other = ServiceKey { stack: key.stack.clone(), service: name.clone() };
     let waiting = |for_what: &str| Some(format!("waiting for `{name}` {for_what}"));
     let Some(service) = state.services.get(&other).filter(|service| !service.removing) else {
         return if dependency.optional { None } else { waiting("to be deployed") };
     };
     if service.stopped {
-        return if dependency.optional { None } else { waiting("to be restarted") };
+        // The rollback of an atomic release does not start it.
+        let is_exempt = dependency.optional
+            || (gated.rollout.is_requested_rollback() && dependency.condition != DependencyCondition::Completed);
+        return if is_exempt { None } else { waiting("to be restarted") };
+    }
+    // A rollback or a restart needs nothing of an earlier update, which may never end.
+    let is_known = gated.rollout.is_requested_rollback()
+        || gated.rollout.stable().is_some_and(|stable| is_same_spec(&stable.task_spec, &gated.task_spec));
+    let is_stuck = service.version < gated.version && (service.rollout.is_gated() || service.rollout.is_halted());
+    let serves = |task: &Task| task.is_active() && has_reached(state, task, dependency.condition);
+    if is_known && is_stuck && state.tasks_of(&other).any(serves) {
+        return None;
     }
     let slots = desired_slots(state, &other, service).into_iter().filter(|slot| !is_away(state, *slot));
     let reached = |slot: Slot| {

@@ -59,22 +59,17 @@ pub(crate) fn track(before: &State, state: &mut State) {
             DiffItem::Update { old: (_, old), new: (key, _) } => (Some(old), key),
             DiffItem::Remove(..) => continue,
         };
-        // The old name of a renamed service may return while it still serves.
-        let has_served_on = |old: &Service| {
-            !old.rollout.is_unfinished()
-                && before.controllers_support(PROTOCOL_0_4)
-                && before.tasks_of(key).any(Task::is_active)
-        };
+        let (has_served_on, serves_on) = (may_stand_in(before, key), may_stand_in(state, key));
         let Some(service) = state.services.get_mut(key) else { continue };
         service.runs = runs::tracked(old, service, state.time);
-        if let Some(old) = old.filter(|old| old.version != service.version && (!old.removing || has_served_on(old))) {
+        if let Some(old) = old.filter(|old| old.version != service.version && (!old.removing || has_served_on)) {
             begin_version(old, service);
         }
         service.rollout.end_entry();
         // A restart, or a return to the stable version, needs no fallback unless a gate blocks it.
         let is_risky =
             service.rollout.stable().is_some_and(|stable| !is_same_spec(&stable.task_spec, &service.task_spec));
-        let is_needed = !service.removing && !service.spec.mode.is_job();
+        let is_needed = (!service.removing || serves_on) && !service.spec.mode.is_job();
         if !(is_needed && is_risky && service.spec.canary.is_some()) {
             service.rollout.set_canaries(false);
         }
@@ -82,6 +77,14 @@ pub(crate) fn track(before: &State, state: &mut State) {
             service.rollout.set_stable(None);
         }
     }
+}
+
+/// A removed service keeps its rollout while it has tasks: they may serve for its new name, and the old name may return.
+pub(crate) fn may_stand_in(state: &State, key: &ServiceKey) -> bool {
+    state.services.get(key).is_some_and(|service| service.removing)
+        && state.stacks.get(&key.stack).is_some_and(|stack| !stack.removing)
+        && state.controllers_support(PROTOCOL_0_4)
+        && state.tasks_of(key).any(Task::is_active)
 }
 
 fn begin_version(old: &Service, service: &mut Service) {
@@ -189,15 +192,6 @@ impl<'a, 'b> Lanes<'a, 'b> {
     /// Whether a slot belongs to the stable version, because the rollout has not reached it.
     pub(crate) fn is_unreached(&self, tasks: &[&'a Task]) -> bool {
         let (new, old) = self.split(tasks);
-        let Some(last) = old.last() else { return self.is_frozen() && new.is_empty() };
-        if !is_current(self.stable, last) && volumes::has_one_writer(self.state, self.stable) {
-            // A later version has written to the volume.
-            return false;
-        }
-        if old.iter().any(|task| task.is_active()) {
-            return !new.iter().any(|task| task.is_active() && task.status.ready);
-        }
-        let has_successor = new.iter().any(|task| task.is_active() || task.revision > last.revision);
         // A version that has failed and has left no data is not started again after a stop.
         let is_abandoned = || {
             self.has_failed
@@ -206,6 +200,15 @@ impl<'a, 'b> Lanes<'a, 'b> {
                     .all(|task| task.desired == DesiredState::Stopped && !volumes::has_anonymous(self.state, task))
                 && !self.service.task_spec.with_sidecars().any(|spec| volumes::has_local_data(self.state, spec))
         };
+        let Some(last) = old.last() else { return self.is_frozen() && (new.is_empty() || is_abandoned()) };
+        if !is_current(self.stable, last) && volumes::has_one_writer(self.state, self.stable) {
+            // A later version has written to the volume.
+            return false;
+        }
+        if old.iter().any(|task| task.is_active()) {
+            return !new.iter().any(|task| task.is_active() && task.status.ready);
+        }
+        let has_successor = new.iter().any(|task| task.is_active() || task.revision > last.revision);
         (!has_successor || is_abandoned()) && (self.is_frozen() || last.status.phase == Phase::Lost)
     }
 

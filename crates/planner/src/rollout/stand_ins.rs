@@ -1,10 +1,11 @@
 //! Pure. Which tasks of a renamed service stay for now. See [`crate::renames`].
 
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{NetworkMode, UpdateOrder};
-use stack_model::{Phase, ServiceKey, StackName, Task, Timestamp};
+use stack_model::{DesiredState, Phase, ServiceKey, Slot, StackName, Task, Timestamp};
 
 use crate::networks::ports;
-use crate::rollout::{Needs, desired_slots, drain, is_current};
+use crate::rollout::{self, Candidate, Needs, SlotState, desired_slots, drain, is_current};
 use crate::schedule::{fits_an_empty_node, is_on_drained_node};
 use crate::state::{Service, State};
 use crate::{renames, volumes};
@@ -24,11 +25,7 @@ pub(crate) fn is_needed(
         if new.rollout.is_gated() || !may_overlap(state, (key, old, old.spec.mode.slots() > Some(1)), new) {
             return new.rollout.is_gated();
         }
-        let tasks = state.tasks_of(successor).filter(|task| is_current(new, task));
-        let times = tasks
-            .filter(|task| task.is_active() || task.status.phase == Phase::Complete)
-            .map(|task| proven_at(new, task));
-        is_pending(times.collect::<Option<Vec<_>>>().and_then(|times| times.into_iter().max()), now, needs)
+        new.rollout.has_canaries() || is_unproven(state, (successor, new), now, needs)
     };
     successors.into_iter().any(|(key, new)| !desired_slots(state, key, new).is_empty() && is_awaited(key, new))
 }
@@ -60,19 +57,24 @@ pub(super) fn may_overlap(
     (new.spec.update.order == UpdateOrder::StartFirst || is_rolling) && !has_sidecars
 }
 
-/// When a task will have been ready for `monitor`.
-pub(super) fn proven_at(service: &Service, task: &Task) -> Option<Timestamp> {
-    match task.status.phase {
+/// Whether a slot of the service has no task of its version that has been ready for `monitor`.
+pub(super) fn is_unproven(
+    state: &State,
+    (key, service): (&ServiceKey, &Service),
+    now: Timestamp,
+    needs: &mut Needs<'_>,
+) -> bool {
+    let of_task = |task: &Task| match task.status.phase {
         Phase::Complete => Some(task.created_at),
-        _ => task
-            .ready_since
-            .filter(|_| task.is_active() && task.status.ready)
-            .map(|since| since + service.spec.update.monitor),
-    }
-}
-
-/// Whether that time is unknown or still to come.
-pub(super) fn is_pending(proven_at: Option<Timestamp>, now: Timestamp, needs: &mut Needs<'_>) -> bool {
+        _ => task.ready_since.map(|since| since + service.spec.update.monitor),
+    };
+    // A task that was told to stop completes, too.
+    let counts = |task: &&Task| task.desired == DesiredState::Running && is_current(service, task);
+    let slots = desired_slots(state, key, service).into_iter();
+    let reachable = slots.filter(|slot| !matches!(slot, Slot::Node(node) if !state.is_up(*node)));
+    let times: Option<Vec<_>> =
+        reachable.map(|slot| state.tasks_in(key, slot).filter(counts).filter_map(of_task).min()).collect();
+    let proven_at = times.and_then(|times| times.into_iter().max());
     proven_at.filter(|at| *at > now).into_iter().for_each(|at| needs.wake(at));
     proven_at.is_none_or(|at| at > now)
 }
@@ -97,11 +99,53 @@ fn holds_anything(state: &State, key: &ServiceKey, service: &Service) -> bool {
             .any(|task| !task.resources.is_empty() || has_limit(task) || volumes::has_anonymous(state, task))
 }
 
-/// Nothing replaces or moves such a task.
 pub(crate) fn may_stay(state: &State, task: &Task) -> bool {
-    task.is_active()
-        && !task.held
-        && state.is_up(task.node)
-        && !is_on_drained_node(state, task)
-        && drain::move_of(state, task).is_none()
+    let is_unaffected = || {
+        !task.held
+            && state.is_up(task.node)
+            && !is_on_drained_node(state, task)
+            && drain::move_of(state, task).is_none()
+    };
+    task.is_active() && (is_unaffected() || is_replaceable(state, task))
+}
+
+/// Whether another host can take over from a task that only serves until a release is done.
+fn is_replaceable(state: &State, task: &Task) -> bool {
+    let Some(service) = state.services.get(&task.service) else { return false };
+    let stable = service.as_stable();
+    let is_fit = |version: &Service| {
+        // A pending replacement would make the other old tasks yield.
+        let may_wait = service.removing || service.rollout.is_gated() || !holds_anything(state, &task.service, version);
+        is_current(version, task) && !version.rollout.is_gated() && may_wait
+    };
+    matches!(task.slot, Slot::Replica(_))
+        && state.controllers_support(PROTOCOL_0_4)
+        && !volumes::has_anonymous(state, task)
+        && !task.spec.with_sidecars().any(|spec| volumes::has_local_data(state, spec))
+        && stable.iter().chain([service]).any(is_fit)
+}
+
+/// Replaces the staying tasks of a slot if their host is lost or drained. Returns false if it has none that could be.
+pub(crate) fn heal<'a>(
+    state: &State,
+    (key, service, stable): (&ServiceKey, &Service, Option<&Service>),
+    (slot, tasks): (Slot, &[&'a Task]),
+    now: Timestamp,
+    needs: &mut Needs<'a>,
+) -> bool {
+    let replaceable = || tasks.iter().filter(|task| task.is_active() && !task.newer && is_replaceable(state, task));
+    if replaceable().next().is_none() {
+        return false;
+    }
+    let stable = stable.filter(|stable| replaceable().any(|task| is_current(stable, task)));
+    let (version, is_stable) = (stable.unwrap_or(service), stable.is_some());
+    rollout::forget_history(state, version, tasks, needs);
+    match rollout::stand(state, version, slot, tasks, now, needs) {
+        SlotState::Outdated(task) | SlotState::Misplaced(task) if is_on_drained_node(state, task) => {
+            let avoid = rollout::rejecting_nodes(version, tasks, now);
+            needs.evictions.push(Candidate { task, is_misplaced: true, is_stable, avoid });
+        }
+        standing => needs.refill(state, (key, version), (slot, tasks), &standing, is_stable, now),
+    }
+    true
 }

@@ -89,7 +89,9 @@ pub(crate) fn status_of(state: &State, key: &ServiceKey, service: &Service) -> S
         state.tasks_of(key).any(|task| task.is_active() && !requested.contains(&task.slot) && !is_down(task.node));
     let is_gated = service.rollout.is_gated() && !service.stopped && service.spec.mode.slots() != Some(0);
     if surplus {
-        let serving = state.tasks_of(key).filter(|task| task.status.ready && former_slots::has(state, service, task));
+        let serving = state
+            .tasks_of(key)
+            .filter(|task| task.status.ready && state.is_up(task.node) && former_slots::has(state, service, task));
         status.ready =
             status.ready.saturating_add(u32::try_from(serving.count()).unwrap_or(u32::MAX)).min(status.desired);
     }

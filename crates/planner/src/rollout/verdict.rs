@@ -69,6 +69,7 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
         let (name, status) = (&key.service, status_of(state, key, service));
         let has_replicas = |spec: &ServiceSpec| spec.mode.slots() != Some(0);
         let is_scaled_away = !has_replicas(&service.spec) && released.services.get(name).is_some_and(has_replicas);
+        let outsiders = gates::awaited_outside(state, (key, service), &release.services);
         let problem = if service.removing || (service.stopped && is_automatic_rollback) {
             None
         } else if service.stopped || is_scaled_away {
@@ -80,6 +81,7 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
                 .or_else(|| undone_dependency(state, key, service))
                 .or_else(|| failed_since(state, (key, service), &status, version.time))
                 .or_else(|| failed_dependency(state, key, service, &release.services))
+                .or_else(|| outsiders.iter().find_map(|other| failed_outsider(state, name, *other)))
                 .or_else(|| rejected_task(state, key, service, now, &mut wake_times))
         };
         let ready_at = last_ready(state, key, service).map_or(now, |ready| ready + release.min_ready);
@@ -90,7 +92,9 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
         } else if status.desired == 0 && is_untried(state, key, service) {
             reasons.push(format!("{name}: all its hosts are down"));
         } else if !status.converged || service.removing || service.rollout.is_rolled_back() {
-            needs_operator |= service.rollout.is_paused() || stable::awaits_promotion(state, key, service);
+            let mut involved = outsiders.into_iter().chain([(key, service)]);
+            needs_operator |=
+                involved.any(|(key, one)| one.rollout.is_paused() || stable::awaits_promotion(state, key, one));
             reasons.push(waiting_reason(state, key, service, &status));
         } else if ready_at > now {
             wake_times.push(ready_at);
@@ -261,6 +265,26 @@ pub(crate) fn failed_dependency(
         let problem = failed_tasks(state, &job_key, job, &status_of(state, &job_key, job))?;
         Some(format!("{} depends on {name}: {problem}", key.service))
     })
+}
+
+/// Describes an awaited dependency that has failed in an earlier release.
+fn failed_outsider(state: &State, name: &ServiceName, (key, other): (&ServiceKey, &Service)) -> Option<String> {
+    let is_unproven = state.stacks.get(&key.stack)?.latest_release()?.1.unproven.contains(&key.service);
+    let problem = failed_update(&key.service, other, false)
+        .or_else(|| gates::undone_dependency(state, key, other))
+        .or_else(|| failed_tasks(state, key, other, &status_of(state, key, other)));
+    Some(format!("{name} depends on {}: {}", key.service, problem.filter(|_| is_unproven)?))
+}
+
+/// Whether a service is kept from the version in its stack's spec, and no release in progress answers for that.
+#[must_use]
+pub fn is_stalled(state: &State, key: &ServiceKey) -> bool {
+    let Some((stack, service)) = state.stacks.get(&key.stack).zip(state.services.get(key)) else { return false };
+    let should_run = !service.is_sidecar() && !super::desired_slots(state, key, service).is_empty();
+    let is_waiting = service.rollout.is_gated() || service.rollout.is_halted() || held_back(state, key).is_some();
+    should_run
+        && (is_waiting || stable::has_lost_its_update(state, key, service))
+        && stack.latest_release().is_some_and(|(_, release)| release.unproven.contains(&key.service))
 }
 
 /// Describes a slot whose tasks have been rejected for too long.
