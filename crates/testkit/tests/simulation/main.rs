@@ -1,5 +1,7 @@
 //! Simulated clusters from many seeds. `SIMULATION_SEED=n` repeats one, `SIMULATION_SEEDS=n` sets their number.
 
+mod on_call;
+
 use stack_testkit::simulation::{
     Settings, Summary, run, run_alerts, run_operator, run_placement, run_releases, run_rollouts, run_sidecars,
 };
