@@ -79,5 +79,19 @@ pub fn generate(seed: u64) -> Vec<Incident> {
         20 => Incident::Drain(1 + random.below(3)),
         _ => Incident::OtherTeam,
     };
-    (0..12).map(incident).collect()
+    let chosen: Vec<Incident> = (0..12).map(incident).collect();
+    // A stack has a history, and its operator often reacts to a bad release at once.
+    let mut incidents = vec![Incident::Release { version: Good, atomic: false, renames: false }];
+    for incident in chosen {
+        let is_bad = matches!(incident, Incident::Release { version, .. } if !matches!(version, Good | Promoted));
+        incidents.push(incident);
+        if is_bad && random.percent(40) {
+            incidents.push(Incident::Revert {
+                abort: random.percent(50),
+                times: repetitions,
+                detach: random.percent(50),
+            });
+        }
+    }
+    incidents
 }
