@@ -257,7 +257,7 @@ impl Subject<'_> {
     }
 
     fn refused_route(&self) -> Option<Finding> {
-        let refusing = &self.state.alerts.refusing_upstreams;
+        let refusing = Some(&self.state.alerts.refusing_upstreams).filter(|_| self.status.desired > 0)?;
         let route = self.service.spec.ingress.iter().find(|route| refusing.contains(&route.upstream(self.key)))?;
         let hint =
             format!("see `stack logs {}`; it must listen on 0.0.0.0, and a health check would restart it", self.key);

@@ -261,7 +261,7 @@ fn steps() -> Vec<NamedStep> {
         NamedStep::new("standby-copies", |_| standby::Standbys::default()),
         NamedStep::new("backups", |_| backups::Backups::default()),
         NamedStep::new("certificates", |_| certificates::Certificates::default()),
-        NamedStep::new("route-probes", |_| proxies::RouteProbes),
+        NamedStep::new("route-probes", |_| proxies::RouteProbes::default()),
         NamedStep::new("alert-rules", alerts::Evaluation::new),
         NamedStep::new("alert-delivery", |_| alerts::Delivery::default()),
     ]

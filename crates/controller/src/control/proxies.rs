@@ -1,6 +1,6 @@
 //! Queries the proxies of all hosts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stack_api::ingress::{ProxyRequest, ProxyStatus, ProxyView};
 use stack_api::routes::{self, Route};
-use stack_model::Readiness;
 use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
+use stack_model::{Milliseconds, Readiness, Timestamp};
 use stack_planner::alerts::AlertChange;
 use stack_planner::{Command, State};
 
@@ -19,7 +19,10 @@ use super::driver::{Next, Pass, Step};
 use crate::store::Store;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
-const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Without a health check, a task is ready before it listens.
+const STARTUP_GRACE: Milliseconds = Milliseconds::from_seconds(3);
+const MAX_SINGLE_PROBES: usize = 8;
 
 /// The responses of the nodes that are up, sorted by their names.
 pub(crate) async fn ask_all<R: DeserializeOwned>(
@@ -69,8 +72,12 @@ pub(crate) async fn statuses(store: &Store, state: &State, stack: Option<&str>) 
     up.chain(down).collect()
 }
 
-/// Probes the backends of services whose requests fail, until they accept connections. Working ones get no connections from this.
-pub(super) struct RouteProbes;
+/// Probes the backends of a route after a task has become ready or a request has failed, until they accept connections.
+#[derive(Default)]
+pub(super) struct RouteProbes {
+    /// For each upstream that accepts connections, since when its newest task was ready at that probe.
+    working: BTreeMap<String, Timestamp>,
+}
 
 impl Step for RouteProbes {
     async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
@@ -82,18 +89,43 @@ impl Step for RouteProbes {
             .values_mut()
             .flat_map(|report| std::mem::take(&mut report.failing_services))
             .collect();
-        let upstreams = state.ingress.routes().map(|(key, _, route)| (key.to_string(), route.upstream(key)));
-        let suspects = upstreams.filter(|(service, upstream)| failing.contains(service) || known.contains(upstream));
-        let suspects: BTreeSet<String> = suspects.map(|(_, upstream)| upstream).collect();
-        let mut refusing = BTreeSet::new();
-        for upstream in suspects {
-            let request = ProxyRequest { preflight: false, probe: Some(upstream.clone()) };
+        let (mut suspects, mut refusing, mut working) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+        for (key, _, route) in state.ingress.routes() {
+            let upstream = route.upstream(key);
+            // Only a successful probe ends a problem, not the lack of a backend.
+            refusing.extend(known.get(&upstream).cloned());
+            let times = state.tasks_of(key).filter(|task| task.is_active()).filter_map(|task| task.ready_since);
+            let is_due = |since: &Timestamp| known.contains(&upstream) || store.time().since(*since) >= STARTUP_GRACE;
+            let Some(newest) = times.filter(is_due).max() else { continue };
+            let is_verified = self.working.get(&upstream) == Some(&newest)
+                && !known.contains(&upstream)
+                && !failing.contains(&key.to_string());
+            if is_verified { &mut working } else { &mut suspects }.insert(upstream, newest);
+        }
+        // A new leader has verified none.
+        let prefixes =
+            if suspects.len() > MAX_SINGLE_PROBES { vec![String::new()] } else { suspects.keys().cloned().collect() };
+        let mut accepts = BTreeMap::<String, bool>::new();
+        for prefix in prefixes {
+            let request = ProxyRequest { preflight: false, probe: Some(prefix) };
             let responses = ask_all::<ProxyStatus>(store, &state, routes::HOST_INGRESS, &request).await;
-            let accepts = responses.iter().filter_map(|(_, status)| status.as_ref().ok()?.accepts.get(&upstream));
-            if accepts.max() == Some(&false) {
-                refusing.insert(upstream);
+            for (upstream, result) in
+                responses.into_iter().flat_map(|(_, status)| status).flat_map(|status| status.accepts)
+            {
+                *accepts.entry(upstream).or_default() |= result;
             }
         }
+        for (upstream, newest) in suspects {
+            match accepts.get(&upstream) {
+                Some(true) => {
+                    refusing.remove(&upstream);
+                    working.insert(upstream, newest);
+                }
+                Some(false) => _ = refusing.insert(upstream),
+                None => {}
+            }
+        }
+        self.working = working;
         if refusing != *known && state.controllers_support(PROTOCOL_0_4) {
             store.propose(&Command::ChangeAlerts { change: AlertChange::RefusingUpstreams(refusing) }).await?;
         }
