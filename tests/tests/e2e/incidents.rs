@@ -55,20 +55,21 @@ fn a_route_without_a_server_is_a_problem_until_one_listens() {
         "--detach",
         &file(&cluster, "x-stack-ingress: [{host: shop.test, port: 8080, tls: none, hold: 0s}]"),
     ]);
-    cluster.wait("the problem", || {
-        let response = crate::ingress::curl(&cluster, "node1", &["http://shop.test/"]);
-        cluster
-            .stack_ok(&["status"])
-            .contains("critical: shop/web accepts no connections for shop.test")
-            .then_some(())
-            .ok_or(response)
-    });
+    let problem = "critical: shop/web accepts no connections for shop.test";
+    wait_for_status(&cluster, problem);
     cluster.wait("a failure of the pipeline", || {
         let output = cluster.stack(&["rollout", "status", "shop", "--wait", "--timeout", "3s"]);
         (output.status.code() == Some(4) && text(&output).contains("does not work")).then_some(()).ok_or(text(&output))
     });
     cluster.stack_ok(&["exec", "shop/web", "httpd", "-p", "8080"]);
     cluster.stack_ok(&["rollout", "status", "shop", "--wait"]);
+    wait_for_status(&cluster, "no problems");
+    cluster.stack_ok(&["exec", "shop/web", "killall", "httpd"]);
+    cluster.wait("the problem of a task that has worked", || {
+        let response = crate::ingress::curl(&cluster, "node1", &["http://shop.test/"]);
+        cluster.stack_ok(&["status"]).contains(problem).then_some(()).ok_or(response)
+    });
+    cluster.stack_ok(&["scale", "shop/web=0"]);
     wait_for_status(&cluster, "no problems");
     cluster.down();
 }
@@ -284,5 +285,37 @@ fn a_failed_secret_update_fails_again_and_scaling_hides_no_good_version() {
     docker("service scale -d shop_web=1");
     docker("service rollback -d shop_web");
     assert!(cluster.stack_ok(&["inspect", "shop/web"]).contains("\"sh\""));
+    cluster.down();
+}
+
+#[test]
+fn the_rollback_of_one_service_says_that_it_keeps_a_shared_config() {
+    let cluster = cluster(1, 1, &[]);
+    let deploy = |version: u8, content: u8| {
+        let idle = "image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s, configs: [flags], \
+                    deploy: {update_config: {monitor: 0s}}";
+        let services = format!("{{web: {{{idle}, environment: [V={version}]}}, api: {{{idle}}}}}");
+        let file = format!("name: shop\nservices: {services}\nconfigs: {{flags: {{content: '{content}'}}}}");
+        cluster.stack_ok(&["deploy", &cluster.file("app.yml", &file), "--stable", "0s"]);
+    };
+    deploy(1, 1);
+    for (version, content, has_effect) in [(1, 2, false), (2, 3, true)] {
+        deploy(version, content);
+        let output = cluster.stack(&["rollback", "shop/web"]);
+        assert!(text(&output).contains("keeps the present content of config `flags`"), "{}", text(&output));
+        assert_eq!(output.status.success(), has_effect);
+    }
+    cluster.down();
+}
+
+#[test]
+fn a_pipeline_that_asks_after_the_rollback_of_its_atomic_release_fails() {
+    let cluster = cluster(1, 1, &[]);
+    cluster.stack_ok(&["deploy", &file(&cluster, "environment: [V=1]"), "--stable", "0s"]);
+    assert!(
+        !cluster.stack(&["deploy", "--atomic", &file(&cluster, "pre_start: [{command: ['false']}]")]).status.success()
+    );
+    let output = cluster.stack(&["rollout", "status", "shop", "--wait"]);
+    assert!(output.status.code() == Some(4) && text(&output).contains("automatic rollback"), "{}", text(&output));
     cluster.down();
 }

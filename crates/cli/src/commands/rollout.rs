@@ -91,7 +91,7 @@ async fn status(
 ) -> Result<ExitCode, Failure> {
     let client = if wait.is_some() { session.client()? } else { session.reader()? };
     let mut status = fetch(&client, stack).await?;
-    let revision = revision.or_else(|| Some(status.releases.last()?.revision));
+    let (is_named, revision) = (revision.is_some(), revision.or_else(|| Some(status.releases.last()?.revision)));
     let timeouts = Timeouts::new(wait.unwrap_or_default());
     let mut follower = Follower::new(&client, stack, timeouts);
     let release = loop {
@@ -121,6 +121,15 @@ async fn status(
     }
     if release.needs_operator {
         output::hint(&next_steps(stack, release));
+    }
+    // A pipeline means its own release, also if that has failed before it asks.
+    let is_undone = |failed: &&ReleaseView| {
+        failed.atomic && failed.failed_service.is_some() && failed.successor == Some(release.revision)
+    };
+    if let Some(failed) = status.releases.iter().find(is_undone).filter(|_| !is_named && release.ended_at.is_some()) {
+        let reason = failed.reason.as_deref().unwrap_or_default();
+        output::warning(&format!("this is the automatic rollback of {}, which failed: {reason}", title(failed)));
+        return Ok(ExitCode::NotConverged);
     }
     let is_latest = status.releases.last().is_some_and(|latest| latest.revision == release.revision);
     if wait.is_some() && is_latest && release.outcome == ReleaseOutcome::Succeeded {

@@ -160,7 +160,7 @@ fn a_deployer_builds_and_ships_files_but_cannot_use_the_images_and_volumes_of_ot
 }
 
 #[test]
-fn an_abort_does_not_give_a_deployer_the_privileged_service_that_a_release_has_removed() {
+fn an_abort_does_not_give_a_deployer_the_privileges_or_volumes_that_a_release_has_removed() {
     let cluster = cluster(1, 1, &[]);
     let deployer = Bearer::create(&cluster, "ci --role deployer --stack shop");
     let tool = "  tool: {image: 'busybox:test', command: [sleep, '9999'], privileged: true, stop_grace_period: 0s}";
@@ -169,5 +169,13 @@ fn an_abort_does_not_give_a_deployer_the_privileged_service_that_a_release_has_r
     deployer.denied("rollout abort shop", "privileged");
     admin(&cluster, "rollout abort shop");
     cluster.wait_ready("shop/tool", 1);
+
+    let reader = tool.replace("privileged: true", "volumes: ['rows:/rows']") + "\nvolumes: {rows: {name: bank_rows}}";
+    let bank = cluster.file("bank.yml", &idle("bank", &reader));
+    admin(&cluster, &format!("deploy {bank} --stable 0s"));
+    let borrower = reader.replace("bank_rows", "bank_rows, external: true").replace(":/rows", ":/rows:ro");
+    admin(&cluster, &format!("deploy {} --stable 0s", cluster.file("one.yml", &idle("shop", &borrower))));
+    admin(&cluster, &format!("deploy {} --stable 10m --detach", cluster.file("two.yml", &idle("shop", ""))));
+    deployer.denied("rollout abort shop", "bank_rows");
     cluster.down();
 }
