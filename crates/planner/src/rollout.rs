@@ -55,6 +55,8 @@ pub(crate) struct Needs<'a> {
     pub(crate) evictions: Vec<Candidate<'a>>,
     /// The number of slots that keep the stable version because the rollout is frozen.
     pub(crate) frozen: usize,
+    /// One of its slots, if only the stable version could run on any node.
+    pub(crate) fits_nowhere: Option<Slot>,
     pub(crate) stops: Vec<TaskId>,
     /// Held tasks whose predecessor has stopped.
     pub(crate) launches: Vec<TaskId>,
@@ -126,6 +128,7 @@ impl Needs<'_> {
             && self.lack_images.is_empty()
             && self.awaits_data.is_empty()
             && self.launches.is_empty()
+            && self.fits_nowhere.is_none()
     }
 
     pub(crate) fn wake(&mut self, at: Timestamp) {
@@ -291,7 +294,10 @@ pub(crate) fn needs<'a>(
     let slots = tasks_by_slot(state, key, &desired);
 
     let failure = check_rollout(state, key, service, desired.len(), now, &mut needs);
-    let is_held = transfers::awaited(state, key, service).is_some();
+    let fits = |version: &Service| schedule::fits_an_empty_node(state, key, version);
+    needs.fits_nowhere =
+        desired.first().copied().filter(|_| stable.is_some_and(|stable| !fits(service) && fits(stable)));
+    let is_held = needs.fits_nowhere.is_some() || transfers::awaited(state, key, service).is_some();
     let conditions = (is_gated, failure || service.rollout.has_failed(), is_held);
     let lanes = stable.map(|stable| Lanes::new(state, (key, service, stable), &desired, conditions, now));
     let mut in_flux = 0;
@@ -597,12 +603,14 @@ fn check_rollout(
         return false;
     };
     let policy = policy(service);
-    // Such a task of an earlier attempt would keep its slot busy for ever.
-    let keeps_crashing =
-        |task: &Task| task.is_active() && !task.status.ready && task.status.restarts >= verdict::CRASH_LOOP_RESTARTS;
+    // The failure of an earlier attempt still counts if nothing is going to replace its task.
+    let stays_broken = |Task { desired, status, .. }: &Task| {
+        let keeps_crashing = !status.ready && status.restarts >= verdict::CRASH_LOOP_RESTARTS;
+        *desired == DesiredState::Running && (keeps_crashing || status.phase == Phase::Failed)
+    };
     let failed: Vec<&Task> = state
         .tasks_of(key)
-        .filter(|task| task.spec_version == service.version && (task.created_at >= started_at || keeps_crashing(task)))
+        .filter(|task| task.spec_version == service.version && (task.created_at >= started_at || stays_broken(task)))
         .filter_map(|task| {
             partners::with_sidecars(state, task).find(|task| {
                 let proved = task.ready_since.is_some_and(|since| now.since(since) >= policy.monitor)

@@ -192,8 +192,8 @@ impl Cluster {
     /// # Panics
     /// Panics if the plan does not apply to the state it was computed from.
     pub fn turn(&mut self) -> Plan {
-        let decided = self.plan();
-        self.generated += u128::try_from(decided.changes.len()).unwrap_or(u128::MAX);
+        let planned = checked_plan(self.planner.get_mut(), &self.state, self.now, &mut self.generated);
+        let decided = planned.unwrap_or_else(|difference| panic!("{difference}"));
         if !decided.is_empty() {
             let applied = self.must(Command::Commit { plan: decided.clone() });
             assert_eq!(applied.skipped, 0, "a fresh plan fits: {:?}", decided.changes);

@@ -47,7 +47,7 @@ impl<'a> Placing<'a, '_, '_> {
     }
 
     /// The best node. Nodes in `avoid` are used only if no other fits.
-    fn choose(&mut self, slot: Slot, avoid: &[NodeId], instead_of: Option<&Task>) -> Result<NodeId, String> {
+    pub(crate) fn choose(&mut self, slot: Slot, avoid: &[NodeId], instead_of: Option<&Task>) -> Result<NodeId, String> {
         let (state, desired) = (self.state, TaskRequest::new(self.key, self.service, instead_of));
         let only = |node| Hints { only: Some(node), ..Hints::default() };
         let is_working = state.tasks_in(self.key, slot).any(|task| task.is_active() && task.status.ready);

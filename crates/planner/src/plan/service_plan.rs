@@ -80,6 +80,11 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
         }
         let mut placing = Placing { state, key, service, ids, scheduler, no_fit_reason: None };
         unplaceable += self.fill(&mut placing, needs.starts, needs.room.unwrap_or(usize::MAX), is_frozen);
+        if let Some(slot) = needs.fits_nowhere.filter(|_| self.unplaced.is_none())
+            && let Err(reason) = placing.select(service).choose(slot, &[], None)
+        {
+            self.pending(needs.frozen.max(1), reason);
+        }
         for task in needs.lack_images {
             let is_stable = !rollout::is_current(service, task);
             if placing.select(self.version(is_stable)).has_image_elsewhere(task) {
@@ -234,7 +239,9 @@ impl<'a, 'p> ServicePlan<'a, 'p> {
                 // Its host restarts a task that crashes, but could not be given a new one.
                 let is_irreplaceable = self.is_pinned(version, task)
                     && (candidate.is_misplaced || schedule::is_on_drained_node(self.state, task));
-                if is_irreplaceable || (may_stay && task.status.ready) {
+                let is_healing =
+                    !candidate.is_misplaced && task.revision > version.version && !task.status.has_had_failure();
+                if is_irreplaceable || is_healing || (may_stay && task.status.ready) {
                     return false;
                 }
                 // The task must leave its node or is not ready, so nothing is lost by stopping it to make room for its

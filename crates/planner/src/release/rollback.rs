@@ -211,10 +211,9 @@ impl<'a> History<'a> {
 
     /// The rollback that the scope owes its present definition to, and the revision that it has restored.
     fn last_rollback(&self) -> Option<(Released<'a>, u64)> {
-        let mut current = self.all.iter().take_while(|one| self.is_current(one));
         let arrival = match self.scope {
-            Scope::Stack | Scope::Latest => current.find(|one| !one.is(ReleaseKind::Retry)),
-            Scope::Service(_) => current.last(),
+            Scope::Stack | Scope::Latest => self.attempts().find(|one| !one.is(ReleaseKind::Retry)),
+            Scope::Service(_) => self.all.iter().take_while(|one| self.is_current(one)).last(),
         };
         Some((*arrival?, self.restored_by(arrival?)?))
     }

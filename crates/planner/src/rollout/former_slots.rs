@@ -83,7 +83,7 @@ pub(crate) fn are_needed(
     if stand_ins::is_in_the_way(state, key, old) {
         return false;
     }
-    if service.rollout.is_gated() || service.rollout.is_halted() {
+    if stand_ins::cannot_start(state, key, service) || service.rollout.is_halted() {
         return true;
     }
     stand_ins::may_overlap(state, (key, old, count > 1), service)

@@ -162,7 +162,7 @@ pub(crate) struct Lanes<'a, 'b> {
     stable: &'b Service,
     is_gated: bool,
     has_failed: bool,
-    /// See [`rollout::transfers`].
+    /// The new version fits no node, or waits as in [`rollout::transfers`].
     is_held: bool,
     canary_slots: BTreeSet<Slot>,
     now: Timestamp,
@@ -192,12 +192,17 @@ impl<'a, 'b> Lanes<'a, 'b> {
     /// Whether a slot belongs to the stable version, because the rollout has not reached it.
     pub(crate) fn is_unreached(&self, tasks: &[&'a Task]) -> bool {
         let (new, old) = self.split(tasks);
+        let never_took_over = |task: &Task| {
+            task.status.phase == Phase::Rejected
+                || (task.ended_at.is_some() && old.iter().any(|old| task.ended_at < old.ended_at))
+        };
         // A version that has failed and has left no data is not started again after a stop.
         let is_abandoned = || {
             self.has_failed
-                && new
-                    .iter()
-                    .all(|task| task.desired == DesiredState::Stopped && !volumes::has_anonymous(self.state, task))
+                && new.iter().all(|task| {
+                    (task.desired == DesiredState::Stopped || never_took_over(task))
+                        && !volumes::has_anonymous(self.state, task)
+                })
                 && !self.service.task_spec.with_sidecars().any(|spec| volumes::has_local_data(self.state, spec))
         };
         let Some(last) = old.last() else { return self.is_frozen() && (new.is_empty() || is_abandoned()) };

@@ -2,12 +2,13 @@
 
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{NetworkMode, UpdateOrder};
-use stack_model::{DesiredState, Phase, ServiceKey, Slot, StackName, Task, Timestamp};
+use stack_model::{Availability, DesiredState, Phase, ServiceKey, Slot, StackName, Task, Timestamp};
 
 use crate::networks::ports;
 use crate::rollout::{self, Candidate, Needs, SlotState, desired_slots, drain, is_current};
 use crate::schedule::{fits_an_empty_node, is_on_drained_node};
 use crate::state::{Service, State};
+use crate::volumes::location;
 use crate::{renames, volumes};
 
 /// Whether a removed service serves for its successor, and is not in the way of that or of its dependencies.
@@ -18,16 +19,25 @@ pub(crate) fn is_needed(
     needs: &mut Needs<'_>,
 ) -> bool {
     let successors = renames::successors(state, key, old);
+    let stable = successors.first().and_then(|_| old.as_stable());
+    let old = stable.as_ref().unwrap_or(old);
     if successors.is_empty() || is_in_the_way(state, key, old) {
         return false;
     }
     let mut is_awaited = |successor: &ServiceKey, new: &Service| {
-        if new.rollout.is_gated() || !may_overlap(state, (key, old, old.spec.mode.slots() > Some(1)), new) {
-            return new.rollout.is_gated();
-        }
-        new.rollout.has_canaries() || is_unproven(state, (successor, new), now, needs)
+        cannot_start(state, successor, new)
+            || (may_overlap(state, (key, old, old.spec.mode.slots() > Some(1)), new)
+                && (new.rollout.has_canaries() || is_unproven(state, (successor, new), now, needs)))
     };
     successors.into_iter().any(|(key, new)| !desired_slots(state, key, new).is_empty() && is_awaited(key, new))
+}
+
+/// Whether the end of the old tasks would not let the new version start.
+pub(super) fn cannot_start(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let has_started = || {
+        state.tasks_of(key).any(|task| task.is_active() && is_current(service, task) && task.revision > service.version)
+    };
+    service.rollout.is_gated() || !(fits_an_empty_node(state, key, service) || has_started())
 }
 
 /// Whether a task of the stack cannot be placed, possibly because of the old tasks of this service.
@@ -37,11 +47,24 @@ pub(super) fn is_in_the_way(state: &State, key: &ServiceKey, old: &Service) -> b
     })
 }
 
-/// The services with pending tasks for which an empty node would do. No old task stands in the way of the others.
+/// The services with pending tasks for which an empty node would do, and that do not wait for the host of their data.
+/// No old task stands in the way of the others.
 pub(super) fn crowded_out<'a>(state: &'a State, stack: &'a StackName) -> impl Iterator<Item = &'a Service> {
     let pending =
         state.services_of(stack).filter(|(_, one)| one.unplaced.is_some() && !one.rollout.is_gated() && !one.removing);
-    pending.filter(|(key, service)| fits_an_empty_node(state, key, service)).map(|(_, service)| service)
+    let lacks_room = |(key, service): &(&ServiceKey, &Service)| {
+        let is_unusable = |node| {
+            !state.is_up(node) || state.nodes.get(&node).is_some_and(|node| node.availability != Availability::Active)
+        };
+        let is_placed =
+            |task: &Task| task.is_active() && !task.held && is_current(service, task) && !is_unusable(task.node);
+        let is_crowded_out = |slot: Slot| {
+            !state.tasks_in(key, slot).any(is_placed)
+                && !location::bound(state, key, service, slot).is_some_and(|anchor| is_unusable(anchor.node))
+        };
+        fits_an_empty_node(state, key, service) && desired_slots(state, key, service).into_iter().any(is_crowded_out)
+    };
+    pending.filter(lacks_room).map(|(_, service)| service)
 }
 
 /// Whether the old tasks may run beside those that take their place.
@@ -100,13 +123,17 @@ fn holds_anything(state: &State, key: &ServiceKey, service: &Service) -> bool {
 }
 
 pub(crate) fn may_stay(state: &State, task: &Task) -> bool {
-    let is_unaffected = || {
-        !task.held
-            && state.is_up(task.node)
-            && !is_on_drained_node(state, task)
-            && drain::move_of(state, task).is_none()
+    let is_undisturbed = state.is_up(task.node) && !is_on_drained_node(state, task);
+    // It goes on when its host returns, and a drain leaves it with its data.
+    let is_pinned = || {
+        let service = state.services.get(&task.service).filter(|_| matches!(task.slot, Slot::Replica(_)));
+        let stable = service.and_then(Service::as_stable);
+        let anchor =
+            stable.as_ref().or(service).and_then(|version| location::bound(state, &task.service, version, task.slot));
+        anchor.is_some_and(|anchor| anchor.node == task.node)
     };
-    task.is_active() && (is_unaffected() || is_replaceable(state, task))
+    let is_in_place = || !task.held && drain::move_of(state, task).is_none() && (is_undisturbed || is_pinned());
+    task.is_active() && (is_in_place() || is_replaceable(state, task))
 }
 
 /// Whether another host can take over from a task that only serves until a release is done.
@@ -139,6 +166,11 @@ pub(crate) fn heal<'a>(
     }
     let stable = stable.filter(|stable| replaceable().any(|task| is_current(stable, task)));
     let (version, is_stable) = (stable.unwrap_or(service), stable.is_some());
+    let is_broken = |task: &&&Task| task.is_active() && !task.status.ready && !is_current(version, task);
+    if let Some(broken) = tasks.iter().find(is_broken) {
+        needs.stops.push(broken.id);
+        return true;
+    }
     rollout::forget_history(state, version, tasks, needs);
     match rollout::stand(state, version, slot, tasks, now, needs) {
         SlotState::Outdated(task) | SlotState::Misplaced(task) if is_on_drained_node(state, task) => {

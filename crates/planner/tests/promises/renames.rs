@@ -5,7 +5,7 @@ use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::{Failed, Succeeded};
 use stack_model::release::RolloutAction;
 use stack_model::spec::VolumeSpec;
-use stack_model::{Availability, Phase, StackSpec};
+use stack_model::{Availability, Phase, Readiness, StackSpec};
 use stack_planner::ingress::document;
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{Service, service, stack};
@@ -93,11 +93,11 @@ fn the_old_name_yields_to_a_drain_and_to_a_task_that_needs_its_room() {
 }
 
 #[test]
-fn only_a_new_and_similar_service_with_start_first_is_awaited_until_it_is_ready() {
+fn only_a_new_and_similar_service_is_awaited_until_a_host_fits_it() {
     let unplaceable = |image| service(image).only_where("node.hostname", "none");
     for (name, new, stays) in [
         ("site", unplaceable("shop:2").start_first(), true),
-        ("site", unplaceable("shop:2").replicas(2), false),
+        ("site", unplaceable("shop:2").replicas(2), true),
         ("site", unplaceable("other:2").start_first(), false),
         ("site", unplaceable("shop:2").start_first().replicas(0), false),
         ("worker", unplaceable("shop:2").start_first(), false),
@@ -172,4 +172,17 @@ fn a_new_name_that_waits_for_its_migration_can_be_scaled_to_0() {
     cluster.scale("app/site", 0);
     cluster.settle_over_time();
     assert!(cluster.status("app/site").converged);
+}
+
+#[test]
+fn the_old_name_stays_with_its_volume_through_a_reboot_and_a_drain() {
+    let mut cluster = after_failed_rename(|image| mounting(image, &["x"]));
+    let (task, host) = (cluster.active("app/web")[0].id, if cluster.spread("app/web") == [1, 0] { 1 } else { 2 });
+    for readiness in [Readiness::Down, Readiness::Ready] {
+        cluster.set_readiness(host, readiness);
+        cluster.settle_over_time();
+    }
+    cluster.set_availability(host, Availability::Drain);
+    cluster.settle_over_time();
+    assert_eq!((cluster.active("app/web")[0].id, upstream(&cluster)), (task, "app/web:80".to_owned()));
 }

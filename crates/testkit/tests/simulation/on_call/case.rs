@@ -15,12 +15,17 @@ pub const ROLES: [Role; 3] = ["web", "api", "mail"];
 pub type Fate = &'static str;
 pub const WORKS: Fate = "works";
 pub const CRASHES: Fate = "crashes";
+/// It exits, and is not restarted.
+pub const DIES: Fate = "dies";
+pub const REJECTED: Fate = "rejected";
+pub const UNPLACEABLE: Fate = "unplaceable";
 pub const MIGRATION_FAILS: Fate = "migration-fails";
 pub const MIGRATION_HANGS: Fate = "migration-hangs";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Flag {
     StopFirst,
+    AllAtOnce,
     Canary,
     AutomaticRollback,
     Migration,
@@ -45,6 +50,10 @@ pub enum Step {
         atomic: bool,
     },
     Rollback(Option<Role>),
+    /// The good release that has this many good ones after it.
+    RollbackTo(usize),
+    /// `docker service update --force`.
+    Force(Role),
     Control(RolloutAction),
     Scale(Role, u32),
     Restart(Role),
@@ -57,19 +66,20 @@ pub enum Step {
 }
 
 pub fn generate(seed: u64) -> Vec<Step> {
-    use Flag::{Absent, AutomaticRollback, Canary, Global, Migration, NeedsApi, Renamed, StopFirst};
+    use Flag::{Absent, AllAtOnce, AutomaticRollback, Canary, Global, Migration, NeedsApi, Renamed, StopFirst};
     use RolloutAction::{Abort, Pause, Promote, Resume};
     let mut dice = Dice::new(seed);
     // Swarm testing: few features in each case, so that they meet again and again.
-    let flags = [StopFirst, Canary, AutomaticRollback, Migration, NeedsApi, Global, Renamed, Absent];
+    let flags = [StopFirst, AllAtOnce, Canary, AutomaticRollback, Migration, NeedsApi, Global, Renamed, Absent];
     let flags: Vec<Flag> = flags.into_iter().filter(|_| dice.chance(35)).collect();
-    let kinds: Vec<u64> = (0..20).filter(|kind| *kind < 2 || dice.chance(55)).collect();
+    let kinds: Vec<u64> = (0..22).filter(|kind| *kind < 2 || dice.chance(55)).collect();
+    let faults = [CRASHES, CRASHES, DIES, REJECTED, UNPLACEABLE, MIGRATION_FAILS, MIGRATION_HANGS];
+    let faults = [(); 2].map(|()| *dice.pick(&faults).unwrap());
     let (patience, mut steps) = (dice.between(50, 110), Vec::new());
     for _ in 0..14 {
         let (role, kind) = (*dice.pick(&ROLES).unwrap(), *dice.pick(&kinds).unwrap());
         for role in ROLES.into_iter().filter(|_| kind < 6) {
-            let fate =
-                *dice.pick(&[WORKS, WORKS, WORKS, WORKS, CRASHES, CRASHES, MIGRATION_FAILS, MIGRATION_HANGS]).unwrap();
+            let fate = if dice.chance(55) { WORKS } else { *dice.pick(&faults).unwrap() };
             let edits = [
                 dice.chance(55).then_some(Edit::Version(fate)),
                 dice.chance(20).then(|| Edit::Replicas(dice.between(1, 3).try_into().unwrap())),
@@ -88,6 +98,8 @@ pub fn generate(seed: u64) -> Vec<Step> {
             16 => Step::Restart(role),
             17 => Step::StopAndStart(role),
             18 => Step::Drain(dice.between(1, 3)),
+            19 => Step::Force(role),
+            20 => Step::RollbackTo(dice.below(4).try_into().unwrap()),
             _ => Step::Kill(dice.between(1, 3)),
         });
         steps.push(if dice.chance(patience) { Step::Rest } else { Step::Seconds(dice.below(8)) });
@@ -132,6 +144,8 @@ impl Definition {
         let on_api = has(Flag::NeedsApi).then(|| ("api".parse().unwrap(), on(DependencyCondition::Healthy)));
         let base = || service(&image).monitor(2000).with(|spec| spec.depends_on.extend(on_api.clone()));
         let server = if has(Flag::Global) { base().global() } else { base().replicas(self.replicas) };
+        let server = if self.fate == UNPLACEABLE { server.reserve_cpu(99_000) } else { server };
+        let server = server.parallelism(u32::from(!has(Flag::AllAtOnce)));
         let mut server = if has(Flag::StopFirst) { server } else { server.start_first() }.spec();
         server.canary = has(Flag::Canary).then_some(1);
         if has(Flag::AutomaticRollback) {

@@ -4,7 +4,7 @@ use stack_model::{DesiredState, Exit, Phase, Task, TaskStatus, Timestamp};
 use stack_planner::{Command, is_acknowledgement_awaited};
 use stack_testkit::cluster::{Cluster, node};
 
-use super::case::{CRASHES, MIGRATION_FAILS, MIGRATION_HANGS};
+use super::case::{CRASHES, DIES, MIGRATION_FAILS, MIGRATION_HANGS, REJECTED};
 
 pub fn image(task: &Task) -> &str {
     &task.spec.container.image.reference
@@ -33,6 +33,8 @@ fn next_status(task: &Task, now: Timestamp) -> TaskStatus {
     let (mut status, is) = (task.status.clone(), |fate| image(task).ends_with(fate));
     if task.desired == DesiredState::Stopped {
         (status.phase, status.ready, status.pid) = (Phase::Complete, false, None);
+    } else if is(REJECTED) && !is_migration(task) {
+        status.phase = Phase::Rejected;
     } else if task.held {
         (status.phase, status.prepared) = (Phase::Preparing, true);
     } else if status.phase < Phase::Running {
@@ -40,6 +42,8 @@ fn next_status(task: &Task, now: Timestamp) -> TaskStatus {
     } else if is_migration(task) && !is(MIGRATION_HANGS) {
         let (phase, code) = if is(MIGRATION_FAILS) { (Phase::Failed, 1) } else { (Phase::Complete, 0) };
         (status.phase, status.exit_code, status.pid) = (phase, Some(code), None);
+    } else if is(DIES) {
+        (status.phase, status.exit_code, status.pid) = (Phase::Failed, Some(1), None);
     } else if !is(CRASHES) {
         status.ready = true;
     } else if status.exits.len() < Exit::MAX_KEPT {

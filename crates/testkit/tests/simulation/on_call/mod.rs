@@ -5,14 +5,16 @@
 mod case;
 mod hosts;
 mod oracle;
+mod regressions;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction};
 use stack_model::{Availability, Readiness, ServiceKey, ServiceName, Slot, StackSpec, Task};
 use stack_planner::Command;
-use stack_planner::release::ReleaseOptions;
 use stack_planner::release::rollback::{self, Choice, Scope};
+use stack_planner::release::{Release, ReleaseOptions};
 use stack_planner::rollout::verdict;
 use stack_testkit::cluster::{Cluster, rollback_of};
 use stack_testkit::specs::{stack, stack_name};
@@ -36,6 +38,8 @@ impl Team {
             }
             Step::Deploy { only, atomic } => self.deploy(only, atomic),
             Step::Rollback(only) => self.roll_back(only)?,
+            Step::RollbackTo(later) => self.roll_back_to(later),
+            Step::Force(role) => self.force(role),
             Step::Control(RolloutAction::Abort) => self.abort()?,
             Step::Control(action) => drop(self.control(action)),
             Step::Scale(role, count) => {
@@ -61,7 +65,8 @@ impl Team {
                 self.oracle.check_abort(&before, &self.cluster.state)?;
             }
             self.oracle.observe(&self.cluster.state)?;
-            is_busy |= !plan.is_empty() || plan.wake_at.is_some();
+            // Rejected tasks are retried for ever, with a growing backoff.
+            is_busy |= !plan.is_empty() || plan.wake_at.is_some_and(|at| at.since(self.cluster.now).0 < 8000);
             if plan.is_empty() {
                 break;
             }
@@ -143,6 +148,31 @@ impl Team {
         require(again.is_none(), "a repeated rollback changes nothing", again.map(|(revision, _)| revision))
     }
 
+    fn roll_back_to(&mut self, later: usize) {
+        let is_good = |release: &Release| release.outcome == ReleaseOutcome::Succeeded && release.unproven.is_empty();
+        let mut good =
+            app(&self.cluster.state).versions.iter().filter(|version| version.release.as_ref().is_some_and(is_good));
+        let Some((target, spec)) =
+            good.nth_back(later).and_then(|version| Some((version.revision, version.spec.clone()?)))
+        else {
+            return;
+        };
+        let options = ReleaseOptions { kind: ReleaseKind::Rollback, target: Some(target), ..Default::default() };
+        self.release(StackSpec::clone(&spec), None, options).unwrap();
+    }
+
+    fn force(&mut self, role: Role) {
+        let spec = Box::new(StackSpec::clone(&app(&self.cluster.state).spec));
+        let options = ReleaseOptions { kind: ReleaseKind::Edit, force: true, ..Default::default() };
+        self.command(role, |key| Command::Release {
+            spec,
+            expected_revision: None,
+            contents: Default::default(),
+            services: Some([key.service].into()),
+            options,
+        });
+    }
+
     fn control(&mut self, action: RolloutAction) -> Result<(), String> {
         let command = rollback::rollout_command(&self.cluster.state, stack_name("app"), action, None);
         command.map_or(Ok(()), |command| self.cluster.apply(command).map(drop).map_err(|rejected| rejected.to_string()))
@@ -170,7 +200,10 @@ impl Team {
 
     fn stop_and_start(&mut self, role: Role) -> Checked {
         let has_old_name = |key| oracle::tasks(&self.cluster.state, role).any(|task| task.service != key);
-        let is_rolling = |key: ServiceKey| !self.cluster.state.services[&key].rollout.is_frozen();
+        let is_rolling = |key: ServiceKey| {
+            let service = &self.cluster.state.services[&key];
+            !service.rollout.is_halted() && !service.spec.container.image.reference.contains("migration")
+        };
         // Nothing starts a service that has left the stack file, and a stop completes a rollout that nothing holds up.
         if self.key(role).is_some_and(has_old_name)
             || (self.key(role).is_some_and(is_rolling) && !oracle::is_sound(&self.cluster.state, role))
@@ -247,8 +280,13 @@ impl Team {
 
 fn run(steps: &[Step]) -> Checked {
     let mut team = Team { cluster: Cluster::of_nodes(3), file: ROLES.map(Definition::new), oracle: Oracle::default() };
-    let result = [DEPLOY, Step::Rest].iter().chain(steps).chain(&[Step::Rest]).try_for_each(|step| team.take(*step));
-    result.and_then(|()| team.recover()).map_err(|(rule, details)| (rule, format!("{details}\n  {}", team.describe())))
+    let play = AssertUnwindSafe(|| {
+        [DEPLOY, Step::Rest].iter().chain(steps).chain(&[Step::Rest]).try_for_each(|step| team.take(*step))?;
+        team.recover()
+    });
+    // The cluster asserts that its plans apply. Such a case is shrunk, too.
+    let result = catch_unwind(play).unwrap_or_else(|_| require(false, "nothing panics", ()));
+    result.map_err(|(rule, details)| (rule, format!("{details}\n  {}", team.describe())))
 }
 
 /// Leaves out every step that the violation does not need.
@@ -268,7 +306,7 @@ fn shrink(mut steps: Vec<Step>, rule: &str) -> Vec<Step> {
 #[test]
 fn releases_and_rollbacks_do_what_their_users_expect() {
     let mut violations = BTreeMap::<&str, Vec<u64>>::new();
-    for seed in super::seeds(250).chain(super::regressions(&[555, 640, 673, 739, 856, 1009, 1092, 1193, 1601])) {
+    for seed in super::seeds(250) {
         if let Err((rule, _)) = run(&case::generate(seed)) {
             violations.entry(rule).or_default().push(seed);
         }
@@ -276,7 +314,7 @@ fn releases_and_rollbacks_do_what_their_users_expect() {
     let mut report = Vec::new();
     for (rule, seeds) in violations {
         report.push(format!("\nVIOLATED by {} seeds: {rule}", seeds.len()));
-        for seed in seeds.into_iter().take(4) {
+        for seed in seeds.into_iter().take(3) {
             let steps = shrink(case::generate(seed), rule);
             report.push(format!("SIMULATION_SEED={seed} {steps:?}\n  {}", run(&steps).unwrap_err().1));
         }

@@ -11,7 +11,7 @@ use stack_planner::{Stack, State};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::stack_name;
 
-use super::case::{CRASHES, MIGRATION_HANGS, ROLES, Role, WORKS};
+use super::case::{CRASHES, DIES, MIGRATION_HANGS, ROLES, Role, UNPLACEABLE, WORKS};
 use super::hosts::{image, is_migration};
 
 /// The rule, and the details.
@@ -111,7 +111,7 @@ impl Oracle {
             let (stops_first, image) =
                 (service.update.order == UpdateOrder::StopFirst, &service.container.image.reference);
             expected.may_pause |= stops_first;
-            if stops_first && image.ends_with(CRASHES) {
+            if stops_first && (image.ends_with(CRASHES) || image.ends_with(DIES)) {
                 expected.floor = 0;
             } else if !image.contains("migration") {
                 expected.floor = expected.floor.min(count(service));
@@ -215,7 +215,9 @@ impl Oracle {
         require(staying.is_none() || !all_are_careful, "a drain ends", staying.map(image))?;
         if let Some(Evaluation::Waiting { reasons, needs_operator, .. }) = evaluate(state, app(state), *now) {
             let hangs = state.tasks.values().any(|task| task.is_active() && image(task).ends_with(MIGRATION_HANGS));
-            return require(needs_operator || hangs, "a release ends", reasons);
+            let is_pending =
+                ROLES.iter().filter_map(|role| declared(state, role)).any(|image| image.ends_with(UNPLACEABLE));
+            return require(needs_operator || hangs || (is_pending && !problems.is_empty()), "a release ends", reasons);
         }
         let deviating =
             self.roles.iter().find(|(role, expected)| !expected.is_stopped && !runs_as_declared(state, role));
