@@ -32,9 +32,9 @@ pub struct Alerts {
     /// The steps of the leader that fail or have panicked, each with the reason.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub failed_steps: BTreeMap<String, String>,
-    /// The backends of routes that accept no connections, as `stack/service:port`.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub refusing_upstreams: BTreeSet<String>,
+    /// The backends of routes that accept no connections, as `stack/service:port`, and since when.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub refusing_upstreams: BTreeMap<String, Timestamp>,
     /// By the key of their problem.
     pub open: BTreeMap<String, Arc<OpenAlert>>,
     /// The revision that last changed `open`.
@@ -286,7 +286,10 @@ pub(crate) fn change(state: &mut State, change: AlertChange, by: Option<&String>
         }
         AlertChange::Observe(observations) => alerts.observations = observations,
         AlertChange::FailedSteps(steps) => alerts.failed_steps = steps,
-        AlertChange::RefusingUpstreams(upstreams) => alerts.refusing_upstreams = upstreams,
+        AlertChange::RefusingUpstreams(upstreams) => {
+            alerts.refusing_upstreams.retain(|upstream, _| upstreams.contains(upstream));
+            upstreams.into_iter().for_each(|upstream| _ = alerts.refusing_upstreams.entry(upstream).or_insert(now));
+        }
         AlertChange::Evaluate { generation, .. } if generation != alerts.generation => return Ok(false),
         AlertChange::Evaluate { firing, resolved, updated, .. } => {
             updated.into_iter().for_each(|update| alerts.update(update, now));

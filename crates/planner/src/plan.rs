@@ -69,7 +69,7 @@ pub(crate) fn plan_stacks(
             Some(stack) if own.is_empty() => match (stack.release_in_progress(), evaluate(state, stack, now)) {
                 (Some((version, release)), Some(Evaluation::Decided(verdict))) => {
                     let target = (release.atomic && verdict.outcome.is_failure())
-                        .then(|| rollback::of_failed(state, stack))
+                        .then(|| rollback::of_failed(state, stack, verdict.failed_service.as_ref()))
                         .flatten();
                     verdicts.push(Change::DecideRelease {
                         stack: name.clone(),

@@ -16,7 +16,7 @@ use stack_model::release::{ReleaseKind, ReleaseOutcome};
 use stack_model::{Milliseconds, ServiceName, Timestamp};
 
 use crate::release::history::{NewVersion, Version};
-use crate::rollout::verdict::Verdict;
+use crate::rollout::verdict::{LateEvidence, Verdict};
 use crate::state::Stack;
 use crate::volumes::groups::BATCH_WINDOW;
 
@@ -68,6 +68,9 @@ pub struct Release {
     pub target: Option<u64>,
     /// The services that its outcome depends on.
     pub services: BTreeSet<ServiceName>,
+    /// For an atomic release: those of them that it has only taken over from the release that it superseded.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub inherited: BTreeSet<ServiceName>,
     /// The services whose definitions in this version are not known to work, including those that an earlier release left so.
     pub unproven: BTreeSet<ServiceName>,
     pub outcome: ReleaseOutcome,
@@ -119,11 +122,11 @@ impl Stack {
     }
 }
 
-/// Creates the record of a new release, and supersedes the one in progress. `before` is `None` for a new stack. `recovered`
-/// are the unproven services that work by now.
+/// Creates the record of a new release, and supersedes the one in progress. `before` is `None` for a new stack. `evidence`
+/// is `None` for that too, and while a controller runs 0.3.
 pub(crate) fn begin(
     mut before: Option<&mut Stack>,
-    (mut services, recovered): (BTreeSet<ServiceName>, &BTreeSet<ServiceName>),
+    (mut services, evidence): (BTreeSet<ServiceName>, Option<LateEvidence>),
     (options, follows_restore): (ReleaseOptions, bool),
     (revision, now): (u64, Timestamp),
 ) -> NewVersion {
@@ -131,21 +134,23 @@ pub(crate) fn begin(
         before.as_ref().and_then(|stack| stack.versions.last()).filter(|last| now.since(last.time) < BATCH_WINDOW);
     let continued = last.and_then(|last| last.release.clone());
     let continued = continued.filter(|last| options.batch && last.batch && last.services.is_disjoint(&services));
+    let mut inherited = BTreeSet::new();
     if let Some(last) = &continued {
         services.extend(last.services.iter().cloned());
     } else if let Some(last) = before.as_mut().and_then(|stack| stack.release_in_progress_mut()) {
         // Its rollouts go on, so the new release answers for them.
+        inherited.extend(last.services.difference(&services).filter(|_| options.atomic && evidence.is_some()).cloned());
         services.extend(last.services.iter().cloned());
         let reason = Some(format!("release {revision} started before it ended"));
         let unproven = last.services.clone();
         last.end(Verdict { outcome: ReleaseOutcome::Superseded, reason, failed_service: None, unproven }, now);
         last.successor = Some(revision);
     }
-    let mut unproven = BTreeSet::new();
+    let (mut unproven, LateEvidence { recovered, disproved }) = (BTreeSet::new(), &evidence.unwrap_or_default());
     if let Some(last) = before.as_mut().and_then(|stack| stack.latest_release_mut()) {
         // A failed release stays unfit as the target of a rollback.
         if last.outcome == ReleaseOutcome::Succeeded {
-            last.unproven = &last.unproven - recovered;
+            last.unproven = &(&last.unproven - recovered) | disproved;
         }
         unproven = &(&last.unproven - recovered) - &services;
     }
@@ -161,6 +166,7 @@ pub(crate) fn begin(
         follows_restore: follows_restore || continued.as_ref().is_some_and(|last| last.follows_restore),
         target: options.target,
         services,
+        inherited,
         unproven,
         ..Release::default()
     };

@@ -258,11 +258,15 @@ impl Subject<'_> {
 
     fn refused_route(&self) -> Option<Finding> {
         let refusing = Some(&self.state.alerts.refusing_upstreams).filter(|_| self.status.desired > 0)?;
-        let route = self.service.spec.ingress.iter().find(|route| refusing.contains(&route.upstream(self.key)))?;
+        let route = self.service.spec.ingress.iter().find(|route| refusing.contains_key(&route.upstream(self.key)))?;
         let hint =
             format!("see `stack logs {}`; it must listen on 0.0.0.0, and a health check would restart it", self.key);
         let summary = format!("accepts no connections for {}", route.host);
-        Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true))
+        Some(
+            self.finding(AlertKind::MissingReplicas, &summary, hint)
+                .critical_if(true)
+                .since(refusing.get(&route.upstream(self.key)).copied()),
+        )
     }
 
     fn hung_job(&self) -> Option<Finding> {

@@ -22,7 +22,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Without a health check, a task is ready before it listens.
 const STARTUP_GRACE: Milliseconds = Milliseconds::from_seconds(3);
-const MAX_SINGLE_PROBES: usize = 8;
+/// Working routes are probed, too: a client may give up before it gets a 502.
+const PASSES_PER_ROUND: u8 = 6;
+const MAX_SINGLE_PROBES: usize = 2;
 
 /// The responses of the nodes that are up, sorted by their names.
 pub(crate) async fn ask_all<R: DeserializeOwned>(
@@ -72,16 +74,22 @@ pub(crate) async fn statuses(store: &Store, state: &State, stack: Option<&str>) 
     up.chain(down).collect()
 }
 
-/// Probes the backends of a route after a task has become ready or a request has failed, until they accept connections.
+/// Probes the backends of routes: soon after a task has become ready or a request has failed, and otherwise once in a round.
 #[derive(Default)]
 pub(super) struct RouteProbes {
     /// For each upstream that accepts connections, since when its newest task was ready at that probe.
     working: BTreeMap<String, Timestamp>,
+    passes: u8,
 }
 
 impl Step for RouteProbes {
     async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
-        let (store, known) = (&control.inner.store, &state.alerts.refusing_upstreams);
+        let (store, known) =
+            (&control.inner.store, BTreeSet::from_iter(state.alerts.refusing_upstreams.keys().cloned()));
+        self.passes = (self.passes + 1) % PASSES_PER_ROUND;
+        if self.passes == 0 {
+            self.working.clear();
+        }
         let failing: BTreeSet<String> = control
             .inner
             .resources
@@ -102,7 +110,7 @@ impl Step for RouteProbes {
                 && !failing.contains(&key.to_string());
             if is_verified { &mut working } else { &mut suspects }.insert(upstream, newest);
         }
-        // A new leader has verified none.
+        // Each request goes to all hosts.
         let prefixes =
             if suspects.len() > MAX_SINGLE_PROBES { vec![String::new()] } else { suspects.keys().cloned().collect() };
         let mut accepts = BTreeMap::<String, bool>::new();
@@ -126,7 +134,7 @@ impl Step for RouteProbes {
             }
         }
         self.working = working;
-        if refusing != *known && state.controllers_support(PROTOCOL_0_4) {
+        if refusing != known && state.controllers_support(PROTOCOL_0_4) {
             store.propose(&Command::ChangeAlerts { change: AlertChange::RefusingUpstreams(refusing) }).await?;
         }
         Ok(Next::after(PROBE_INTERVAL))

@@ -158,9 +158,12 @@ fn roll_back(
         Some(_) => reject("the version that ran before is newer than the restored backup; deploy its files"),
         None => reject("no earlier release has succeeded"),
     })?;
+    // Its other services go on with their rollouts.
+    let is_superseded =
+        stack.release_at(target.revision).is_some_and(|(_, one)| one.outcome == ReleaseOutcome::Superseded);
+    let undone = latest.services.iter().filter(|name| !(is_superseded && latest.inherited.contains(*name)));
     let all = spec.services.keys().chain(stack.spec.services.keys());
-    let services =
-        all.filter(|name| !is_same_service(&spec, &stack.spec, name)).chain(&latest.services).cloned().collect();
+    let services = all.filter(|name| !is_same_service(&spec, &stack.spec, name)).chain(undone).cloned().collect();
     let options = ReleaseOptions {
         kind: ReleaseKind::Rollback,
         target: Some(target.revision),

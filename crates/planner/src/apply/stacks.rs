@@ -153,8 +153,8 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
     let now = state.time;
     let request = entry.request.as_ref();
     let present = state.stacks.get(&spec.name).cloned();
-    let recovered = present.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4));
-    let recovered = recovered.map(|stack| verdict::recovered(state, stack)).unwrap_or_default();
+    let evidence = present.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4));
+    let evidence = evidence.map(|stack| verdict::late_evidence(state, stack));
     let created_at = present.as_ref().map_or(now, |stack| stack.created_at);
     // Keep the stored origin if the client sends none.
     let origin = entry.origin.clone().or_else(|| present.as_ref().and_then(|stack| stack.origin.clone()));
@@ -199,7 +199,7 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
         released.extend(keys.iter().filter(is_restarted).cloned());
         released.iter().for_each(|key| releases::prepare_service(state, key, &spec, &options));
         let services = released.into_iter().map(|key| key.service).collect();
-        Some(release::begin(before.as_mut(), (services, &recovered), (options, follows_restore), (revision, now)))
+        Some(release::begin(before.as_mut(), (services, evidence), (options, follows_restore), (revision, now)))
     } else {
         before.as_ref().is_none_or(|stack| *stack.spec != spec).then_some(NewVersion::Change(None))
     };

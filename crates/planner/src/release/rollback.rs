@@ -2,7 +2,7 @@
 //!
 //! Scaling is no release, and so never a target. A release that failed or was undone is restored only if the user names it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::node::PROTOCOL_0_4;
@@ -264,7 +264,9 @@ impl<'a> History<'a> {
                 };
                 let is_unfit =
                     |one: &Released<'_>| one.revision == restored && one.record.is_some() && !self.may_be_base(one);
-                let is_named = self.is_whole(rollback, restored)
+                let is_whole = rollback.spec.services.keys().all(|name| rollback.includes(name));
+                let is_named = is_whole
+                    && self.is_whole(rollback, restored)
                     && self.all.iter().any(|one| is_later_success(one) || is_unfit(one));
                 !self.latest.has_failed()
                     && self.has_undone_failure(rollback)
@@ -351,7 +353,16 @@ pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
 fn without_failures(stack: &Stack, history: &History<'_>, release: &Released<'_>) -> Option<Target> {
     let mut failed = release.record?.unproven.clone();
     failed.retain(|name| !history.is_left_alone(release, name));
-    let overlay = Overlay::new(stack, release.revision, &failed)?;
+    overlaid(stack, history, release, &failed)
+}
+
+fn overlaid(
+    stack: &Stack,
+    history: &History<'_>,
+    release: &Released<'_>,
+    failed: &BTreeSet<ServiceName>,
+) -> Option<Target> {
+    let overlay = Overlay::new(stack, release.revision, failed)?;
     let mut counts = replicas(stack, history, release);
     for (name, revision) in &overlay.services {
         let source = history.all.iter().find(|one| one.revision == *revision)?;
@@ -395,9 +406,20 @@ fn of_latest(state: &State, stack: &Stack) -> Option<Target> {
     }
 }
 
+/// The failure of a partial release is no reason to undo the other services of the one that it has superseded.
+fn beside_superseded(stack: &Stack, failed: &ServiceName) -> Option<Target> {
+    let history = History::new(stack, Scope::Latest)?;
+    let (Release { services, inherited, .. }, superseded) = (history.latest.record?, history.all.get(1)?);
+    if inherited.contains(failed) || !inherited.iter().any(|name| stack.spec.services.contains_key(name)) {
+        return None;
+    }
+    let unproven = &superseded.record?.unproven & &(services - inherited);
+    overlaid(stack, &history, superseded, &unproven).filter(|target| Some(target.revision) >= stack.rollback_limit())
+}
+
 /// The target after the failure of an atomic release. A user who has scaled a service to 0 does not expect it back.
-pub(crate) fn of_failed(state: &State, stack: &Stack) -> Option<Target> {
-    let mut target = of_latest(state, stack)?;
+pub(crate) fn of_failed(state: &State, stack: &Stack, failed: Option<&ServiceName>) -> Option<Target> {
+    let mut target = failed.and_then(|failed| beside_superseded(stack, failed)).or_else(|| of_latest(state, stack))?;
     let released = stack.spec_at(stack.latest_release()?.0.revision)?;
     let is_scaled_away = |name: &&ServiceName| {
         let is_zero = |spec: &StackSpec| spec.services.get(*name).map(|service| service.mode.slots() == Some(0));

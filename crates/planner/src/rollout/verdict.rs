@@ -18,6 +18,8 @@ use crate::state::{Service, Stack, State};
 /// The number of restarts after which a container that is not ready counts as crash-looping.
 pub(crate) const CRASH_LOOP_RESTARTS: u32 = 3;
 const MIN_STEADY_RUN: Milliseconds = Milliseconds::from_seconds(10);
+/// Within this time after a release, the leader has probed its routes.
+const FIRST_PROBE: Milliseconds = Milliseconds::from_seconds(15);
 /// How long a rejected task is retried, possibly on other nodes, before its release fails.
 const PLACEMENT_TIMEOUT: Milliseconds = Milliseconds::from_seconds(3);
 
@@ -131,10 +133,26 @@ pub fn evaluate(state: &State, stack: &Stack, now: Timestamp) -> Option<Evaluati
     Some(Evaluation::Decided(Verdict { outcome, reason: Some(reason), failed_service: Some(name.clone()), unproven }))
 }
 
-/// The services that the latest release has left unproven, and that work by now. A release fails with its first service, and does
-/// not wait for the others.
-pub(crate) fn recovered(state: &State, stack: &Stack) -> BTreeSet<ServiceName> {
-    let Some((_, release)) = stack.latest_release() else { return BTreeSet::new() };
+/// What has become known about the services of the latest release after its verdict.
+#[derive(Default)]
+pub(crate) struct LateEvidence {
+    /// They were left unproven, and work by now. A release fails with its first service, and does not wait for the others.
+    pub(crate) recovered: BTreeSet<ServiceName>,
+    /// They have succeeded and never worked: a route was dead from the start, or they had no replicas then.
+    pub(crate) disproved: BTreeSet<ServiceName>,
+}
+
+pub(crate) fn late_evidence(state: &State, stack: &Stack) -> LateEvidence {
+    let Some((version, release)) = stack.latest_release() else { return LateEvidence::default() };
+    let refuses_since = |key: &ServiceKey, service: &Service| {
+        service
+            .spec
+            .ingress
+            .iter()
+            .filter_map(|route| state.alerts.refusing_upstreams.get(&route.upstream(key)))
+            .min()
+            .copied()
+    };
     let is_steady = |task: &Task| {
         let time = if task.status.restarts == 0 { release.min_ready } else { release.min_ready.max(MIN_STEADY_RUN) };
         task.ready_since.is_some_and(|since| since + time <= state.time)
@@ -144,11 +162,25 @@ pub(crate) fn recovered(state: &State, stack: &Stack) -> BTreeSet<ServiceName> {
         status.converged
             && (status.desired > 0 || service.runs.is_some())
             && service.rollout == Rollout::Complete
+            && refuses_since(key, service).is_none()
             && !stable::has_lost_its_update(state, key, service)
             && current_tasks(state, key, service).filter(|task| task.is_active()).all(is_steady)
     };
+    let has_never_worked = |(key, service): &(&ServiceKey, &Service)| {
+        let released = version.spec.as_deref().unwrap_or(&stack.spec).services.get(&key.service);
+        let is_broken = |task: &Task| {
+            !task.status.ready && task.status.has_had_failure() && task.was_ready_for < Some(MIN_STEADY_RUN)
+        };
+        let was_untried = released.is_some_and(|released| released.mode.slots() == Some(0));
+        (was_untried && current_tasks(state, key, service).map(is_broken).min() == Some(true))
+            || refuses_since(key, service).zip(release.ended_at).is_some_and(|(since, end)| since <= end + FIRST_PROBE)
+    };
     let unproven = state.services_of(&stack.spec.name).filter(|(key, _)| release.unproven.contains(&key.service));
-    unproven.filter(works).map(|(key, _)| key.service.clone()).collect()
+    let judged = state.services_of(&stack.spec.name).filter(|(key, _)| release.services.contains(&key.service));
+    LateEvidence {
+        recovered: unproven.filter(works).map(|(key, _)| key.service.clone()).collect(),
+        disproved: judged.filter(has_never_worked).map(|(key, _)| key.service.clone()).collect(),
+    }
 }
 
 /// The tasks of the current version that were not told to stop.

@@ -1,5 +1,6 @@
 //! A rollback goes to the last good release, whatever was scaled or repeated, and a release is judged by its own time.
 
+use stack_model::ingress::IngressRoute;
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::{Failed, InProgress, Succeeded};
 use stack_model::release::{ReleaseKind, RolloutAction};
@@ -7,6 +8,7 @@ use stack_model::spec::FailureAction;
 use stack_model::swarm::AS_SENT;
 use stack_model::{Exit, Milliseconds, Phase, Readiness, StackSpec, TaskId};
 use stack_planner::Command;
+use stack_planner::alerts::AlertChange;
 use stack_planner::release::ReleaseOptions;
 use stack_planner::release::rollback::Scope;
 use stack_testkit::cluster::{Cluster, rollback_of};
@@ -519,4 +521,34 @@ fn the_lower_count_of_a_release_waits_for_its_promotion() {
     assert_eq!(running(&mut cluster).iter().filter(|image| *image == "web:1").count(), 3);
     control(&mut cluster, RolloutAction::Promote).unwrap();
     assert_eq!(running(&mut cluster), ["web:2"]);
+}
+
+#[test]
+fn a_release_whose_route_never_worked_is_no_target() {
+    let routed =
+        |image| stack("app", [("web", service(image).with(|spec| spec.ingress.push(IngressRoute::new("a.test", 80))))]);
+    for (works_for, expected) in [(5_000, "web:1"), (60_000, "web:2")] {
+        let mut cluster = deployed(1, routed("web:1"));
+        cluster.deploy(routed("web:2"));
+        cluster.settle_over_time();
+        cluster.pass(works_for);
+        cluster
+            .must(Command::ChangeAlerts { change: AlertChange::RefusingUpstreams(["app/web:80".to_owned()].into()) });
+        cluster.deploy(routed("web:3"));
+        control(&mut cluster, RolloutAction::Abort).unwrap();
+        assert_eq!(running(&mut cluster), [expected]);
+    }
+}
+
+#[test]
+fn a_release_without_replicas_is_no_target_once_its_first_tasks_have_failed() {
+    let version = |image, count| stack("app", [("web", service(image).replicas(count))]);
+    let mut cluster = deployed(1, version("web:1", 1));
+    cluster.deploy(version("web:bad", 0));
+    cluster.settle_over_time();
+    cluster.scale("app/web", 1);
+    end_newest(&mut cluster, "app/web", Phase::Failed);
+    cluster.deploy(version("web:worse", 1));
+    assert!(roll_back(&mut cluster, Scope::Stack));
+    assert_eq!(running(&mut cluster), ["web:1"]);
 }

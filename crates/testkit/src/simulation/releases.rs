@@ -275,11 +275,21 @@ pub(super) fn check_transition(before: &State, after: &State) -> Result<(), Stri
                 return Err(format!("release {revision} of {name} is in progress beside a later one"));
             }
             let target = release.target.and_then(|target| stack.versions.iter().find(|one| one.revision == target));
+            // The undo of a partial release takes its own services from earlier releases than the others.
+            let has_failed_definition = |target: &Version, name| {
+                let container = |revision| Some(&stack.spec_at(revision)?.services.get(name)?.container);
+                let is_new = |earlier: &Version| {
+                    earlier.revision >= target.revision || container(earlier.revision) != container(revision)
+                };
+                revision == after.revision
+                    && container(target.revision) == container(revision)
+                    && stack.versions.iter().all(is_new)
+            };
             let is_unfit = |target: &Version| {
-                target
-                    .release
-                    .as_ref()
-                    .is_none_or(|one| one.outcome.is_failure() && !one.unproven.is_disjoint(&release.services))
+                target.release.as_ref().is_none_or(|one| {
+                    one.outcome.is_failure()
+                        && one.unproven.intersection(&release.services).any(|name| has_failed_definition(target, name))
+                })
             };
             if target.is_some_and(is_unfit) {
                 return Err(format!("release {revision} of {name} restores a scaling or a failed release"));
@@ -289,13 +299,17 @@ pub(super) fn check_transition(before: &State, after: &State) -> Result<(), Stri
                 .get(name)
                 .and_then(|stack| stack.versions.iter().find(|version| version.revision == revision));
             let earlier = earlier.and_then(|version| version.release.as_ref());
-            // A service that had failed before a successful release may recover after it.
-            let has_only_recovered = |earlier: &Release| {
+            // A service that had failed before a successful release may recover after it, and an untried one may fail.
+            let has_only_late_evidence = |earlier: &Release| {
                 earlier.outcome == ReleaseOutcome::Succeeded
-                    && *release == Release { unproven: &earlier.unproven & &release.unproven, ..earlier.clone() }
+                    && *release
+                        == Release {
+                            unproven: &(&earlier.unproven | &earlier.services) & &release.unproven,
+                            ..earlier.clone()
+                        }
             };
             let ended = earlier.filter(|earlier| earlier.outcome != ReleaseOutcome::InProgress);
-            if ended.is_some_and(|earlier| earlier != release && !has_only_recovered(earlier)) {
+            if ended.is_some_and(|earlier| earlier != release && !has_only_late_evidence(earlier)) {
                 return Err(format!("release {revision} of {name} changed after it had ended"));
             }
         }

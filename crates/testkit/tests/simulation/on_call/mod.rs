@@ -28,6 +28,8 @@ struct Team {
     cluster: Cluster,
     file: [Definition; 3],
     oracle: Oracle,
+    /// The `--service` of the last deploy that started a release.
+    only: Option<Role>,
 }
 
 impl Team {
@@ -62,7 +64,7 @@ impl Team {
             let before = self.cluster.state.clone();
             let plan = self.cluster.turn();
             if app(&before).revision != app(&self.cluster.state).revision {
-                self.oracle.check_abort(&before, &self.cluster.state)?;
+                self.oracle.check_atomic(&before, &self.cluster.state, self.only)?;
             }
             self.oracle.observe(&self.cluster.state)?;
             // Rejected tasks are retried for ever, with a growing backoff.
@@ -120,6 +122,9 @@ impl Team {
             spec.services.extend(deployed.filter(|(name, _)| !name.as_str().starts_with(role)));
         }
         self.release(spec, only, ReleaseOptions { atomic, ..Default::default() }).unwrap();
+        if app(&self.cluster.state).revision == self.cluster.state.revision {
+            self.only = only;
+        }
     }
 
     fn roll_back(&mut self, only: Option<Role>) -> Checked {
@@ -279,7 +284,8 @@ impl Team {
 }
 
 fn run(steps: &[Step]) -> Checked {
-    let mut team = Team { cluster: Cluster::of_nodes(3), file: ROLES.map(Definition::new), oracle: Oracle::default() };
+    let mut team =
+        Team { cluster: Cluster::of_nodes(3), file: ROLES.map(Definition::new), oracle: Oracle::default(), only: None };
     let play = AssertUnwindSafe(|| {
         [DEPLOY, Step::Rest].iter().chain(steps).chain(&[Step::Rest]).try_for_each(|step| team.take(*step))?;
         team.recover()

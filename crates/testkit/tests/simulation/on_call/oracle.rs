@@ -184,6 +184,15 @@ impl Oracle {
         Ok(())
     }
 
+    pub fn check_atomic(&self, before: &State, after: &State, only: Option<Role>) -> Checked {
+        let failed = app(after).release_at(before.revision).and_then(|(_, release)| release.failed_service.as_ref());
+        let has_others = |only| ROLES.into_iter().any(|role| role != only && declared(before, role).is_some());
+        match only.filter(|only| has_others(*only) && failed.is_some_and(|failed| failed.as_str().starts_with(only))) {
+            Some(only) => self.check_undo(before, after, |role| role == only),
+            None => self.check_abort(before, after),
+        }
+    }
+
     pub fn check_abort(&self, before: &State, after: &State) -> Checked {
         let mut attempts = Vec::<&Release>::new();
         for release in app(before).versions.iter().rev().flat_map(|version| &version.release) {

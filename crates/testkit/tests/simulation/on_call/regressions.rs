@@ -75,6 +75,8 @@ fn an_undo_beside_failures_restores_the_last_success() {
     check(&[&partly_undone, &[toggle("mail", Renamed), DEPLOY, Rest, only("mail"), Control(Abort)]]);
     let resumed = [only("api"), Control(Abort), Rest, Control(Resume), Control(Abort)];
     check(&[&[new("web", MIGRATION_HANGS)], &failed("api", CRASHES), &resumed]);
+    let waiting = [toggle("web", Canary), new("web", WORKS), new("mail", WORKS), DEPLOY, Rest];
+    check(&[&waiting, &[new("api", CRASHES), Step::Deploy { only: Some("api"), atomic: true }]]);
     let restarted = [toggle("web", AutomaticRollback), new("web", MIGRATION_HANGS), DEPLOY, Restart("web")];
     check(&[&restarted, &failed("web", CRASHES)]);
 }
