@@ -319,3 +319,24 @@ fn a_pipeline_that_asks_after_the_rollback_of_its_atomic_release_fails() {
     assert!(output.status.code() == Some(4) && text(&output).contains("automatic rollback"), "{}", text(&output));
     cluster.down();
 }
+
+#[test]
+fn a_repeated_abort_names_a_remaining_canary_and_a_repeated_rollback_ends_a_scaling_to_0() {
+    let cluster = cluster(1, 1, &[]);
+    let version = |web: u8, migration: &str| {
+        let idle = "image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s";
+        let web = format!("{{{idle}, environment: [V={web}], x-stack-canary: 1}}");
+        let api = format!("{{{idle}, pre_start: [{{command: ['{migration}']}}]}}");
+        cluster.file("app.yml", &format!("name: shop\nservices: {{web: {web}, api: {api}}}"))
+    };
+    cluster.stack_ok(&["deploy", &version(1, "true"), "--stable", "0s"]);
+    cluster.stack_ok(&["deploy", &version(2, "true"), "--detach"]);
+    assert_eq!(cluster.stack(&["deploy", &version(2, "false"), "--service", "api", "--atomic"]).status.code(), Some(4));
+    let output = cluster.stack(&["rollout", "abort", "shop", "--detach"]);
+    assert!(!output.status.success() && text(&output).contains("`shop/web` is still in"), "{}", text(&output));
+    cluster.stack_ok(&["rollback", "shop"]);
+    cluster.stack_ok(&["scale", "shop/web=0"]);
+    cluster.stack_ok(&["rollback", "shop"]);
+    assert_eq!(cluster.stack_ok(&["exec", "shop/web", "sh", "-c", "echo $V"]).trim(), "1");
+    cluster.down();
+}

@@ -131,6 +131,20 @@ fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u
     }
 }
 
+/// The present specification, without a scaling to 0 since the latest release.
+fn with_replicas(stack: &Stack, only: Option<&ServiceName>) -> StackSpec {
+    let mut spec = StackSpec::clone(&stack.spec);
+    let released = stack.latest_release().and_then(|(version, _)| version.spec.as_ref());
+    for (name, old) in released.iter().flat_map(|released| &released.services) {
+        let owner = old.container.sidecar.as_ref().map_or(name, |sidecar| &sidecar.partner);
+        let meant = spec.services.get_mut(name).filter(|_| only.is_none_or(|only| only == owner));
+        if let Some(service) = meant.filter(|service| service.mode.slots() == Some(0)) {
+            service.mode = old.mode;
+        }
+    }
+    spec
+}
+
 /// Warnings about the shared secrets and configs that the rollback of one service does not restore. Fails if nothing else is left.
 fn kept_files(stack: &Stack, to: u64, after: &StackSpec, service: &ServiceName) -> Result<Vec<String>, Failure> {
     let (name, mut kept) = (&after.name, Vec::new());
@@ -169,7 +183,7 @@ pub async fn rollback(
     let kept = spec.as_ref().zip(asked.service.as_ref()).map(|(spec, service)| kept_files(stack, to, spec, service));
     let kept = kept.transpose()?.unwrap_or_default();
     // A repetition still starts stopped services, and a lock still rejects it.
-    let mut spec = spec.unwrap_or_else(|| StackSpec::clone(&stack.spec));
+    let mut spec = spec.unwrap_or_else(|| with_replicas(stack, asked.service.as_ref()));
     // The signing rules may have changed since that version was deployed.
     let images = spec.services.values().flat_map(|service| service.container.images()).filter_map(|image| {
         let digest = image.digest.clone()?;

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use stack_api::ErrorCode;
 use stack_api::releases::{LockRequest, ReleaseView, RolloutRequest};
 use stack_api::views::{Written, WrittenWithWarnings};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::release::RolloutAction;
-use stack_model::{Contents, ServiceName, StackName, StackSpec, Task};
+use stack_model::{Contents, ServiceKey, ServiceName, StackName, StackSpec, Task};
 use stack_planner::release::ReleaseOptions;
 use stack_planner::release::rollback::{effective_target, rollout_command};
-use stack_planner::rollout::verdict::{Evaluation, evaluate};
-use stack_planner::{Command, Stack, State, is_current};
+use stack_planner::rollout::verdict::{Evaluation, evaluate, is_stalled};
+use stack_planner::{Command, Service, Stack, State, is_current};
 
 use super::{Context, Failure, data_warnings};
 
@@ -71,6 +72,15 @@ pub async fn control_rollout(
     tracing::info!(%stack, action = ?body.action, "rollout");
     let state = context.read().await?;
     let command = rollout_command(&state, stack.clone(), body.action, body.release);
+    let is_left = |(key, service): &(&ServiceKey, &Service)| service.rollout.is_unfinished() && is_stalled(&state, key);
+    if let Some((key, _)) = state.services_of(&stack).find(is_left).filter(|_| command.is_none()) {
+        let message = format!(
+            "the latest release of `{stack}` was already given up, but `{key}` is still in the update of an earlier one"
+        );
+        return Err(
+            Failure::new(ErrorCode::Conflict, message).with_hint(format!("`stack rollback {stack}` undoes that"))
+        );
+    }
     let restored = command.as_ref().and_then(|command| restored_by_abort(&state, command));
     let warnings = |spec: StackSpec| data_warnings::of_stack(context, &state, (&spec, &Contents::new()), None);
     let mut data_warnings = restored.map(warnings).unwrap_or_default();

@@ -244,6 +244,11 @@ pub(super) fn control_rollout(
                     Some(service) => format!(
                         "its latest release has succeeded; `stack rollback {name}/{service}` undoes the failed one of {service}"
                     ),
+                    None if latest.is_some_and(|(_, release)| release.kind == ReleaseKind::Rollback) => {
+                        format!(
+                            "its latest release has succeeded, and is a rollback; `stack rollback {name} --to REVISION` undoes it"
+                        )
+                    }
                     None => format!("its latest release has succeeded; `stack rollback {name}` undoes it"),
                 });
             };

@@ -1,4 +1,4 @@
-//! Pure. Which tasks of a renamed service stay for now. See [`crate::renames`].
+//! Pure. Which tasks of a renamed service stay for now, and their healing. See [`crate::renames`].
 
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{NetworkMode, UpdateOrder};

@@ -276,7 +276,7 @@ pub(super) fn check_transition(before: &State, after: &State) -> Result<(), Stri
             }
             let target = release.target.and_then(|target| stack.versions.iter().find(|one| one.revision == target));
             // The undo of a partial release takes its own services from earlier releases than the others.
-            let has_failed_definition = |target: &Version, name| {
+            let has_failed_definition = |target: &Version, name: &stack_model::ServiceName| {
                 let container = |revision| Some(&stack.spec_at(revision)?.services.get(name)?.container);
                 let is_new = |earlier: &Version| {
                     earlier.revision >= target.revision || container(earlier.revision) != container(revision)
