@@ -294,9 +294,7 @@ pub(crate) fn needs<'a>(
     let slots = tasks_by_slot(state, key, &desired);
 
     let failure = check_rollout(state, key, service, desired.len(), now, &mut needs);
-    let fits = |version: &Service| schedule::fits_an_empty_node(state, key, version);
-    needs.fits_nowhere =
-        desired.first().copied().filter(|_| stable.is_some_and(|stable| !fits(service) && fits(stable)));
+    needs.fits_nowhere = desired.first().copied().filter(|_| stable::fits_nowhere(state, key, service));
     let is_held = needs.fits_nowhere.is_some() || transfers::awaited(state, key, service).is_some();
     let conditions = (is_gated, failure || service.rollout.has_failed(), is_held);
     let lanes = stable.map(|stable| Lanes::new(state, (key, service, stable), &desired, conditions, now));

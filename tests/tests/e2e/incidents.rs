@@ -340,3 +340,15 @@ fn a_repeated_abort_names_a_remaining_canary_and_a_repeated_rollback_ends_a_scal
     assert_eq!(cluster.stack_ok(&["exec", "shop/web", "sh", "-c", "echo $V"]).trim(), "1");
     cluster.down();
 }
+
+#[test]
+fn another_stack_cannot_take_the_port_of_a_version_that_serves_after_a_failure() {
+    let cluster = cluster(1, 1, &[]);
+    cluster.stack_ok(&["deploy", &file(&cluster, "ports: ['8080:80']"), "--stable", "0s"]);
+    let failing = file(&cluster, "ports: ['8081:80'], pre_start: [{command: ['false']}]");
+    assert_eq!(cluster.stack(&["deploy", &failing]).status.code(), Some(4));
+    let output = text(&cluster.stack(&["deploy", "-n", "other", &file(&cluster, "ports: ['8080:80']")]));
+    assert!(output.contains("port 8080 is still published"), "{output}");
+    cluster.stack_ok(&["rollback", "shop"]);
+    cluster.down();
+}

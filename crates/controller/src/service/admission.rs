@@ -11,6 +11,7 @@ use stack_model::{Availability, Contents, NodeRole, ServiceKey, Slot, StackSpec,
 use stack_planner::access::{AccessChange, owners};
 use stack_planner::protocol::{self, MinProtocol};
 use stack_planner::release::ReleaseOptions;
+use stack_planner::rollout::transfers;
 use stack_planner::volumes::reconciliation;
 use stack_planner::volumes::writers::{self, BlockedHandover};
 use stack_planner::{Command, Entry, Service, State, is_current};
@@ -235,6 +236,11 @@ fn stack(state: &State, spec: &StackSpec, contents: &Contents) -> Result<(), Fai
     require_on_nodes(state, protocol::for_nodes(spec))?;
     shipping::check(state, spec)?;
     check_cluster_ports(state, spec)?;
+    if let Some(port) = transfers::port_in_use(state, spec) {
+        let message = format!("port {port} is still published by the old tasks of another stack");
+        return Err(Failure::new(ErrorCode::Conflict, message)
+            .with_hint("publish another port, or let the release of that stack end"));
+    }
     ingress_checks::check_stack(state, spec, contents)?;
     volumes::keep_volume_options(state, spec)?;
     volumes::keep_per_replica_data(state, spec)

@@ -246,7 +246,7 @@ pub(super) fn control_rollout(
                     ),
                     None if latest.is_some_and(|(_, release)| release.kind == ReleaseKind::Rollback) => {
                         format!(
-                            "its latest release has succeeded, and is a rollback; `stack rollback {name} --to REVISION` undoes it"
+                            "its latest release has succeeded, and is a rollback; `stack rollback {name}` restores any other services, and `--to` undoes it"
                         )
                     }
                     None => format!("its latest release has succeeded; `stack rollback {name}` undoes it"),

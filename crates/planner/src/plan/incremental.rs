@@ -27,7 +27,7 @@ pub struct Planner {
     timers: BTreeMap<StackName, Timestamp>,
     /// `timers`, ordered by time.
     due: BTreeSet<(Timestamp, StackName)>,
-    /// The stacks with a global service, which depend on every node.
+    /// The stacks with a global service or a stable version, which depend on every node.
     global: BTreeSet<StackName>,
     /// The stacks with a mount or an anonymous volume, which depend on the records of volumes and on the nodes in them.
     with_volumes: BTreeSet<StackName>,
@@ -70,7 +70,8 @@ impl Planner {
         let stable = services().filter_map(|service| service.rollout.stable()).map(|stable| &stable.task_spec);
         let mut specs = services().map(|service| &service.task_spec).chain(stable);
         let found = [
-            services().any(|service| service.spec.mode.slots().is_none()),
+            // Whether a new version fits any node matters even while it has no slots.
+            services().any(|service| service.spec.mode.slots().is_none() || service.rollout.stable().is_some()),
             specs.any(|spec| spec.with_sidecars().any(|spec| !spec.container.mounts.is_empty()))
                 || state.services_of(stack).any(|(key, _)| state.anonymous_index.of_service(key).next().is_some()),
         ];

@@ -138,6 +138,12 @@ pub fn awaits_promotion(state: &State, key: &ServiceKey, service: &Service) -> b
             .all(|slot| state.tasks_in(key, slot).any(serves))
 }
 
+/// Whether only the stable version could run on any node.
+pub(crate) fn fits_nowhere(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let fits = |version: &Service| schedule::fits_an_empty_node(state, key, version);
+    service.rollout.stable().is_some() && !fits(service) && service.as_stable().is_some_and(|stable| fits(&stable))
+}
+
 /// Whether a frozen rollout has no slots for now. It must not end, or all slots would return with the unproven version.
 pub(crate) fn is_suspended(state: &State, key: &ServiceKey, service: &Service) -> bool {
     let is_unproven = || {
@@ -150,7 +156,9 @@ pub(crate) fn is_suspended(state: &State, key: &ServiceKey, service: &Service) -
     // Scaling forgets the tasks, which show whether the new version has written to the data.
     let may_restart_stable = || service.rollout.has_canaries() || !volumes::has_local_data(state, &service.task_spec);
     (service.stopped || (service.spec.mode.slots() == Some(0) && may_restart_stable()))
-        && (service.rollout.is_frozen() || rollout::transfers::awaited(state, key, service).is_some())
+        && (service.rollout.is_frozen()
+            || fits_nowhere(state, key, service)
+            || rollout::transfers::awaited(state, key, service).is_some())
         && is_unproven() == Some(true)
 }
 

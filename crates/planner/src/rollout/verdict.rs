@@ -224,11 +224,14 @@ fn undone_dependency(state: &State, key: &ServiceKey, service: &Service) -> Opti
     gates::undone_dependency(state, key, service).filter(|_| !is_automatic)
 }
 
-/// Why the new version of a service waits for another service that may never get there. A restart would wait, too.
+/// Why the new version of a service waits for something that may never come. A restart would wait, too.
 #[must_use]
 pub fn held_back(state: &State, key: &ServiceKey) -> Option<String> {
     let service = state.services.get(key)?;
-    gates::undone_dependency(state, key, service).or_else(|| awaited_transfer(state, key, service))
+    let lacks_host = || {
+        stable::fits_nowhere(state, key, service).then(|| format!("no host fits the new version of {}", key.service))
+    };
+    gates::undone_dependency(state, key, service).or_else(|| awaited_transfer(state, key, service)).or_else(lacks_host)
 }
 
 fn awaited_transfer(state: &State, key: &ServiceKey, service: &Service) -> Option<String> {

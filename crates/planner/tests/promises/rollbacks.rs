@@ -552,3 +552,18 @@ fn a_release_without_replicas_is_no_target_once_its_first_tasks_have_failed() {
     assert!(roll_back(&mut cluster, Scope::Stack));
     assert_eq!(running(&mut cluster), ["web:1"]);
 }
+
+#[test]
+fn the_rollback_of_one_service_leaves_the_rest_of_its_release_to_be_undone() {
+    let (web, bad) = (key("app/web").service, || service("web:bad").start_first());
+    for failed in [stack("app", [("web", bad())]), stack("app", [("web", bad()), ("worker", service("worker:2"))])] {
+        let mut cluster = at_version_3();
+        cluster.deploy(failed);
+        end_newest(&mut cluster, "app/web", Phase::Failed);
+        cluster.settle_over_time();
+        assert!(roll_back(&mut cluster, Scope::Service(&web)));
+        cluster.settle_over_time();
+        assert!(control(&mut cluster, RolloutAction::Abort).is_err() && roll_back(&mut cluster, Scope::Stack));
+        assert_eq!(*app(&cluster).spec, version("web:3"));
+    }
+}

@@ -108,10 +108,14 @@ impl<'a> History<'a> {
         self.attempts().any(|attempt| attempt.includes(name))
     }
 
-    /// Whether a rollback has replaced something that was not known to work.
+    /// Whether a rollback has replaced the whole of a release that was not known to work.
     fn has_undone_failure(&self, rollback: &Released<'_>) -> bool {
         let before = self.all.iter().find(|one| one.revision < rollback.revision).and_then(|one| one.record);
-        before.is_some_and(|before| before.unproven.iter().any(|name| rollback.includes(name)))
+        before.is_some_and(|before| {
+            let mut own =
+                before.services.difference(&before.inherited).filter(|name| rollback.spec.services.contains_key(*name));
+            before.unproven.iter().any(|name| rollback.includes(name)) && own.all(|name| rollback.includes(name))
+        })
     }
 
     /// Whether a release was superseded before anything was known against it.
@@ -161,15 +165,18 @@ impl<'a> History<'a> {
                 && !self.leaves_out(rollback, restored))
     }
 
-    /// The rollback of one service also answers for those of the release that it has superseded, without restoring them.
+    /// The rollback of one service also answers for those of the release that it has superseded, without restoring them. Nor does
+    /// it bring back a removed one.
     fn leaves_out(&self, rollback: &Released<'_>, restored: u64) -> bool {
         let comparable = |one: &Released<'_>| with_counts_of(one.spec, rollback.spec);
         let target = self.all.iter().find(|one| one.revision == restored).map(comparable);
         let before = self.all.iter().find(|one| one.revision < rollback.revision).map(comparable);
         let Some(((target, before), record)) = target.zip(before).zip(rollback.record) else { return false };
+        let removed = target.services.keys().filter(|name| !rollback.spec.services.contains_key(*name));
         record
             .services
             .iter()
+            .chain(removed)
             .any(|name| !is_same_service(&target, rollback.spec, name) && is_same_service(&before, rollback.spec, name))
     }
 

@@ -19,7 +19,7 @@ use stack_planner::rollout::verdict;
 use stack_testkit::cluster::{Cluster, rollback_of};
 use stack_testkit::specs::{stack, stack_name};
 
-use self::case::{Definition, Edit, ROLES, Role, Step, WORKS};
+use self::case::{Definition, Edit, ROLES, Role, Step, UNPLACEABLE, WORKS};
 use self::oracle::{Checked, Oracle, Violation, app, latest, require, server};
 
 const DEPLOY: Step = Step::Deploy { only: None, atomic: false };
@@ -207,7 +207,8 @@ impl Team {
         let has_old_name = |key| oracle::tasks(&self.cluster.state, role).any(|task| task.service != key);
         let is_rolling = |key: ServiceKey| {
             let service = &self.cluster.state.services[&key];
-            !service.rollout.is_halted() && !service.spec.container.image.reference.contains("migration")
+            !service.rollout.is_halted()
+                && !["migration", UNPLACEABLE].iter().any(|fate| service.spec.container.image.reference.contains(fate))
         };
         // Nothing starts a service that has left the stack file, and a stop completes a rollout that nothing holds up.
         if self.key(role).is_some_and(has_old_name)

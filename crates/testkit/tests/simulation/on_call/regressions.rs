@@ -42,6 +42,7 @@ fn old_tasks_stay_until_all_new_slots_work() {
     check(&[&[toggle("web", Renamed), toggle("web", Canary)], &failed("web", CRASHES)]);
     check(&[&failed("api", REJECTED), &[StopAndStart("api")]]);
     check(&[&failed("api", DIES), &failed("api", DIES), &[StopAndStart("api")]]);
+    check(&[&failed("api", UNPLACEABLE), &[StopAndStart("api")]]);
     let single = [Step::Edit("web", Edit::Replicas(1)), toggle("web", StopFirst), DEPLOY, Rest];
     for flag in [Renamed, Global] {
         check(&[&single, &[toggle("web", flag)], &failed("web", UNPLACEABLE)]);
