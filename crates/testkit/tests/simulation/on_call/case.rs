@@ -75,7 +75,7 @@ pub fn generate(seed: u64) -> Vec<Step> {
     let kinds: Vec<u64> = (0..22).filter(|kind| *kind < 2 || dice.chance(55)).collect();
     let faults = [CRASHES, CRASHES, DIES, REJECTED, UNPLACEABLE, MIGRATION_FAILS, MIGRATION_HANGS];
     let faults = [(); 2].map(|()| *dice.pick(&faults).unwrap());
-    let (patience, mut steps) = (dice.between(50, 110), Vec::new());
+    let (rest_percent, mut steps) = (dice.between(50, 110), Vec::new());
     for _ in 0..14 {
         let (role, kind) = (*dice.pick(&ROLES).unwrap(), *dice.pick(&kinds).unwrap());
         for role in ROLES.into_iter().filter(|_| kind < 6) {
@@ -102,7 +102,7 @@ pub fn generate(seed: u64) -> Vec<Step> {
             20 => Step::RollbackTo(dice.below(4).try_into().unwrap()),
             _ => Step::Kill(dice.between(1, 3)),
         });
-        steps.push(if dice.chance(patience) { Step::Rest } else { Step::Seconds(dice.below(8)) });
+        steps.push(if dice.chance(rest_percent) { Step::Rest } else { Step::Seconds(dice.below(8)) });
     }
     steps
 }
