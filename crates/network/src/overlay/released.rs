@@ -61,11 +61,15 @@ impl ReleasedAddresses {
 pub fn rules() -> Vec<Rule> {
     let rejections = |family| {
         let to_nobody = Condition::DestinationIn(family, LOST[family as usize]);
+        let tcp = |more: &[Condition], action| Rule {
+            conditions: [&[to_nobody.clone(), Condition::Protocol(Protocol::Tcp.number())], more].concat(),
+            action,
+        };
         [
-            Rule {
-                conditions: vec![to_nobody.clone(), Condition::Protocol(Protocol::Tcp.number())],
-                action: Action::Reset,
-            },
+            tcp(&[Condition::Established], Action::Reset),
+            // The conntrack entry of this attempt is deleted soon, and its next SYN goes to another backend.
+            tcp(&[Condition::DestinationTranslated], Action::Drop),
+            tcp(&[], Action::Reset),
             Rule { conditions: vec![to_nobody], action: Action::Refuse },
         ]
     };

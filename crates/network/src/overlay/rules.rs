@@ -292,7 +292,17 @@ fn published_rules() -> Vec<Rule> {
 }
 
 fn masquerade_rules(networks: &[(String, &OverlayNetwork)]) -> Vec<Rule> {
+    // Until a bridge has its routes, a packet for a backend would take the default route, and its flow would stay without masquerade.
+    let misrouted = |bridge: &String, subnet| {
+        let outputs = [bridge.clone(), "lo".to_owned()].map(Condition::OutputNot);
+        rule([[Condition::Destination(subnet), Condition::DestinationTranslated], outputs].concat(), Action::Drop)
+    };
     let mut rules = Vec::new();
+    for (bridge, network) in networks.iter().filter(|(_, network)| !network.ingress.is_empty()) {
+        for subnet in network.all_subnets() {
+            rules.push(misrouted(bridge, subnet));
+        }
+    }
     let mut masquerade = |conditions: Vec<Condition>| rules.push(rule(conditions, Action::Masquerade));
     for family in AddressFamily::BOTH {
         // Published port to a remote task: the reply must return here for reverse NAT.
