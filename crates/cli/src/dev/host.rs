@@ -133,8 +133,11 @@ fn clear_run_directory(host: &Host) -> Result<(), HostError> {
 /// # Errors
 /// Stops at the first failure; calling it again resumes.
 pub async fn power_off(hierarchies: &Hierarchies, host: &Host) -> Result<(), HostError> {
+    // Dying processes close their connections, which a power cut does not. Frozen ones do not see their link go.
+    let _ = hierarchies.freeze(&host.cgroup, true);
+    let unplugged = wiring::remove_link(&host.link);
     hierarchies.kill(&host.cgroup)?;
-    wiring::remove_link(&host.link)?;
+    unplugged?;
     hierarchies.remove(&host.cgroup)?;
     clear_run_directory(host)
 }
