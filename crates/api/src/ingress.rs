@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{AcmeSettings, IngressDocument, IngressRoute, IngressSettings};
+use stack_model::ingress::{AcmeSettings, IngressDocument, IngressRoute, IngressSettings, RestoredRoutes};
 use stack_model::{NodeId, ServiceKey, Timestamp};
 use utoipa::{IntoParams, ToSchema};
 
@@ -35,7 +35,7 @@ pub struct RouteView {
     pub backends: Vec<BackendView>,
     /// Hosts have just tried to connect to their backends, and none accepted.
     pub refused: bool,
-    /// `None` for `tls: none`.
+    /// `None` for `tls: none` and `tls: passthrough`.
     pub certificate: Option<CertificateView>,
     /// Its host shows the maintenance page.
     pub maintenance: bool,
@@ -85,6 +85,9 @@ pub struct ProxyStatus {
     /// The results of a probe: whether a task on this host accepts connections, by `stack/service:port`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub accepts: BTreeMap<String, bool>,
+    /// What it has closed, because a restore would have opened it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored: Option<RestoredRoutes>,
 }
 
 impl ProxyStatus {

@@ -13,7 +13,7 @@ use instant_acme::{
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
-use stack_model::ingress::AcmeSettings;
+use stack_model::ingress::{AcmeSettings, Challenge};
 use stack_model::{Content, Timestamp};
 use stack_tls::Verifier;
 
@@ -35,6 +35,8 @@ pub struct AcmeError {
     pub reason: String,
     /// The CA has refused. Otherwise it was unavailable, and the order can be continued.
     pub is_rejected: bool,
+    /// The CA does not know the account.
+    pub is_account_lost: bool,
     pub retry_after: Option<Duration>,
 }
 
@@ -43,10 +45,15 @@ impl AcmeError {
     pub fn unavailable(reason: impl AsRef<str>) -> Self {
         // The text comes from another server, and ends up on terminals.
         let printable = reason.as_ref().chars().map(|character| if character.is_control() { ' ' } else { character });
-        Self { reason: printable.take(MAX_REASON_CHARS).collect(), is_rejected: false, retry_after: None }
+        Self {
+            reason: printable.take(MAX_REASON_CHARS).collect(),
+            is_rejected: false,
+            is_account_lost: false,
+            retry_after: None,
+        }
     }
 
-    fn rejected(reason: impl AsRef<str>) -> Self {
+    pub(crate) fn rejected(reason: impl AsRef<str>) -> Self {
         Self { is_rejected: true, ..Self::unavailable(reason) }
     }
 }
@@ -61,7 +68,7 @@ impl From<CertificateError> for AcmeError {
 #[derive(Clone)]
 struct Transport {
     client: reqwest::Client,
-    /// That of the last response, if it was an error.
+    /// That of the last response.
     retry_after: Arc<Mutex<Option<Duration>>>,
 }
 
@@ -89,7 +96,7 @@ impl Transport {
         let (parts, body) = request.into_parts();
         let request = http::Request::from_parts(parts, body.collect().await?.to_bytes());
         let response: http::Response<reqwest::Body> = self.client.execute(request.try_into()?).await?.into();
-        let header = response.headers().get(http::header::RETRY_AFTER).filter(|_| !response.status().is_success());
+        let header = response.headers().get(http::header::RETRY_AFTER);
         let delay = header.and_then(|value| value.to_str().ok()).and_then(|text| {
             let until = || httpdate::parse_http_date(text).ok()?.duration_since(SystemTime::now()).ok();
             text.parse().map(Duration::from_secs).ok().or_else(until)
@@ -101,11 +108,16 @@ impl Transport {
     fn error(&self, error: Error) -> AcmeError {
         let error = match error {
             Error::Api(problem) => {
-                let is_transient = problem.status.is_some_and(|status| status >= 500)
-                    || problem.r#type.as_ref().is_some_and(|kind| kind.ends_with(":badNonce"));
+                let is = |name: &str| problem.r#type.as_ref().is_some_and(|kind| kind.ends_with(name));
+                let is_transient = problem.status.is_some_and(|status| status >= 500 || matches!(status, 408 | 429))
+                    || [":badNonce", ":rateLimited", ":serverInternal", ":orderNotReady"].into_iter().any(is);
                 let reason =
                     format!("the CA responded: {}", problem.detail.clone().unwrap_or_else(|| problem.to_string()));
-                AcmeError { is_rejected: !is_transient, ..AcmeError::unavailable(reason) }
+                AcmeError {
+                    is_rejected: !is_transient,
+                    is_account_lost: is(":accountDoesNotExist"),
+                    ..AcmeError::unavailable(reason)
+                }
             }
             Error::Json(_) => AcmeError::unavailable("the CA's response is not ACME"),
             error => AcmeError::unavailable(format!("cannot reach the CA: {}", stack_faults::full_text(&error))),
@@ -133,6 +145,25 @@ pub async fn register(settings: &AcmeSettings) -> Result<Content, AcmeError> {
     let created =
         Account::builder_with_http(Box::new(transport.clone())).create(&new, settings.directory.clone(), None).await;
     let (account, credentials) = created.map_err(|error| transport.error(error))?;
+    check_profile(&account, settings)?;
+    serde_json::to_vec(&credentials).map(Content).map_err(|_| AcmeError::unavailable("cannot serialize the account"))
+}
+
+/// Gives an account the contact of `settings`. It keeps its URL, which CAA records may name. One that the CA has lost or
+/// deactivated is replaced. Returns the credentials that work.
+pub async fn refresh(settings: &AcmeSettings, credentials: &Content) -> Result<Content, AcmeError> {
+    let Acme { account, transport, .. } = Acme::open(settings, credentials).await?;
+    check_profile(&account, settings)?;
+    let contact = settings.email.as_ref().map(|email| format!("mailto:{email}"));
+    let is_gone = |kind: &String| kind.ends_with(":accountDoesNotExist") || kind.ends_with(":unauthorized");
+    match account.update_contacts(&Vec::from_iter(contact.as_deref())).await {
+        Ok(()) => Ok(credentials.clone()),
+        Err(Error::Api(problem)) if problem.r#type.as_ref().is_some_and(is_gone) => register(settings).await,
+        Err(error) => Err(transport.error(error)),
+    }
+}
+
+fn check_profile(account: &Account, settings: &AcmeSettings) -> Result<(), AcmeError> {
     if let Some(profile) =
         settings.profile.as_ref().filter(|name| account.profiles().all(|offered| offered.name != *name))
     {
@@ -142,7 +173,7 @@ pub async fn register(settings: &AcmeSettings) -> Result<Content, AcmeError> {
             offered.join(", ")
         )));
     }
-    serde_json::to_vec(&credentials).map(Content).map_err(|_| AcmeError::unavailable("cannot serialize the account"))
+    Ok(())
 }
 
 pub struct Acme {
@@ -184,11 +215,16 @@ impl Acme {
         if let Some(previous) = replaces.and_then(identifier) {
             match self.account.new_order(&new().replaces(previous)).await {
                 Ok(order) => return Ok(Order { order, transport: self.transport.clone() }),
-                Err(Error::Api(problem)) if problem.status == Some(429) => {
-                    return Err(self.transport.error(problem.into()));
+                // The CA has no ARI, or ignores the field.
+                Err(Error::Unsupported(_)) => {}
+                Err(Error::Other(error)) if !error.is::<reqwest::Error>() => {}
+                Err(error) => {
+                    // After a rejection, a lost order has replaced the certificate already, or it belongs to a previous account.
+                    let error = self.transport.error(error);
+                    if !error.is_rejected {
+                        return Err(error);
+                    }
                 }
-                // The CA has no ARI, a lost order has replaced the certificate already, or it belongs to a previous account.
-                Err(_) => {}
             }
         }
         self.wrap(self.account.new_order(&new()).await)
@@ -223,8 +259,12 @@ pub struct Order {
     transport: Transport,
 }
 
-const fn challenge_type(is_dns: bool) -> ChallengeType {
-    if is_dns { ChallengeType::Dns01 } else { ChallengeType::Http01 }
+const fn challenge_type(challenge: Challenge) -> (ChallengeType, &'static str) {
+    match challenge {
+        Challenge::Http => (ChallengeType::Http01, "HTTP-01"),
+        Challenge::Dns => (ChallengeType::Dns01, "DNS-01"),
+        Challenge::TlsAlpn => (ChallengeType::TlsAlpn01, "TLS-ALPN-01"),
+    }
 }
 
 impl Order {
@@ -233,28 +273,30 @@ impl Order {
         self.order.url()
     }
 
-    /// The token, and the HTTP response or TXT record that proves it. `None` if no validation is pending.
-    pub async fn challenge(&mut self, is_dns: bool) -> Result<Option<(String, String)>, AcmeError> {
+    /// The token, and the key authorization or TXT record that proves it. `None` if no validation is pending.
+    pub async fn challenge(&mut self, kind: Challenge) -> Result<Option<(String, String)>, AcmeError> {
         let mut authorizations = self.order.authorizations();
         let authorization = authorizations.next().await.transpose().map_err(|error| self.transport.error(error))?;
         let Some(mut authorization) = authorization.filter(|found| found.status == AuthorizationStatus::Pending) else {
             return Ok(None);
         };
-        let missing =
-            || AcmeError::rejected(format!("the CA does not offer {}", if is_dns { "DNS-01" } else { "HTTP-01" }));
-        let challenge = authorization.challenge(challenge_type(is_dns)).ok_or_else(missing)?;
+        let missing = || AcmeError::rejected(format!("the CA does not offer {}", challenge_type(kind).1));
+        let challenge = authorization.challenge(challenge_type(kind).0).ok_or_else(missing)?;
         let proof = challenge.key_authorization();
-        Ok(Some((challenge.token.clone(), if is_dns { proof.dns_value() } else { proof.as_str().to_owned() })))
+        Ok(Some((
+            challenge.token.clone(),
+            if kind == Challenge::Dns { proof.dns_value() } else { proof.as_str().to_owned() },
+        )))
     }
 
     /// Tells the CA that the challenge is published.
-    pub async fn start_validation(&mut self, is_dns: bool) -> Result<(), AcmeError> {
+    pub async fn start_validation(&mut self, kind: Challenge) -> Result<(), AcmeError> {
         let started = async {
             let mut authorizations = self.order.authorizations();
             let Some(mut authorization) = authorizations.next().await.transpose()? else { return Ok(()) };
             // A previous leader may have started it.
             match authorization
-                .challenge(challenge_type(is_dns))
+                .challenge(challenge_type(kind).0)
                 .filter(|challenge| challenge.status == ChallengeStatus::Pending)
             {
                 Some(mut challenge) => challenge.set_ready().await,
@@ -270,13 +312,17 @@ impl Order {
         while tokio::time::Instant::now() < deadline {
             let result = match self.order.state().status {
                 OrderStatus::Pending | OrderStatus::Processing => {
-                    tokio::time::sleep(interval).await;
+                    let asked = self.transport.retry_after.lock().unwrap_or_default();
+                    if asked > ORDER_TIMEOUT {
+                        break;
+                    }
+                    tokio::time::sleep(interval.max(asked)).await;
                     interval = MAX_POLL_INTERVAL.min(interval * 2);
                     self.order.refresh().await.map(|_| None)
                 }
                 OrderStatus::Ready => {
                     tokio::time::sleep(MIN_POLL_INTERVAL).await;
-                    self.order.finalize_csr(&x509::request(host, key)?).await.map(|()| None)
+                    self.order.finalize_csr(x509::request(host, key, false)?.der()).await.map(|()| None)
                 }
                 OrderStatus::Valid => self.order.certificate().await,
                 OrderStatus::Invalid => return Err(self.rejection().await),
@@ -289,7 +335,8 @@ impl Order {
                     .map_err(|error| AcmeError::rejected(format!("the CA's certificate is unusable: {error}")));
             }
         }
-        Err(AcmeError::unavailable("the CA has not finished the order yet"))
+        let retry_after = *self.transport.retry_after.lock();
+        Err(AcmeError { retry_after, ..AcmeError::unavailable("the CA has not finished the order yet") })
     }
 
     /// The challenge has the detailed reason.

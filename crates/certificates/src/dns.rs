@@ -1,7 +1,6 @@
 //! Publishes and removes the TXT records of DNS-01.
 
 use std::path::Path;
-use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hickory_proto::op::{Message, Query, ResponseCode, update_message};
@@ -18,9 +17,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 const TTL_SECONDS: u32 = 60;
 /// The permitted clock skew of a TSIG signature, in seconds.
 const TSIG_FUDGE: u16 = 300;
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const MAX_DELEGATIONS: usize = 8;
 
-type Error = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
@@ -31,8 +30,10 @@ pub enum Action {
 /// Checks the settings without using them.
 pub fn check(provider: &DnsProvider) -> Result<(), String> {
     match provider {
-        DnsProvider::Command { program } if program.is_absolute() => Ok(()),
-        DnsProvider::Command { .. } => Err("the program must be an absolute path on the controllers".to_owned()),
+        DnsProvider::Command { program } | DnsProvider::Client { program } if program.is_absolute() => Ok(()),
+        DnsProvider::Command { .. } | DnsProvider::Client { .. } => {
+            Err("the program must be an absolute path on the controllers".to_owned())
+        }
         DnsProvider::Rfc2136 { server, .. }
             if server.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) =>
         {
@@ -48,6 +49,7 @@ pub fn check(provider: &DnsProvider) -> Result<(), String> {
 pub async fn change(provider: &DnsProvider, action: Action, host: &str, value: &str) -> Result<(), String> {
     let name = format!("_acme-challenge.{}.", host.strip_prefix("*.").unwrap_or(host));
     let (outcome, what) = match provider {
+        DnsProvider::Client { .. } => return Err("an ACME client publishes its own records".to_owned()),
         DnsProvider::Command { program } => (
             tokio::time::timeout(COMMAND_TIMEOUT, run(program, action, &name, value)).await,
             program.display().to_string(),
@@ -64,15 +66,9 @@ pub async fn change(provider: &DnsProvider, action: Action, host: &str, value: &
 
 /// The arguments are those of lego's `exec` provider, so its scripts work.
 async fn run(program: &Path, action: Action, name: &str, value: &str) -> Result<(), Error> {
-    let mut command = tokio::process::Command::new(program);
+    let mut command = crate::program::command(program);
     command.args([if action == Action::Present { "present" } else { "cleanup" }, name, value]);
-    command.env_clear().env("PATH", PATH).current_dir("/").stdin(Stdio::null()).kill_on_drop(true);
-    let output = command.output().await?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    Err(format!("{}: {}", output.status, stderr.trim().lines().last().unwrap_or("no message")).into())
+    crate::program::output(&mut command, b"").await.map(drop)
 }
 
 fn signer(name: &str, algorithm: &str, key: &Content) -> Result<TSigner, Error> {
@@ -97,18 +93,52 @@ async fn exchange(server: &str, message: &Message) -> Result<Vec<u8>, Error> {
     Ok(response)
 }
 
-/// An authoritative server answers with the SOA of the name's zone, also if the name does not exist.
-async fn zone(server: &str, name: &Name) -> Result<Name, Error> {
+async fn ask(server: &str, name: &Name, kind: RecordType) -> Result<Message, Error> {
     let mut query = Message::query();
-    query.add_query(Query::query(name.clone(), RecordType::SOA));
-    let response = Message::from_vec(&exchange(server, &query).await?)?;
-    let mut records = response.answers.iter().chain(&response.authorities);
-    let soa = records.find(|record| record.record_type() == RecordType::SOA && record.name.zone_of(name));
-    Ok(soa.ok_or("the server is not authoritative for the name")?.name.clone())
+    query.add_query(Query::query(name.clone(), kind));
+    Ok(Message::from_vec(&exchange(server, &query).await?)?)
+}
+
+/// A CNAME hides the SOA of a name's zone, so the parents are asked too.
+async fn zone(server: &str, name: &Name) -> Result<Name, Error> {
+    for labels in (1..=name.iter().len()).rev() {
+        let parent = name.trim_to(labels);
+        let response = ask(server, &parent, RecordType::SOA).await?;
+        if response.answers.iter().any(|record| record.record_type() == RecordType::CNAME) {
+            continue;
+        }
+        let mut records = response.answers.iter().chain(&response.authorities);
+        match records.find(|record| record.record_type() == RecordType::SOA && record.name.zone_of(&parent)) {
+            Some(soa) => return Ok(soa.name.clone()),
+            None => break,
+        }
+    }
+    Err(format!("the server is not authoritative for {name}").into())
+}
+
+async fn alias(server: &str, name: &Name) -> Result<Option<Name>, Error> {
+    let answers = ask(server, name, RecordType::CNAME).await?.answers;
+    Ok(answers.into_iter().filter(|record| record.name == *name).find_map(|record| match record.data {
+        RData::CNAME(target) => Some(target.0),
+        _ => None,
+    }))
+}
+
+/// Follows CNAME records, except those of a wildcard: that no longer applies once the name has a record.
+async fn delegation(server: &str, mut name: Name) -> Result<Name, Error> {
+    for _ in 0..MAX_DELEGATIONS {
+        let Some(target) = alias(server, &name).await? else { return Ok(name) };
+        // A wildcard also matches below the name, unless the name exists.
+        if alias(server, &name.prepend_label("probe")?).await?.as_ref() == Some(&target) {
+            return Ok(name);
+        }
+        name = target;
+    }
+    Err("its CNAME records form a loop".into())
 }
 
 async fn update(server: &str, signer: &TSigner, action: Action, name: &str, value: &str) -> Result<(), Error> {
-    let name = Name::from_ascii(name)?;
+    let name = delegation(server, Name::from_ascii(name)?).await?;
     let zone = zone(server, &name).await?;
     let mut records = RecordSet::with_ttl(name, RecordType::TXT, TTL_SECONDS);
     records.add_rdata(RData::TXT(TXT::new(vec![value.to_owned()])));

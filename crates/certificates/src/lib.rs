@@ -2,4 +2,5 @@
 
 pub mod acme;
 pub mod dns;
+pub mod program;
 pub mod x509;

@@ -9,6 +9,7 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use stack_model::{Content, Timestamp};
 use time::{Duration, OffsetDateTime};
+use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
 const CA_LIFETIME: Duration = Duration::days(20 * 365);
@@ -48,16 +49,36 @@ pub(crate) fn timestamp(time: OffsetDateTime) -> Timestamp {
     Timestamp(u64::try_from(time.unix_timestamp()).unwrap_or(0).saturating_mul(1000))
 }
 
+fn dns_names(parsed: &X509Certificate<'_>) -> Vec<String> {
+    let alternatives = parsed.subject_alternative_name().ok().flatten();
+    let names = alternatives.iter().flat_map(|extension| &extension.value.general_names);
+    names
+        .filter_map(|name| if let GeneralName::DNSName(name) = name { Some(name.to_ascii_lowercase()) } else { None })
+        .collect()
+}
+
+/// The names of the first certificate, and its expiry.
+#[must_use]
+pub fn inspect(pem: &Content) -> Option<(Vec<String>, Timestamp)> {
+    let der = leaf(pem).ok()?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
+    Some((dns_names(&parsed), timestamp(parsed.validity().not_after.to_datetime())))
+}
+
+/// The certificate and key that answer a TLS-ALPN-01 challenge.
+pub fn for_challenge(host: &str, key_authorization: &str) -> Result<Content, CertificateError> {
+    let (mut params, key) = (CertificateParams::new([host.to_owned()])?, KeyPair::generate()?);
+    let digest = ring::digest::digest(&ring::digest::SHA256, key_authorization.as_bytes());
+    params.custom_extensions = vec![rcgen::CustomExtension::new_acme_identifier(digest.as_ref())];
+    Ok(Content((params.self_signed(&key)?.pem() + &key.serialize_pem()).into_bytes()))
+}
+
 /// Checks that a proxy can serve `host` with this chain and key.
 pub fn check(pem: &Content, host: &str) -> Result<(), CertificateError> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem.0).collect();
     let (chain, der) = (chain.map_err(|_| CertificateError::NoCertificate)?, leaf(pem)?);
     let (_, parsed) = x509_parser::parse_x509_certificate(&der).map_err(|_| CertificateError::NoCertificate)?;
-    let alternatives = parsed.subject_alternative_name().ok().flatten();
-    let names = alternatives.iter().flat_map(|extension| &extension.value.general_names);
-    let names: Vec<String> = names
-        .filter_map(|name| if let GeneralName::DNSName(name) = name { Some(name.to_ascii_lowercase()) } else { None })
-        .collect();
+    let names = dns_names(&parsed);
     let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
     if !names.iter().any(|name| name == host || Some(name) == wildcard.as_ref()) {
         let names =
@@ -82,11 +103,17 @@ fn key_pair(pem: &Content) -> Result<KeyPair, CertificateError> {
     Ok(KeyPair::try_from(&PrivateKeyDer::from_pem_slice(&pem.0).map_err(|_| CertificateError::NoKey)?)?)
 }
 
-/// A certificate signing request in DER.
-pub(crate) fn request(host: &str, key: &Content) -> Result<Vec<u8>, CertificateError> {
+pub(crate) fn request(
+    host: &str,
+    key: &Content,
+    has_common_name: bool,
+) -> Result<rcgen::CertificateSigningRequest, CertificateError> {
     let mut params = CertificateParams::new([host.to_owned()])?;
     params.distinguished_name = DistinguishedName::new();
-    Ok(params.serialize_request(&key_pair(key)?)?.der().to_vec())
+    if has_common_name {
+        params.distinguished_name.push(DnType::CommonName, host);
+    }
+    Ok(params.serialize_request(&key_pair(key)?)?)
 }
 
 fn params(

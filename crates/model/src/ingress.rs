@@ -1,5 +1,8 @@
 //! Pure. The HTTP ingress: the routes of services, the cluster's settings, and the document that each host serves.
 
+mod options;
+mod restore;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -7,6 +10,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+pub use self::options::{Cors, ForwardAuth, RateLimit, Replacement, RouteOptions, RouteProtocol};
+pub use self::restore::RestoredRoutes;
 use crate::files::Content;
 use crate::id::TaskId;
 use crate::name::ServiceKey;
@@ -15,12 +20,14 @@ use crate::time::Milliseconds;
 
 /// The TCP ports of the proxy on every host: HTTP and HTTPS.
 pub const PORTS: [u16; 2] = [80, 443];
+/// The `host` of the routes for all names without a route of their own.
+pub const ANY_HOST: &str = "*";
 
 /// Sends the requests for a host name and a path to a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct IngressRoute {
-    /// A lowercase DNS name. `*.example.com` matches one label.
+    /// A lowercase DNS name. `*.example.com` matches one label, and `*` every other name.
     pub host: String,
     /// `/`, or a prefix of whole segments without a trailing slash.
     pub path: String,
@@ -52,6 +59,8 @@ pub struct IngressRoute {
     /// How long a task may be silent before its response begins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Milliseconds>,
+    #[serde(default, skip_serializing_if = "RouteOptions::is_default")]
+    pub options: Box<RouteOptions>,
 }
 
 impl IngressRoute {
@@ -73,17 +82,38 @@ impl IngressRoute {
             basic_auth: None,
             hold: None,
             timeout: None,
+            options: Box::default(),
         }
     }
 
     #[must_use]
     pub fn url(&self) -> String {
+        if self.is_tcp() {
+            return format!("tls://{}", self.host);
+        }
         format!("{}://{}{}", if self.tls == Tls::None { "http" } else { "https" }, self.host, self.path)
     }
 
     /// The keys of the stack's secrets that the proxy reads.
     pub fn secrets(&self) -> impl Iterator<Item = &String> {
-        self.tls.secrets().chain(&self.basic_auth)
+        self.tls.secrets().chain(&self.basic_auth).chain(&self.options.backend_ca)
+    }
+
+    #[must_use]
+    pub fn is_tcp(&self) -> bool {
+        self.options.protocol == RouteProtocol::Tcp
+    }
+
+    /// Whether release 0.3 can read and serve it.
+    #[must_use]
+    pub fn is_in_0_3(&self) -> bool {
+        self.options.is_default() && self.host != ANY_HOST && !matches!(self.tls, Tls::AcmeTls | Tls::Passthrough)
+    }
+
+    /// Whether this route of an authentication service leads to the port that `auth` asks.
+    #[must_use]
+    pub fn can_authenticate(&self, auth: &ForwardAuth) -> bool {
+        !self.is_tcp() && self.port.is_some_and(|port| auth.port.is_none_or(|asked| asked == port))
     }
 
     /// An access rule that `previous` has and this route lacks.
@@ -91,7 +121,8 @@ impl IngressRoute {
     pub fn lost_rule(&self, previous: &Self) -> Option<&'static str> {
         let basic_auth = previous.basic_auth.is_some() && self.basic_auth.is_none();
         let allow = !previous.allow.is_empty() && self.allow.is_empty();
-        basic_auth.then_some("basic_auth").or(allow.then_some("allow"))
+        let forward_auth = previous.options.forward_auth.is_some() && self.options.forward_auth.is_none();
+        basic_auth.then_some("basic_auth").or(allow.then_some("allow")).or(forward_auth.then_some("forward_auth"))
     }
 
     /// Names the tasks and the port that it leads to. Routes with the same target share it.
@@ -103,7 +134,16 @@ impl IngressRoute {
     /// Whether both routes get the same requests.
     #[must_use]
     pub fn has_same_address(&self, other: &Self) -> bool {
-        (&self.host, &self.path) == (&other.host, &other.path)
+        (&self.host, &self.path, self.is_tcp()) == (&other.host, &other.path, other.is_tcp())
+    }
+
+    #[must_use]
+    pub fn challenge(&self) -> Challenge {
+        match self.tls {
+            _ if self.needs_dns() => Challenge::Dns,
+            Tls::AcmeTls => Challenge::TlsAlpn,
+            _ => Challenge::Http,
+        }
     }
 
     /// Whether its certificate needs the DNS-01 challenge.
@@ -113,18 +153,32 @@ impl IngressRoute {
     }
 }
 
+/// The wildcard that matches a name.
+#[must_use]
+pub fn wildcard_of(host: &str) -> String {
+    format!("*.{}", host.split_once('.').map_or("", |(_, parent)| parent))
+}
+
 /// The route that gets the requests for a host and a path.
 pub fn serving_route<'a>(
     routes: impl Iterator<Item = &'a IngressRoute> + Clone,
     host: &str,
     path: &str,
 ) -> Option<&'a IngressRoute> {
-    let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
-    let host = if routes.clone().any(|route| route.host == host) { host } else { wildcard.as_deref()? };
+    let wildcard = wildcard_of(host);
+    let host = [host, &wildcard, ANY_HOST].into_iter().find(|host| routes.clone().any(|route| route.host == *host))?;
     let is_prefix = |prefix: &str| {
         path.strip_prefix(prefix.trim_end_matches('/')).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
     routes.filter(|route| route.host == host && is_prefix(&route.path)).max_by_key(|route| route.path.len())
+}
+
+/// How an ACME CA validates a name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Challenge {
+    Http,
+    Dns,
+    TlsAlpn,
 }
 
 /// The source of a certificate.
@@ -136,6 +190,10 @@ pub enum Tls {
     Acme,
     /// The cluster's ACME account, with DNS-01.
     AcmeDns,
+    /// The cluster's ACME account, with TLS-ALPN-01.
+    AcmeTls,
+    /// The tasks have the certificate, and get the encrypted connection.
+    Passthrough,
     /// The CA of the ingress.
     Internal,
     /// Plain HTTP.
@@ -154,14 +212,22 @@ impl Tls {
     pub fn secrets(&self) -> impl Iterator<Item = &String> {
         let keys = match self {
             Self::Secret { certificate, key } => [Some(certificate), key.as_ref()],
-            Self::Acme | Self::AcmeDns | Self::Internal | Self::None => [None, None],
+            Self::Acme | Self::AcmeDns | Self::AcmeTls | Self::Passthrough | Self::Internal | Self::None => {
+                [None, None]
+            }
         };
         keys.into_iter().flatten()
     }
 
     #[must_use]
     pub const fn is_acme(&self) -> bool {
-        matches!(self, Self::Acme | Self::AcmeDns)
+        matches!(self, Self::Acme | Self::AcmeDns | Self::AcmeTls)
+    }
+
+    /// Whether the proxy has a certificate.
+    #[must_use]
+    pub const fn is_terminated(&self) -> bool {
+        !matches!(self, Self::None | Self::Passthrough)
     }
 
     #[must_use]
@@ -169,6 +235,8 @@ impl Tls {
         match self {
             Self::Acme => "acme",
             Self::AcmeDns => "acme-dns",
+            Self::AcmeTls => "acme-tls",
+            Self::Passthrough => "passthrough",
             Self::Internal => "internal",
             Self::None => "none",
             Self::Secret { .. } => "secret",
@@ -236,6 +304,11 @@ pub enum DnsProvider {
         #[schema(value_type = String)]
         program: PathBuf,
     },
+    /// An ACME client on every controller, such as lego. Called as `PROGRAM NAME`, it reads a CSR and prints the chain.
+    Client {
+        #[schema(value_type = String)]
+        program: PathBuf,
+    },
 }
 
 /// Everything that a proxy serves, except the addresses of tasks. Those are in the network documents.
@@ -252,6 +325,14 @@ pub struct IngressDocument {
     /// HTML pages by host name.
     pub maintenance: BTreeMap<String, String>,
     pub settings: IngressSettings,
+    /// The certificates and keys for TLS-ALPN-01 challenges, by host name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub alpn_challenges: BTreeMap<String, Content>,
+    /// The host that gets this document is drained.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub is_drained: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<RestoredRoutes>,
 }
 
 /// A route with the state of its service.
@@ -271,6 +352,12 @@ pub struct ServedRoute {
     /// While the route moves between two services: the tasks whose versions do not have it.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub excluded: BTreeSet<TaskId>,
+    /// The content of its `backend_ca`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend_ca: Option<Content>,
+    /// The index of the route whose tasks answer its `forward_auth`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub authenticator: Option<usize>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -59,6 +59,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
     }
     let (before, proposal) = (state.clone(), entry.proposal);
     let decided = reconciliation::decided_by(state, &command);
+    let confirmed = crate::ingress::restore::confirmed_by(&command);
     let audit_entries = access::audit::entries(state, &entry, &command);
     let outcome = execute(state, entry, command)
         .map(|applied| Applied { changed: reconciliation::note_decided(state, decided) || applied.changed, ..applied });
@@ -67,6 +68,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
         stable::track(&before, state);
         crate::apply::sidecar_tracking::track(&before, state);
         networks::track(&before, state);
+        confirmed.iter().for_each(|stack| state.ingress.confirm(stack));
         crate::ingress::track(&before, state);
         announce(&before, state);
         stamps::record(&before, state);

@@ -2,6 +2,8 @@
 
 pub mod certificates;
 pub mod handover;
+pub(crate) mod restore;
+pub mod substitutes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,14 +12,16 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 use stack_model::ingress::{
-    AcmeSettings, DnsSettings, IngressDocument, IngressRoute, IngressSettings, PORTS, PreviousPort, ServedRoute, Tls,
+    AcmeSettings, DnsProvider, DnsSettings, IngressDocument, IngressRoute, IngressSettings, PORTS, PreviousPort,
+    RestoredRoutes, ServedRoute, Tls,
 };
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{Protocol, ServiceSpec};
-use stack_model::{Content, ContentId, ServiceKey, StackName, Task, TaskId};
+use stack_model::{Availability, Content, ContentId, Node, NodeId, ServiceKey, StackName, Task, TaskId};
 
 use self::certificates::{CertificateRecord, Issuer};
 use self::handover::{Handover, Predecessor};
+use self::substitutes::FormerTls;
 use crate::networks;
 use crate::rejected::Rejected;
 use crate::rollout::is_current;
@@ -27,7 +31,7 @@ use crate::state::{Service, State};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ingress {
-    /// The revision that last changed any other field.
+    /// The revision that last changed the document of any host.
     pub generation: u64,
     /// Derived from the services after each entry.
     pub services: OrdMap<ServiceKey, RoutedService>,
@@ -41,6 +45,11 @@ pub struct Ingress {
     pub internal: OrdMap<String, CertificateRecord>,
     /// HTML pages by host name.
     pub maintenance: OrdMap<String, Arc<str>>,
+    /// By host name, while a route waits for its certificate.
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub former_tls: OrdMap<String, FormerTls>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored: Option<Arc<RestoredRoutes>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,6 +108,14 @@ pub enum IngressChange {
     Renew {
         host: String,
     },
+    /// By the leader: what hosts have closed after a restore.
+    Close(RestoredRoutes),
+}
+
+impl IngressChange {
+    pub(crate) const fn is_in_0_3(&self) -> bool {
+        !matches!(self, Self::Close(_) | Self::Dns(Some(DnsSettings { provider: DnsProvider::Client { .. }, .. })))
+    }
 }
 
 impl Ingress {
@@ -106,8 +123,16 @@ impl Ingress {
         self.generation == 0
     }
 
-    pub fn routes(&self) -> impl Iterator<Item = (&ServiceKey, &RoutedService, &IngressRoute)> {
+    pub fn routes(&self) -> impl Iterator<Item = (&ServiceKey, &RoutedService, &IngressRoute)> + Clone {
         self.services.iter().flat_map(|(key, routed)| routed.routes.iter().map(move |route| (key, routed, route)))
+    }
+
+    /// The service that answers the `forward_auth` of a stack's route, and the index of its own route.
+    #[must_use]
+    pub fn authenticator(&self, stack: &StackName, route: &IngressRoute) -> Option<(&ServiceKey, usize)> {
+        let auth = route.options.forward_auth.as_ref()?;
+        let (key, routed) = self.services.get_key_value(&auth.key(stack)?)?;
+        Some((key, routed.routes.iter().position(|other| other.can_authenticate(auth))?))
     }
 
     /// The port on which a service gets the requests of a route, as its owner or as a predecessor, and that of its older tasks.
@@ -155,6 +180,7 @@ pub fn owner<'a>(state: &'a State, host: &str) -> Option<&'a StackName> {
 }
 
 pub(crate) fn change(state: &mut State, change: IngressChange) -> Result<(), Rejected> {
+    let keeps_orders = state.controllers_support(PROTOCOL_0_4);
     let (revision, now, ingress) = (state.revision, state.time, &mut state.ingress);
     let find = |ingress: &Ingress, host: &str| {
         let route = ingress.routes().find(|(_, _, route)| route.host == host);
@@ -163,10 +189,15 @@ pub(crate) fn change(state: &mut State, change: IngressChange) -> Result<(), Rej
     match change {
         IngressChange::Settings(settings) => ingress.settings = Arc::new(settings),
         IngressChange::Account(account) => {
+            // Orders belong to their account.
+            let is_same =
+                keeps_orders && ingress.account.as_ref().is_some_and(|old| old.credentials == account.credentials);
             ingress.account = Some(Arc::new(account));
-            // Orders belong to the previous account.
-            certificates::change_all(ingress, revision, |record| (record.order, record.failure) = (None, None));
+            certificates::change_all(ingress, revision, |record| {
+                (record.order, record.failure) = (record.order.take().filter(|_| is_same), None);
+            });
         }
+        IngressChange::Close(found) => ingress.close(&found),
         IngressChange::Dns(None) if ingress.routes().any(|(_, _, route)| route.needs_dns()) => {
             let reason = "certificates of routes are renewed with it; `stack ingress ls` lists them".to_owned();
             return Err(Rejected::NotPossible { action: "remove the DNS provider".to_owned(), reason });
@@ -240,7 +271,7 @@ pub(crate) fn check(
         action: format!("deploy stack `{stack}`"),
         reason: format!(
             "`{publisher}` publishes port {port}, which the ingress needs for the routes of `{routed}`; replace that port with an \
-             `x-stack-ingress` route, or publish another one"
+             `x-stack-ingress` route, or publish another one. A proxy of your own gets all other names with `host: '*'`"
         ),
     })
 }
@@ -289,7 +320,14 @@ pub(crate) fn track(before: &State, state: &mut State) {
         };
     }
     affected_networks.iter().for_each(|name| networks::settle_hosts(state, name));
-    if before.ingress != state.ingress {
+    let is_drained = |node: Option<(&NodeId, &Node)>| node.is_some_and(|(_, node)| is_drained(node));
+    let has_drain_changed = !state.ingress.services.is_empty()
+        && before.nodes.diff(&state.nodes).map(sides).any(|(old, new)| is_drained(old) != is_drained(new))
+        && state.controllers_support(PROTOCOL_0_4);
+    if before.ingress != state.ingress || has_drain_changed {
+        if state.controllers_support(PROTOCOL_0_4) {
+            substitutes::track(before, state);
+        }
         let ingress = &mut state.ingress;
         let is_unrouted = |host: &&String| ingress.routes().all(|(_, _, route)| route.host != **host);
         let unrouted: Vec<String> = ingress.maintenance.keys().filter(is_unrouted).cloned().collect();
@@ -373,6 +411,20 @@ pub fn join_pem(files: Vec<&[u8]>) -> Content {
     Content(files.join(&b'\n'))
 }
 
+fn is_drained(node: &Node) -> bool {
+    node.availability == Availability::Drain && node.description.protocol >= PROTOCOL_0_4
+}
+
+/// [`document`] with what only this host gets.
+#[must_use]
+pub fn document_for(state: &State, node: NodeId) -> IngressDocument {
+    let is_current =
+        |node: &&Node| node.description.protocol >= PROTOCOL_0_4 && state.controllers_support(PROTOCOL_0_4);
+    let node = state.nodes.get(&node).filter(is_current);
+    let restored = node.and(state.ingress.restored.as_deref()).cloned();
+    IngressDocument { is_drained: node.is_some_and(is_drained), restored, ..document(state) }
+}
+
 /// What every host serves.
 #[must_use]
 pub fn document(state: &State) -> IngressDocument {
@@ -383,6 +435,10 @@ pub fn document(state: &State) -> IngressDocument {
         settings: IngressSettings::clone(&ingress.settings),
         ..IngressDocument::default()
     };
+    let mut first_routes = BTreeMap::new();
+    for (index, (key, ..)) in ingress.routes().enumerate() {
+        first_routes.entry(key).or_insert(index);
+    }
     for (key, routed, route) in ingress.routes() {
         if !document.certificates.contains_key(&route.host) {
             document.certificates.extend(certificate(state, routed, route).map(|pem| (route.host.clone(), pem)));
@@ -390,14 +446,24 @@ pub fn document(state: &State) -> IngressDocument {
         let order =
             ingress.acme.get(&route.host).filter(|_| !route.needs_dns()).and_then(|record| record.order.as_ref());
         document.challenges.extend(order.and_then(|order| order.challenge.clone()));
+        let proof = order.filter(|_| route.tls == Tls::AcmeTls).and_then(|order| order.alpn_certificate.clone());
+        document.alpn_challenges.extend(proof.map(|pem| (route.host.clone(), pem)));
         // Without its content, the route rejects every user.
-        let users = |name: &String| routed.secrets.get(name).and_then(|id| state.contents.get(id)).cloned();
+        let content = |name: &String| routed.secrets.get(name).and_then(|id| state.contents.get(id)).cloned();
         let predecessor = routed.predecessor(route);
         let is_understood = |_: &&Handover| state.nodes.values().all(|node| node.description.protocol >= PROTOCOL_0_4);
+        let mut served = route.clone();
+        if let Some(old) = predecessor {
+            (served.port, served.options.protocol) = (Some(old.port), old.protocol);
+        }
         document.routes.push(ServedRoute {
             service: predecessor.map_or(key, |old| &old.service).clone(),
-            route: IngressRoute { port: predecessor.map(|old| old.port).or(route.port), ..route.clone() },
-            users: route.basic_auth.as_ref().and_then(users),
+            route: served,
+            users: route.basic_auth.as_ref().and_then(content),
+            backend_ca: route.options.backend_ca.as_ref().and_then(content),
+            authenticator: ingress
+                .authenticator(&key.stack, route)
+                .and_then(|(key, index)| Some(first_routes.get(key)? + index)),
             has_canaries: routed.has_canaries,
             is_stopped: routed.is_stopped,
             previous: match predecessor {

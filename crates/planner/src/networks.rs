@@ -11,6 +11,7 @@ mod index;
 pub(crate) mod network_document;
 pub(crate) mod ports;
 pub(crate) mod publishing;
+mod quarantine;
 pub(crate) mod standalone;
 pub(crate) mod subnets;
 
@@ -30,6 +31,7 @@ use stack_model::{AssignedNetwork, Node, NodeId, Readiness, ServiceKey, StackNam
 
 pub(crate) use self::index::NetworkIndex;
 use self::publishing::{former_ports, published};
+use self::quarantine::Quarantine;
 use self::subnets::Demand;
 pub use self::subnets::address_pools;
 use crate::networks::standalone::StandaloneContainer;
@@ -78,6 +80,8 @@ pub struct Network {
     /// An index of all the offsets above.
     #[serde(skip)]
     used: OrdSet<u32>,
+    #[serde(default, skip_serializing_if = "Quarantine::is_empty")]
+    pub quarantine: Quarantine,
 }
 
 impl Network {
@@ -105,7 +109,8 @@ impl Network {
     /// The number of free addresses.
     #[must_use]
     pub fn free(&self) -> u32 {
-        self.capacity().saturating_sub(u32::try_from(self.used.len()).unwrap_or(u32::MAX))
+        self.capacity()
+            .saturating_sub(u32::try_from(self.used.len() + self.quarantine.reserved.len()).unwrap_or(u32::MAX))
     }
 
     /// Rebuilds the index after deserialization.
@@ -119,6 +124,7 @@ impl Network {
             .copied()
             .chain(self.standalone.values().map(|member| member.number))
             .collect();
+        self.quarantine.reindex(&self.used);
     }
 
     pub(crate) fn is_used(&self, number: u32) -> bool {
@@ -129,6 +135,7 @@ impl Network {
     pub(crate) fn take_number(&mut self, number: u32) -> Option<u32> {
         let is_free = (1..=self.capacity()).contains(&number) && !self.used.contains(&number);
         is_free.then(|| {
+            self.quarantine.reserved.remove(&number);
             self.used.insert(number);
             number
         })
@@ -139,7 +146,7 @@ impl Network {
         let mut number = self.last;
         for _ in 0..capacity {
             number = number % capacity + 1;
-            if !self.used.contains(&number) {
+            if !self.used.contains(&number) && !self.quarantine.reserved.contains(&number) {
                 self.used.insert(number);
                 self.last = number;
                 return Some(number);
@@ -153,13 +160,20 @@ impl Network {
         match self.fixed.get(service) {
             Some(fixed) if self.tasks.values().any(|taken| taken == fixed) => None,
             Some(fixed) => Some(*fixed),
-            None => self.take(),
+            // Where addresses are scarce, the free ones are left to other services and to hosts.
+            None => {
+                let is_scarce =
+                    self.free() <= 1 || (!self.spec.subnets.is_empty() && self.free() <= self.capacity() / 2);
+                let own = is_scarce.then(|| self.quarantine.reserved_for(service).next()).flatten();
+                own.and_then(|number| self.take_number(number)).or_else(|| self.take())
+            }
         }
     }
 
     pub(crate) fn give_back(&mut self, number: u32) {
         if !self.fixed.values().any(|fixed| *fixed == number) {
             self.used.remove(&number);
+            self.quarantine.release(number);
         }
     }
 
@@ -415,6 +429,7 @@ fn put(
         fixed: OrdMap::new(),
         last: 0,
         used: OrdSet::new(),
+        quarantine: Default::default(),
     };
     // Keep the network's services attached; it had no other members.
     if let Some(present) = networks.get(name) {
@@ -532,8 +547,9 @@ fn keeps_former_network(state: &State, key: &ServiceKey, name: &str) -> bool {
     specs.any(|spec| spec.networks.contains_key(name)) && state.controllers_support(PROTOCOL_0_4)
 }
 
-/// Releases the VIPs that services have kept for rollouts that the entry has ended.
+/// Updates the quarantines, and releases the VIPs that services have kept for rollouts that the entry has ended.
 pub(crate) fn track(before: &State, state: &mut State) {
+    quarantine::track(before, state);
     let has_ended = |old: &Service, new: &Service| old.rollout.is_unfinished() && !new.rollout.is_unfinished();
     let ended = before.services.diff(&state.services).map(sides).filter_map(|(old, new)| {
         old.zip(new).filter(|((_, old), (_, new))| has_ended(old, new)).map(|((key, _), _)| key.clone())
@@ -803,7 +819,8 @@ pub fn is_acknowledgement_awaited(state: &State, node: NodeId, revision: u64) ->
     let is_drained = state
         .draining()
         .any(|task| task.draining.is_some_and(|draining| draining.revision > applied && draining.revision <= revision));
-    is_drained || encryption::is_awaited(state, node, applied, revision)
+    let has_caught_up = state.stale_hosts.get(&node).is_some_and(|since| applied < *since && *since <= revision);
+    is_drained || has_caught_up || encryption::is_awaited(state, node, applied, revision)
 }
 
 /// Whether hosts may be sending the task new connections, so that it must drain before it stops.

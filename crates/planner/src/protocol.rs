@@ -22,6 +22,7 @@ const ANY: MinProtocol = needs(0, "");
 pub const RELATIVE_MOUNTS: MinProtocol = needs(PROTOCOL_0_3, "relative mounts");
 
 pub const ROUTES: MinProtocol = needs(PROTOCOL_0_3, "the ingress");
+const ROUTE_OPTIONS: MinProtocol = needs(PROTOCOL_0_4, "these options of the ingress");
 const REBALANCING: MinProtocol = needs(PROTOCOL_0_3, "rebalancing");
 const GENERIC_RESOURCES: MinProtocol = needs(PROTOCOL_0_3, "generic resources");
 const COPIES: MinProtocol = needs(PROTOCOL_0_4, "anonymous volumes and storage groups");
@@ -103,6 +104,7 @@ impl Command {
             | Self::ReportCopies { node: _, present: _ } => needs(PROTOCOL_0_2, "storing images in the cluster"),
             Self::SetRegistryToken { name: _, token: _ } => needs(PROTOCOL_0_2, "registry tokens"),
             Self::SetTrust { name: _, rule: _ } => needs(PROTOCOL_0_2, "verifying image signatures"),
+            Self::ChangeIngress { change } if !change.is_in_0_3() => ROUTE_OPTIONS,
             Self::ChangeIngress { change: _ } | Self::ChangeCertificate { change: _ } => ROUTES,
             Self::ChangeAccess { change: _ } | Self::Audit { entries: _ } => USERS,
             Self::ChangeAlerts { change } => {
@@ -201,7 +203,8 @@ fn for_controllers(spec: &StackSpec) -> MinProtocol {
 #[must_use]
 pub fn for_nodes(spec: &StackSpec) -> MinProtocol {
     let mounts = spec.relative_mounts().next().map(|_| RELATIVE_MOUNTS);
-    let routes = spec.services.values().any(|service| !service.ingress.is_empty()).then_some(ROUTES);
+    let routes = spec.services.values().flat_map(|service| &service.ingress);
+    let routes = routes.map(|route| if route.is_in_0_3() { ROUTES } else { ROUTE_OPTIONS });
     let reserves = spec.services.values().any(|service| !service.container.generic_resources.is_empty());
     let has_sidecars = spec.services.values().any(|service| service.container.sidecar.is_some());
     highest(

@@ -101,6 +101,8 @@ pub struct State {
     pub alerts: Arc<Alerts>,
     /// The highest VNI of any removed network, so that it is not reused soon.
     pub last_vni: u32,
+    /// The hosts that keep addresses in quarantine, each with the revision that it must acknowledge.
+    pub stale_hosts: OrdMap<NodeId, u64>,
     /// When a backup was restored. Hosts then have [`RETURN`] to rejoin before they count as lost.
     pub restored_at: Option<Timestamp>,
     /// The results of recent proposals, for deduplication.

@@ -95,6 +95,8 @@ pub(crate) struct StoredState {
     alerts: Arc<Alerts>,
     #[serde(default)]
     last_vni: u32,
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    stale_hosts: OrdMap<NodeId, u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restored_at: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Results::is_empty")]
@@ -143,6 +145,7 @@ impl TryFrom<StoredState> for State {
             audit: stored.audit,
             alerts: stored.alerts,
             last_vni: stored.last_vni,
+            stale_hosts: stored.stale_hosts,
             restored_at: stored.restored_at,
             answers: stored.answers,
             ..Self::default()
@@ -200,6 +203,7 @@ impl From<State> for StoredState {
             audit: state.audit,
             alerts: state.alerts,
             last_vni: state.last_vni,
+            stale_hosts: state.stale_hosts,
             restored_at: state.restored_at,
             answers: state.answers,
         }

@@ -126,7 +126,8 @@ impl AccessLog {
 
     pub fn flush(&self) {
         for buffer in &self.buffers {
-            let lines = std::mem::take(&mut *buffer.lock());
+            let expected = buffer.lock().len();
+            let lines = std::mem::replace(&mut *buffer.lock(), Vec::with_capacity(2 * expected));
             if !lines.is_empty() && self.file.lock().append(&lines).is_err() {
                 self.dropped.fetch_add(lines.iter().filter(|byte| **byte == b'\n').count() as u64, Relaxed);
             }

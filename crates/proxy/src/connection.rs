@@ -1,29 +1,37 @@
 //! Connections of clients: worker threads, TLS, and the timeouts between requests.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::net::IpAddr;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use http::HeaderValue;
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use rustls::ServerConfig;
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio_rustls::TlsAcceptor;
+use tokio::time::timeout;
 
-use crate::{Error, Shared, handler, milliseconds, now, tls};
+use crate::client_stream::ClientStream;
+use crate::tls::{self, Session};
+use crate::transport::Stream;
+use crate::{Error, Shared, handler, milliseconds, now};
 
 const MAX_CONNECTIONS: usize = 50_000;
 /// The maximum size of a request line with its headers, in bytes.
 pub const MAX_HEAD_BYTES: u32 = 64 << 10;
 /// The maximum number of concurrent requests on an HTTP/2 connection.
 const MAX_STREAMS: u32 = 128;
+/// The flow-control window of an upload. That of the connection has room for all streams, so that none can stall another.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// An HTTP/1 connection that is idle for this long gives up its buffers.
+const PARK_AFTER: Duration = Duration::from_secs(1);
 /// Timeouts are checked at most this far apart. One coarse timer for each connection is cheaper than one for each request.
 const MAX_TICK: Duration = Duration::from_secs(5);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -36,21 +44,54 @@ pub struct Client {
     /// `address` as text.
     pub address_value: HeaderValue,
     pub is_tls: bool,
-    is_http2: AtomicBool,
+    accepted_at: u64,
+    /// Request bodies that were not read to their end.
+    pub open_uploads: AtomicUsize,
+    /// A part of a response is in a buffer, or the connection is closing.
+    pub is_writing: AtomicBool,
+    /// Its host name has moved to a TCP route, which only a new connection reaches.
+    pub is_misdirected: AtomicBool,
     active_requests: AtomicUsize,
     /// When the last request ended; 0 before the first one.
     idle_since: AtomicU64,
     /// The bytes read since the last HTTP/1 request ended. hyper removes a `Content-Length` that conflicts with
     /// `Transfer-Encoding`, so only these show it.
-    raw_head: Mutex<Vec<u8>>,
+    pub raw_head: Mutex<Vec<u8>>,
 }
 
 impl Client {
     /// Returns the bytes that ended with this request's head, as far as they are known.
-    pub fn begin_request(&self, is_http2: bool) -> Vec<u8> {
+    pub fn begin_request(&self) -> Vec<u8> {
         self.active_requests.fetch_add(1, Relaxed);
-        self.is_http2.store(is_http2, Relaxed);
         std::mem::take(&mut self.raw_head.lock())
+    }
+
+    pub fn should_close(&self) -> bool {
+        self.is_misdirected.load(Relaxed) || self.shared.is_stopping.load(Relaxed)
+    }
+
+    pub fn has_requests(&self) -> bool {
+        self.active_requests.load(Relaxed) > 0
+    }
+
+    fn is_idle_for(&self, since: u64, limit: Duration) -> bool {
+        !self.has_requests() && now().saturating_sub(since.max(self.idle_since.load(Relaxed))) >= milliseconds(limit)
+    }
+
+    /// Whether the connection has waited too long for a request.
+    fn has_expired(&self) -> bool {
+        let timeouts = self.shared.table.load().timeouts;
+        let limit = match self.idle_since.load(Relaxed) {
+            0 => timeouts.first_request,
+            // Closing races with the client's next request. A busy connection ends with `Connection: close` instead.
+            _ if self.shared.is_stopping.load(Relaxed) => self.tick(),
+            _ => timeouts.idle,
+        };
+        self.is_idle_for(self.accepted_at, limit)
+    }
+
+    fn tick(&self) -> Duration {
+        MAX_TICK.min(self.shared.table.load().timeouts.first_request / 2)
     }
 
     pub fn end_request(&self, now: u64) {
@@ -70,19 +111,15 @@ pub fn start_workers(
     listeners: &[std::net::TcpListener],
     stop: &watch::Sender<bool>,
 ) -> Result<(), Error> {
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().max_buf_size(MAX_HEAD_BYTES as usize).writev(true);
-    builder.http2().max_concurrent_streams(MAX_STREAMS).max_header_list_size(MAX_HEAD_BYTES);
-    let builder: &'static _ = Box::leak(Box::new(builder));
-    let acceptor: &'static _ = Box::leak(Box::new(tls::acceptor(shared)?));
+    let tls: &'static _ = Box::leak(Box::new(tls::server_config(shared)?));
     for worker in 0..shared.workers {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        for (listener, acceptor) in listeners.iter().zip([None, Some(acceptor)]) {
+        for (listener, tls) in listeners.iter().zip([None, Some(tls)]) {
             let _context = runtime.enter();
             let (listener, mut stop) = (TcpListener::from_std(listener.try_clone()?)?, stop.subscribe());
             runtime.spawn(async move {
                 tokio::select! {
-                    () = accept(shared, worker, listener, acceptor, builder) => {}
+                    () = accept(shared, worker, listener, tls) => {}
                     _ = stop.changed() => {}
                 }
             });
@@ -98,8 +135,7 @@ async fn accept(
     shared: &'static Shared,
     worker: usize,
     listener: TcpListener,
-    acceptor: Option<&'static TlsAcceptor>,
-    builder: &'static Builder<TokioExecutor>,
+    tls: Option<&'static Arc<ServerConfig>>,
 ) {
     loop {
         let (stream, peer) = match listener.accept().await {
@@ -118,116 +154,92 @@ async fn accept(
             worker,
             address,
             address_value,
-            is_tls: acceptor.is_some(),
-            is_http2: AtomicBool::new(false),
+            is_tls: tls.is_some(),
+            accepted_at: now(),
+            open_uploads: AtomicUsize::new(0),
+            is_writing: AtomicBool::new(false),
+            is_misdirected: AtomicBool::new(false),
             active_requests: AtomicUsize::new(0),
             idle_since: AtomicU64::new(0),
             raw_head: Mutex::default(),
         });
-        match acceptor {
+        match tls {
             _ if is_over_limit => {}
-            Some(acceptor) => drop(tokio::spawn(serve_tls(stream, client, acceptor, builder))),
-            None => drop(tokio::spawn(serve(stream, client, now(), builder))),
+            Some(config) => drop(tokio::spawn(serve_tls(stream, client, config))),
+            None => drop(tokio::spawn(serve(Box::new(stream), client))),
         }
         // Lets other workers take their share of a burst.
         tokio::task::yield_now().await;
     }
 }
 
-async fn serve_tls(
-    stream: TcpStream,
-    client: Arc<Client>,
-    acceptor: &TlsAcceptor,
-    builder: &'static Builder<TokioExecutor>,
-) {
-    let (accepted_at, timeout) = (now(), client.shared.table.load().timeouts.first_request);
-    if let Ok(Ok(stream)) = tokio::time::timeout(timeout, acceptor.accept(stream)).await {
-        // A new task frees the state of the handshake.
-        tokio::spawn(serve(Box::new(stream), client, accepted_at, builder));
+async fn serve_tls(stream: TcpStream, client: Arc<Client>, config: &Arc<ServerConfig>) -> Option<()> {
+    let limit = client.shared.table.load().timeouts.first_request;
+    // A new task frees the state of the handshake.
+    match timeout(limit, tls::accept(stream, client.shared, config)).await.ok()?? {
+        Session::Http(stream) => tokio::spawn(serve(stream, client)),
+        Session::Tcp(relay) => tokio::spawn(relay.run(client)),
+    };
+    Some(())
+}
+
+/// Between requests it waits without hyper, whose buffers would be most of the memory of an idle connection.
+async fn serve(stream: Box<dyn Stream>, client: Arc<Client>) {
+    let mut stream = ClientStream::new(stream, Arc::clone(&client));
+    loop {
+        match timeout(client.tick(), stream.wait_for_request()).await {
+            Ok(Ok(())) if stream.is_http2() => return Box::pin(serve_http2(stream, &client)).await,
+            Ok(Ok(())) => match Box::pin(serve_http1(stream, &client)).await {
+                Some(idle) => stream = idle,
+                None => return,
+            },
+            Ok(Err(_closed)) => return,
+            Err(_) if client.has_expired() => return drop(timeout(MAX_TICK, stream.shutdown()).await),
+            Err(_) => {}
+        }
     }
 }
 
-async fn serve<S>(stream: S, client: Arc<Client>, accepted_at: u64, builder: &Builder<TokioExecutor>)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let timeouts = client.shared.table.load().timeouts;
-    let tick = MAX_TICK.min(timeouts.first_request / 2);
-    let service = hyper::service::service_fn(|request| handler::handle(Arc::clone(&client), request));
-    let stream = TokioIo::new(Recorder { stream, client: Arc::clone(&client) });
-    let mut connection = pin!(builder.serve_connection_with_upgrades(stream, service));
-    let mut closing_since = None;
-    while tokio::time::timeout(tick, connection.as_mut()).await.is_err() {
-        let is_stopping = client.shared.is_stopping.load(Relaxed);
-        let is_idle_for = |since: u64, limit: Duration| {
-            client.active_requests.load(Relaxed) == 0 && now().saturating_sub(since) >= milliseconds(limit)
-        };
-        let idle_since = client.idle_since.load(Relaxed);
-        if idle_since == 0 && is_idle_for(accepted_at, timeouts.first_request) {
-            return;
-        }
-        if let Some(since) = closing_since {
-            // The end of the last response may still be in a buffer.
-            if is_idle_for(idle_since.max(since), timeouts.upload) {
-                return;
-            }
+/// Returns the stream when the connection is idle.
+async fn serve_http1(stream: ClientStream, client: &Arc<Client>) -> Option<ClientStream> {
+    let service = service_fn(|request| handler::handle(Arc::clone(client), request));
+    let mut builder = http1::Builder::new();
+    builder.max_buf_size(MAX_HEAD_BYTES as usize).writev(true);
+    let mut connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
+    while timeout(PARK_AFTER, &mut connection).await.is_err() {
+        // TCP's user timeout ends a connection whose client does not read.
+        if client.is_writing.load(Relaxed) {
             continue;
         }
-        // Closing an HTTP/1 connection races with the client's next request. A busy one ends with `Connection: close` instead.
-        let is_idle = idle_since > 0 && is_idle_for(idle_since, if is_stopping { tick } else { timeouts.idle });
-        if is_idle || (is_stopping && client.is_http2.load(Relaxed)) {
-            connection.as_mut().graceful_shutdown();
-            closing_since = Some(now());
+        if client.has_expired() {
+            return None;
+        }
+        let is_between_requests = client.open_uploads.load(Relaxed) == 0 && client.raw_head.lock().is_empty();
+        if is_between_requests && client.is_idle_for(0, PARK_AFTER / 2) {
+            return connection.into_parts().map(|parts| parts.io.into_inner().with_unread(&parts.read_buf));
         }
     }
+    None
 }
 
-/// Fills [`Client::raw_head`].
-struct Recorder<S> {
-    stream: S,
-    client: Arc<Client>,
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for Recorder<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let start = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        if self.client.active_requests.load(Relaxed) == 0 && !self.client.is_http2.load(Relaxed) {
-            let mut head = self.client.raw_head.lock();
-            if head.len() <= MAX_HEAD_BYTES as usize {
-                head.extend_from_slice(&buffer.filled()[start..]);
+async fn serve_http2(stream: ClientStream, client: &Arc<Client>) {
+    let service = service_fn(|request| handler::handle(Arc::clone(client), request));
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder.max_concurrent_streams(MAX_STREAMS).max_header_list_size(MAX_HEAD_BYTES);
+    builder
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW_BYTES);
+    let (mut connection, mut closing_since) = (builder.serve_connection(TokioIo::new(stream), service), None);
+    while timeout(client.tick(), &mut connection).await.is_err() {
+        match closing_since {
+            _ if client.idle_since.load(Relaxed) == 0 && client.has_expired() => return,
+            // The end of the last response may still be in a buffer.
+            Some(since) if client.is_idle_for(since, client.shared.table.load().timeouts.upload) => return,
+            None if client.has_expired() || client.should_close() => {
+                Pin::new(&mut connection).graceful_shutdown();
+                closing_since = Some(now());
             }
+            _ => {}
         }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for Recorder<S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, data)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        data: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, data)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

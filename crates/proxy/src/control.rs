@@ -102,6 +102,7 @@ async fn respond(stream: UnixStream, control: Arc<Mutex<Control>>) -> io::Result
 
 impl Control {
     fn handle(&mut self, request: Request, stream: &UnixStream) -> Result<Option<Response>, Error> {
+        self.shared.health.note_daemon();
         match request {
             Request::Update(update) => self.update(*update)?,
             Request::Status => {}
@@ -126,7 +127,8 @@ impl Control {
     }
 
     /// Open connections are not affected: each request looks at the current table.
-    fn update(&mut self, Update { routes, revision, backends }: Update) -> Result<(), Error> {
+    fn update(&mut self, Update { routes, revision, backends, is_leaderless }: Update) -> Result<(), Error> {
+        self.shared.health.is_leaderless.store(is_leaderless, Ordering::Relaxed);
         self.upstreams.update(backends, revision);
         let Some(routes) = routes else { return Ok(()) };
         let generation = routes.generation;

@@ -1,27 +1,21 @@
 //! Sends a request to a backend. It is repeated only if no task has received it, or if it is idempotent and has no body.
 
-use std::error::Error as _;
-use std::io;
-use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use http::{Request, Response, StatusCode};
+use http::{Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
-use hyper::client::conn::{TrySendError, http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::client::conn::TrySendError;
 use tokio::net::TcpStream;
 
-use crate::body::{RequestBody, UploadTimeout};
-use crate::handler::Rejection;
-use crate::sockets::KEEPALIVE;
-use crate::table::Route;
-use crate::upstream::Lease;
+use crate::body::{Progress, RequestBody};
+use crate::responses::Rejection;
+use crate::transport::{self, Sender, Transport};
+use crate::upstream::{Affinity, Lease, Upstream};
 use crate::{milliseconds, now};
 
-/// Allows for one retransmission of the SYN.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a waiting request checks its timeout, and whether its backend is lost.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a held request looks for a backend.
@@ -30,25 +24,28 @@ const HOLD_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_HELD: usize = 2_000;
 /// A request that crashes tasks must not reach all of them.
 const MAX_REPEATS: usize = 2;
-const MAX_BUFFER_BYTES: usize = 128 << 10;
 
 const NO_BACKEND: Rejection = Rejection(StatusCode::SERVICE_UNAVAILABLE, "the service has no ready task");
 const REFUSED: Rejection = Rejection(StatusCode::BAD_GATEWAY, "no task accepts connections on the port of this route");
+const NO_TLS: Rejection = Rejection(StatusCode::BAD_GATEWAY, "the TLS handshake with the task failed");
 const BROKEN: Rejection = Rejection(StatusCode::BAD_GATEWAY, "the task sent no valid response");
 const TIMED_OUT: Rejection = Rejection(StatusCode::GATEWAY_TIMEOUT, "the task did not respond in time");
 
 pub struct Forward<'a> {
-    pub route: &'a Route,
+    pub upstream: &'a Upstream,
+    /// The upstream that has taken its place since the request began.
+    pub successor: &'a (dyn Fn() -> Option<Arc<Upstream>> + Sync),
+    pub transport: &'a Transport,
     pub worker: usize,
-    /// The value of the client's sticky cookie.
-    pub sticky: Option<&'a str>,
-    /// gRPC needs HTTP/2, and has deadlines of its own.
-    pub is_grpc: bool,
+    pub affinity: Affinity<'a>,
+    pub hold: Duration,
+    /// `None` for gRPC, which has deadlines of its own.
+    pub timeout: Option<Duration>,
 }
 
 enum Failure {
     /// The backend accepts no connection.
-    Unreachable(Box<Request<RequestBody>>),
+    Unreachable(Box<Request<RequestBody>>, Rejection),
     /// The connection was closed before it took the request.
     Unsent(Box<Request<RequestBody>>),
     /// The backend may have acted on the request.
@@ -71,18 +68,19 @@ impl Forward<'_> {
         mut request: Request<RequestBody>,
         started: u64,
     ) -> Result<(Response<Incoming>, Lease), Rejection> {
-        let upstream = &self.route.upstream;
+        let (mut successor, mut refusal) = (None::<Arc<Upstream>>, REFUSED);
         let progress = request.body().progress();
         let is_repeatable = progress.is_none() && request.method().is_idempotent();
         let (mut tried, mut repeats, mut may_reuse, mut at) = (Vec::new(), 0, true, started);
         loop {
-            let Some(mut lease) = upstream.lease(self.worker, self.sticky, &tried, at) else {
-                self.hold(started).await.ok_or(if tried.is_empty() { NO_BACKEND } else { REFUSED })?;
-                (tried, at) = (Vec::new(), now());
+            let upstream = successor.as_deref().unwrap_or(self.upstream);
+            let Some(mut lease) = upstream.lease(self.worker, self.affinity, &tried, at) else {
+                self.hold(upstream, started).await.ok_or(if tried.is_empty() { NO_BACKEND } else { refusal })?;
+                (tried, at, successor) = (Vec::new(), now(), (self.successor)());
                 continue;
             };
             let copy = (is_repeatable && repeats < MAX_REPEATS).then(|| without_body(&request));
-            let waiting = Waiting { since: at, progress: progress.as_deref(), can_repeat: copy.is_some() };
+            let waiting = Waiting { since: at, progress: progress.as_deref() };
             request = match self.attempt(&mut lease, request, may_reuse, waiting).await {
                 Ok(response) => {
                     if upstream.unavailable_since.load(Relaxed) != 0 {
@@ -91,7 +89,12 @@ impl Forward<'_> {
                     return Ok((response, lease));
                 }
                 Err(Failure::Unsent(request)) if may_reuse => *request,
-                Err(Failure::Unreachable(request) | Failure::Unsent(request)) => {
+                Err(Failure::Unsent(request)) => {
+                    tried.push(lease.backend.address);
+                    *request
+                }
+                Err(Failure::Unreachable(request, reason)) => {
+                    refusal = reason;
                     lease.backend.eject();
                     tried.push(lease.backend.address);
                     *request
@@ -109,13 +112,34 @@ impl Forward<'_> {
         }
     }
 
+    /// The connection of a TCP route.
+    pub async fn connect(&self, started: u64) -> Result<(TcpStream, Lease), Rejection> {
+        let mut tried = Vec::new();
+        loop {
+            let successor = (self.successor)();
+            let upstream = successor.as_deref().unwrap_or(self.upstream);
+            let Some(lease) = upstream.lease(self.worker, self.affinity, &tried, now()) else {
+                self.hold(upstream, started).await.ok_or(if tried.is_empty() { NO_BACKEND } else { REFUSED })?;
+                tried.clear();
+                continue;
+            };
+            if let Ok(stream) = transport::connect(lease.backend.address).await {
+                lease.backend.restore();
+                upstream.unavailable_since.store(0, Relaxed);
+                return Ok((stream, lease.into_stream()));
+            }
+            lease.backend.eject();
+            tried.push(lease.backend.address);
+        }
+    }
+
     /// Waits a moment for a backend. `None` once the upstream has been unavailable for too long, so that a broken service fails fast.
-    async fn hold(&self, started: u64) -> Option<()> {
-        let (upstream, now) = (&self.route.upstream, now());
+    async fn hold(&self, upstream: &Upstream, started: u64) -> Option<()> {
+        let now = now();
         let since = upstream.unavailable_since.compare_exchange(0, now, Relaxed, Relaxed).err().unwrap_or(now);
         let is_full = upstream.held.fetch_add(1, Relaxed) >= MAX_HELD;
         let _held = Held(&upstream.held);
-        if is_full || now >= since.min(started) + milliseconds(self.route.config.hold) {
+        if is_full || now >= since.min(started) + milliseconds(self.hold) {
             return None;
         }
         tokio::time::sleep(HOLD_INTERVAL).await;
@@ -129,23 +153,27 @@ impl Forward<'_> {
         may_reuse: bool,
         waiting: Waiting<'_>,
     ) -> Result<Response<Incoming>, Failure> {
-        // Connecting is boxed, because it would make the future of every request several times as large.
-        if self.is_grpc {
-            let sender = match lease.http2().filter(|_| may_reuse) {
-                Some(sender) => Ok(sender),
-                None => Box::pin(connect_http2(lease)).await,
-            };
-            let Ok(mut sender) = sender else { return Err(Failure::Unreachable(Box::new(request))) };
-            let response = self.wait(lease, Box::pin(sender.try_send_request(request)), waiting).await;
-            return response.inspect_err(|_| lease.set_http2(None));
-        }
-        let sender = match may_reuse.then(|| lease.idle_http1(waiting.since)).flatten() {
-            Some(sender) => Ok(sender),
-            None => Box::pin(connect_http1(lease)).await,
+        let key = self.transport.key(request.version() == Version::HTTP_2);
+        let connection = match may_reuse.then(|| lease.idle_connection(key, waiting.since)).flatten() {
+            Some(connection) => Ok(connection),
+            // Boxed, because it would make the future of every request several times as large.
+            None => {
+                Box::pin(async {
+                    let stream = transport::connect(lease.backend.address).await.map_err(|_| REFUSED)?;
+                    self.transport.handshake(stream, key).await.map_err(|_| NO_TLS).inspect(|_| lease.backend.restore())
+                })
+                .await
+            }
         };
-        let Ok(mut sender) = sender else { return Err(Failure::Unreachable(Box::new(request))) };
-        let response = self.wait(lease, sender.try_send_request(request), waiting).await?;
-        lease.connection = Some(sender);
+        let mut connection = match connection {
+            Ok(connection) => connection,
+            Err(reason) => return Err(Failure::Unreachable(Box::new(request), reason)),
+        };
+        let response = match &mut connection.sender {
+            Sender::Http1(sender) => self.wait(lease, sender.try_send_request(request), waiting).await?,
+            Sender::Http2(sender) => self.wait(lease, Box::pin(sender.try_send_request(request)), waiting).await?,
+        };
+        lease.connection = Some(connection);
         Ok(response)
     }
 
@@ -158,13 +186,13 @@ impl Forward<'_> {
         let mut response = pin!(response);
         loop {
             if let Ok(result) = tokio::time::timeout(CHECK_INTERVAL, &mut response).await {
-                return result.map_err(classify);
+                return result.map_err(|error| classify(error, waiting.progress));
             }
-            if waiting.can_repeat && lease.backend.is_lost.load(Relaxed) {
+            if lease.backend.is_lost.load(Relaxed) {
                 return Err(Failure::Broken);
             }
-            let silent_since = waiting.progress.map_or(0, |progress| progress.load(Relaxed)).max(waiting.since);
-            if !self.is_grpc && now() >= silent_since + milliseconds(self.route.config.timeout) {
+            let silent_since = waiting.progress.map_or(0, |progress| progress.at.load(Relaxed)).max(waiting.since);
+            if self.timeout.is_some_and(|timeout| now() >= silent_since + milliseconds(timeout)) {
                 return Err(Failure::Final(TIMED_OUT));
             }
         }
@@ -174,23 +202,14 @@ impl Forward<'_> {
 #[derive(Clone, Copy)]
 struct Waiting<'a> {
     since: u64,
-    /// When the backend last took a part of the body.
-    progress: Option<&'a AtomicU64>,
-    can_repeat: bool,
+    progress: Option<&'a Progress>,
 }
 
-fn classify(mut error: TrySendError<Request<RequestBody>>) -> Failure {
+fn classify(mut error: TrySendError<Request<RequestBody>>, progress: Option<&Progress>) -> Failure {
     if let Some(request) = error.take_message() {
         return Failure::Unsent(Box::new(request));
     }
-    let error = error.into_error();
-    if error.source().is_some_and(|source| source.is::<UploadTimeout>()) {
-        Failure::Final(Rejection(StatusCode::REQUEST_TIMEOUT, "the request body did not arrive in time"))
-    } else if error.is_user() {
-        Failure::Final(Rejection(StatusCode::BAD_REQUEST, "the request body is incomplete or malformed"))
-    } else {
-        Failure::Broken
-    }
+    progress.and_then(|progress| progress.failure.get().copied()).map_or(Failure::Broken, Failure::Final)
 }
 
 fn without_body(request: &Request<RequestBody>) -> Request<RequestBody> {
@@ -200,30 +219,4 @@ fn without_body(request: &Request<RequestBody>) -> Request<RequestBody> {
     *copy.version_mut() = request.version();
     *copy.headers_mut() = request.headers().clone();
     copy
-}
-
-async fn connect(address: SocketAddr) -> io::Result<TokioIo<TcpStream>> {
-    let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
-    stream.set_nodelay(true)?;
-    socket2::SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
-    Ok(TokioIo::new(stream))
-}
-
-async fn connect_http1(lease: &Lease) -> io::Result<http1::SendRequest<RequestBody>> {
-    let stream = connect(lease.backend.address).await?;
-    lease.backend.restore();
-    // Some servers look headers up by their customary case.
-    let handshake = http1::Builder::new().title_case_headers(true).max_buf_size(MAX_BUFFER_BYTES).handshake(stream);
-    let (sender, connection) = handshake.await.map_err(io::Error::other)?;
-    tokio::spawn(connection.with_upgrades());
-    Ok(sender)
-}
-
-async fn connect_http2(lease: &Lease) -> io::Result<http2::SendRequest<RequestBody>> {
-    let stream = connect(lease.backend.address).await?;
-    lease.backend.restore();
-    let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.map_err(io::Error::other)?;
-    tokio::spawn(connection);
-    lease.set_http2(Some(sender.clone()));
-    Ok(sender)
 }

@@ -8,12 +8,13 @@ use http::request::Parts;
 use http::{StatusCode, Version};
 use ipnet::IpNet;
 
-use crate::handler::Rejection;
+use crate::responses::Rejection;
 
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
+pub const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
+pub const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 pub const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 pub const FORWARDED_USER: HeaderName = HeaderName::from_static("x-forwarded-user");
 
@@ -22,7 +23,7 @@ const fn bad(reason: &'static str) -> Rejection {
 }
 
 /// The elements of a comma-separated header.
-fn elements<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl DoubleEndedIterator<Item = &'a str> + use<'a> {
+pub fn elements<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl DoubleEndedIterator<Item = &'a str> + use<'a> {
     headers.get_all(name).into_iter().flat_map(|value| value.to_str().unwrap_or_default().split(',')).map(str::trim)
 }
 
@@ -81,6 +82,20 @@ pub struct Origin {
     pub is_https: bool,
     /// The peer is a trusted proxy.
     pub is_relayed: bool,
+}
+
+impl Origin {
+    /// The client for limits. One with IPv6 has a whole /64.
+    pub fn subscriber(self) -> IpAddr {
+        match self.client {
+            IpAddr::V4(_) => self.client,
+            IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
+        }
+    }
+
+    pub const fn scheme(self) -> &'static str {
+        if self.is_https { "https" } else { "http" }
+    }
 }
 
 /// The client is the last address in `X-Forwarded-For` that no trusted proxy has. Earlier ones may be forged.
@@ -180,7 +195,11 @@ pub fn prepare(headers: &mut HeaderMap, authority: &HeaderValue, peer: &HeaderVa
         client = HeaderValue::try_from(origin.client.to_string()).unwrap_or(client);
     }
     headers.insert(REAL_IP, client);
-    headers.insert(FORWARDED_PROTO, HeaderValue::from_static(if origin.is_https { "https" } else { "http" }));
+    headers.insert(FORWARDED_PROTO, HeaderValue::from_static(origin.scheme()));
+    headers.entry(FORWARDED_PORT).or_insert_with(|| {
+        let port = authority.to_str().ok().and_then(|text| text.rsplit_once(':')?.1.parse::<u16>().ok());
+        port.map_or(HeaderValue::from_static(if origin.is_https { "443" } else { "80" }), HeaderValue::from)
+    });
     headers.entry(FORWARDED_HOST).or_insert_with(|| authority.clone());
 }
 
@@ -230,6 +249,7 @@ mod tests {
             ("x-forwarded-for", "192.0.2.1"),
             ("x-real-ip", "192.0.2.1"),
             ("x-forwarded-proto", "https"),
+            ("x-forwarded-port", "443"),
             ("x-forwarded-host", "a.test"),
         ];
         assert_eq!(headers, map(&expected));

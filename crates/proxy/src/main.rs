@@ -3,17 +3,22 @@
 //! Each worker thread has its own runtime and its own connections to backends, so a request never changes threads.
 
 mod access_log;
-mod auth;
 mod body;
+mod client_stream;
 mod connection;
 mod control;
 mod forward;
 mod handler;
 mod headers;
+mod health;
 mod metrics;
+mod options;
+mod responses;
 mod sockets;
 mod table;
+mod tcp;
 mod tls;
+mod transport;
 mod upstream;
 
 use std::io::Write as _;
@@ -29,6 +34,7 @@ use arc_swap::ArcSwap;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::access_log::{AccessLog, LogFile};
+use crate::health::Health;
 use crate::sockets::Sockets;
 use crate::table::Table;
 
@@ -46,6 +52,7 @@ struct Shared {
     /// The proxy accepts no connections, and closes the open ones after their requests.
     is_stopping: AtomicBool,
     log: AccessLog,
+    health: Health,
 }
 
 /// Milliseconds of the monotonic clock, for atomics. Never 0.
@@ -94,6 +101,7 @@ fn run([http, https]: [&str; 2], predecessor: &Path, logs: &Path, build: &str) -
         connections: AtomicUsize::new(0),
         is_stopping: AtomicBool::new(false),
         log: AccessLog::new(workers, log_file),
+        health: Health::default(),
     }));
     control::serve(shared, control, sockets, build)
 }

@@ -12,8 +12,10 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum size of a message, in bytes.
 pub const MAX_LINE: u64 = 256 << 20;
-/// Answers 200 on any host name, or without one, for the health checks of load balancers.
+/// Answers on any host name, or without one, for the health checks of load balancers.
 pub const HEALTH_PATH: &str = "/.well-known/stack-health";
+/// The key in [`Routes::hosts`] that matches all other names.
+pub const ANY_HOST: &str = "*";
 /// The access log in the log directory, and its predecessor.
 pub const LOG_FILES: [&str; 2] = ["access.log", "access.log.1"];
 
@@ -75,6 +77,14 @@ pub struct Update {
     /// The revision of the cluster's state that `backends` reflects.
     pub revision: u64,
     pub backends: Backends,
+    /// `stackd` reaches no leader, so the backends may be stale.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_leaderless: bool,
+}
+
+/// A proxy of an earlier release serves until its successor has started, and rejects unknown fields.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +92,7 @@ pub struct Update {
 pub struct Backends {
     /// The ready tasks, by the name of their upstream.
     pub ready: BTreeMap<String, Vec<Endpoint>>,
-    /// Tasks that finish their requests. Any other task that is no longer ready may never respond.
+    /// Tasks that finish their requests when they leave an upstream. Any other task may never respond.
     pub draining: BTreeSet<IpAddr>,
 }
 
@@ -104,6 +114,12 @@ pub struct Routes {
     pub hosts: BTreeMap<String, Host>,
     /// The responses to HTTP-01 challenges, by token.
     pub challenges: BTreeMap<String, String>,
+    /// The certificates and keys for TLS-ALPN-01 challenges, by host name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub alpn_challenges: BTreeMap<String, String>,
+    /// Load balancers should take this host out.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_drained: bool,
     /// The clients whose `X-Forwarded-*` headers are believed.
     pub trusted_proxies: Vec<IpNet>,
     pub access_log: bool,
@@ -121,9 +137,12 @@ pub struct Host {
     pub maintenance: Option<String>,
     /// By path prefix: `/`, or a path without a trailing slash.
     pub routes: BTreeMap<String, Route>,
+    /// Gets the TLS connections for this name, instead of `routes`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tcp: Option<Route>,
 }
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Route {
     /// For metrics and the access log.
@@ -142,6 +161,91 @@ pub struct Route {
     pub hold: Duration,
     /// How long a backend may be silent before it responds.
     pub timeout: Duration,
+    #[serde(skip_serializing_if = "is_default")]
+    pub options: Options,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Options {
+    pub transport: Transport,
+    /// A TCP route that leaves the TLS handshake to the task.
+    pub passthrough: bool,
+    /// A TCP route that first sends the client's address, in version 1 of the PROXY protocol.
+    pub proxy_protocol: bool,
+    /// Its access rules are unknown, so it serves nobody.
+    pub is_closed: bool,
+    /// An empty value removes the header.
+    pub request_headers: BTreeMap<String, String>,
+    pub response_headers: BTreeMap<String, String>,
+    /// Lowercase names that only an authentication service may set.
+    pub identity_headers: BTreeSet<String>,
+    pub cors: Option<Cors>,
+    pub compress: bool,
+    pub max_body_bytes: Option<u64>,
+    pub rate_limit: Option<RateLimit>,
+    pub forward_auth: Option<ForwardAuth>,
+    pub redirects: Vec<Replacement>,
+    pub rewrites: Vec<Replacement>,
+}
+
+/// How the proxy connects to tasks.
+#[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Transport {
+    /// Otherwise only gRPC uses it.
+    pub http2: bool,
+    pub tls: bool,
+    /// Without one, it is the task's address.
+    pub server_name: Option<String>,
+    /// The CAs that verify tasks, in PEM. `None` accepts any certificate.
+    pub roots: Option<String>,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Cors {
+    /// `*` permits all.
+    pub origins: Vec<String>,
+    /// Empty permits those that a preflight asks for, and so for `headers`.
+    pub methods: Vec<String>,
+    pub headers: Vec<String>,
+    pub expose_headers: Vec<String>,
+    pub credentials: bool,
+    pub max_age: Option<Duration>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RateLimit {
+    /// The average time between the requests of a client.
+    pub interval: Duration,
+    pub burst: u32,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ForwardAuth {
+    /// The key in [`Backends::ready`].
+    pub upstream: String,
+    pub transport: Transport,
+    /// With its query.
+    pub path: String,
+    /// Those of its response that the task gets.
+    pub headers: Vec<String>,
+    /// Replaces 401 with a redirect to this URL, followed by that of the request.
+    pub sign_in: Option<String>,
+}
+
+/// Replaces the first match of a regular expression.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Replacement {
+    pub pattern: String,
+    pub to: String,
+    /// A redirect that matches the whole URL instead of the path.
+    pub matches_url: bool,
+    pub is_permanent: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

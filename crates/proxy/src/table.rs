@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use ipnet::IpNet;
-use stack_proxy::protocol::{self, Routes, Timeouts};
+use stack_proxy::protocol::{self, ANY_HOST, Routes, Timeouts};
 
-use crate::auth::Users;
 use crate::metrics::RouteMetrics;
+use crate::options::Options;
 use crate::tls::Certificate;
 use crate::upstream::{Upstream, Upstreams};
 
@@ -18,6 +18,8 @@ pub struct Table {
     /// By the name after `*.`.
     wildcards: HashMap<String, Host>,
     pub challenges: BTreeMap<String, String>,
+    pub alpn_challenges: HashMap<String, Certificate>,
+    pub is_drained: bool,
     pub trusted_proxies: Vec<IpNet>,
     pub access_log: bool,
     pub timeouts: Timeouts,
@@ -29,6 +31,7 @@ pub struct Host {
     pub https: bool,
     pub certificate: Option<Certificate>,
     pub maintenance: Option<Bytes>,
+    pub tcp: Option<Arc<Route>>,
     root: Option<Arc<Route>>,
     /// The other routes, by path.
     prefixes: HashMap<Vec<u8>, Arc<Route>>,
@@ -41,8 +44,48 @@ pub struct Route {
     pub path: String,
     pub config: protocol::Route,
     pub upstream: Arc<Upstream>,
-    pub users: Option<Users>,
+    pub options: Options,
     pub metrics: Arc<RouteMetrics>,
+}
+
+impl Route {
+    /// An unchanged route is kept, with its verified passwords and the rates of its clients.
+    fn new(
+        (host, path): (&str, String),
+        config: protocol::Route,
+        old: Option<&Arc<Self>>,
+        upstreams: &mut Upstreams,
+    ) -> Arc<Self> {
+        let old = old.filter(|old| old.path == path && old.config.service == config.service);
+        old.filter(|old| old.config == config).cloned().unwrap_or_else(|| {
+            Arc::new(Self {
+                host: host.to_owned(),
+                path,
+                upstream: upstreams.get(&config.upstream),
+                options: Options::new(&config, upstreams),
+                metrics: old.map(|old| Arc::clone(&old.metrics)).unwrap_or_default(),
+                config,
+            })
+        })
+    }
+
+    /// The route that has replaced this one, if only its services differ. Held requests continue there.
+    pub fn successor(&self, table: &Table) -> Option<Arc<Self>> {
+        let rules = |route: &Self| {
+            let mut config = route.config.clone();
+            (config.service, config.upstream, config.hold) = Default::default();
+            config.options.forward_auth.iter_mut().for_each(|auth| auth.upstream.clear());
+            config
+        };
+        let current =
+            table.host(&self.host)?.routes().find(|route| (&route.host, &route.path) == (&self.host, &self.path))?;
+        (!std::ptr::eq(self, &**current) && rules(self) == rules(current)).then(|| Arc::clone(current))
+    }
+
+    /// Whether a request for `other` that takes this route instead bypasses nothing.
+    fn stands_for(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other) || (self.config == other.config && !self.config.strip_path)
+    }
 }
 
 /// A task could read the path as one of another route, and so bypass that route's access rules.
@@ -52,8 +95,20 @@ pub struct AmbiguousPath;
 impl Table {
     /// Keeps the counters of `previous`, and its certificate for a host whose new one is invalid.
     pub fn new(routes: Routes, previous: &Self, upstreams: &mut Upstreams) -> Self {
-        let Routes { generation: _, hosts, challenges, trusted_proxies, access_log, timeouts } = routes;
-        let mut table = Self { challenges, trusted_proxies, access_log, timeouts, ..Self::default() };
+        let Routes {
+            generation: _,
+            hosts,
+            challenges,
+            alpn_challenges,
+            is_drained,
+            trusted_proxies,
+            access_log,
+            timeouts,
+        } = routes;
+        let load = |(name, pem): (String, String)| Some((name, Certificate::for_challenge(&pem).ok()?));
+        let alpn_challenges = alpn_challenges.into_iter().filter_map(load).collect();
+        let mut table =
+            Self { challenges, alpn_challenges, is_drained, trusted_proxies, access_log, timeouts, ..Self::default() };
         for (name, config) in hosts {
             let (hosts, old, key) = match name.strip_prefix("*.") {
                 Some(parent) => (&mut table.wildcards, previous.wildcards.get(parent), parent),
@@ -69,18 +124,12 @@ impl Table {
             });
             let maintenance = config.maintenance.map(Bytes::from);
             let mut host = Host { https: config.https, certificate, maintenance, ..Host::default() };
-            for (path, mut config) in config.routes {
+            for (path, config) in config.routes {
                 let old = old.and_then(|old| old.longest_prefix(path.as_bytes()));
-                let old = old.filter(|old| old.path == path && old.config.service == config.service);
-                host.insert(Route {
-                    host: name.clone(),
-                    path,
-                    upstream: upstreams.get(&config.upstream),
-                    users: config.users.take().map(Users::new),
-                    metrics: old.map(|old| Arc::clone(&old.metrics)).unwrap_or_default(),
-                    config,
-                });
+                host.insert(Route::new((&name, path), config, old, upstreams));
             }
+            let old = old.and_then(|old| old.tcp.as_ref());
+            host.tcp = config.tcp.map(|config| Route::new((&name, String::new()), config, old, upstreams));
             hosts.insert(key.to_owned(), host);
         }
         table
@@ -91,23 +140,25 @@ impl Table {
         self.exact
             .get(name)
             .or_else(|| self.wildcards.get(name.split_once('.').filter(|(label, _)| !label.is_empty())?.1))
+            .or_else(|| self.exact.get(ANY_HOST))
     }
 
     pub fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
-        self.exact
-            .values()
-            .chain(self.wildcards.values())
-            .flat_map(|host| host.root.iter().chain(host.prefixes.values()))
+        self.exact.values().chain(self.wildcards.values()).flat_map(Host::routes)
     }
 }
 
 impl Host {
-    fn insert(&mut self, route: Route) {
+    pub fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+        self.root.iter().chain(self.prefixes.values()).chain(&self.tcp)
+    }
+
+    fn insert(&mut self, route: Arc<Route>) {
         if route.path == "/" {
-            self.root = Some(Arc::new(route));
+            self.root = Some(route);
         } else {
             self.max_prefix = self.max_prefix.max(route.path.len());
-            self.prefixes.insert(route.path.clone().into_bytes(), Arc::new(route));
+            self.prefixes.insert(route.path.clone().into_bytes(), route);
         }
     }
 
@@ -120,7 +171,10 @@ impl Host {
         }
         let decoded: Vec<u8> = percent_encoding::percent_decode_str(path).collect();
         let readings = [clean(path.as_bytes(), false), clean(&decoded, false), clean(&decoded, true), decoded];
-        let is_same = |reading: &Vec<u8>| self.longest_prefix(reading).map(Arc::as_ptr) == route.map(Arc::as_ptr);
+        let is_same = |reading: &Vec<u8>| match (route, self.longest_prefix(reading)) {
+            (Some(route), Some(other)) => route.stands_for(other),
+            (route, other) => route.is_none() && other.is_none(),
+        };
         if readings.iter().all(is_same) { Ok(route) } else { Err(AmbiguousPath) }
     }
 
@@ -154,12 +208,10 @@ mod tests {
     fn table(routes: &[(&str, &str)]) -> Table {
         let mut config = Routes::default();
         for (host, path) in routes {
-            config
-                .hosts
-                .entry((*host).to_owned())
-                .or_default()
-                .routes
-                .insert((*path).to_owned(), protocol::Route::default());
+            config.hosts.entry((*host).to_owned()).or_default().routes.insert(
+                (*path).to_owned(),
+                protocol::Route { upstream: (*path).to_owned(), ..protocol::Route::default() },
+            );
         }
         Table::new(config, &Table::default(), &mut Upstreams::new(1))
     }

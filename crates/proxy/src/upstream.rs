@@ -7,12 +7,11 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 use arc_swap::ArcSwap;
-use hyper::client::conn::{http1, http2};
 use parking_lot::Mutex;
 use stack_proxy::protocol::Backends;
 
-use crate::body::RequestBody;
 use crate::now;
+use crate::transport::{Connection, PoolKey};
 
 /// How long an idle connection is reused, in milliseconds. It must be shorter than the keep-alive timeouts of servers: 2 s in
 /// Gunicorn, 5 s in Node.js.
@@ -27,8 +26,10 @@ pub struct Backend {
     pub address: SocketAddr,
     /// The value of its sticky cookie.
     pub cookie: String,
-    /// Requests that have not ended, except upgraded connections and event streams.
+    /// Requests that have not ended. A drain waits for them.
     requests: AtomicUsize,
+    /// Upgraded connections, event streams and TCP connections. They count as load, and may never end.
+    streams: AtomicUsize,
     is_removed: AtomicBool,
     /// It was removed without draining, so it may never respond.
     pub is_lost: AtomicBool,
@@ -37,49 +38,62 @@ pub struct Backend {
     pools: Box<[Mutex<Pool>]>,
 }
 
-#[derive(Default)]
-struct Pool {
-    /// With the time at which each became idle, oldest first.
-    http1: Vec<(http1::SendRequest<RequestBody>, u64)>,
-    http2: Option<http2::SendRequest<RequestBody>>,
-}
+/// Idle connections with the time at which each became idle, oldest first.
+type Pool = Vec<(Connection, u64)>;
 
 /// Counts one request of a backend.
 pub struct Lease {
     pub backend: Arc<Backend>,
-    pub worker: usize,
+    worker: usize,
+    is_stream: bool,
     /// Returns to the pool with the lease.
-    pub connection: Option<http1::SendRequest<RequestBody>>,
+    pub connection: Option<Connection>,
 }
 
 impl Lease {
-    pub fn idle_http1(&self, now: u64) -> Option<http1::SendRequest<RequestBody>> {
-        let pool = &mut self.backend.pools[self.worker].lock().http1;
+    pub fn idle_connection(&self, key: PoolKey, now: u64) -> Option<Connection> {
+        let mut pool = self.backend.pools[self.worker].lock();
         // A connection that is not ready is closed, or its task has not seen the end of the last response yet.
         let fresh = pool.iter().enumerate().rev().take_while(|(_, (_, since))| now < since + MAX_IDLE_MS);
-        let (index, _) = fresh.take(32).find(|(_, (sender, _))| sender.is_ready())?;
+        let (index, _) = fresh.take(32).find(|(_, (connection, _))| connection.key == key && connection.is_ready())?;
         Some(pool.remove(index).0)
     }
 
-    pub fn http2(&self) -> Option<http2::SendRequest<RequestBody>> {
-        self.backend.pools[self.worker].lock().http2.clone().filter(|sender| !sender.is_closed())
+    pub fn into_stream(mut self) -> Self {
+        self.backend.streams.fetch_add(1, Relaxed);
+        self.counter().fetch_sub(1, SeqCst);
+        self.is_stream = true;
+        self
     }
 
-    pub fn set_http2(&self, sender: Option<http2::SendRequest<RequestBody>>) {
-        self.backend.pools[self.worker].lock().http2 = sender;
+    fn counter(&self) -> &AtomicUsize {
+        if self.is_stream { &self.backend.streams } else { &self.backend.requests }
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if let Some(sender) = self.connection.take().filter(|sender| !sender.is_closed()) {
-            self.backend.pools[self.worker].lock().http1.push((sender, now()));
+        if let Some(connection) = self.connection.take().filter(|connection| !connection.is_closed()) {
+            self.backend.pools[self.worker].lock().push((connection, now()));
         }
-        self.backend.requests.fetch_sub(1, SeqCst);
+        self.counter().fetch_sub(1, SeqCst);
     }
 }
 
+/// Which backend a request wants.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Affinity<'a> {
+    /// A preferred one, unless that is busier.
+    Local,
+    /// The one with this cookie. New sessions take turns, because they bring load only later.
+    Session(Option<&'a str>),
+}
+
 impl Backend {
+    fn load(&self) -> usize {
+        self.requests.load(Relaxed) + self.streams.load(Relaxed)
+    }
+
     pub fn eject(&self) {
         self.ejected_until.store(now() + EJECTION_MS, Relaxed);
     }
@@ -114,25 +128,36 @@ impl Upstream {
         self.members.load().all.len()
     }
 
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.members.load().all.iter().map(|backend| backend.address).collect()
+    }
+
     /// Chooses the sticky backend, or else the less busy of a preferred one and the next one in turn. An ejected backend is the last
     /// resort.
-    pub fn lease(&self, worker: usize, sticky: Option<&str>, tried: &[SocketAddr], now: u64) -> Option<Lease> {
+    pub fn lease(&self, worker: usize, affinity: Affinity<'_>, tried: &[SocketAddr], now: u64) -> Option<Lease> {
         loop {
             let members = self.members.load();
-            let (all, turn) = (&members.all, self.turn.fetch_add(1, Relaxed));
+            let all = &members.all;
             let is_untried = |backend: &&Arc<Backend>| !tried.contains(&backend.address);
             let is_usable = |backend: &&Arc<Backend>| is_untried(backend) && backend.ejected_until.load(Relaxed) <= now;
-            let rotated = |count: usize| (0..count).map(move |step| &all[turn.wrapping_add(step) % count]);
-            let balanced = || {
-                let choices = [rotated(members.preferred).find(is_usable), rotated(all.len()).find(is_usable)];
-                choices.into_iter().flatten().min_by_key(|backend| backend.requests.load(Relaxed))
+            let balanced = |preferred: usize| {
+                let turn = self.turn.fetch_add(1, Relaxed);
+                let rotated = |count: usize| (0..count).map(move |step| &all[turn.wrapping_add(step) % count]);
+                let choices = [rotated(preferred).find(is_usable), rotated(all.len()).find(is_usable)];
+                let least_busy = choices.into_iter().flatten().min_by_key(|backend| backend.load());
+                least_busy.or_else(|| rotated(all.len()).find(is_untried))
             };
-            let sticky =
-                sticky.and_then(|cookie| all.iter().filter(is_usable).find(|backend| backend.cookie == cookie));
-            let backend = sticky.or_else(balanced).or_else(|| rotated(all.len()).find(is_untried))?;
+            let backend = match affinity {
+                Affinity::Local => balanced(members.preferred),
+                Affinity::Session(cookie) => all
+                    .iter()
+                    .filter(is_usable)
+                    .find(|backend| Some(&*backend.cookie) == cookie)
+                    .or_else(|| balanced(0)),
+            }?;
             // Count first: the control thread then either sees the request, or has already marked the backend as removed.
             backend.requests.fetch_add(1, SeqCst);
-            let lease = Lease { backend: Arc::clone(backend), worker, connection: None };
+            let lease = Lease { backend: Arc::clone(backend), worker, is_stream: false, connection: None };
             if !backend.is_removed.load(SeqCst) {
                 return Some(lease);
             }
@@ -193,6 +218,7 @@ impl Upstreams {
                         address: key.0,
                         cookie: key.1,
                         requests: AtomicUsize::new(0),
+                        streams: AtomicUsize::new(0),
                         is_removed: AtomicBool::new(false),
                         is_lost: AtomicBool::new(false),
                         ejected_until: AtomicU64::new(0),
@@ -228,7 +254,7 @@ impl Upstreams {
         let now = now();
         for upstream in self.by_name.values() {
             for pool in upstream.members.load().all.iter().flat_map(|backend| &backend.pools) {
-                pool.lock().http1.retain(|(_, since)| now < since + MAX_IDLE_MS);
+                pool.lock().retain(|(_, since)| now < since + MAX_IDLE_MS);
             }
         }
     }
@@ -259,7 +285,7 @@ mod tests {
         let mut upstreams = Upstreams::new(1);
         upstreams.update(backends(&[2, 1, 3], &[]), 1);
         let web = upstreams.get("web");
-        let lease = || web.lease(0, None, &[], now()).unwrap();
+        let lease = || web.lease(0, Affinity::Local, &[], now()).unwrap();
         assert_eq!((0..3).map(|_| number(&lease())).collect::<String>(), "111");
         let open: Vec<Lease> = (0..30).map(|_| lease()).collect();
         for task in ["1", "2", "3"] {
@@ -271,10 +297,23 @@ mod tests {
     }
 
     #[test]
+    fn open_streams_and_new_sessions_are_spread_and_delay_no_drain() {
+        let mut upstreams = Upstreams::new(1);
+        upstreams.update(backends(&[1, 2, 3], &[]), 1);
+        let web = upstreams.get("web");
+        let lease = |affinity| web.lease(0, affinity, &[], now()).unwrap();
+        assert_eq!((0..3).map(|_| number(&lease(Affinity::Session(None)))).collect::<String>(), "123");
+        let streams: Vec<Lease> = (0..6).map(|_| lease(Affinity::Local).into_stream()).collect();
+        assert_eq!(streams.iter().map(number).collect::<String>(), "123123");
+        upstreams.update(backends(&[], &[1, 2, 3]), 2);
+        assert_eq!(upstreams.draining_since(), None);
+    }
+
+    #[test]
     fn only_a_draining_backend_with_requests_holds_up_its_revision() {
         let mut upstreams = Upstreams::new(1);
         upstreams.update(backends(&[1], &[]), 6);
-        let lease = upstreams.get("web").lease(0, None, &[], now());
+        let lease = upstreams.get("web").lease(0, Affinity::Local, &[], now());
         upstreams.update(backends(&[2], &[1]), 7);
         upstreams.update(backends(&[2, 3], &[1]), 8);
         assert_eq!(upstreams.draining_since(), Some(7));
@@ -289,7 +328,7 @@ mod tests {
     fn a_request_holds_up_every_revision_that_an_update_has_skipped() {
         let mut upstreams = Upstreams::new(1);
         upstreams.update(backends(&[1], &[]), 4);
-        let _lease = upstreams.get("web").lease(0, None, &[], now());
+        let _lease = upstreams.get("web").lease(0, Affinity::Local, &[], now());
         upstreams.update(backends(&[2], &[1]), 9);
         assert_eq!(upstreams.draining_since(), Some(5));
     }

@@ -13,7 +13,7 @@ const NOT_GENERATED: &[(&str, &str)] = &[
         "it only reads",
         "alert ls, audit, backup ls, backup verify, builder du, cluster ca, cluster info, configs inspect, configs ls, diff, \
          doctor, events, history, image history, image ls, image token certificate, image token ls, image trust ls, \
-         ingress ca, ingress logs, ingress ls, inspect, job logs, job ls, logs, ls, network inspect, network ls, \
+         ingress ca, ingress import, ingress logs, ingress ls, inspect, job logs, job ls, logs, ls, network inspect, network ls, \
          node inspect, node ls, owner ls, plan, port-forward, ps, registry ls, rollout status, secret inspect, secret ls, \
          services, status, token ls, top, user ls, user whoami, version, volume inspect, volume ls",
     ),

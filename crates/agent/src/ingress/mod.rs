@@ -4,6 +4,7 @@
 //! proxy has finished its requests.
 
 mod access_log;
+mod options;
 mod probe;
 mod translate;
 
@@ -52,6 +53,7 @@ struct Sent {
     /// Set once this daemon has found or started a proxy of its own build.
     pid: Option<u32>,
     backends: Arc<Backends>,
+    is_leaderless: bool,
     /// The inputs of `backends`.
     source: Option<(u64, Arc<HostNetworks>)>,
 }
@@ -98,6 +100,7 @@ impl Ingress {
 
     pub async fn status(&self, ProxyRequest { preflight, probe }: ProxyRequest) -> ProxyStatus {
         let mut status = self.status.borrow().clone();
+        status.restored.clone_from(&self.document.borrow().restored);
         if let Some(prefix) = probe {
             let backends = Arc::clone(&self.backends.borrow());
             status.accepts = probe::local_backends(&backends, &prefix).await;
@@ -156,8 +159,10 @@ impl Ingress {
             if !self.is_enabled {
                 return self.remove().await;
             }
-            stop.run_until_cancelled(async { tokio::join!(self.watch(&session), self.reconcile(node, &networks)) })
-                .await;
+            stop.run_until_cancelled(async {
+                tokio::join!(self.watch(&session), self.reconcile(node, &session, &networks))
+            })
+            .await;
         }
     }
 
@@ -166,7 +171,8 @@ impl Ingress {
             let known = self.document.borrow().generation;
             match session.ingress(known).await {
                 Ok(None) => {}
-                Ok(Some(document)) => {
+                Ok(Some(mut document)) => {
+                    document.keep_protection(&self.document.borrow());
                     let (document, file) = (Arc::new(document), self.file.clone());
                     self.document.send_replace(Arc::clone(&document));
                     let save = move || stack_keyring::write(&file, serde_json::to_vec(&document)?);
@@ -185,7 +191,7 @@ impl Ingress {
         }
     }
 
-    async fn reconcile(&self, node: NodeId, networks: &Networks) {
+    async fn reconcile(&self, node: NodeId, session: &Session, networks: &Networks) {
         let (mut documents, mut applied, mut sent) = (self.document.subscribe(), networks.applied(), Sent::default());
         loop {
             // Only tasks that the kernel can reach already may become backends.
@@ -199,7 +205,7 @@ impl Ingress {
                 if is_known { self.process.stop().await.map(|()| None) } else { Ok(None) }
             } else {
                 networks.limit_acknowledgement(networks.acknowledged().min(target.revision));
-                self.synchronise(node, &document, &target, &mut sent).await.map(Some)
+                self.synchronise(node, &document, &target, !session.has_leader(), &mut sent).await.map(Some)
             };
             let draining_since = outcome.as_ref().ok().and_then(|status| status.as_ref()?.draining_since);
             let is_idle = matches!(outcome, Ok(None));
@@ -219,6 +225,7 @@ impl Ingress {
         node: NodeId,
         document: &IngressDocument,
         networks: &Arc<HostNetworks>,
+        is_leaderless: bool,
         sent: &mut Sent,
     ) -> Result<Status, ProcessError> {
         let is_same_source =
@@ -229,12 +236,17 @@ impl Ingress {
         let update = |with_routes: bool| Update {
             routes: with_routes.then(|| translate::routes(document)),
             revision: networks.revision,
+            is_leaderless,
             backends: backends.as_ref().unwrap_or(&sent.backends).clone(),
         };
         let status = match self.process.status().await? {
             Some(status) if sent.pid == Some(status.pid) => {
                 let is_outdated = status.generation != Some(document.generation);
-                if is_outdated || backends.is_some() { self.process.update(update(is_outdated)).await? } else { status }
+                if is_outdated || backends.is_some() || is_leaderless != sent.is_leaderless {
+                    self.process.update(update(is_outdated)).await?
+                } else {
+                    status
+                }
             }
             Some(status) if self.process.build().is_ok_and(|build| build == status.build) => {
                 self.process.update(update(true)).await?
@@ -255,6 +267,7 @@ impl Ingress {
                 }
             },
         };
+        sent.is_leaderless = is_leaderless;
         (sent.pid, sent.source) = (Some(status.pid), Some((document.generation, Arc::clone(networks))));
         if let Some(backends) = backends {
             sent.backends = Arc::new(backends);

@@ -7,11 +7,12 @@ use stack_model::ingress::{self, IngressDocument, IngressRoute, ServedRoute, Tls
 use stack_model::{EndpointState, Milliseconds, NodeId, ServiceKey, TaskId};
 use stack_proxy::protocol::{Backends, Endpoint, Host, Route, Routes, Timeouts};
 
+use super::options;
 use crate::network::overlay::Serving;
 use crate::reconcile::networks::HostNetworks;
 
 /// Routes to the same port of a service share their backends, unless they exclude different tasks.
-fn upstream(document: &IngressDocument, served: &ServedRoute) -> String {
+pub(super) fn upstream(document: &IngressDocument, served: &ServedRoute) -> String {
     let ServedRoute { service, route, excluded, .. } = served;
     let differs = |other: &ServedRoute| {
         (&other.service, other.route.port) == (service, route.port) && other.excluded != *excluded
@@ -24,18 +25,24 @@ fn upstream(document: &IngressDocument, served: &ServedRoute) -> String {
 
 pub(super) fn routes(document: &IngressDocument) -> Routes {
     let mut hosts: BTreeMap<String, Host> = BTreeMap::new();
+    let identity_headers = options::identity_headers(document);
     for served in &document.routes {
         let route = &served.route;
         let host = hosts.entry(route.host.clone()).or_insert_with(|| Host {
-            https: route.tls != Tls::None,
-            certificate: document.certificates.get(&route.host).map(|pem| String::from_utf8_lossy(&pem.0).into_owned()),
+            https: true,
+            certificate: document
+                .certificates
+                .get(&route.host)
+                .filter(|_| route.tls.is_terminated())
+                .map(options::text),
             maintenance: document.maintenance.get(&route.host).cloned(),
-            routes: BTreeMap::new(),
+            ..Host::default()
         });
+        host.https &= route.tls != Tls::None;
         let hold = if served.is_stopped { Milliseconds(0) } else { route.hold.unwrap_or(IngressRoute::DEFAULT_HOLD) };
         // An unreadable list of users admits no one.
         let users = served.users.as_ref().and_then(|content| ingress::users(content).ok()).unwrap_or_default();
-        host.routes.entry(route.path.clone()).or_insert_with(|| Route {
+        let translated = Route {
             service: served.service.to_string(),
             upstream: upstream(document, served),
             redirect: route.redirect.clone(),
@@ -45,16 +52,44 @@ pub(super) fn routes(document: &IngressDocument) -> Routes {
             users: route.basic_auth.is_some().then_some(users),
             hold: hold.to_duration(),
             timeout: route.timeout.unwrap_or(IngressRoute::DEFAULT_TIMEOUT).to_duration(),
-        });
+            options: options::translate(document, served, identity_headers.get(&served.service)),
+        };
+        if route.is_tcp() {
+            host.tcp.get_or_insert(translated);
+        } else {
+            host.routes.entry(route.path.clone()).or_insert(translated);
+        }
+    }
+    for address in document.restored.iter().flat_map(|restored| restored.closed.values()).flatten() {
+        close(&mut hosts, document, address);
     }
     Routes {
         generation: document.generation,
         hosts,
         challenges: document.challenges.clone(),
+        alpn_challenges: document
+            .alpn_challenges
+            .iter()
+            .map(|(host, pem)| (host.clone(), options::text(pem)))
+            .collect(),
+        is_drained: document.is_drained,
         trusted_proxies: document.settings.trusted_proxies.clone(),
         access_log: document.settings.access_log,
         timeouts: Timeouts::default(),
     }
+}
+
+/// The address may have only the route of a wildcard or of a shorter path, which stays open for the others.
+fn close(hosts: &mut BTreeMap<String, Host>, document: &IngressDocument, address: &str) -> Option<()> {
+    let (name, path) = address.split_at(address.find('/')?);
+    let served = document.serving(name, path)?;
+    let inherited = hosts.get(&served.route.host)?.clone();
+    let host = hosts.entry(name.to_owned()).or_insert(inherited);
+    let mut closed = Route { service: served.service.to_string(), ..Route::default() };
+    closed.options.is_closed = true;
+    host.tcp.iter_mut().for_each(|route| route.options.is_closed = true);
+    host.routes.insert(path.to_owned(), closed);
+    Some(())
 }
 
 pub(super) fn backends(node: NodeId, document: &IngressDocument, networks: &HostNetworks) -> Backends {
@@ -68,12 +103,12 @@ pub(super) fn backends(node: NodeId, document: &IngressDocument, networks: &Host
     for (_, network) in documents {
         let serving = Serving { node, ready: &networks.ready, document: network };
         for (task, endpoint) in &network.endpoints {
-            let (Some(tasks), Some(address)) = (ready.get_mut(&endpoint.service), endpoint.addresses.first()) else {
-                continue;
-            };
-            if serving.serves(*task, endpoint) {
+            let Some(address) = endpoint.addresses.first() else { continue };
+            if let Some(tasks) = ready.get_mut(&endpoint.service).filter(|_| serving.serves(*task, endpoint)) {
                 tasks.entry(*task).or_insert((*address, endpoint.node == node));
-            } else if endpoint.state == EndpointState::Draining {
+            }
+            // Also a task whose route has moved, changed its port or gone finishes its requests.
+            if endpoint.state != EndpointState::NotReady || endpoint.node == node {
                 backends.draining.insert(*address);
             }
         }

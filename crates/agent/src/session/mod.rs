@@ -7,6 +7,7 @@ mod leader;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -124,6 +125,8 @@ pub struct Session {
     admitted: watch::Sender<bool>,
     /// When a leader first accepted this incarnation.
     known_since: OnceLock<Instant>,
+    /// Whether a leader has answered the last heartbeat.
+    has_leader: AtomicBool,
     /// When a leader of an older version was last seen.
     older_leader: Mutex<Option<Instant>>,
     /// The node's controller role, as of the last heartbeat.
@@ -161,9 +164,14 @@ impl Session {
             standalone,
             admitted: watch::Sender::new(true),
             known_since: OnceLock::new(),
+            has_leader: AtomicBool::new(false),
             older_leader: Mutex::default(),
             seat: watch::Sender::new(None),
         }
+    }
+
+    pub(crate) fn has_leader(&self) -> bool {
+        self.has_leader.load(Ordering::Relaxed)
     }
 
     /// Asks the cluster to remove this host.
@@ -316,6 +324,7 @@ impl Session {
             let request = HeartbeatRequest { node: self.config.node, life: self.incarnation() };
             let answer: Result<HeartbeatResponse, _> =
                 self.leader.call(routes::NODE_HEARTBEAT, None::<&()>, Some(&request), HEARTBEAT_TIMEOUT).await;
+            self.has_leader.store(answer.is_ok(), Ordering::Relaxed);
             match answer {
                 Ok(response) => {
                     if failures >= FAILURES_BEFORE_WARNING {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use stack_certificates::x509;
 use stack_model::alert::AlertKind;
-use stack_model::ingress::Tls;
 use stack_model::{Milliseconds, Timestamp};
 use stack_planner::ingress::certificates::Issuer;
 use stack_planner::{State, ingress};
@@ -15,7 +14,7 @@ use super::{DAY, Finding};
 const MAX_MARGIN: Milliseconds = Milliseconds(14 * DAY.0);
 
 pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
-    let routes = state.ingress.routes().filter(|(.., route)| route.tls != Tls::None);
+    let routes = state.ingress.routes().filter(|(.., route)| route.tls.is_terminated());
     let hosts: BTreeMap<_, _> = routes.map(|(key, routed, route)| (&route.host, (key, routed, route))).collect();
     let findings = hosts.into_iter().filter_map(|(host, (key, routed, route))| {
         let issuer = Issuer::of(&route.tls);

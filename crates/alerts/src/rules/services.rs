@@ -33,6 +33,7 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
         } else {
             let failure = subject.crash_loop().or_else(|| subject.missing_replicas());
             let failure = failure.or_else(|| subject.without_host()).or_else(|| subject.refused_route());
+            let failure = failure.or_else(|| subject.closed_route()).or_else(|| subject.missing_authenticator());
             let failure = failure.or_else(|| subject.out_of_memory()).or_else(|| subject.blocked_update());
             failure.or_else(|| subject.forgotten_update()).or_else(|| subject.newer_than_backup())
         }?;
@@ -267,6 +268,31 @@ impl Subject<'_> {
                 .critical_if(true)
                 .since(refusing.get(&route.upstream(self.key)).copied()),
         )
+    }
+
+    fn closed_route(&self) -> Option<Finding> {
+        let ingress = &self.state.ingress;
+        let is_own = |address: &&String| {
+            let (host, path) = address.split_at(address.find('/').unwrap_or(0));
+            let routes = ingress.routes().filter(|(key, ..)| key.stack == self.key.stack).map(|(.., route)| route);
+            let own = &self.service.spec.ingress;
+            stack_model::ingress::serving_route(routes, host, path).map_or(!own.is_empty(), |route| own.contains(route))
+        };
+        let closed: Vec<&str> = ingress.closed(&self.key.stack).filter(is_own).map(String::as_str).collect();
+        closed.first()?;
+        let summary = format!("is closed at {}: the restored backup lacks later access rules", closed.join(", "));
+        let hint = format!("deploy the current stack file of `{}`", self.key.stack);
+        Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true))
+    }
+
+    fn missing_authenticator(&self) -> Option<Finding> {
+        let routes = self.service.spec.ingress.iter();
+        let mut lacking = routes.filter(|route| self.state.ingress.authenticator(&self.key.stack, route).is_none());
+        let (route, auth) = lacking.find_map(|route| Some((route, route.options.forward_auth.as_ref()?)))?;
+        let summary =
+            format!("is closed at {}: its authentication service `{}` has no route", route.url(), auth.service);
+        let hint = "deploy that service with its route, or change `forward_auth`".to_owned();
+        Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true))
     }
 
     fn hung_job(&self) -> Option<Finding> {

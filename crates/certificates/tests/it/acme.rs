@@ -94,10 +94,11 @@ async fn a_rate_limit_is_obeyed_and_an_outage_is_no_rejection() {
     let error = acme.order("limited.test", Some(&certificate)).await.err().unwrap();
     assert_eq!(
         (error.is_rejected, error.retry_after, orders.lock().unwrap().len()),
-        (true, Some(Duration::from_secs(7200)), 1)
+        (false, Some(Duration::from_secs(7200)), 1)
     );
     assert_eq!(error.reason, "the CA responded: no [2J");
-    assert!(!acme.order("down.test", None).await.err().unwrap().is_rejected);
+    assert!(!acme.order("down.test", Some(&certificate)).await.err().unwrap().is_rejected);
+    assert_eq!(orders.lock().unwrap().len(), 2, "a renewal is not repeated without its predecessor");
     let unknown = acme::register(&AcmeSettings { profile: Some("x".to_owned()), ..settings }).await.unwrap_err();
     assert_eq!(unknown.reason, "the CA has no profile `x`; it offers [tlsserver]");
 }

@@ -9,7 +9,8 @@ use stack_certificates::dns::{Action, change};
 use stack_model::Content;
 use stack_model::ingress::DnsProvider;
 
-const ZONE: &str = "@ 60 SOA ns admin 1 60 60 60 60\n@ 60 NS ns\nns 60 A 127.0.0.1\n";
+const ZONE: &str = "@ 60 SOA ns admin 1 60 60 60 60\n@ 60 NS ns\nns 60 A 127.0.0.1\n\
+                    *.cdn 60 CNAME balancer.provider.test.\n_acme-challenge.x 60 CNAME x.proofs\n";
 
 #[tokio::test]
 async fn a_signed_update_adds_and_removes_only_its_own_value() {
@@ -39,10 +40,18 @@ async fn a_signed_update_adds_and_removes_only_its_own_value() {
     }
     change(&good, Action::Present, "shop.a.test", "second").await.unwrap();
     change(&good, Action::Cleanup, "*.shop.a.test", "first").await.unwrap();
+    for (host, value) in [("*.cdn.a.test", "wild"), ("b.cdn.a.test", "below"), ("x.a.test", "delegated")] {
+        change(&good, Action::Present, host, value).await.unwrap();
+    }
     let zone =
         stack_testenv::command("knotc").arg("-c").arg(&file).args(["zone-read", "a.test"]).output().unwrap().stdout;
     let zone = String::from_utf8(zone).unwrap();
     assert!(zone.contains("_acme-challenge.shop.a.test. 60 TXT \"second\"") && !zone.contains("first"), "{zone}");
+    for (name, value) in
+        [("_acme-challenge.cdn", "wild"), ("_acme-challenge.b.cdn", "below"), ("x.proofs", "delegated")]
+    {
+        assert!(zone.contains(&format!(" {name}.a.test. 60 TXT \"{value}\"")), "{zone}");
+    }
 
     let wrong_key = change(&provider("other"), Action::Present, "a.test", "x").await.unwrap_err();
     assert!(wrong_key.contains("check the TSIG key"), "{wrong_key}");

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use ipnet::IpNet;
+use stack_model::ingress::AcmeSettings;
 
+use super::FileArguments;
 use crate::output::Format;
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
@@ -34,7 +36,7 @@ pub enum IngressCommand {
         #[arg(long, value_enum, default_value_t)]
         format: Format,
     },
-    /// Create the cluster's account at an ACME CA, by default Let's Encrypt
+    /// Create, verify or change the cluster's account at an ACME CA; omitted options keep their values
     Acme(AcmeArguments),
     /// Set how DNS-01 challenges are published, for wildcards and private hosts
     #[command(subcommand)]
@@ -66,33 +68,53 @@ pub enum IngressCommand {
     },
     /// Print the certificate of the CA for `tls: internal`, which clients must trust
     Ca,
+    /// Print the routes for the labels of Traefik and Caddy, and the variables of nginx-proxy
+    Import(FileArguments),
 }
 
 #[derive(Debug, Args)]
 pub struct AcmeArguments {
-    /// Contact address of the account
+    /// Contact address of the account; an empty one removes it
     #[arg(long, value_name = "ADDRESS")]
     pub email: Option<String>,
     /// Accept the CA's terms of service
     #[arg(long)]
     pub accept_terms: bool,
-    /// URL of the CA's directory
-    #[arg(long, value_name = "URL", default_value = LETS_ENCRYPT)]
-    directory: String,
+    /// URL of the CA's directory [default: the current CA, else Let's Encrypt]
+    #[arg(long, value_name = "URL")]
+    directory: Option<String>,
+    /// Use Let's Encrypt
+    #[arg(long, conflicts_with_all = ["directory", "staging"])]
+    production: bool,
     /// Use the staging CA of Let's Encrypt, which has higher limits and which browsers do not trust
     #[arg(long, conflicts_with = "directory")]
     staging: bool,
     /// Root certificate for the connection to a private CA, in PEM
     #[arg(long, value_name = "FILE")]
     pub root: Option<PathBuf>,
-    /// Certificate profile of the CA, such as `tlsserver`
+    /// Certificate profile of the CA, such as `tlsserver`; an empty one is its default
     #[arg(long, value_name = "NAME")]
     pub profile: Option<String>,
 }
 
 impl AcmeArguments {
-    pub fn directory(&self) -> &str {
-        if self.staging { LETS_ENCRYPT_STAGING } else { &self.directory }
+    /// Pure. The staging CA is only for experiments, so it is not kept. `root` is the content of that file.
+    pub fn settings(&self, root: Option<String>, current: Option<&AcmeSettings>) -> AcmeSettings {
+        let kept = current
+            .map(|current| current.directory.as_str())
+            .filter(|url| *url != LETS_ENCRYPT_STAGING && !self.production);
+        let directory = if self.staging {
+            LETS_ENCRYPT_STAGING
+        } else {
+            self.directory.as_deref().or(kept).unwrap_or(LETS_ENCRYPT)
+        };
+        let of_same_ca = current.filter(|current| current.directory == directory);
+        AcmeSettings {
+            directory: directory.to_owned(),
+            email: self.email.clone().or_else(|| current?.email.clone()).filter(|email| !email.is_empty()),
+            profile: self.profile.clone().or_else(|| of_same_ca?.profile.clone()).filter(|profile| !profile.is_empty()),
+            root: root.or_else(|| of_same_ca?.root.clone()),
+        }
     }
 }
 
@@ -121,6 +143,11 @@ pub enum DnsCommand {
         program: PathBuf,
         #[command(flatten)]
         delay: DnsDelay,
+    },
+    /// Leave DNS-01 orders to an ACME client such as lego: `PROGRAM NAME` reads a CSR and prints the chain
+    Client {
+        /// Absolute path of the program, which every controller must have
+        program: PathBuf,
     },
     /// Remove the provider
     Off,

@@ -11,13 +11,14 @@ use stack_api::bodies::StackQuery;
 use stack_api::ingress::{AccessLogQuery, AccessLogView, AcmeRequest, IngressView, MaintenanceRequest, RouteView};
 use stack_api::routes::{self, Route};
 use stack_api::views::Written;
-use stack_model::ingress::{AcmeSettings, DnsProvider, DnsSettings, IngressSettings};
-use stack_model::{Content, Timestamp};
+use stack_model::ingress::{DnsProvider, DnsSettings, IngressSettings};
+use stack_model::{Content, StackName, Timestamp};
 
-use crate::arguments::{AcmeArguments, DnsCommand, IngressCommand};
+use crate::arguments::{AcmeArguments, DnsCommand, FileArguments, IngressCommand};
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::{QUICK, Session};
+use crate::stack_files::{Inputs, print_diagnostics, stack_file_failure};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a command waits for the proxies, and a deploy for its certificates.
@@ -52,6 +53,7 @@ pub async fn run(session: &Session, command: IngressCommand) -> Result<ExitCode,
             };
             apply(&client, routes::SET_INGRESS, &[], Some(&settings)).await
         }
+        IngressCommand::Import(files) => import(&files),
         IngressCommand::Ca => {
             let none = || {
                 Failure::new(ExitCode::NotFound, "the internal CA does not exist yet")
@@ -61,6 +63,23 @@ pub async fn run(session: &Session, command: IngressCommand) -> Result<ExitCode,
         }
     }
     .map(|()| ExitCode::Done)
+}
+
+fn import(files: &FileArguments) -> Result<(), Failure> {
+    let imported = Inputs::read(files)?.with(files, stack_stackfile::import_routes).map_err(|diagnostics| {
+        print_diagnostics(&diagnostics);
+        stack_file_failure(&diagnostics)
+    })?;
+    print_diagnostics(&imported.warnings);
+    output::data(imported.file.trim_end());
+    imported.notes.iter().for_each(|note| output::hint(note));
+    imported.untranslated.iter().for_each(|item| output::warning(&format!("not translated: {item}")));
+    if imported.untranslated.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(ExitCode::Failed, "the translation is incomplete").with_hint(
+        "complete the routes that are commented out, or leave those names to the old proxy with `host: '*'`",
+    ))
 }
 
 pub(super) async fn fetch(client: &Client, stack: Option<&str>) -> Result<IngressView, Failure> {
@@ -151,6 +170,7 @@ pub(super) fn target(view: &RouteView) -> String {
 fn certificate(view: &RouteView, now: Timestamp) -> String {
     let Some(certificate) = &view.certificate else { return "-".to_owned() };
     let state = match certificate.expires_at {
+        Some(end) if end > now && certificate.ordering => format!("expires in {}, ordering", output::ago(now, end)),
         Some(end) if end > now => format!("expires in {}", output::ago(now, end)),
         Some(_) => "expired".to_owned(),
         None if certificate.problem.is_some() => "missing".to_owned(),
@@ -161,6 +181,11 @@ fn certificate(view: &RouteView, now: Timestamp) -> String {
         .filter(|_| certificate.problem.is_some())
         .map(|at| format!(", retry in {}", output::ago(now, at)));
     format!("{}, {state}{}", view.route.tls.as_str(), retry.unwrap_or_default())
+}
+
+pub(super) fn closed_addresses(view: &IngressView) -> impl Iterator<Item = (&StackName, &String)> {
+    let stacks = view.proxies.iter().flat_map(|proxy| &proxy.status.restored).flat_map(|restored| &restored.closed);
+    stacks.flat_map(|(stack, addresses)| addresses.iter().map(move |address| (stack, address)))
 }
 
 fn list(view: &IngressView, format: Format) -> Result<(), Failure> {
@@ -184,7 +209,14 @@ fn list(view: &IngressView, format: Format) -> Result<(), Failure> {
         .routes
         .iter()
         .filter_map(|route| Some(format!("{}: {}", route.route.host, route.certificate.as_ref()?.problem.as_ref()?)));
-    failed.collect::<BTreeSet<_>>().iter().for_each(|problem| output::warning(problem));
+    let closed =
+        closed_addresses(view).map(|(stack, address)| format!("{address} is closed since a restore; deploy `{stack}`"));
+    failed.chain(closed).collect::<BTreeSet<_>>().iter().for_each(|problem| output::warning(problem));
+    if view.proxies.iter().flat_map(|proxy| &proxy.status.restored).any(|restored| !restored.is_compared) {
+        output::warning(
+            "new hosts keep the restored routes closed until a previous host returns, or their stack is deployed",
+        );
+    }
     warn_about_proxies(view);
     Ok(())
 }
@@ -220,15 +252,19 @@ async fn logs(session: &Session, query: AccessLogQuery, format: Format) -> Resul
 }
 
 async fn set_account(client: &Client, arguments: AcmeArguments) -> Result<(), Failure> {
-    let directory = arguments.directory().to_owned();
-    let AcmeArguments { email, accept_terms, root, profile, .. } = arguments;
-    let settings =
-        AcmeSettings { directory: directory.clone(), email, profile, root: root.as_deref().map(read).transpose()? };
-    let request = AcmeRequest { settings, accept_terms };
+    let current = fetch(client, None).await?.acme;
+    let settings = arguments.settings(arguments.root.as_deref().map(read).transpose()?, current.as_ref());
+    let directory = settings.directory.clone();
+    let is_same_ca = current.is_some_and(|current| current.directory == directory);
+    let request = AcmeRequest { settings, accept_terms: arguments.accept_terms || is_same_ca };
     let written: Written = client.call(routes::SET_ACME, &[], None::<&()>, Some(&request), ACCOUNT_TIMEOUT).await?;
     output::progress(&format!(
         "{} account at {directory}",
-        if written.changed { "created an" } else { "the cluster already has this" }
+        match (written.changed, is_same_ca) {
+            (false, _) => "verified the",
+            (true, true) => "updated the",
+            (true, false) => "created an",
+        }
     ));
     Ok(())
 }
@@ -236,16 +272,17 @@ async fn set_account(client: &Client, arguments: AcmeArguments) -> Result<(), Fa
 async fn set_dns(client: &Client, command: DnsCommand) -> Result<(), Failure> {
     let settings = match command {
         DnsCommand::Off => None,
-        DnsCommand::Command { program, delay } => Some((DnsProvider::Command { program }, delay)),
+        DnsCommand::Command { program, delay } => Some((DnsProvider::Command { program }, delay.delay)),
+        DnsCommand::Client { program } => Some((DnsProvider::Client { program }, Duration::ZERO)),
         DnsCommand::Rfc2136 { server, key_name, key_file, algorithm, delay } => {
             let key = base64::engine::general_purpose::STANDARD.decode(read(&key_file)?.trim()).map_err(|_| {
                 Failure::new(ExitCode::Usage, format!("{} is not base64", key_file.display()))
                     .with_hint("it must contain only the key's secret, without quotes")
             })?;
-            Some((DnsProvider::Rfc2136 { server, key_name, algorithm, key: Content(key) }, delay))
+            Some((DnsProvider::Rfc2136 { server, key_name, algorithm, key: Content(key) }, delay.delay))
         }
     };
-    let settings = settings.map(|(provider, delay)| DnsSettings { provider, delay: delay.delay.into() });
+    let settings = settings.map(|(provider, delay)| DnsSettings { provider, delay: delay.into() });
     let route = if settings.is_some() { routes::SET_INGRESS_DNS } else { routes::REMOVE_INGRESS_DNS };
     let _: Written = client.call(route, &[], None::<&()>, settings.as_ref(), QUICK).await?;
     Ok(())
@@ -262,7 +299,7 @@ async fn renew(client: &Client, host: &str) -> Result<(), Failure> {
         |reason: &str| Failure::new(ExitCode::NotConverged, format!("{host} has no new certificate: {reason}"));
     let certificate = find(&view).ok_or_else(|| failed("its route was removed"))?;
     match (certificate.problem, certificate.expires_at.filter(|_| !certificate.ordering)) {
-        (Some(problem), _) => Err(failed(&problem).with_hint("`stack doctor` checks its DNS record")),
+        (Some(problem), _) => Err(failed(&problem).with_hint("`stack doctor` names the remedy and the next attempt")),
         (None, None) => Err(failed("the order is still in progress")),
         (None, Some(end)) => {
             output::progress(&format!(

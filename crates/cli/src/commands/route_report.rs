@@ -9,7 +9,7 @@ use stack_api::{Client, routes};
 use stack_model::Timestamp;
 use stack_model::ingress::serving_route;
 
-use super::ingress::{APPLY_TIMEOUT, fetch, require_proxies, target, wait, warn_about_proxies};
+use super::ingress::{APPLY_TIMEOUT, closed_addresses, fetch, require_proxies, target, wait, warn_about_proxies};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::QUICK;
@@ -21,17 +21,24 @@ const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The routes of a stack before a release.
 #[derive(Default)]
-pub struct RouteReport(Vec<RouteView>);
+pub struct RouteReport {
+    routes: Vec<RouteView>,
+    /// The addresses that a restore has closed.
+    closed: BTreeSet<String>,
+}
 
 impl RouteReport {
     pub async fn begin(client: &Client, stack: &str) -> Self {
         // A new stack, or a controller of an older release, has no routes.
         let view = tokio::time::timeout(BEGIN_TIMEOUT, fetch(client, Some(stack))).await;
-        Self(view.into_iter().flatten().flat_map(|view| view.routes).collect())
+        let Ok(Ok(view)) = view else { return Self::default() };
+        let closed =
+            closed_addresses(&view).filter(|(owner, _)| owner.as_str() == stack).map(|(_, address)| address.clone());
+        Self { closed: closed.collect(), routes: view.routes }
     }
 
     pub const fn had_routes(&self) -> bool {
-        !self.0.is_empty()
+        !self.routes.is_empty()
     }
 
     /// [`Self::finish`] for a command that has no stack file to tell whether there are routes.
@@ -55,7 +62,19 @@ impl RouteReport {
             view = wait(client, Some(stack), timeout, |view| !view.routes.iter().any(|route| route.refused)).await?;
         }
         view.routes.iter().for_each(|route| output::progress(&format!("{} -> {}", route.url, target(route))));
-        warnings(&self.0, &view.routes, output::now()).iter().for_each(|warning| output::warning(warning));
+        warnings(&self.routes, &view.routes, output::now()).iter().for_each(|warning| output::warning(warning));
+        for address in &self.closed {
+            let (host, path) = address.split_at(address.find('/').unwrap_or(0));
+            let [old, new] = [&self.routes, &view.routes]
+                .map(|views| serving_route(views.iter().map(|view| &view.route), host, path));
+            if closed_addresses(&view).any(|(_, closed)| closed == address) {
+                output::warning(&format!("{address} stays closed since a restore, until the whole stack is deployed"));
+            } else if new.is_some() && old == new {
+                output::warning(&format!(
+                    "{address} is open again with the route of the backup; its access rules were stricter later"
+                ));
+            }
+        }
         if let Some(route) = view.routes.iter().find(|route| route.refused) {
             let message = format!("{} does not work: no task of {} accepts connections", route.url, target(route));
             return Err(Failure::new(ExitCode::NotConverged, message).with_hint(
@@ -73,7 +92,8 @@ impl RouteReport {
 /// Pure. Lost routes and access rules, and hosts that visitors cannot use.
 fn warnings(before: &[RouteView], after: &[RouteView], now: Timestamp) -> BTreeSet<String> {
     let lost = before.iter().filter_map(|old| {
-        match serving_route(after.iter().map(|new| &new.route), &old.route.host, &old.route.path) {
+        let routes = after.iter().map(|new| &new.route).filter(|new| new.is_tcp() == old.route.is_tcp());
+        match serving_route(routes, &old.route.host, &old.route.path) {
             Some(new) => new.lost_rule(&old.route).map(|rule| format!("{} no longer has `{rule}`", old.url)),
             None => Some(format!("{} no longer has a route", old.url)),
         }

@@ -7,22 +7,28 @@ use std::time::{Duration, Instant};
 use rand::Rng as _;
 use stack_api::ingress::{ProxyRequest, ProxyStatus};
 use stack_api::routes;
-use stack_certificates::acme::{Acme, AcmeError, RenewalWindow};
-use stack_certificates::{dns, x509};
-use stack_model::ingress::DnsSettings;
+use stack_certificates::acme::{self, Acme, AcmeError, RenewalWindow};
+use stack_certificates::{dns, program, x509};
+use stack_model::ingress::{Challenge, DnsProvider, DnsSettings};
 use stack_model::{Content, Milliseconds, Timestamp};
-use stack_planner::ingress::AcmeAccount;
 use stack_planner::ingress::certificates::{
     CertificateChange, CertificateRecord, Issued, Issuer, Order, Work, schedule,
 };
+use stack_planner::ingress::{AcmeAccount, IngressChange};
 use stack_planner::{Command, Rejected, State};
+use tokio::sync::{Mutex, Semaphore};
 
 use super::driver::{Next, Pass, Step};
 use super::jobs::Jobs;
 use super::{Control, RETRY, proxies};
 use crate::store::{ProposeError, Store};
 
-const MAX_CONCURRENT_JOBS: usize = 4;
+/// For each issuer and challenge, so that none delays another. Most of them wait.
+const MAX_OPEN_JOBS: usize = 64;
+/// The jobs that may send requests to the CA at once.
+const MAX_ACTIVE_JOBS: usize = 4;
+/// A CA that keeps losing accounts must not cause a loop of registrations.
+const REGISTRATION_INTERVAL: Duration = Duration::from_secs(3600);
 /// The clock can be changed, so times are compared at least this often.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// An order that cannot be recorded is placed again, and must not use up the limits of the CA.
@@ -33,8 +39,24 @@ const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_ARI_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_ARI_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
+/// What jobs take turns for.
+struct Turns {
+    ca: Semaphore,
+    /// Programs of providers often rewrite a whole zone.
+    dns: Mutex<()>,
+    /// When the account was last replaced.
+    registration: Mutex<Option<Instant>>,
+}
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self { ca: Semaphore::new(MAX_ACTIVE_JOBS), dns: Mutex::default(), registration: Mutex::default() }
+    }
+}
+
 /// The work on one certificate.
 struct Job {
+    turns: Arc<Turns>,
     store: Store,
     issuer: Issuer,
     host: String,
@@ -56,7 +78,8 @@ impl<E: Into<AcmeError>> From<E> for JobError {
 
 #[derive(Default)]
 pub(super) struct Certificates {
-    jobs: Jobs<(Issuer, String), Option<(String, Timestamp)>>,
+    jobs: Jobs<(Issuer, Work, String), Option<(String, Timestamp)>>,
+    turns: Arc<Turns>,
     next_ari_checks: BTreeMap<String, Timestamp>,
     /// The generation of the ingress at the last pass, and until when that leaves nothing to do.
     idle: Option<(u64, Instant)>,
@@ -64,7 +87,7 @@ pub(super) struct Certificates {
 
 impl Step for Certificates {
     async fn pass(&mut self, control: &Control, state: Arc<State>) -> Pass {
-        let (Self { jobs, next_ari_checks, idle }, store) = (self, &control.inner.store);
+        let (Self { jobs, turns, next_ari_checks, idle }, store) = (self, &control.inner.store);
         let unchanged = idle.filter(|(generation, _)| *generation == state.ingress.generation);
         if let Some(left) = unchanged.and_then(|(_, until)| until.checked_duration_since(Instant::now())) {
             return Ok(Next::on_change(Some(left)));
@@ -81,11 +104,12 @@ impl Step for Certificates {
             let has_ari =
                 issuer == Issuer::Acme && work != Work::Forget && record.is_some_and(|record| record.issued.is_some());
             let at = if has_ari { due.min(next_ari_checks.get(host).copied().unwrap_or_default()) } else { due };
-            let key = (issuer, host.to_owned());
+            let key = (issuer, work, host.to_owned());
             if at > now {
                 wait = wait.min(at.since(now).to_duration());
-            } else if jobs.len() < MAX_CONCURRENT_JOBS {
+            } else if jobs.keys().filter(|other| (other.0, other.1) == (issuer, work)).count() < MAX_OPEN_JOBS {
                 let job = Job {
+                    turns: Arc::clone(turns),
                     store: store.clone(),
                     issuer,
                     host: host.to_owned(),
@@ -113,8 +137,9 @@ fn renewal_time(issued: &Issued, window: RenewalWindow, random: u64) -> Timestam
         return issued.renew_at;
     }
     // A CA that always advises an immediate renewal must not cause a loop of orders.
-    (start + Milliseconds(random % (end.since(start).0 + 1)))
-        .max(issued.not_before + Milliseconds::from_seconds(2 * 3600))
+    let min_age =
+        Milliseconds::from_seconds(2 * 3600).min(Milliseconds(issued.not_after.since(issued.not_before).0 / 2));
+    (start + Milliseconds(random % (end.since(start).0 + 1))).max(issued.not_before + min_age)
 }
 
 impl Job {
@@ -132,11 +157,14 @@ impl Job {
                 self.record = CertificateRecord { revision: self.record.revision, ..CertificateRecord::default() };
                 self.save().await
             }
-            (Some(Work::Obtain { .. }), Issuer::Internal) => self.issue().await,
-            (Some(Work::Obtain { needs_dns }), Issuer::Acme) => self.order(needs_dns).await,
+            (Some(Work::Obtain(_)), Issuer::Internal) => self.issue().await,
+            (Some(Work::Obtain(challenge)), Issuer::Acme) => self.order(challenge).await,
         };
         let outcome = match outcome {
-            Err(JobError::Order(AcmeError { reason, is_rejected, retry_after })) => {
+            Err(JobError::Order(AcmeError { reason, is_rejected, is_account_lost, retry_after })) => {
+                if is_account_lost && self.replace_account().await.is_some() {
+                    return None;
+                }
                 tracing::warn!(host = self.host, reason, "could not obtain a certificate");
                 self.record.fail(reason, is_rejected, retry_after.map(Into::into), self.store.time());
                 self.save().await
@@ -149,6 +177,22 @@ impl Job {
             tokio::time::sleep(if is_outdated { RETRY } else { PROPOSAL_BACKOFF }).await;
         }
         None
+    }
+
+    /// The operator has accepted the terms of this CA. `None` unless the order can be placed again.
+    async fn replace_account(&self) -> Option<()> {
+        let old = self.store.state().ingress.account.clone()?;
+        let is_current = || self.store.state().ingress.account.as_ref() == Some(&old);
+        let mut last = self.turns.registration.lock().await;
+        if !is_current() {
+            return Some(());
+        }
+        last.is_none_or(|at| at.elapsed() > REGISTRATION_INTERVAL).then_some(())?;
+        let credentials = acme::refresh(&old.settings, &old.credentials).await.ok().filter(|_| is_current())?;
+        *last = Some(Instant::now());
+        tracing::warn!("the CA has lost the cluster's account; registered a new one");
+        let change = IngressChange::Account(AcmeAccount { settings: old.settings.clone(), credentials });
+        self.store.propose(&Command::ChangeIngress { change }).await.ok().map(drop)
     }
 
     async fn propose(&self, change: CertificateChange) -> Result<u64, JobError> {
@@ -171,8 +215,10 @@ impl Job {
         let mut issued = Issued::new(pem, validity, directory);
         // With a wrong clock, a new certificate could be due at once.
         issued.renew_at = issued.renew_at.max(self.store.time() + MIN_ARI_INTERVAL.into());
-        self.record =
-            CertificateRecord { revision: self.record.revision, issued: Some(issued), order: None, failure: None };
+        // Whatever has changed meanwhile, the CA has counted this certificate against its limits.
+        let revision =
+            self.store.state().ingress.records(self.issuer).get(&self.host).map_or(0, |record| record.revision);
+        self.record = CertificateRecord { revision, issued: Some(issued), order: None, failure: None };
         self.save().await?;
         tracing::info!(host = self.host, "obtained a certificate");
         Ok(())
@@ -194,10 +240,20 @@ impl Job {
         Ok((Acme::open(&account.settings, &account.credentials).await?, account))
     }
 
-    async fn order(&mut self, needs_dns: bool) -> Result<(), JobError> {
+    async fn order(&mut self, challenge: Challenge) -> Result<(), JobError> {
+        let turns = Arc::clone(&self.turns);
+        let turn = turns.ca.acquire().await;
         let (acme, account) = self.open_account().await?;
         let no_provider = || AcmeError::unavailable("DNS-01 needs a provider; run `stack ingress dns`");
-        let dns = needs_dns.then(|| self.store.state().ingress.dns.clone().ok_or_else(no_provider)).transpose()?;
+        let dns = (challenge == Challenge::Dns)
+            .then(|| self.store.state().ingress.dns.clone().ok_or_else(no_provider))
+            .transpose()?;
+        if let Some(DnsProvider::Client { program }) = dns.as_ref().map(|dns| &dns.provider) {
+            drop(turn);
+            let _turn = turns.dns.lock().await;
+            let pem = program::obtain(program, &self.host, &account.settings).await?;
+            return self.save_issued(pem, Some(account.settings.directory.clone())).await;
+        }
         let (mut order, mut stored) = match self.record.order.clone() {
             Some(stored) => (acme.resume(&stored.url).await?, stored),
             None => {
@@ -207,14 +263,23 @@ impl Job {
                     .as_ref()
                     .filter(|issued| issued.directory.as_ref() == Some(&account.settings.directory));
                 let order = acme.order(&self.host, previous.map(|issued| &issued.pem)).await?;
-                let stored = Order { url: order.url().to_owned(), key: x509::new_key()?, challenge: None };
+                let stored = Order {
+                    url: order.url().to_owned(),
+                    key: x509::new_key()?,
+                    challenge: None,
+                    alpn_certificate: None,
+                };
                 self.record.order = Some(stored.clone());
                 self.save().await?;
                 (order, stored)
             }
         };
-        let pending = order.challenge(needs_dns).await?;
-        if pending.is_some() && pending != stored.challenge {
+        let (pending, is_alpn) = (order.challenge(challenge).await?, challenge == Challenge::TlsAlpn);
+        drop(turn);
+        if let Some((_, proof)) = &pending
+            && (pending != stored.challenge || is_alpn != stored.alpn_certificate.is_some())
+        {
+            stored.alpn_certificate = is_alpn.then(|| x509::for_challenge(&self.host, proof)).transpose()?;
             stored.challenge.clone_from(&pending);
             self.record.order = Some(stored.clone());
             self.save().await?;
@@ -222,7 +287,8 @@ impl Job {
         let finished = async {
             if let Some((_, proof)) = &pending {
                 self.publish(dns.as_deref(), proof).await?;
-                order.start_validation(needs_dns).await?;
+                let _turn = turns.ca.acquire().await;
+                order.start_validation(challenge).await?;
             }
             order.finish(&self.host, &stored.key).await
         };
@@ -230,19 +296,22 @@ impl Job {
         // An order that is continued still needs its record.
         let is_over = finished.as_ref().err().is_none_or(|error| error.is_rejected);
         if let (Some(dns), Some((_, proof)), true) = (&dns, &stored.challenge, is_over)
-            && let Err(reason) = dns::change(&dns.provider, dns::Action::Cleanup, &self.host, proof).await
+            && let Err(reason) = self.change_record(dns, dns::Action::Cleanup, proof).await
         {
             tracing::warn!(host = self.host, reason, "could not remove a DNS-01 record");
         }
         self.save_issued(finished?, Some(account.settings.directory.clone())).await
     }
 
+    async fn change_record(&self, dns: &DnsSettings, action: dns::Action, proof: &str) -> Result<(), String> {
+        let _turn = self.turns.dns.lock().await;
+        dns::change(&dns.provider, action, &self.host, proof).await
+    }
+
     /// Returns once the CA can find the proof, whichever host or name server it asks.
     async fn publish(&self, dns: Option<&DnsSettings>, proof: &str) -> Result<(), AcmeError> {
         if let Some(dns) = dns {
-            dns::change(&dns.provider, dns::Action::Present, &self.host, proof)
-                .await
-                .map_err(AcmeError::unavailable)?;
+            self.change_record(dns, dns::Action::Present, proof).await.map_err(AcmeError::unavailable)?;
             tokio::time::sleep(dns.delay.to_duration()).await;
             return Ok(());
         }
@@ -268,6 +337,7 @@ impl Job {
 
     async fn check_renewal(&mut self) -> Option<Duration> {
         let asked = async {
+            let _turn = self.turns.ca.acquire().await;
             let Some(issued) = &self.record.issued else { return Ok(None) };
             self.open_account().await?.0.renewal_window(&issued.pem).await
         };
@@ -298,5 +368,12 @@ mod tests {
         assert_eq!(time(20, 21), day(20) + Milliseconds(7));
         assert_eq!(time(200, 201), day(91));
         assert_eq!(time(1, 2), day(10) + Milliseconds::from_seconds(7200));
+
+        let minute = |minutes: u64| Timestamp(minutes * 60_000);
+        let short = Issued::new(Content(Vec::new()), (minute(0), minute(60)), None);
+        assert_eq!(
+            renewal_time(&short, RenewalWindow { start: minute(31), end: minute(36), recheck_after: RETRY }, 0),
+            minute(31)
+        );
     }
 }

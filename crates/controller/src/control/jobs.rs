@@ -23,8 +23,8 @@ pub(super) fn resume_panic(error: JoinError) -> JoinError {
 }
 
 impl<Key: PartialEq + Clone, Output: Send + 'static> Jobs<Key, Output> {
-    pub(super) const fn len(&self) -> usize {
-        self.running.len()
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.running.iter().map(|(key, _)| key)
     }
 
     /// Does nothing while the key has a job.

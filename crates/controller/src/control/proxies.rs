@@ -12,12 +12,15 @@ use stack_api::routes::{self, Route};
 use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Milliseconds, Readiness, Timestamp};
 use stack_planner::alerts::AlertChange;
+use stack_planner::ingress::IngressChange;
 use stack_planner::{Command, State};
 
 use super::Control;
 use super::driver::{Next, Pass, Step};
-use crate::store::Store;
+use crate::store::{ProposeError, Store};
 
+/// The start of the problem of a host that was not reached.
+pub(crate) const UNREACHABLE: &str = "the state of its proxy is unknown";
 const TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Without a health check, a task is ready before it listens.
@@ -63,7 +66,7 @@ pub(crate) async fn statuses(store: &Store, state: &State, stack: Option<&str>) 
     let up = responses.map(|(node_name, response)| ProxyView {
         node_name,
         down: false,
-        status: response.unwrap_or_else(failed),
+        status: response.unwrap_or_else(|reason| failed(format!("{UNREACHABLE}: {reason}"))),
     });
     let down = state.nodes.values().filter(|node| node.readiness == Readiness::Down).map(|node| {
         let status = failed(
@@ -72,6 +75,22 @@ pub(crate) async fn statuses(store: &Store, state: &State, stack: Option<&str>) 
         ProxyView { node_name: node.name.clone(), down: true, status }
     });
     up.chain(down).collect()
+}
+
+/// After a restore, what one host has closed is closed on all, and reported.
+async fn collect_closed_routes(store: &Store, state: &State) -> Result<(), ProposeError> {
+    let Some(known) = state.ingress.restored.as_deref().filter(|_| state.controllers_support(PROTOCOL_0_4)) else {
+        return Ok(());
+    };
+    let responses = ask_all::<ProxyStatus>(store, state, routes::HOST_INGRESS, &ProxyRequest::default()).await;
+    let (statuses, mut found) = (responses.iter().flat_map(|(_, status)| status), known.clone());
+    statuses.clone().filter_map(|status| status.restored.as_ref()).for_each(|of_host| found.merge(of_host));
+    let is_awaited = state.nodes.values().any(|node| state.is_pending(node.id) && node.readiness == Readiness::Ready);
+    found.is_compared |= !is_awaited && statuses.clone().all(|status| status.is_settled(known.since));
+    if found != *known {
+        store.propose(&Command::ChangeIngress { change: IngressChange::Close(found) }).await?;
+    }
+    Ok(())
 }
 
 /// Probes the backends of routes: soon after a task has become ready or a request has failed, and otherwise once in a round.
@@ -134,6 +153,7 @@ impl Step for RouteProbes {
             }
         }
         self.working = working;
+        collect_closed_routes(store, &state).await?;
         if refusing != known && state.controllers_support(PROTOCOL_0_4) {
             store.propose(&Command::ChangeAlerts { change: AlertChange::RefusingUpstreams(refusing) }).await?;
         }

@@ -31,6 +31,7 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
             stack(state, spec, contents)
         }
         Command::EditStack { spec, .. } => stack(state, spec, &Contents::new()),
+        Command::RemoveStack { stack } => ingress_checks::keep_authenticators(state, stack, None),
         Command::UpdateFile { kind, name, content, .. } => ingress_checks::check_update(state, *kind, name, content),
         Command::UpdateNode { id, availability: Some(Availability::Drain), .. } => {
             let mut tasks = state.newer_tasks().filter(|task| task.node == *id);
@@ -66,7 +67,6 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
         | Command::AdmitOneOff { .. }
         | Command::SetLock { .. }
         | Command::Rebalance { .. }
-        | Command::RemoveStack { .. }
         | Command::Scale { .. }
         | Command::Restart { .. }
         | Command::SetStopped { .. }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use stack_api::ErrorCode;
 use stack_model::access::{Exception, ExceptionKind as Kind, ObjectKind, Principal, Right};
-use stack_model::ingress::IngressRoute;
+use stack_model::ingress::{IngressRoute, RouteOptions};
 use stack_model::lifecycle::Hook;
 use stack_model::limits::FineLimits;
 use stack_model::linux::is_all_capabilities;
@@ -367,7 +367,60 @@ impl Limits<'_> {
         }
     }
 
-    pub fn of_service(&self, spec: &StackSpec, name: &ServiceName, service: &ServiceSpec) -> Vec<Violation> {
+    /// To ask a service of another stack is to reach it past the access rules of its routes, as its network would.
+    fn route_options(&self, options: &RouteOptions) -> Option<Exception> {
+        let RouteOptions {
+            forward_auth,
+            protocol: _,
+            backend_ca: _,
+            backend_name: _,
+            proxy_protocol: _,
+            request_headers: _,
+            response_headers: _,
+            cors: _,
+            compress: _,
+            max_body_bytes: _,
+            rate_limit: _,
+            redirects: _,
+            rewrites: _,
+        } = options;
+        let key = forward_auth.as_ref()?.key(self.stack)?;
+        let network = self.state.ingress.services.get(&key).and_then(|routed| routed.networks.first().cloned());
+        let needed = Exception::of(
+            ObjectKind::Network.exception(),
+            network.unwrap_or_else(|| key.stack.full_name(None, "default")),
+        );
+        (!self.principal.may(Right::Deploy, Some(key.stack.as_str()))).then_some(needed)
+    }
+
+    /// The violations of a return to `restored`. What an admin has deployed may stay, but no changing service may use it.
+    pub fn of_return(&self, present: &StackSpec, restored: &StackSpec) -> Vec<Violation> {
+        let mut changing = restored.clone();
+        changing.services.retain(|name, service| present.services.get(name) != Some(service));
+        let StackSpec { services, networks, volumes, secrets, configs, name: _ } = &mut changing;
+        let is_mounted = |key: &String, mount: &Mount| matches!(&mount.source, MountSource::Volume { name, .. } if name.as_ref() == Some(key));
+        networks.retain(|key, _| {
+            services.values().any(|one| one.networks.contains_key(key) || (one.networks.is_empty() && key == "default"))
+        });
+        volumes.retain(|key, _| {
+            services.values().flat_map(|one| &one.container.mounts).any(|mount| is_mounted(key, mount))
+        });
+        configs
+            .retain(|key, _| services.values().flat_map(|one| &one.container.configs).any(|file| file.source == *key));
+        secrets.retain(|key, _| {
+            let of_routes = services.values().flat_map(|one| &one.ingress).flat_map(IngressRoute::secrets);
+            services
+                .values()
+                .flat_map(|one| &one.container.secrets)
+                .map(|file| &file.source)
+                .chain(of_routes)
+                .any(|used| used == key)
+        });
+        let (tolerated, used) = (self.of_stack(present), self.of_stack(&changing));
+        self.of_stack(restored).into_iter().filter(|one| used.contains(one) || !tolerated.contains(one)).collect()
+    }
+
+    fn of_service(&self, spec: &StackSpec, name: &ServiceName, service: &ServiceSpec) -> Vec<Violation> {
         let ServiceSpec {
             container: own,
             mode,
@@ -408,9 +461,11 @@ impl Limits<'_> {
             basic_auth: _,
             hold: _,
             timeout: _,
+            options,
         } in ingress
         {
             found.add(".x-stack-ingress", [Exception::of(Kind::Host, host)]);
+            found.add(".x-stack-ingress.forward_auth", self.route_options(options));
         }
         let implicit = networks.is_empty().then(|| ("default".to_owned(), NetworkAttachment::default()));
         for (key, attachment) in networks.iter().chain(implicit.iter().map(|(key, attachment)| (key, attachment))) {

@@ -11,7 +11,7 @@ use stack_api::ingress::{
 use stack_api::routes;
 use stack_api::views::Written;
 use stack_certificates::{acme, x509};
-use stack_model::ingress::{DnsProvider, DnsSettings, IngressSettings, Tls};
+use stack_model::ingress::{DnsProvider, DnsSettings, IngressSettings};
 use stack_model::{Readiness, ServiceKey};
 use stack_planner::ingress::certificates::{Issuer, schedule};
 use stack_planner::ingress::{self, AcmeAccount, IngressChange};
@@ -48,7 +48,7 @@ pub(super) fn route_views(state: &State, stack: Option<&str>, proxies: &[ProxyVi
                     problem: record.and_then(|record| Some(record.failure.as_ref()?.reason.clone())),
                 })
             }
-            None => (route.tls != Tls::None).then(|| {
+            None => route.tls.is_terminated().then(|| {
                 let validity = ingress::certificate(state, routed, route).and_then(|pem| x509::validity(&pem).ok());
                 CertificateView { expires_at: validity.map(|(_, end)| end), ..CertificateView::default() }
             }),
@@ -85,6 +85,7 @@ pub async fn show(context: &Context, query: StackQuery) -> Result<IngressView, F
     routes.retain(|route| context.sees(Some(&route.service.stack)));
     for status in proxies.iter_mut().map(|proxy| &mut proxy.status).filter(|_| !context.sees(None)) {
         status.certificate_errors.retain(|host, _| routes.iter().any(|view| view.route.host == *host));
+        status.restored.iter_mut().for_each(|restored| restored.closed.retain(|stack, _| context.sees(Some(stack))));
         status.accepts.retain(|upstream, _| routes.iter().any(|view| view.route.upstream(&view.service) == *upstream));
     }
     Ok(IngressView {
@@ -95,7 +96,7 @@ pub async fn show(context: &Context, query: StackQuery) -> Result<IngressView, F
         acme: ingress.account.as_ref().map(|account| account.settings.clone()),
         dns: ingress.dns.as_ref().map(|dns| match &dns.provider {
             DnsProvider::Rfc2136 { server, .. } => server.clone(),
-            DnsProvider::Command { program } => program.display().to_string(),
+            DnsProvider::Command { program } | DnsProvider::Client { program } => program.display().to_string(),
         }),
         internal_ca: ingress.internal_ca.as_deref().and_then(x509::public_part),
     })
@@ -109,7 +110,7 @@ pub async fn set_settings(context: &Context, settings: IngressSettings) -> Resul
     change(context, IngressChange::Settings(settings)).await
 }
 
-/// Registers the account first, so that wrong settings fail now and not at the first order.
+/// Registers or verifies the account first, so that wrong settings fail now and not at the first order.
 pub async fn set_account(
     context: &Context,
     AcmeRequest { settings, accept_terms }: AcmeRequest,
@@ -127,17 +128,22 @@ pub async fn set_account(
         let failure = Failure::new(ErrorCode::BadRequest, "the ACME directory is not an https URL");
         return Err(failure.with_hint("use one such as `https://acme-v02.api.letsencrypt.org/directory`"));
     }
-    if state.ingress.account.as_ref().is_some_and(|account| account.settings == settings) {
+    let current = state.ingress.account.as_deref().filter(|account| account.settings.directory == settings.directory);
+    let credentials = match current {
+        Some(account) => acme::refresh(&settings, &account.credentials).await,
+        None => acme::register(&settings).await,
+    };
+    let credentials = credentials
+        .map_err(|error| Failure::new(ErrorCode::Unprocessable, format!("cannot set up the account: {error}")))?;
+    let account = AcmeAccount { settings, credentials };
+    if current == Some(&account) {
         return Ok(Written { revision: state.revision, changed: false });
     }
-    let credentials = acme::register(&settings).await;
-    let credentials = credentials
-        .map_err(|error| Failure::new(ErrorCode::Unprocessable, format!("cannot create the account: {error}")))?;
-    change(context, IngressChange::Account(AcmeAccount { settings, credentials })).await
+    change(context, IngressChange::Account(account)).await
 }
 
 pub async fn set_dns(context: &Context, settings: DnsSettings) -> Result<Written, Failure> {
-    if let DnsProvider::Command { program } = &settings.provider
+    if let DnsProvider::Command { program } | DnsProvider::Client { program } = &settings.provider
         && !tokio::fs::metadata(program)
             .await
             .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
@@ -203,5 +209,10 @@ pub async fn document(
         state.ingress.generation != known && !state.is_pending(node)
     })
     .await?;
-    Ok(IngressResponse { document: state.map(|state| ingress::document(&state)) })
+    let document = state.map(|state| {
+        let mut document = ingress::document_for(&state, node);
+        ingress::substitutes::fill(&state, &mut document, context.store.time(), x509::inspect);
+        document
+    });
+    Ok(IngressResponse { document })
 }

@@ -10,7 +10,7 @@ use stack_api::ingress::{ProxyRequest, ProxyStatus, RouteView};
 use stack_api::{ErrorCode, routes};
 use stack_certificates::x509;
 use stack_model::ingress::{self, IngressRoute, Tls};
-use stack_model::{Content, Contents, FileKind, Milliseconds, ServiceName, StackSpec, Timestamp};
+use stack_model::{Content, Contents, FileKind, Milliseconds, ServiceName, StackName, StackSpec, Timestamp};
 use stack_planner::State;
 use stack_planner::ingress::{are_ports_published, join_pem};
 
@@ -58,6 +58,9 @@ fn check_secrets<'a>(
             return Err(invalid(certificate, "the certificate has expired".to_owned()).with_hint("use a current one"));
         }
     }
+    if let Some((name, roots)) = route.options.backend_ca.as_ref().and_then(|name| Some((name, content(name)?))) {
+        x509::validity(&join_pem(vec![&roots.0])).map_err(|error| invalid(name, error.to_string()))?;
+    }
     let Some((name, content)) = route.basic_auth.as_ref().and_then(|name| Some((name, content(name)?))) else {
         return Ok(());
     };
@@ -88,7 +91,30 @@ pub(super) fn check_stack(state: &State, spec: &StackSpec, sent: &Contents) -> R
             return Err(missing("a DNS provider for its certificate")
                 .with_hint("set one with `stack ingress dns`, or use a secret"));
         }
+        let foreign = route.options.forward_auth.as_ref().and_then(|auth| auth.key(&spec.name));
+        if let Some(key) = foreign.filter(|key| key.stack != spec.name)
+            && state.ingress.authenticator(&spec.name, route).is_none()
+        {
+            return Err(
+                missing(&format!("a route to `{key}` for its `forward_auth`")).with_hint("deploy that stack first")
+            );
+        }
         check_secrets(state, route, |key| content_of(state, spec, sent, key))?;
+    }
+    keep_authenticators(state, &spec.name, Some(spec))
+}
+
+/// Pure. Rejects a new version of a stack, or its removal, if another stack would lose its authentication service.
+pub(super) fn keep_authenticators(state: &State, stack: &StackName, new: Option<&StackSpec>) -> Result<(), Failure> {
+    for (user, _, route) in state.ingress.routes().filter(|(user, ..)| user.stack != *stack) {
+        let own = state.ingress.authenticator(&user.stack, route).filter(|(key, _)| key.stack == *stack);
+        let (Some((key, _)), Some(auth)) = (own, &route.options.forward_auth) else { continue };
+        let service = new.and_then(|spec| spec.services.get(&key.service));
+        if !service.is_some_and(|service| service.ingress.iter().any(|route| route.can_authenticate(auth))) {
+            let message = format!("{} needs `{key}` and its route for `forward_auth`", route.url());
+            return Err(Failure::new(ErrorCode::Conflict, message)
+                .with_hint("change or remove that route first; for a rename, keep both services until then"));
+        }
     }
     Ok(())
 }
@@ -200,6 +226,9 @@ fn of_proxy(status: &ProxyStatus) -> Vec<Finding> {
     let certificates = certificates
         .map(|(host, error)| failure(format!("the certificate of {host} is not usable: {error}"), "replace it"));
     let proxy = match &status.problem {
+        Some(problem) if problem.starts_with(proxies::UNREACHABLE) => {
+            Some(failure(problem.clone(), "start `stackd` there"))
+        }
         Some(problem) => Some(failure(format!("the proxy does not work: {problem}"), PROXY_REMEDY)),
         None => status
             .generation
@@ -217,15 +246,20 @@ fn of_host(view: &RouteView, addresses: Option<&[IpAddr]>, own: &[IpAddr], now: 
     let verdict = if is_valid { Verdict::Warning } else { Verdict::Failure };
     let foreign: Vec<String> =
         addresses.into_iter().flatten().filter(|address| !own.contains(address)).map(ToString::to_string).collect();
-    let dns = match addresses {
+    let port = if view.route.tls == Tls::AcmeTls { 443 } else { 80 };
+    let is_of_ca = certificate
+        .problem
+        .as_ref()
+        .is_some_and(|text| text.starts_with("the CA responded") || text.starts_with("cannot reach"));
+    let dns = match addresses.filter(|_| !is_of_ca) {
         Some([]) => format!("{host} has no A or AAAA record: point one at the hosts"),
         Some(_) if !foreign.is_empty() => {
             format!(
-                "{host} resolves to {}, which no host has: correct the record, or forward port 80 from there",
+                "{host} resolves to {}, which no host has: correct the record, or forward port {port} from there",
                 foreign.join(", ")
             )
         }
-        Some(_) => "open TCP port 80 of all hosts to the internet".to_owned(),
+        Some(_) => format!("open TCP port {port} of all hosts to the internet"),
         None => "correct the cause".to_owned(),
     };
     if let Some(problem) = &certificate.problem {

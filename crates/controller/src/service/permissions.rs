@@ -229,18 +229,10 @@ impl Context {
             }
             Command::Rollout { stack, action, .. } => {
                 deploy(stack)?;
-                if let Some(spec) = super::releases::restored_by_abort(state, command) {
-                    let present = |name| state.stacks.get(stack)?.spec.services.get(name);
-                    let changing = spec.services.iter().filter(|(name, service)| present(*name) != Some(service));
-                    self.require_exceptions(state, stack, |limits| {
-                        // What an admin has deployed may stay, but must not change.
-                        let mut tolerated =
-                            state.stacks.get(stack).map(|stack| limits.of_stack(&stack.spec)).unwrap_or_default();
-                        let changed: Vec<_> =
-                            changing.flat_map(|(name, service)| limits.of_service(&spec, name, service)).collect();
-                        tolerated.retain(|violation| !changed.contains(violation));
-                        limits.of_stack(&spec).into_iter().filter(|violation| !tolerated.contains(violation)).collect()
-                    })?;
+                if let Some((spec, present)) =
+                    super::releases::restored_by_abort(state, command).zip(state.stacks.get(stack))
+                {
+                    self.require_exceptions(state, stack, |limits| limits.of_return(&present.spec, &spec))?;
                 }
                 // An abort also returns to the stable volumes and files. The other actions complete the current version.
                 let stable =

@@ -1,11 +1,13 @@
 //! Pure. Validation of ingress routes.
 
+mod options;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use super::rules::{Checked, OUT_OF_RANGE, Rule, require};
 use super::{Validator, Violation};
-use crate::ingress::{IngressRoute, Tls, serving_route};
+use crate::ingress::{ANY_HOST, IngressRoute, Tls, serving_route};
 use crate::name::ServiceName;
 use crate::spec::{NetworkMode, ServiceSpec, StackSpec};
 use crate::time::Milliseconds;
@@ -14,6 +16,9 @@ const MAX_HOLD: Milliseconds = Milliseconds::from_seconds(600);
 const MAX_PATH_BYTES: usize = 512;
 /// A longer chain counts as a loop.
 const MAX_REDIRECTS: usize = 8;
+
+/// A key, its value, and the result.
+type Check = (&'static str, String, Checked);
 
 /// An invalid route.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +44,19 @@ fn is_dns_name(name: &str) -> bool {
 }
 
 fn host(route: &IngressRoute) -> Checked {
+    if route.host == ANY_HOST {
+        return require(
+            !route.tls.is_terminated(),
+            "cannot have a certificate",
+            "add `tls: none` or `tls: passthrough`",
+        );
+    }
     let name = route.host.strip_prefix("*.").unwrap_or(&route.host);
+    require(
+        name == route.host || route.tls != Tls::AcmeTls,
+        "is a wildcard, which needs DNS-01",
+        "use `tls: acme-dns`",
+    )?;
     require(name.is_ascii(), "is not ASCII", "use the Punycode form, which starts with `xn--`")?;
     let hint = "use a name such as `shop.example.com` or `*.example.com`, in lowercase, without scheme, port or path";
     require(is_dns_name(name), "is not a DNS name", hint)?;
@@ -93,8 +110,7 @@ fn is_loop(stack: &StackSpec, start: &IngressRoute) -> bool {
     std::iter::successors(Some((start, start.path.clone())), next).nth(MAX_REDIRECTS).is_some()
 }
 
-/// The checks of one route, each with its key and value.
-fn checks(stack: &StackSpec, service: &ServiceSpec, route: &IngressRoute) -> Vec<(&'static str, String, Checked)> {
+fn checks(stack: &StackSpec, service: &ServiceSpec, route: &IngressRoute) -> Vec<Check> {
     let mut checks = vec![("host", route.host.clone(), host(route)), ("path", route.path.clone(), path(&route.path))];
     match (&route.redirect, route.port) {
         (Some(url), _) => checks.push(("redirect", url.clone(), redirect(stack, route, url))),
@@ -114,6 +130,7 @@ fn checks(stack: &StackSpec, service: &ServiceSpec, route: &IngressRoute) -> Vec
         }
     }
     let tls = route.tls.secrets().map(|secret| ("tls", secret));
+    let tls = tls.chain(route.options.backend_ca.iter().map(|secret| ("backend_ca", secret)));
     for (key, secret) in tls.chain(route.basic_auth.iter().map(|secret| ("basic_auth", secret))) {
         let hint = "define it under the top-level key `secrets`";
         checks.push((
@@ -128,6 +145,7 @@ fn checks(stack: &StackSpec, service: &ServiceSpec, route: &IngressRoute) -> Vec
     if let Some(timeout) = route.timeout {
         checks.push(("timeout", timeout.to_string(), require(timeout.0 >= 1000, OUT_OF_RANGE, "use at least 1s")));
     }
+    checks.extend(options::checks(stack, route));
     checks
 }
 
@@ -138,17 +156,22 @@ pub fn invalid_routes(stack: &StackSpec) -> Vec<InvalidRoute<'_>> {
     for (name, service) in &stack.services {
         for (index, route) in service.ingress.iter().enumerate() {
             let mut checks = checks(stack, service, route);
-            let is_unique = paths.insert((&route.host, &route.path));
+            let is_unique = paths.insert((&route.host, &route.path, route.is_tcp()));
             let unique = require(
                 is_unique,
                 "has two routes",
                 "remove one. An override file replaces the list with `!override`; a route moves if both services are deployed",
             );
             checks.push(("host", format!("{}{}", route.host, route.path), unique));
-            let is_same = **tls.entry(&route.host).or_insert(&route.tls) == route.tls;
+            // A passthrough takes only port 443, and plain routes only port 80.
+            let own = route.tls.is_terminated().then_some((&route.tls, route.is_tcp()));
+            let first = *tls.entry(&route.host).or_insert(own);
+            let is_same = first.map(|(tls, _)| tls) == own.map(|(tls, _)| tls);
             let same =
                 require(is_same, "has routes with different `tls`", "use the same `tls` in all routes of a host");
-            checks.push(("host", route.host.clone(), same));
+            let is_one_kind =
+                require(first == own, "has both a TCP route and HTTP routes", "give the TCP route its own name");
+            checks.push(("host", route.host.clone(), same.and(is_one_kind)));
             let mut failed = checks.into_iter().filter_map(|(key, value, checked)| Some((key, value, checked.err()?)));
             invalid.extend(failed.next().map(|(key, value, rule)| InvalidRoute {
                 service: name,

@@ -4,7 +4,7 @@
 //! controllers can reach, even if they come back and write.
 
 use stack_model::audit::{AuditEntry, AuditKind};
-use stack_model::node::PROTOCOL_0_3;
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Milliseconds, NodeId, Timestamp};
 
 use crate::networks;
@@ -22,6 +22,7 @@ const REVISIONS_PER_MILLISECOND: u64 = 16;
 /// lose their vote. `survivor` is the continuing host with its new Raft id; `None` means the next host that is added.
 pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: Option<(NodeId, u64)>) {
     // Previous controllers on an older release must be able to rejoin.
+    let closes_routes = survivor.is_none() || state.controllers_support(PROTOCOL_0_4);
     let (backup, reconciles) = (state.revision, survivor.is_none() || state.controllers_support(PROTOCOL_0_3));
     state.time = state.time.max(now);
     state.revision = (state.revision + 1).max(now.0.saturating_mul(REVISIONS_PER_MILLISECOND));
@@ -38,7 +39,7 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
         state.images.generation = revision;
     }
     if !state.ingress.is_untouched() {
-        state.ingress.generation = revision;
+        state.ingress.restore(revision, closes_routes);
     }
     if !state.access.is_untouched() {
         state.access.generation = revision;

@@ -7,15 +7,16 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::Tls;
+use stack_model::ingress::{Challenge, Tls};
 use stack_model::{Content, Milliseconds, Timestamp};
 
 use super::Ingress;
 use crate::rejected::Rejected;
 use crate::state::State;
 
-/// The delays after the CA has rejected an order, in minutes. Let's Encrypt permits five failed validations of a name in an hour.
-const REJECTION_BACKOFF_MINUTES: [u64; 7] = [1, 5, 15, 45, 120, 240, 360];
+/// The delays after the CA has rejected an order, in minutes. Let's Encrypt permits five failed validations of a name in an hour,
+/// and in the long run one a day.
+const REJECTION_BACKOFF_MINUTES: [u64; 12] = [1, 5, 15, 45, 120, 240, 360, 360, 360, 360, 720, 1440];
 /// The first delay after a failure that used none of the CA's limits. It doubles up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Milliseconds = Milliseconds::from_seconds(5);
 const MAX_BACKOFF: Milliseconds = Milliseconds::from_seconds(3600);
@@ -31,9 +32,9 @@ impl Issuer {
     #[must_use]
     pub const fn of(tls: &Tls) -> Option<Self> {
         match tls {
-            Tls::Acme | Tls::AcmeDns => Some(Self::Acme),
+            Tls::Acme | Tls::AcmeDns | Tls::AcmeTls => Some(Self::Acme),
             Tls::Internal => Some(Self::Internal),
-            Tls::None | Tls::Secret { .. } => None,
+            Tls::None | Tls::Passthrough | Tls::Secret { .. } => None,
         }
     }
 }
@@ -77,6 +78,9 @@ pub struct Order {
     pub key: Content,
     /// The token, and the HTTP response or TXT record that proves it.
     pub challenge: Option<(String, String)>,
+    /// The certificate and key that prove it in TLS-ALPN-01.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub alpn_certificate: Option<Content>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,11 +168,9 @@ pub(super) fn change_all(ingress: &mut Ingress, revision: u64, change: impl Fn(&
 }
 
 /// What the leader does for one certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Work {
-    Obtain {
-        needs_dns: bool,
-    },
+    Obtain(Challenge),
     /// No route uses it, and it has expired.
     Forget,
 }
@@ -193,7 +195,7 @@ pub fn schedule(ingress: &Ingress) -> BTreeMap<(Issuer, &str), (Work, Timestamp)
         // A certificate of another CA, such as a staging one, is replaced at once.
         let issued = issued.filter(|issued| issuer == Issuer::Internal || issued.directory.as_ref() == directory);
         let at = issued.map(|issued| issued.renew_at).max(record.and_then(next_attempt)).unwrap_or_default();
-        schedule.insert((issuer, route.host.as_str()), (Work::Obtain { needs_dns: route.needs_dns() }, at));
+        schedule.insert((issuer, route.host.as_str()), (Work::Obtain(route.challenge()), at));
     }
     schedule
 }
@@ -212,12 +214,12 @@ mod tests {
             times.push(record.failure.as_ref().unwrap().next_attempt);
         }
         assert!(times.windows(5).all(|five| five[4].since(five[0]).0 > HOUR), "fewer than five in any hour");
-        assert_eq!(times[500].since(times[499]).0, 6 * HOUR);
+        assert_eq!(times[500].since(times[499]).0, 24 * HOUR);
     }
 
     #[test]
     fn an_outage_keeps_the_order_and_the_ca_can_demand_a_longer_delay() {
-        let order = Order { url: "u".to_owned(), key: Content(Vec::new()), challenge: None };
+        let order = Order { url: "u".to_owned(), key: Content(Vec::new()), challenge: None, alpn_certificate: None };
         let mut record = CertificateRecord { order: Some(order), ..CertificateRecord::default() };
         record.fail("down".to_owned(), false, None, Timestamp(0));
         assert_eq!((record.order.is_some(), record.failure.as_ref().unwrap().next_attempt), (true, Timestamp(5_000)));

@@ -1,10 +1,10 @@
 //! Pure. A route that a release moves to another service of the stack. It stays with its former service until the new one can serve
-//! it, and never leads to a task of a version that did not have it.
+//! it, and never leads to a task of a version that did not have it. A new `protocol` is such a move within one service.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{IngressRoute, PreviousPort};
+use stack_model::ingress::{IngressRoute, PreviousPort, RouteProtocol};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{ServiceKey, Task, TaskId};
 
@@ -28,6 +28,8 @@ pub struct Handover {
 pub struct Predecessor {
     pub service: ServiceKey,
     pub port: u16,
+    #[serde(default)]
+    pub protocol: RouteProtocol,
     /// See [`super::RoutedService::previous_ports`].
     pub previous: Option<PreviousPort>,
     /// The networks that all hosts stay on to reach its tasks.
@@ -85,17 +87,19 @@ fn origin(
         last.excluded.iter().filter_map(|id| state.tasks.get(id)).any(Task::is_active)
             || stable.is_some_and(|stable| stable.version < last.since)
     };
+    let has_stayed = owner == key && former.options.protocol == route.options.protocol;
     let (since, predecessor) = match routed.handover(former) {
-        Some(Handover { since, predecessor, .. }) if owner == key || predecessor.is_some() => {
+        Some(Handover { since, predecessor, .. }) if has_stayed || predecessor.is_some() => {
             (*since, predecessor.clone())
         }
-        None if owner == key => return None,
+        None if has_stayed => return None,
         // That service has tasks that never had the route.
         Some(last) if has_unfit(last) => (state.revision, None),
         Some(_) | None => {
             let predecessor = |port| Predecessor {
                 service: owner.clone(),
                 port,
+                protocol: former.options.protocol,
                 previous: routed.previous_ports.get(&port).cloned(),
                 networks: BTreeSet::new(),
             };
@@ -104,7 +108,9 @@ fn origin(
     };
     // A route has its new options at once, and they must not expose a service that was protected.
     let is_as_protected = (former.basic_auth.is_none() || former.basic_auth == route.basic_auth)
-        && (former.allow.is_empty() || former.allow == route.allow);
-    let has_returned = predecessor.as_ref().is_some_and(|predecessor| predecessor.service == *key);
-    (!has_returned).then(|| (since, predecessor.filter(|_| is_as_protected)))
+        && (former.allow.is_empty() || former.allow == route.allow)
+        && (former.options.forward_auth.is_none() || route.options.forward_auth.is_some());
+    let has_returned =
+        predecessor.as_ref().is_some_and(|old| old.service == *key && old.protocol == route.options.protocol);
+    (!has_returned).then(|| (since, predecessor.filter(|old| is_as_protected || old.service == *key)))
 }

@@ -160,5 +160,6 @@ fn recreate(state: &State, stack: &StackName, name: &str, assigned: &AssignedNet
         fixed: OrdMap::new(),
         last: 0,
         used: OrdSet::new(),
+        quarantine: Default::default(),
     })
 }

@@ -164,8 +164,10 @@ impl Scheduler {
             }
             let taken = self.taken_addresses.get(name.as_str()).copied().unwrap_or(0);
             // The host may not be attached yet, and needs an address, too.
-            (network.free() <= taken + count && !subnets::can_grow(state, network))
-                .then(|| format!("network `{name}` has no free address: all {} are in use", network.capacity()))
+            let missing = (taken + count).checked_sub(network.free())?;
+            let has_own = network.quarantine.reserved_for(desired.key).nth(missing as usize).is_some();
+            (!has_own && !subnets::can_grow(state, network))
+                .then(|| format!("network `{name}` has no free address: {}", network.shortage()))
         })
     }
 

@@ -1,11 +1,11 @@
 //! Routes: who owns a host name, how every host reaches the tasks, and which certificates are ordered.
 
-use stack_model::ingress::IngressRoute;
-use stack_model::{Content, Phase, StackSpec, Timestamp};
+use stack_model::ingress::{Challenge, ForwardAuth, IngressRoute, RouteProtocol, Tls};
+use stack_model::{Availability, Content, Phase, Readiness, StackSpec, Timestamp};
 use stack_planner::ingress::certificates::{CertificateChange, CertificateRecord, Issued, Issuer, Work, schedule};
-use stack_planner::ingress::{IngressChange, document};
+use stack_planner::ingress::{IngressChange, document, document_for, substitutes};
 use stack_planner::{Command, Rejected};
-use stack_testkit::cluster::Cluster;
+use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, stack, stack_name};
 
 use crate::releases::{deployed, end_newest};
@@ -77,7 +77,7 @@ fn old_tasks_keep_their_port_while_a_release_changes_it() {
 fn only_routed_names_are_renewed_and_a_certificate_outlives_its_route() {
     let mut cluster = deployed(1, routed("app", "1", "a.test", 80));
     let next = |cluster: &Cluster| schedule(&cluster.state.ingress)[&(Issuer::Acme, "a.test")];
-    let obtain = Work::Obtain { needs_dns: false };
+    let obtain = Work::Obtain(Challenge::Http);
     assert_eq!(next(&cluster), (obtain, Timestamp(0)));
     let issued = Issued::new(Content(b"pem".to_vec()), (Timestamp(0), Timestamp(9 << 50)), None);
     let record = Box::new(CertificateRecord { issued: Some(issued), ..CertificateRecord::default() });
@@ -93,4 +93,135 @@ fn only_routed_names_are_renewed_and_a_certificate_outlives_its_route() {
     assert_eq!((next(&cluster), document(&cluster.state).certificates.len()), ((obtain, Timestamp(6 << 50)), 1));
     cluster.must(Command::ChangeIngress { change: IngressChange::Renew { host: "a.test".to_owned() } });
     assert_eq!(next(&cluster), (obtain, cluster.state.time));
+}
+
+#[test]
+fn old_tasks_serve_in_their_protocol_until_a_new_one_is_ready() {
+    let encrypted = |version| {
+        let mut spec = routed("app", version, "a.test", 443);
+        spec.services.values_mut().for_each(|web| web.ingress[0].options.protocol = RouteProtocol::Https);
+        spec
+    };
+    let served = |cluster: &Cluster| {
+        let served = document(&cluster.state).routes.remove(0);
+        let backends = cluster
+            .active("app/web")
+            .into_iter()
+            .filter(|task| task.status.ready && !served.excluded.contains(&task.id));
+        (served.route.options.protocol, served.route.port, backends.count())
+    };
+    let (plain, mut cluster) = ((RouteProtocol::Http, Some(80), 2), deployed(2, routed("app", "1", "a.test", 80)));
+    cluster.deploy(encrypted("bad"));
+    end_newest(&mut cluster, "app/web", Phase::Failed);
+    assert_eq!(served(&cluster), plain);
+    cluster.deploy(routed("app", "1", "a.test", 80));
+    assert_eq!(served(&cluster), plain);
+    cluster.deploy(encrypted("2"));
+    assert_eq!(served(&cluster), plain);
+    cluster.settle_over_time();
+    assert_eq!(served(&cluster), (RouteProtocol::Https, Some(443), 2));
+}
+
+fn with_routes(routes: &[IngressRoute]) -> StackSpec {
+    stack("app", [("web", service("web:1").with(|spec| spec.ingress = routes.to_vec()))])
+}
+
+fn issue(cluster: &mut Cluster, host: &str) {
+    let issued = Issued::new(Content(host.into()), (Timestamp(0), Timestamp(9 << 50)), None);
+    let record = Box::new(CertificateRecord { issued: Some(issued), ..CertificateRecord::default() });
+    cluster.must(Command::ChangeCertificate {
+        change: CertificateChange::Put { issuer: Issuer::Acme, host: host.to_owned(), record },
+    });
+}
+
+#[test]
+fn a_name_is_served_as_before_until_it_has_its_certificate() {
+    let route = |host| IngressRoute::new(host, 80);
+    let mut cluster =
+        deployed(1, with_routes(&[route("*.a.test"), IngressRoute { tls: Tls::None, ..route("*.plain.test") }]));
+    issue(&mut cluster, "*.a.test");
+    cluster.deploy(with_routes(&["b.a.test", "a.plain.test", "new.test"].map(route)));
+    let served = |cluster: &Cluster| {
+        let mut document = document(&cluster.state);
+        substitutes::fill(&cluster.state, &mut document, cluster.state.time, |_| None);
+        let pem = |host| document.certificates.get(host).map_or("-".into(), |pem| String::from_utf8_lossy(&pem.0));
+        Vec::from_iter(document.routes.iter().map(|one| format!("{} {}", one.route.tls.as_str(), pem(&one.route.host))))
+    };
+    assert_eq!(served(&cluster), ["acme *.a.test", "none -", "acme -"]);
+    ["b.a.test", "a.plain.test"].into_iter().for_each(|host| issue(&mut cluster, host));
+    assert_eq!(served(&cluster), ["acme b.a.test", "acme a.plain.test", "acme -"]);
+    assert!(cluster.state.ingress.former_tls.is_empty());
+}
+
+#[test]
+fn only_the_drained_host_learns_that_it_is_drained() {
+    let mut cluster = deployed(2, routed("app", "1", "a.test", 80));
+    let before = cluster.state.ingress.generation;
+    cluster.set_availability(2, Availability::Drain);
+    assert_eq!([1, 2].map(|number| document_for(&cluster.state, node(number)).is_drained), [false, true]);
+    assert!(cluster.state.ingress.generation > before);
+}
+
+#[test]
+fn only_the_named_service_authenticates() {
+    let mut protected = IngressRoute::new("a.test", 80);
+    protected.options.forward_auth = Some(ForwardAuth { service: "sso/web".to_owned(), ..ForwardAuth::default() });
+    let mut cluster = deployed(1, routed("sso", "1", "login.test", 80));
+    cluster.deploy(with_routes(&[protected]));
+    assert_eq!(document(&cluster.state).routes[0].authenticator, Some(1));
+    cluster.must(Command::RemoveStack { stack: stack_name("sso") });
+    cluster.deploy(routed("thief", "1", "login.test", 80));
+    assert_eq!(document(&cluster.state).routes[0].authenticator, None);
+}
+
+#[test]
+fn a_restore_closes_what_was_protected_after_the_backup_until_the_next_deploy() {
+    let open = IngressRoute::new("a.test", 80);
+    let admin =
+        IngressRoute { path: "/admin".to_owned(), allow: vec!["192.0.2.0/24".parse().unwrap()], ..open.clone() };
+    let (protected, open) = (with_routes(&[open.clone(), admin]), with_routes(&[open]));
+    let mut cluster = deployed(1, protected.clone());
+    let older = document(&cluster.state);
+    cluster.deploy(open.clone());
+    let mut backup = cluster.state.clone();
+    cluster.deploy(protected);
+    let newer = document(&cluster.state);
+    stack_planner::apply::recovery::recover_without_controllers(&mut backup, Timestamp(1 << 41), Some((node(1), 9)));
+    let closed = |previous| {
+        let mut restored = document_for(&backup, node(1));
+        restored.keep_protection(previous);
+        Vec::from_iter(restored.restored.unwrap().closed.into_values().flatten())
+    };
+    assert_eq!((closed(&older), closed(&newer)), (Vec::new(), vec!["a.test/admin".to_owned()]));
+    cluster.state = backup;
+    cluster.deploy(open);
+    assert_eq!(cluster.state.ingress.restored, None);
+}
+
+#[test]
+fn no_other_service_gets_an_address_that_an_absent_host_knows() {
+    let file = |web: u32, private: u32| {
+        let web =
+            service(&format!("web:{web}")).replicas(6).with(|spec| spec.ingress.push(IngressRoute::new("a.test", 80)));
+        let mut spec = stack("app", [("web", web), ("private", service(&format!("private:{private}")))]);
+        spec.networks.entry("default".to_owned()).or_default().subnets.push("10.9.0.0/28".parse().unwrap());
+        spec
+    };
+    let addresses = |cluster: &Cluster, key| {
+        Vec::from_iter(cluster.active(key).iter().map(|task| task.addresses["app_default"][0]))
+    };
+    let mut cluster = deployed(2, file(0, 0));
+    let known = addresses(&cluster, "app/web");
+    cluster.set_readiness(2, Readiness::Down);
+    for version in 1..20 {
+        cluster.deploy(file(version / 3, version));
+        cluster.settle_over_time();
+        assert!(cluster.all_run_image("app/private", &format!("private:{version}")) && cluster.ready("app/web") == 6);
+        assert!(!known.contains(&addresses(&cluster, "app/private")[0]));
+    }
+    let stored: stack_planner::State = serde_json::from_str(&serde_json::to_string(&cluster.state).unwrap()).unwrap();
+    assert_eq!(stored.networks["app_default"], cluster.state.networks["app_default"]);
+    cluster.set_readiness(2, Readiness::Ready);
+    cluster.settle_over_time();
+    assert_eq!((cluster.state.networks["app_default"].free(), cluster.state.stale_hosts.len()), (3, 0));
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use stack_proxy::protocol::HEALTH_PATH;
 use tokio::io::AsyncWriteExt as _;
 
 use crate::harness::{DEADLINE, Proxy, echo, listen, read_until, status, wait};
@@ -57,6 +58,15 @@ async fn requests_are_held_for_a_bounded_time_while_no_task_is_ready() {
     proxy.set_backends(&[echo("new").await.0]);
     proxy.update().await;
     assert!(held.await.unwrap().contains("new POST /"));
+
+    // A rollback gives the route back to another service.
+    proxy.set_backends(&[refusing()]);
+    wait("no connections", async || proxy.update().await.connections == 0).await;
+    let held = tokio::spawn(proxy.send("POST /", BODY));
+    wait("the request", async || proxy.update().await.connections == 1).await;
+    proxy.route("/").upstream = proxy.upstream(echo("former").await.0);
+    proxy.update().await;
+    assert!(held.await.unwrap().contains("former POST /"));
 }
 
 #[tokio::test]
@@ -105,4 +115,35 @@ async fn a_sticky_cookie_selects_the_same_task_on_every_proxy_while_it_is_ready(
     proxies[1].update().await;
     let response = proxies[1].send("GET /", &header).await;
     assert!(response.contains("two GET") && response.contains("set-cookie"), "{response}");
+}
+
+#[tokio::test]
+async fn a_post_on_a_lost_task_fails_before_its_timeout() {
+    let (listener, address) = listen().await;
+    let mut proxy = Proxy::start(&[address]).await;
+    let response = tokio::spawn(proxy.send("POST /", BODY));
+    let _silent = listener.accept().await.unwrap();
+    proxy.set_backends(&[]);
+    proxy.update().await;
+    assert_eq!(status(&response.await.unwrap()), "502");
+}
+
+#[tokio::test]
+async fn the_health_url_fails_on_a_drained_host_and_on_a_stale_one_that_cannot_serve() {
+    let mut proxy = Proxy::start(&[echo("web").await.0]).await;
+    proxy.route("/lost").upstream = proxy.upstream(refusing());
+    let health = async |proxy: &Proxy, host: &str| {
+        status(&proxy.raw(&format!("GET {HEALTH_PATH} HTTP/1.0\r\n{host}\r\n")).await).to_owned()
+    };
+    for (is_leaderless, is_drained, expected) in
+        [(false, true, ["503"; 2]), (true, false, ["200", "503"]), (false, false, ["200"; 2])]
+    {
+        (proxy.is_leaderless, proxy.routes.is_drained) = (is_leaderless, is_drained);
+        wait(&format!("{expected:?}"), async || {
+            proxy.update().await;
+            [health(&proxy, "").await, health(&proxy, "Host: plain.test\r\n").await] == expected
+        })
+        .await;
+    }
+    wait("the missing daemon to be noticed", async || health(&proxy, "").await == "503").await;
 }

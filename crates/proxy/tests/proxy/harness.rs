@@ -21,6 +21,7 @@ pub struct Proxy {
     pub process: Process,
     pub routes: Routes,
     pub backends: Backends,
+    pub is_leaderless: bool,
     pub directory: tempfile::TempDir,
     pids: Vec<u32>,
 }
@@ -49,14 +50,20 @@ impl Proxy {
             https: any_port,
         };
         let routes = Routes { generation: 1, hosts: hosts.into(), access_log: true, ..Routes::default() };
-        let mut proxy = Self { process, routes, backends: Backends::default(), directory, pids: Vec::new() };
+        let mut proxy =
+            Self { process, routes, backends: Backends::default(), is_leaderless: false, directory, pids: Vec::new() };
         proxy.set_backends(backends);
         proxy.replace().await;
         proxy
     }
 
     fn message(&self) -> Update {
-        Update { routes: Some(self.routes.clone()), revision: self.routes.generation, backends: self.backends.clone() }
+        Update {
+            routes: Some(self.routes.clone()),
+            revision: self.routes.generation,
+            backends: self.backends.clone(),
+            is_leaderless: self.is_leaderless,
+        }
     }
 
     /// Starts a process, which takes over from the running one.
@@ -76,6 +83,14 @@ impl Proxy {
     /// The route of `plain.test` for a path.
     pub fn route(&mut self, path: &str) -> &mut Route {
         self.routes.hosts.get_mut("plain.test").unwrap().routes.entry(path.to_owned()).or_insert_with(route)
+    }
+
+    /// Adds an upstream with one backend, and returns its name.
+    pub fn upstream(&mut self, address: SocketAddr) -> String {
+        self.backends
+            .ready
+            .insert(address.to_string(), vec![Endpoint { address, task: String::new(), preferred: false }]);
+        address.to_string()
     }
 
     pub async fn update(&mut self) -> Status {
@@ -189,7 +204,7 @@ pub async fn echo(name: &'static str) -> (SocketAddr, Arc<AtomicUsize>) {
         counter.fetch_add(1, Ordering::SeqCst);
         let mut text = format!("{name} {} {}\n", request.method(), request.uri());
         for (name, value) in request.headers() {
-            text += &format!("> {name}: {}\n", value.to_str().unwrap());
+            text += &format!("> {name}: {}\n", String::from_utf8_lossy(value.as_bytes()));
         }
         let chunks = request.into_body().into_data_stream();
         let size = chunks.fold(0, async |size, chunk| size + chunk.map_or(0, |chunk| chunk.len())).await;

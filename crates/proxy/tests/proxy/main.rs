@@ -5,5 +5,10 @@
 mod backends;
 mod clients;
 mod harness;
+mod independence;
+mod logins;
+mod nginx;
+mod options;
 mod requests;
 mod streams;
+mod tls;

@@ -1,5 +1,7 @@
 //! Pure. `x-stack-ingress`.
 
+mod options;
+
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -23,11 +25,13 @@ pub(super) fn routes(service: &Fields<'_>, journal: &mut Journal) -> Vec<Ingress
 fn route(fields: &Fields<'_>, journal: &mut Journal) -> Option<IngressRoute> {
     let without_slash =
         |text: String| text.strip_suffix('/').filter(|rest| !rest.is_empty()).unwrap_or(&text).to_owned();
+    let tls = tls(fields, journal);
     Some(IngressRoute {
         path: fields.text("path", journal).map_or_else(|| "/".to_owned(), without_slash),
         port: fields.integer("port", 1, u16::MAX.into(), journal).and_then(|port| port.try_into().ok()),
         redirect: fields.text("redirect", journal).map(without_slash),
-        tls: tls(fields, journal),
+        options: Box::new(options::read(fields, &tls, journal)),
+        tls,
         strip_path: fields.boolean("strip_path", journal).unwrap_or(false),
         sticky: fields.boolean("sticky", journal).unwrap_or(false),
         allow: allow(fields, journal),
@@ -45,7 +49,7 @@ fn tls(route: &Fields<'_>, journal: &mut Journal) -> Tls {
         let certificate = fields.text("certificate", journal).unwrap_or_default();
         return Tls::Secret { certificate, key: fields.text("key", journal) };
     }
-    let choices = [Tls::Acme, Tls::AcmeDns, Tls::Internal, Tls::None];
+    let choices = [Tls::Acme, Tls::AcmeDns, Tls::AcmeTls, Tls::Internal, Tls::Passthrough, Tls::None];
     let names = choices.each_ref().map(Tls::as_str);
     choices.into_iter().find(|tls| node.as_text() == Some(tls.as_str())).unwrap_or_else(|| {
         not_allowed(node, &route.path.key("tls"), &names, journal);
@@ -80,7 +84,7 @@ pub(super) fn secrets<'a>(top: &Fields<'a>) -> impl Iterator<Item = &'a str> + u
         services.flat_map(|(_, service)| service.node.get(KEY).and_then(Node::as_sequence).unwrap_or_default());
     let named = |route: &'a Node| {
         let of_tls = |key: &str| route.get("tls")?.get(key);
-        [route.get("basic_auth"), of_tls("certificate"), of_tls("key")]
+        [route.get("basic_auth"), route.get("backend_ca"), of_tls("certificate"), of_tls("key")]
     };
     routes.flat_map(named).flatten().filter_map(Node::as_text)
 }

@@ -4,6 +4,7 @@
 pub(crate) mod check;
 mod deploy;
 pub(crate) mod resources;
+mod route;
 mod service;
 
 pub(crate) use resources::STACK;

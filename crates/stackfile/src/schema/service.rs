@@ -6,6 +6,7 @@ use super::Shape::{
 use super::Support::{Applied, Noted, Refused};
 use super::deploy::{DEPLOY, DEVICE_REQUEST, FREE};
 use super::resources::{ONE_HOST, WINDOWS};
+use super::route::ROUTE;
 use super::{COMMAND, DRIVER_OPTIONS, LIST_OR_MAPPING, Object, Support, TEXT_OR_LIST, TEXTS, field};
 
 const BUILD_PRIVILEGES: Support =
@@ -590,40 +591,6 @@ static HOOK_BEFORE: Object = Object {
         field("per_replica", Boolean, Applied, "Only `false`: a step runs once for all replicas"),
         field("working_dir", Text, Applied, "Working directory"),
         field("environment", LIST_OR_MAPPING, Applied, "Environment variables"),
-    ],
-};
-
-static ROUTE: Object = Object {
-    noun: "a route",
-    required: &["host"],
-    extensions: true,
-    fields: &[
-        field("host", Text, Applied, "DNS name, or a wildcard such as `*.example.com`"),
-        field("path", Text, Applied, "Path prefix; `/` by default"),
-        field("port", Integer, Applied, "Port of the container"),
-        field("redirect", Text, Applied, "URL to redirect to, instead of `port`; the path and query are appended"),
-        field(
-            "tls",
-            Shape::Either(&[Shape::Scalar, Mapping(&ROUTE_CERTIFICATE)]),
-            Applied,
-            "Source of the certificate: `acme` (default), `acme-dns`, `internal`, `none`, or secrets",
-        ),
-        field("strip_path", Boolean, Applied, "Remove the path prefix from requests"),
-        field("sticky", Boolean, Applied, "Keep a browser on one task with a cookie"),
-        field("allow", List(&Text), Applied, "Addresses and networks of the permitted clients; all by default"),
-        field("basic_auth", Text, Applied, "Secret with the permitted users, from `htpasswd -B`"),
-        field("hold", Duration, Applied, "How long requests wait while no task is ready; 30s by default"),
-        field("timeout", Duration, Applied, "How long a task may be silent before it responds; 5m by default"),
-    ],
-};
-
-static ROUTE_CERTIFICATE: Object = Object {
-    noun: "a certificate",
-    required: &["certificate"],
-    extensions: true,
-    fields: &[
-        field("certificate", Text, Applied, "Secret with the certificate chain in PEM"),
-        field("key", Text, Applied, "Secret with the private key in PEM; by default the same secret"),
     ],
 };
 

@@ -221,6 +221,32 @@ const CASES: &[(&str, &str)] = &[
         "services:\n  a:\n    image: a:1\n    x-stack-ingress:\n      - {host: a.test, port: 0, tls: letsencrypt}\n      \
          - {host: b.test, port: 80, allow: [10.0.0.0/33]}\n      - {host: c.test, port: 80, allow: [], tls: false}\n",
     ),
+    (
+        "bad_route_options",
+        "services:\n  a:\n    image: a:1\n    x-stack-ingress:\n      \
+         - {host: r0.test, port: 80, protocol: grpc}\n      \
+         - {host: r1.test, port: 80, hsts: {preload: true}}\n      \
+         - {host: r2.test, port: 80, redirects: [{to: /}]}\n      \
+         - {host: r3.test, port: 80, request_headers: {A: x, a: y}}\n",
+    ),
+    (
+        "impossible_route_options",
+        "services:\n  a:\n    image: a:1\n    x-stack-ingress:\n      \
+         - {host: r0.test, port: 80, request_headers: {Content-Length: 1}}\n      \
+         - {host: r1.test, port: 80, response_headers: {'A B': 1}}\n      \
+         - {host: r2.test, port: 80, cors: {origins: ['*'], credentials: true}}\n      \
+         - {host: r3.test, port: 80, cors: {origins: ['https://a.test/']}}\n      \
+         - {host: r4.test, port: 80, rate_limit: {requests: 0}}\n      \
+         - {host: r5.test, port: 80, max_body_size: 0}\n      \
+         - {host: r6.test, port: 80, forward_auth: {service: b, path: /}}\n      \
+         - {host: r7.test, port: 80, forward_auth: {service: a, port: 81, path: /}}\n      \
+         - {host: r8.test, port: 80, rewrites: [{path: '(?=a)', to: /}]}\n      \
+         - {host: r9.test, port: 80, redirects: [{path: '^/(a)', to: /$1b}]}\n      \
+         - {host: r10.test, port: 80, tls: passthrough, compress: true}\n      \
+         - {host: r11.test, port: 80, protocol: tcp, tls: none}\n      \
+         - {host: r12.test, port: 80, proxy_protocol: true}\n      \
+         - {host: r13.test, port: 80, backend_name: a.test}\n",
+    ),
     ("underscore_in_an_extension", "services:\n  a: {image: 'a:1', x-stack_ingress: []}\n"),
     (
         "impossible_routes",

@@ -1,6 +1,7 @@
 //! The integration tests of this crate. One program, because each is compiled and linked separately.
 
 mod diagnostics;
+mod import;
 mod json_schema;
 mod mutations;
 mod parse;

@@ -177,5 +177,11 @@ fn an_abort_does_not_give_a_deployer_the_privileges_or_volumes_that_a_release_ha
     admin(&cluster, &format!("deploy {} --stable 0s", cluster.file("one.yml", &idle("shop", &borrower))));
     admin(&cluster, &format!("deploy {} --stable 10m --detach", cluster.file("two.yml", &idle("shop", ""))));
     deployer.denied("rollout abort shop", "bank_rows");
+    admin(&cluster, "rollout abort shop");
+
+    // Another service has the volume now, so the stack still declares it.
+    let audited = idle("shop", &borrower.replace("tool:", "audit:"));
+    admin(&cluster, &format!("deploy {} --stable 10m --detach", cluster.file("two.yml", &audited)));
+    deployer.denied("rollout abort shop", "bank_rows");
     cluster.down();
 }

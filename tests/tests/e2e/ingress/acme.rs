@@ -30,23 +30,16 @@ impl<'a> Pebble<'a> {
         let mut dns = stack_testenv::command("pebble-challtestsrv");
         dns.args(["-dns01", &format!("{address}:8053"), "-management", &format!("{address}:8055")]);
         dns.args(["-http01", "", "-https01", "", "-tlsalpn01", "", "-defaultIPv4", "", "-defaultIPv6", ""]);
-        let mut ca = stack_testenv::command("pebble");
-        ca.args([
-            "-config",
-            &cluster.file("pebble.json", &configuration.to_string()),
-            "-dnsserver",
-            &format!("{address}:8053"),
-        ]);
-        ca.env_clear().envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0"), ("PEBBLE_AUTHZREUSE", "0")]);
+        let _ = cluster.file("pebble.json", &configuration.to_string());
         let mut interceptor = Command::new("python3");
         interceptor.args(["-c", include_str!("interceptor.py"), &address.to_string()]).arg(cluster.scratch());
         let mut pebble = Self { cluster, address, processes: Vec::new() };
-        for mut command in [dns, ca, interceptor] {
+        for mut command in [dns, interceptor] {
             pebble.processes.push(
                 command.current_dir(cluster.scratch()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap(),
             );
         }
-        let _ = cluster.file("ca.pem", &pebble.request(&[&format!("https://{address}:15000/roots/0")]));
+        pebble.start_ca();
         pebble.request(&[&format!("https://{address}:14001/dir")]);
         let (directory, root) =
             (format!("https://{address}:14001/dir"), cluster.scratch().join("pebble.crt").display().to_string());
@@ -64,6 +57,37 @@ impl<'a> Pebble<'a> {
         assert!(text(&cluster.stack(&account[..8])).contains("terms of service"));
         cluster.stack_ok(&account);
         pebble
+    }
+
+    /// It replaces a running one, and has none of its accounts.
+    fn start_ca(&mut self) {
+        for mut running in self.processes.drain(2..) {
+            running.kill().unwrap();
+            running.wait().unwrap();
+        }
+        let (mut ca, address) = (stack_testenv::command("pebble"), self.address);
+        ca.args(["-config", "pebble.json", "-dnsserver", &format!("{address}:8053")])
+            .current_dir(self.cluster.scratch());
+        ca.env_clear().envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0"), ("PEBBLE_AUTHZREUSE", "0")]);
+        self.processes.push(ca.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+        let _ = self.cluster.file("ca.pem", &self.request(&[&format!("https://{address}:15000/roots/0")]));
+        self.request(&[&format!("https://{address}:14000/dir")]);
+    }
+
+    /// A DNS provider, which logs its calls.
+    fn dns_program(&self) -> String {
+        let script = format!(
+            "#!/bin/sh\n[ $1 = present ] && path=set-txt || path=clear-txt\necho \"$1 $2\" >>$0.log\n\
+         exec curl -fsS -d \"{{\\\"host\\\": \\\"$2\\\", \\\"value\\\": \\\"$3\\\"}}\" http://{}:8055/$path\n",
+            self.address
+        );
+        self.program("dns", &script)
+    }
+
+    fn program(&self, name: &str, script: &str) -> String {
+        let program = self.cluster.file(name, script);
+        std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
+        program
     }
 
     /// Repeats a request until the server has started.
@@ -160,13 +184,7 @@ fn one_order_gives_every_host_the_certificate() {
 
     // A wildcard needs DNS-01.
     assert!(super::deploy(&cluster, &with_hosts(&["*.shop.test"])).1.contains("stack ingress dns"));
-    let script = format!(
-        "#!/bin/sh\n[ $1 = present ] && path=set-txt || path=clear-txt\necho \"$1 $2\" >>$0.log\n\
-         exec curl -fsS -d \"{{\\\"host\\\": \\\"$2\\\", \\\"value\\\": \\\"$3\\\"}}\" http://{}:8055/$path\n",
-        pebble.address
-    );
-    let program = cluster.file("dns", &script);
-    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let program = pebble.dns_program();
     cluster.stack_ok(&["ingress", "dns", "command", &program, "--delay", "0s"]);
     deploy_ok(&cluster, &with_hosts(&["*.shop.test"]));
     serial(&cluster, "any.shop.test");
@@ -218,6 +236,61 @@ fn a_leader_that_is_killed_at_any_step_costs_no_second_certificate() {
         let expected = (if step == "/order-plz" { 2 } else { 1 }, number);
         assert_eq!((pebble.count("/order-plz") - orders, pebble.count("/finalize-order/")), expected, "{step}");
     }
+    drop(pebble);
+    cluster.down();
+}
+
+#[test]
+fn a_site_keeps_its_certificate_while_its_source_and_its_account_change() {
+    let cluster = cluster(1, 1, &[]);
+    let mut pebble = Pebble::start(&cluster, 86_400);
+    self_signed(&cluster, "own", "DNS:shop.test");
+    let file =
+        |tls: &str, rest: &str| shop("1", "{}", &[&format!("{{host: shop.test, port: 8080, tls: {tls}}}")], rest);
+    deploy_ok(&cluster, &file("{certificate: crt, key: key}", "secrets: {crt: {file: own.crt}, key: {file: own.key}}"));
+    deploy_ok(&cluster, &file("acme-tls", ""));
+    let own = cluster.scratch().join("own.crt").display().to_string();
+    assert_eq!(curl(&cluster, "node1", &["--cacert", &own, "https://shop.test/"]), "1");
+
+    pebble.point("shop.test", "node1");
+    cluster.stack_ok(&["ingress", "acme", "--email", "new@shop.test"]);
+    assert_eq!((pebble.count("/sign-me-up"), pebble.count("/my-account/")), (1, 1));
+    cluster.stack_ok(&["ingress", "renew", "shop.test"]);
+    assert_eq!(curl(&cluster, "node1", &["https://shop.test/"]), "1");
+    assert!(!cluster.stack_ok(&["ingress", "logs"]).contains("acme-challenge"), "TLS-ALPN-01 needs no port 80");
+
+    pebble.start_ca();
+    cluster.stack_ok(&["ingress", "renew", "shop.test"]);
+    assert_eq!((curl(&cluster, "node1", &["https://shop.test/"]).as_str(), pebble.count("/sign-me-up")), ("1", 2));
+
+    // Orders that wait for their records delay no others.
+    cluster.stack_ok(&["ingress", "dns", "command", &pebble.dns_program(), "--delay", "10m"]);
+    pebble.point("z.test", "node1");
+    let hosts = with_hosts(&["*.a.test", "*.b.test", "*.c.test", "*.d.test", "*.e.test", "z.test"]);
+    cluster.stack_ok(&["deploy", "--detach", &cluster.file("shop.yml", &hosts)]);
+    cluster.wait("a certificate", || {
+        Some(curl(&cluster, "node1", &["https://z.test/"])).filter(|page| page != "1").map_or(Ok(()), Err)
+    });
+    drop(pebble);
+    cluster.down();
+}
+
+#[test]
+fn lego_obtains_a_wildcard_with_the_script_of_the_manual() {
+    let (lego, cluster) = (stack_testenv::command("lego"), cluster(1, 1, &[]));
+    let pebble = Pebble::start(&cluster, 86_400);
+    let manual =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/deploy/certificates.md")).unwrap();
+    let script = manual[manual.find("#!/bin/sh").unwrap()..].split("```").next().unwrap();
+    let (scratch, lego) = (cluster.scratch().display(), lego.get_program().display());
+    let provider = format!("EXEC_PATH={}\nLEGO_CA_CERTIFICATES={scratch}/pebble.crt\n", pebble.dns_program());
+    let script = script.replace("/etc/stack/lego.env", &cluster.file("lego.env", &provider));
+    let options = format!("{lego} --dns exec --dns.disable-cp --dns.resolvers {}:8053", pebble.address);
+    let script = script.replace("/var/lib/lego", &format!("{scratch}/lego")).replace("lego --dns hetzner", &options);
+    cluster.stack_ok(&["ingress", "dns", "client", &pebble.program("lego-dns", &script)]);
+    deploy_ok(&cluster, &with_hosts(&["*.shop.test"]));
+    cluster.stack_ok(&["ingress", "renew", "*.shop.test"]);
+    assert_eq!(curl(&cluster, "node1", &["https://any.shop.test/"]), "1");
     drop(pebble);
     cluster.down();
 }

@@ -2,6 +2,7 @@
 
 mod acme;
 mod load;
+mod options;
 
 use std::process::Command;
 
@@ -248,5 +249,33 @@ fn a_change_that_breaks_or_opens_a_route_is_not_silent() {
         output.contains("the proxy on node2: the node is down") && output.contains("/admin no longer has `allow`"),
         "{output}"
     );
+    cluster.down();
+}
+
+#[test]
+fn a_restore_opens_no_path_that_was_protected_after_the_backup() {
+    let cluster = cluster(2, 1, &[]);
+    let routes = [
+        "{host: shop.test, port: 8080, tls: none}",
+        "{host: shop.test, path: /cgi-bin, port: 8080, tls: none, allow: [192.0.2.1]}",
+    ];
+    deploy_ok(&cluster, &shop("1", ON_NODE2, &routes[..1], ""));
+    cluster.stack_ok(&["ingress", "set", "--trusted-proxies", "0.0.0.0/0"]);
+    let (backup, passphrase) = (cluster.file("backup.age", ""), cluster.file("passphrase", "correct horse"));
+    cluster.stack_ok(&["cluster", "backup", &backup, "--passphrase-file", &passphrase, "--images"]);
+    cluster.stack_ok(&["ingress", "set", "--trusted-proxies"]);
+    deploy_ok(&cluster, &shop("1", ON_NODE2, &routes, ""));
+
+    crate::inventory::rebuild(&cluster, "node1");
+    crate::commands::on_ok(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]);
+    let protected = |node| curl(&cluster, node, &["-H", "X-Forwarded-For: 192.0.2.1", "http://shop.test/cgi-bin/env"]);
+    cluster.wait("the open path, and a problem about the other", || {
+        let seen = curl(&cluster, "node1", &["http://shop.test/"]) + &text(&cluster.stack(&["status"]));
+        assert!(!["node1", "node2"].map(protected).concat().contains("REQUEST_URI"));
+        if seen.starts_with('1') && seen.contains("closed at shop.test/cgi-bin") { Ok(()) } else { Err(seen) }
+    });
+    deploy_ok(&cluster, &shop("1", ON_NODE2, &routes, ""));
+    assert!(!cluster.stack(&["rollback", "shop"]).status.success());
+    assert!(protected("node1").starts_with("403"));
     cluster.down();
 }

@@ -1,0 +1,86 @@
+//! Pure. The options of a route, for the proxy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stack_model::ingress::{self, IngressDocument, RouteProtocol, ServedRoute, Tls};
+use stack_model::{Content, Milliseconds, ServiceKey};
+use stack_proxy::protocol::{Cors, ForwardAuth, Options, RateLimit, Replacement, Transport};
+
+pub(super) fn text(pem: &Content) -> String {
+    String::from_utf8_lossy(&pem.0).trim_start_matches('\u{feff}').to_owned()
+}
+
+/// A service believes these headers on each of its routes, also on those without a login. It verifies credentials itself.
+pub(super) fn identity_headers(document: &IngressDocument) -> BTreeMap<&ServiceKey, BTreeSet<String>> {
+    let mut all: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for served in &document.routes {
+        let names = served.route.options.forward_auth.iter().flat_map(ingress::ForwardAuth::identity_headers);
+        for name in names.filter(|name| !["authorization", "cookie"].contains(name)) {
+            all.entry(&served.service).or_default().insert(name.to_owned());
+        }
+    }
+    all
+}
+
+fn transport(ServedRoute { route, backend_ca, .. }: &ServedRoute) -> Transport {
+    let (options, tls) = (&route.options, route.options.protocol.has_tls());
+    Transport {
+        http2: matches!(options.protocol, RouteProtocol::H2c | RouteProtocol::H2),
+        tls,
+        server_name: Some(options.backend_name.as_ref().unwrap_or(&route.host))
+            .filter(|name| tls && !name.starts_with('*'))
+            .cloned(),
+        roots: options.backend_ca.as_ref().map(|_| backend_ca.as_ref().map(text).unwrap_or_default()),
+    }
+}
+
+fn replacement(ingress::Replacement { pattern, to, matches_url, permanent }: &ingress::Replacement) -> Replacement {
+    Replacement { pattern: pattern.clone(), to: to.clone(), matches_url: *matches_url, is_permanent: *permanent }
+}
+
+pub(super) fn translate(
+    document: &IngressDocument,
+    served: &ServedRoute,
+    identity: Option<&BTreeSet<String>>,
+) -> Options {
+    let (options, authenticator) =
+        (&served.route.options, served.authenticator.and_then(|index| document.routes.get(index)));
+    let awaits_hosts = document
+        .restored
+        .as_ref()
+        .is_some_and(|restored| !restored.is_compared && restored.closed.contains_key(&served.service.stack));
+    Options {
+        transport: transport(served),
+        passthrough: served.route.tls == Tls::Passthrough,
+        proxy_protocol: options.proxy_protocol,
+        is_closed: awaits_hosts || (options.forward_auth.is_some() && authenticator.is_none()),
+        request_headers: options.request_headers.clone(),
+        response_headers: options.response_headers.clone(),
+        identity_headers: identity.cloned().unwrap_or_default(),
+        cors: options.cors.clone().map(
+            |ingress::Cors { origins, methods, headers, expose_headers, credentials, max_age }| Cors {
+                origins,
+                methods,
+                headers,
+                expose_headers,
+                credentials,
+                max_age: max_age.map(Milliseconds::to_duration),
+            },
+        ),
+        compress: options.compress,
+        max_body_bytes: options.max_body_bytes,
+        rate_limit: options.rate_limit.map(|limit| RateLimit {
+            interval: limit.period.to_duration() / limit.requests.max(1),
+            burst: limit.burst,
+        }),
+        forward_auth: options.forward_auth.as_ref().zip(authenticator).map(|(auth, authenticator)| ForwardAuth {
+            upstream: super::translate::upstream(document, authenticator),
+            transport: transport(authenticator),
+            path: auth.path.clone(),
+            headers: auth.identity_headers().map(str::to_owned).collect(),
+            sign_in: auth.sign_in.clone(),
+        }),
+        redirects: options.redirects.iter().map(replacement).collect(),
+        rewrites: options.rewrites.iter().map(replacement).collect(),
+    }
+}

@@ -1,0 +1,92 @@
+//! Pure. A restored cluster has the routes of its backup. Its hosts know which paths were protected later, and close them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{IngressDocument, ServedRoute, serving_route, users};
+use crate::name::StackName;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RestoredRoutes {
+    /// The generation of the routes in the backup.
+    pub backup: u64,
+    /// The first generation after the restore. Those in between are lost.
+    pub since: u64,
+    /// The stacks that were not deployed since, each with its closed addresses as `HOST/PATH`.
+    #[schema(value_type = BTreeMap<String, Vec<String>>)]
+    pub closed: BTreeMap<StackName, BTreeSet<String>>,
+    /// A host has compared the backup with its later routes, or none can. Until then, all routes of those stacks are closed.
+    pub is_compared: bool,
+    /// The trusted proxies of the backup that were removed later.
+    #[schema(value_type = Vec<String>)]
+    pub distrusted: Vec<IpNet>,
+}
+
+impl RestoredRoutes {
+    /// Adds what a host has found.
+    pub fn merge(&mut self, other: &Self) {
+        for (stack, addresses) in &other.closed {
+            self.closed.get_mut(stack).into_iter().for_each(|closed| closed.extend(addresses.iter().cloned()));
+        }
+        self.is_compared |= other.is_compared && other.since == self.since;
+        self.distrusted.extend(&other.distrusted);
+    }
+}
+
+impl ServedRoute {
+    /// Whether it admits a client that `other` does not.
+    fn admits_more_than(&self, other: &Self) -> bool {
+        let (own, theirs) = (&self.route, &other.route);
+        let logins = |served: &Self| served.users.as_ref().and_then(|content| users(content).ok()).unwrap_or_default();
+        let their_logins = logins(other);
+        own.lost_rule(theirs).is_some()
+            || (theirs.redirect.is_some() && own.redirect.is_none())
+            || (!theirs.allow.is_empty()
+                && !own.allow.iter().all(|one| theirs.allow.iter().any(|net| net.contains(one))))
+            || (theirs.basic_auth.is_some()
+                && logins(self).iter().any(|(user, hash)| their_logins.get(user) != Some(hash)))
+            || (theirs.options.forward_auth.is_some() && own.options.forward_auth != theirs.options.forward_auth)
+    }
+}
+
+impl IngressDocument {
+    #[must_use]
+    pub fn serving(&self, host: &str, path: &str) -> Option<&ServedRoute> {
+        let route = serving_route(self.routes.iter().map(|served| &served.route), host, path)?;
+        self.routes.iter().find(|served| std::ptr::eq(&served.route, route))
+    }
+
+    /// Closes what `previous`, the host's last document, has closed, or has protected better than the backup.
+    pub fn keep_protection(&mut self, previous: &Self) {
+        let Some(mut restored) = self.restored.take() else { return };
+        previous.restored.iter().for_each(|earlier| restored.merge(earlier));
+        if (restored.backup..restored.since).contains(&previous.generation) {
+            restored.is_compared = true;
+            for ServedRoute { route, service, .. } in self.routes.iter().chain(&previous.routes) {
+                let Some(new) = self.serving(&route.host, &route.path) else { continue };
+                let old =
+                    previous.serving(&route.host, &route.path).filter(|old| old.service.stack == new.service.stack);
+                let was_in_maintenance =
+                    previous.maintenance.contains_key(&route.host) && !self.maintenance.contains_key(&route.host);
+                let stack =
+                    if restored.closed.contains_key(&service.stack) { &service.stack } else { &new.service.stack };
+                if (was_in_maintenance || old.is_none_or(|old| new.admits_more_than(old)))
+                    && let Some(closed) = restored.closed.get_mut(stack)
+                {
+                    closed.insert(format!("{}{}", route.host, route.path));
+                }
+            }
+            let is_removed =
+                |network: &&IpNet| !previous.settings.trusted_proxies.iter().any(|later| later.contains(*network));
+            restored.distrusted.extend(self.settings.trusted_proxies.iter().filter(is_removed));
+        }
+        // Once the cluster has removed one too, an operator may add it again.
+        restored.distrusted =
+            self.settings.trusted_proxies.extract_if(.., |network| restored.distrusted.contains(network)).collect();
+        self.restored = Some(restored);
+    }
+}

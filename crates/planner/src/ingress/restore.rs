@@ -1,0 +1,53 @@
+//! Pure. After a restore, paths that were protected after the backup stay closed until their stack is deployed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use stack_model::StackName;
+use stack_model::ingress::RestoredRoutes;
+use stack_model::release::ReleaseKind;
+
+use super::Ingress;
+use crate::command::Command;
+
+impl Ingress {
+    pub(crate) fn restore(&mut self, revision: u64, can_close: bool) {
+        let stacks = self.services.keys().filter(|_| can_close).map(|key| &key.stack);
+        let closed: BTreeMap<_, _> =
+            stacks.map(|stack| (stack.clone(), self.closed(stack).cloned().collect())).collect();
+        self.restored = (!closed.is_empty()).then(|| {
+            Arc::new(RestoredRoutes { backup: self.generation, since: revision, closed, ..RestoredRoutes::default() })
+        });
+        self.generation = revision;
+    }
+
+    /// The closed addresses of a stack, as `HOST/PATH`.
+    pub fn closed<'a>(&'a self, stack: &StackName) -> impl Iterator<Item = &'a String> + use<'a> {
+        self.restored.as_ref().and_then(|restored| restored.closed.get(stack)).into_iter().flatten()
+    }
+
+    /// Adds what hosts have found.
+    pub(super) fn close(&mut self, found: &RestoredRoutes) {
+        let Some(restored) = self.restored.as_mut().map(Arc::make_mut) else { return };
+        restored.merge(found);
+        let distrusted = std::mem::take(&mut restored.distrusted);
+        Arc::make_mut(&mut self.settings).trusted_proxies.retain(|network| !distrusted.contains(network));
+    }
+
+    pub(crate) fn confirm(&mut self, stack: &StackName) {
+        self.restored.iter_mut().for_each(|restored| drop(Arc::make_mut(restored).closed.remove(stack)));
+        self.restored.take_if(|restored| restored.closed.is_empty());
+    }
+}
+
+/// The stack for which a command states all routes.
+pub(crate) fn confirmed_by(command: &Command) -> Option<StackName> {
+    match command {
+        Command::Release { spec, services: None, options, .. } if options.kind == ReleaseKind::Deploy => {
+            Some(spec.name.clone())
+        }
+        Command::PutStack { spec, .. } => Some(spec.name.clone()),
+        Command::RemoveStack { stack } => Some(stack.clone()),
+        _ => None,
+    }
+}

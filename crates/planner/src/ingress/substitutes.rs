@@ -1,0 +1,88 @@
+//! Pure. How a host name is served until its own certificate exists: with any other valid one, or as it was before.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use stack_model::ingress::{IngressDocument, IngressRoute, Tls, serving_route, wildcard_of};
+use stack_model::{Content, Timestamp};
+
+use super::certificates::Issuer;
+use super::{Ingress, certificate};
+use crate::shared_map::sides;
+use crate::state::State;
+
+/// The `tls` that a host name had. Issued certificates outlive their routes anyway.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FormerTls {
+    Certificate(Content),
+    Plain,
+}
+
+fn issued<'a>(ingress: &'a Ingress, issuer: Issuer, host: &str, now: Timestamp) -> Option<&'a Content> {
+    ingress.records(issuer).get(host)?.issued.as_ref().filter(|issued| issued.not_after > now).map(|issued| &issued.pem)
+}
+
+fn is_waiting(ingress: &Ingress, route: &IngressRoute, now: Timestamp) -> bool {
+    Issuer::of(&route.tls).is_some_and(|issuer| issued(ingress, issuer, &route.host, now).is_none())
+}
+
+/// Runs after an entry that has changed the ingress.
+pub(super) fn track(before: &State, state: &mut State) {
+    let mut former = state.ingress.former_tls.clone();
+    for (old, new) in before.ingress.services.diff(&state.ingress.services).map(sides) {
+        let Some((_, old)) = old else { continue };
+        for route in old.routes.iter().filter(|route| matches!(route.tls, Tls::Secret { .. })) {
+            former.extend(certificate(before, old, route).map(|pem| (route.host.clone(), FormerTls::Certificate(pem))));
+        }
+        // A new name of the service may have come through its wildcard.
+        for route in old.routes.iter().chain(new.iter().flat_map(|(_, new)| &new.routes)) {
+            let is_plain = |served: &IngressRoute| {
+                old.routes.iter().all(|other| other.host != served.host || other.tls == Tls::None)
+            };
+            if serving_route(old.routes.iter(), &route.host, &route.path).is_some_and(is_plain) {
+                former.insert(route.host.clone(), FormerTls::Plain);
+            }
+        }
+    }
+    if former.is_empty() {
+        return;
+    }
+    let waiting = state.ingress.routes().filter(|(.., route)| is_waiting(&state.ingress, route, state.time));
+    let names: BTreeSet<String> =
+        waiting.flat_map(|(.., route)| [route.host.clone(), wildcard_of(&route.host)]).collect();
+    state.ingress.former_tls = former.into_iter().filter(|(host, _)| names.contains(host)).collect();
+}
+
+/// Returns the names of a certificate, and its expiry.
+type Inspect = fn(&Content) -> Option<(Vec<String>, Timestamp)>;
+
+pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspect: Inspect) {
+    let ingress = &state.ingress;
+    let of_secrets = LazyCell::new(|| {
+        let former = ingress.former_tls.values().filter_map(|tls| match tls {
+            FormerTls::Certificate(pem) => Some(pem.clone()),
+            FormerTls::Plain => None,
+        });
+        let current = ingress.routes().filter(|(.., route)| matches!(route.tls, Tls::Secret { .. }));
+        let mut by_name = BTreeMap::new();
+        for pem in current.filter_map(|(_, routed, route)| certificate(state, routed, route)).chain(former) {
+            let names = inspect(&pem).filter(|(_, end)| *end > now).into_iter().flat_map(|(names, _)| names);
+            by_name.extend(names.map(|name| (name, pem.clone())));
+        }
+        by_name
+    });
+    for route in
+        document.routes.iter_mut().map(|served| &mut served.route).filter(|route| is_waiting(ingress, route, now))
+    {
+        let names = [route.host.clone(), wildcard_of(&route.host)];
+        let of = |issuer| names.iter().find_map(|name| issued(ingress, issuer, name, now));
+        let substitute = of(Issuer::Acme).or_else(|| names.iter().find_map(|name| of_secrets.get(name)));
+        if !route.is_tcp() && ingress.former_tls.get(&route.host) == Some(&FormerTls::Plain) {
+            route.tls = Tls::None;
+        } else if let Some(pem) = substitute.or_else(|| of(Issuer::Internal)) {
+            document.certificates.insert(route.host.clone(), pem.clone());
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! TLS to tasks, and TCP routes. A second proxy is the task with a certificate.
+
+use stack_proxy::protocol::{ANY_HOST, Host, Route, Transport, Update};
+
+use crate::harness::{Proxy, echo, listen, read_until, route};
+
+fn roots(proxy: &Proxy) -> String {
+    proxy.directory.path().join("ca.pem").display().to_string()
+}
+
+#[tokio::test]
+async fn a_task_is_verified_if_the_route_has_a_ca() {
+    let task = Proxy::start(&[echo("web").await.0]).await;
+    let mut proxy = Proxy::start(&[task.process.https]).await;
+    proxy.route("/").options.request_headers.insert("host".to_owned(), "tls.test".to_owned());
+    for (ca, expected) in
+        [(None, "web POST /"), (Some(roots(&proxy)), "502 Bad Gateway: the TLS"), (Some(roots(&task)), "web POST /")]
+    {
+        for http2 in [false, true] {
+            let roots = ca.as_ref().map(|file| std::fs::read_to_string(file).unwrap());
+            proxy.route("/").options.transport =
+                Transport { http2, tls: true, server_name: Some("tls.test".to_owned()), roots };
+            proxy.update().await;
+            let response = proxy.curl(&["-d", "abc", "http://plain.test/"]).await;
+            assert!(response.starts_with(expected), "{response}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_name_stays_with_the_old_proxy_until_it_has_a_route_and_a_certificate() {
+    let old = Proxy::start(&[echo("old").await.0]).await;
+    let mut proxy = Proxy::start(&[echo("new").await.0]).await;
+    let [http, mut https] =
+        [old.process.http, old.process.https].map(|address| Route { upstream: proxy.upstream(address), ..route() });
+    https.options.passthrough = true;
+    let fallback = Host { routes: [("/".to_owned(), http)].into(), tcp: Some(https), ..Host::default() };
+    let moved = std::mem::replace(&mut proxy.routes.hosts, [(ANY_HOST.to_owned(), fallback)].into())
+        .remove("tls.test")
+        .unwrap();
+    let pending = Host { certificate: None, ..moved.clone() };
+    for (host, ca, expected) in
+        [(None, roots(&old), "old"), (Some(pending), roots(&old), "old"), (Some(moved), roots(&proxy), "new")]
+    {
+        proxy.routes.hosts.extend(host.map(|host| ("tls.test".to_owned(), host)));
+        proxy.update().await;
+        assert!(proxy.curl(&["--cacert", &ca, "https://tls.test/"]).await.starts_with(expected));
+        assert!(proxy.curl(&["http://plain.test/"]).await.starts_with("old GET /"));
+    }
+    let response = proxy.curl(&["-i", "--http1.1", "-H", "Host: plain.test", "https://tls.test/"]).await;
+    assert!(response.starts_with("HTTP/1.1 421") && response.contains("connection: close"), "{response}");
+}
+
+#[tokio::test]
+async fn a_tcp_route_gets_the_decrypted_bytes_of_permitted_clients() {
+    let (listener, address) = listen().await;
+    let (mut proxy, mut tcp) = (Proxy::start(&[address]).await, route());
+    tcp.options.proxy_protocol = true;
+    proxy.routes.hosts.get_mut("tls.test").unwrap().tcp =
+        Some(Route { allow: vec!["192.0.2.0/24".parse().unwrap()], ..tcp.clone() });
+    proxy.update().await;
+    assert!(proxy.curl(&["https://tls.test/denied"]).await.starts_with("curl: "));
+    proxy.routes.hosts.get_mut("tls.test").unwrap().tcp = Some(tcp);
+    proxy.update().await;
+    let mut protected = proxy.routes.clone();
+    let host = protected.hosts.get_mut("tls.test").unwrap();
+    (host.tcp, host.routes.get_mut("/").unwrap().users) = (None, Some([].into()));
+    let task = async {
+        let mut task = listener.accept().await.unwrap().0;
+        let received = read_until(&mut task, "\r\n\r\n").await;
+        proxy.process.update(Update { routes: Some(protected), ..Update::default() }).await.unwrap();
+        (task, received)
+    };
+    let (ending, (_open, received)) = tokio::join!(proxy.curl(&["https://tls.test/"]), task);
+    assert!(!ending.starts_with("curl: (28)"), "new access rules end the connection");
+    let rest = format!(" {}\r\nGET / HTTP/1.1\r\n", proxy.process.https.port());
+    assert!(received.starts_with("PROXY TCP4 127.0.0.1 127.0.0.1 ") && received.contains(&rest), "{received}");
+}

@@ -1,0 +1,102 @@
+//! Pure. The labels of caddy-docker-proxy.
+
+use std::collections::BTreeMap;
+
+use super::{Draft, Import, Service};
+
+/// Without the numbers that order and separate directives, as in `0_header_1`.
+fn directive(segment: &str) -> &str {
+    let is_number = |text: &str| text.parse::<u32>().is_ok();
+    let segment = segment.split_once('_').filter(|(first, _)| is_number(first)).map_or(segment, |(_, rest)| rest);
+    segment.rsplit_once('_').filter(|(_, last)| is_number(last)).map_or(segment, |(rest, _)| rest)
+}
+
+pub(super) fn translate(service: &Service<'_>, import: &mut Import) {
+    let (labels, mut sites) = (service.labels(), BTreeMap::<_, Vec<_>>::new());
+    for (label, value) in &labels {
+        let site = label.split('.').next().unwrap_or_default();
+        if directive(site) == "caddy" && site != label {
+            sites.entry(site).or_default().push((label, value));
+        }
+    }
+    for (site, directives) in sites {
+        let addresses = labels.get(site).map_or("", String::as_str);
+        if addresses.is_empty() {
+            let options = directives.iter().filter(|(label, _)| !label.ends_with(".email"));
+            import.untranslated.extend(options.map(|(label, _)| format!("{}: the label {label}", service.name)));
+        }
+        for address in addresses.split([' ', ',']).filter(|address| !address.is_empty()) {
+            let host = address.trim_start_matches("http://").trim_start_matches("https://");
+            let mut route = Draft::new(service.name, host.trim_end_matches(":80").trim_end_matches(":443"), "");
+            route.set_tls(!(address.starts_with("http://") || address.ends_with(":80")));
+            for (label, value) in &directives {
+                if apply(&mut route, label, value).is_none() {
+                    route.gaps.push(format!("the label {label}"));
+                }
+            }
+            // Caddy merges the sites of all services, so a login or a rule outside the block would cover theirs too.
+            let is_site_wide =
+                |label: &str| label.split('.').nth(1).is_some_and(|first| directive(first).starts_with("basic"));
+            if route.keys.contains_key("path") && directives.iter().any(|(label, _)| is_site_wide(label)) {
+                route.gaps.push("a login for the whole site, beside a route for one path".to_owned());
+            }
+            import.routes.push(route);
+        }
+    }
+}
+
+fn apply(route: &mut Draft, label: &str, value: &str) -> Option<()> {
+    let path: Vec<&str> = label.split('.').skip(1).map(directive).collect();
+    let inner = match path.as_slice() {
+        [block @ ("handle" | "handle_path" | "route")] => {
+            set_path(route, value)?;
+            if *block == "handle_path" {
+                route.set("strip_path", true);
+            }
+            return Some(());
+        }
+        ["handle" | "handle_path" | "route", rest @ ..] => rest,
+        all => all,
+    };
+    match inner {
+        ["reverse_proxy"] => {
+            let (matcher, template) = value.strip_suffix("}}")?.split_once("{{")?;
+            set_path(route, matcher.trim())?;
+            (!route.keys.contains_key("port")).then_some(())?;
+            let words: Vec<&str> = template.trim().strip_prefix("upstreams")?.split_whitespace().collect();
+            let (protocol, port) = match words[..] {
+                [] | ["http"] => ("http", "80"),
+                ["https"] => ("https", "443"),
+                [port] => ("http", port),
+                [protocol, port] => (protocol, port),
+                _ => return None,
+            };
+            route.set_port(Some(port.to_owned()));
+            if protocol != "http" {
+                route.set("protocol", protocol);
+            }
+        }
+        ["redir"] => route.set("redirect", value.trim_end_matches(" permanent").strip_suffix("{uri}")?),
+        ["tls"] if value == "internal" => route.set("tls", "internal"),
+        ["tls"] if value.contains('@') => {}
+        ["encode"] => route.set("compress", true),
+        ["header", name] if !name.starts_with(['+', '?', '>']) && !value.contains('{') && *name != "defer" => {
+            route.nested("response_headers")[name.trim_start_matches('-')] = value.trim_matches(['"', '`']).into();
+        }
+        ["request_body", "max_size"] => route.set("max_body_size", value),
+        ["basicauth" | "basic_auth" | "header"] if ["", "*", "/*"].contains(&value) => {}
+        ["basicauth" | "basic_auth", _] => {
+            let source = format!("the labels of `{}`", route.service);
+            route.set_users(&format!("{}-users", route.service), &source, value.starts_with("$2"));
+        }
+        _ => return None,
+    }
+    Some(())
+}
+
+fn set_path(route: &mut Draft, matcher: &str) -> Option<()> {
+    if !["", "*", "/*"].contains(&matcher) {
+        route.set("path", matcher.strip_suffix('*')?.trim_end_matches('/'));
+    }
+    Some(())
+}

@@ -1,0 +1,255 @@
+//! Pure. The labels of Traefik 2 and 3, and the usual ones of Traefik 1.
+
+mod middlewares;
+mod rule;
+mod version1;
+
+use std::collections::BTreeMap;
+
+use self::rule::Term;
+use super::{Draft, Import, Service, comma_separated, pairs, text};
+
+/// The settings of a router, service or middleware, by their lowercase keys.
+type Settings = BTreeMap<String, String>;
+
+/// Labels about how Traefik finds and reaches containers.
+const DISCOVERY: [&str; 5] = ["enable", "docker.", "swarm.", "constraint", "tags"];
+
+/// The objects of all labels, by protocol, kind and name, each with the service that defines it.
+struct Configuration<'a> {
+    objects: BTreeMap<[String; 3], (&'a Service<'a>, Settings)>,
+    /// From the arguments and variables of Traefik itself, by `NAME.KEY`.
+    entry_points: Settings,
+    is_exposed_by_default: bool,
+    services: &'a [Service<'a>],
+}
+
+fn is_true(value: &str) -> bool {
+    value.eq_ignore_ascii_case("true") || value == "1"
+}
+
+pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
+    let mut configuration = Configuration {
+        objects: BTreeMap::new(),
+        entry_points: Settings::new(),
+        is_exposed_by_default: true,
+        services,
+    };
+    services.iter().for_each(|service| configuration.read_arguments(service, import));
+    services.iter().for_each(|service| configuration.read(service, import));
+    let (mut routes, mut left_out) = (Vec::new(), Vec::new());
+    for ([protocol, _, name], (owner, router)) in
+        configuration.objects.iter().filter(|([_, kind, _], _)| kind == "routers")
+    {
+        let rule = router.get("rule").map_or("", String::as_str);
+        let terms =
+            rule::parse(rule).unwrap_or_else(|| vec![Term::unsupported(&format!("of `{name}`, which is unreadable"))]);
+        let priority = router.get("priority").and_then(|text| text.parse().ok()).filter(|number| *number != 0);
+        let priority = priority.unwrap_or(rule.len() as i64);
+        let drafts = terms.iter().map(|term| (configuration.route(protocol, (owner, router), term), priority));
+        match router.get("service").filter(|service| service.ends_with("@internal") && *service != "noop@internal") {
+            Some(service) => {
+                import.notes.insert(format!("the router `{name}` leads to Traefik's own {service}, and is left out"));
+                left_out.extend(drafts);
+            }
+            None => routes.extend(drafts),
+        }
+    }
+    // A route with a certificate redirects plain requests itself.
+    let is_replaced = |plain: &Draft| {
+        let is_twin = |other: &Draft| ["host", "path"].iter().all(|key| other.get(key) == plain.get(key));
+        plain.get("tls") == "none"
+            && routes
+                .iter()
+                .chain(&left_out)
+                .any(|(other, _)| is_twin(other) && !["none", "passthrough"].contains(&other.get("tls")))
+    };
+    let kept: Vec<_> = routes.iter().filter(|(route, _)| !is_replaced(route)).collect();
+    for ranked in &kept {
+        let mut route = ranked.0.clone();
+        route.gaps.extend(kept.iter().filter_map(|other| overlap(ranked, other)));
+        import.routes.extend((!import.routes.contains(&route)).then_some(route));
+    }
+}
+
+/// Where Traefik gives a request to another router than the ingress would. Each route comes with its priority.
+fn overlap((route, priority): &(Draft, i64), (other, other_priority): &(Draft, i64)) -> Option<String> {
+    if other.get("host") == "*" && other.may_deny() {
+        return Some("a router for any host name may protect it".to_owned());
+    }
+    let (path, shorter) = (route.get("path"), other.get("path"));
+    (route.get("host") == other.get("host") && path != shorter && path.starts_with(shorter)).then_some(())?;
+    if other_priority > priority {
+        return Some(format!("the priority of `{shorter}/` over `{path}`: here, the longest path wins"));
+    }
+    let is_opened = route.matches_mid_segment && route.may_deny() && route.service == other.service;
+    is_opened.then(|| {
+        format!(
+            "the access rules of `{path}` for paths such as `{path}.php`; end the prefix with `/` if there are none"
+        )
+    })
+}
+
+impl<'a> Configuration<'a> {
+    fn read(&mut self, service: &'a Service<'a>, import: &mut Import) {
+        let own = |(name, value): (String, String)| {
+            Some((name.to_ascii_lowercase().strip_prefix("traefik.")?.to_owned(), value))
+        };
+        let labels: Settings = service.labels().into_iter().filter_map(own).collect();
+        let is_enabled = labels.get("enable").map(|value| is_true(value));
+        if !is_enabled.unwrap_or(self.is_exposed_by_default) {
+            return;
+        }
+        let labels = version1::convert(service.name, labels);
+        let mut unknown = |what: String| _ = import.untranslated.insert(format!("{}: {what}", service.name));
+        if is_enabled.is_some()
+            && !labels.keys().any(|label| label.contains(".routers.") || label.contains(".middlewares."))
+        {
+            unknown("it has no router, and so Traefik's default rule".to_owned());
+        }
+        for (label, value) in labels {
+            match label.splitn(4, '.').collect::<Vec<_>>()[..] {
+                [protocol @ ("http" | "tcp"), kind @ ("routers" | "services" | "middlewares"), name, key] => {
+                    let (owner, settings) = self
+                        .objects
+                        .entry([protocol, kind, name].map(str::to_owned))
+                        .or_insert((service, Settings::new()));
+                    let differs =
+                        settings.insert(key.to_owned(), value.clone()).is_some_and(|earlier| earlier != value);
+                    if owner.name != service.name && (differs || kind != "middlewares") {
+                        settings.insert(format!("a second definition in {}", service.name), String::new());
+                    }
+                }
+                _ if DISCOVERY.iter().any(|start| label.starts_with(start)) => {}
+                _ => unknown(format!("the label traefik.{label}")),
+            }
+        }
+    }
+
+    fn read_arguments(&mut self, service: &Service<'_>, import: &mut Import) {
+        let flag = |argument: String| {
+            let (name, value) = argument.trim().split_once('=').unwrap_or((argument.trim(), "true"));
+            Some((name.strip_prefix("--")?.to_owned(), value.to_owned()))
+        };
+        let variable =
+            |(name, value): (String, String)| Some((name.strip_prefix("TRAEFIK_")?.replace('_', "."), value));
+        let flags = service.items("command").map(text).filter_map(flag);
+        let mut has_files = service
+            .items("volumes")
+            .chain(service.items("configs"))
+            .any(|mount| text(&mount["target"]).contains("traefik"));
+        for (name, value) in flags.chain(pairs(&service.keys["environment"]).filter_map(variable)) {
+            let name = name.to_ascii_lowercase();
+            self.is_exposed_by_default &= !name.ends_with(".exposedbydefault") || is_true(&value);
+            has_files |= name.starts_with("providers.file");
+            if name.ends_with("forwardedheaders.trustedips") {
+                import.notes.insert(format!("run `stack ingress set --trusted-proxies {value}`"));
+            }
+            self.entry_points.extend(name.strip_prefix("entrypoints.").map(|key| (key.to_owned(), value)));
+        }
+        import.notes.extend(
+            has_files.then(|| "the files of Traefik were not read; they may add routes and middlewares".to_owned()),
+        );
+    }
+
+    fn get(&self, protocol: &str, kind: &str, reference: &str) -> Option<&(&'a Service<'a>, Settings)> {
+        let name = reference.trim_end_matches("@docker").trim_end_matches("@swarm").to_ascii_lowercase();
+        self.objects.get(&[protocol.to_owned(), kind.to_owned(), name])
+    }
+
+    /// Without Traefik's arguments, only the customary names tell.
+    fn port_of(&self, entry_point: &str) -> Option<&str> {
+        match (self.entry_points.get(&format!("{entry_point}.address")), entry_point) {
+            (Some(address), _) => {
+                address.trim_end_matches("/tcp").strip_prefix(':').or(address.strip_prefix("0.0.0.0:"))
+            }
+            (None, "web" | "http") => Some("80"),
+            (None, "websecure" | "web-secure" | "https") => Some("443"),
+            (None, _) => None,
+        }
+    }
+
+    fn route(&self, protocol: &str, (owner, router): (&Service<'_>, &Settings), term: &Term) -> Draft {
+        let get = |key: &str| router.get(key).map_or("", String::as_str);
+        let mut own = self
+            .objects
+            .iter()
+            .filter(|(key, (service, _))| key[..2] == [protocol, "services"] && service.name == owner.name);
+        let target = match get("service") {
+            "" | "noop@internal" => own.next().map(|(_, target)| target),
+            name => self.get(protocol, "services", name),
+        };
+        let (service, no_settings) = (target.map_or(owner, |(service, _)| service), Settings::new());
+        let mut route =
+            Draft::new(service.name, term.host.as_deref().unwrap_or("*"), term.path.as_deref().unwrap_or_default());
+        route.gaps.extend(term.unsupported.iter().map(|matcher| format!("the matcher {matcher}")));
+        route.gaps.extend(term.host.is_none().then(|| "a rule without a host name".to_owned()));
+        if router.contains_key("service") && (target.is_none() || get("service") == "noop@internal") {
+            route.gaps.push(format!("the service `{}`, which no label defines", get("service")));
+        }
+        load_balancer(&mut route, service, target.map_or(&no_settings, |(_, settings)| settings));
+
+        let entry_points = get("entrypoints").to_ascii_lowercase();
+        let entry_points = comma_separated(&entry_points);
+        let other = entry_points.iter().filter(|name| !matches!(self.port_of(name), Some("80" | "443")));
+        route
+            .gaps
+            .extend(other.map(|name| format!("the entry point `{name}`, which may not be public port 80 or 443")));
+        let has_tls = is_true(get("tls")) || router.keys().any(|key| key.starts_with("tls."));
+        if is_true(get("tls.passthrough")) {
+            route.set("tls", "passthrough");
+        } else if protocol == "tcp" {
+            route.set("protocol", "tcp");
+            route.set_tls(has_tls);
+        } else if !has_tls && entry_points.is_empty() {
+            route
+                .notes
+                .push("routers without `tls` and entry points get HTTPS; `tls: none` keeps plain HTTP".to_owned());
+            route.set_tls(true);
+        } else {
+            route.set_tls(has_tls || entry_points.iter().any(|name| self.port_of(name) == Some("443")));
+        }
+
+        let is_used = |name: &str| protocol == "http" && (entry_points.is_empty() || entry_points.contains(&name));
+        let inherited =
+            self.entry_points.iter().filter(|(key, _)| key.strip_suffix(".http.middlewares").is_some_and(is_used));
+        for list in inherited.map(|(_, list)| list.as_str()).chain([get("middlewares")]) {
+            middlewares::apply_all(self, protocol, list, &mut route);
+        }
+        route.matches_mid_segment = term.path.as_ref().is_some_and(|path| !path.ends_with('/'));
+        route.notes.extend(route.matches_mid_segment.then(|| "a path matches only whole segments".to_owned()));
+        let known = [
+            "rule",
+            "rulesyntax",
+            "service",
+            "entrypoints",
+            "middlewares",
+            "priority",
+            "tls",
+            "tls.certresolver",
+            "tls.passthrough",
+        ];
+        let unknown = router.keys().filter(|key| !known.contains(&key.as_str()) && !key.starts_with("tls.domains"));
+        route.gaps.extend(unknown.map(|key| format!("`{key}` of its router")));
+        route
+    }
+}
+
+fn load_balancer(route: &mut Draft, service: &Service<'_>, settings: &Settings) {
+    route.set_port(settings.get("loadbalancer.server.port").cloned().or_else(|| service.only_port()));
+    for (key, value) in settings {
+        match (key.trim_start_matches("loadbalancer."), value.as_str()) {
+            ("server.port", _)
+            | ("server.scheme", "http")
+            | ("passhostheader", "true")
+            | ("sticky" | "sticky.cookie", "false") => {}
+            ("server.scheme", scheme) => route.set("protocol", scheme),
+            ("proxyprotocol.version", "1") => route.set("proxy_protocol", true),
+            (key, _) if key.starts_with("sticky") => route.set("sticky", true),
+            (key, _) if key.starts_with("healthcheck") => {
+                route.notes.push(format!("give `{}` a `healthcheck` instead of Traefik's", service.name))
+            }
+            _ => route.gaps.push(format!("`{key}` of its service")),
+        }
+    }
+}

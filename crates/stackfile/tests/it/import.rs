@@ -1,0 +1,55 @@
+//! Routes from the labels and variables of other proxies.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+use proptest::prelude::*;
+use stack_stackfile::{Environment, NoFiles, Source, SourceFile, import_routes};
+
+fn import(text: &str) -> String {
+    let files = [SourceFile { name: "compose.yml", text }];
+    let source = Source { files: &files, directory: "/shop", name: None, profiles: &[], reader: &NoFiles };
+    let imported = import_routes(source, &Environment::default()).unwrap();
+    let lines = imported.notes.iter().map(|note| format!("note: {note}\n"));
+    imported.file
+        + &lines.chain(imported.untranslated.iter().map(|item| format!("untranslated: {item}\n"))).collect::<String>()
+}
+
+#[test]
+fn labels_and_variables_become_routes_or_are_listed() {
+    insta::assert_snapshot!(import(include_str!("import.yml")));
+}
+
+#[test]
+fn no_route_is_more_open_than_in_traefik() {
+    let file = |labels: &str, keys: &str| {
+        let common = "routers.open.rule=Host(`a.test`);middlewares.lan.ipallowlist.sourcerange=10.0.0.0/8;\
+                      middlewares.group.headers.customrequestheaders.group=staff;middlewares.login.forwardauth.address=http://web/";
+        let labels: Vec<_> = common
+            .split(';')
+            .chain(labels.split_terminator(';'))
+            .map(|label| format!("'traefik.http.{label}'"))
+            .collect();
+        import(&format!("services: {{web: {{image: 'a:1', expose: [80], labels: [{}], {keys}}}}}", labels.join(", ")))
+    };
+    assert!(!file("routers.open.middlewares=login,group", "").contains("untranslated"));
+    for (labels, keys, reason) in [
+        ("routers.open.middlewares=group,login", "", "the order"),
+        ("routers.b.rule=PathPrefix(`/admin/`);routers.b.middlewares=lan", "", "any host name"),
+        ("routers.b.rule=Host(`a.test`) && PathPrefix(`/admin`);routers.b.middlewares=lan", "", "/admin.php"),
+        ("routers.b.rule=Host(`a.test`) && PathPrefix(`/x`);routers.open.priority=99", "", "the priority"),
+        ("", "command: [--providers.docker.exposedByDefault=false]", "found no routes"),
+        ("", "ports: ['127.0.0.1:80:80']", "listens only on 127.0.0.1"),
+    ] {
+        let output = file(labels, keys);
+        assert!(output.starts_with("services: {}") && output.contains(reason), "{output}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn no_rule_gives_an_open_route_beside_an_unknown_middleware(rule in r"(Host\(`a\.test`\)|PathPrefix\(`/[aä]`\)|[()!,` ä]|&&|\|\|){0,9}") {
+        let labels = format!("traefik.http.routers.r.rule: '{rule}', traefik.http.routers.r.middlewares: login@file");
+        let output = import(&format!("services: {{web: {{image: 'a:1', expose: [80], labels: {{{labels}}}}}}}"));
+        prop_assert!(output.starts_with("services: {}") && output.contains("untranslated"), "{output}");
+    }
+}

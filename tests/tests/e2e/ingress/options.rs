@@ -1,0 +1,64 @@
+//! The options of routes, from the stack file to real servers.
+
+use stack_testenv::namespaced::text;
+
+use super::{curl, deploy, deploy_ok, shop, trust_internal_ca};
+use crate::cluster;
+
+#[test]
+fn oauth2_proxy_protects_an_application_of_another_stack() {
+    let (program, cluster) = (stack_testenv::command("oauth2-proxy"), cluster(2, 1, &[]));
+    let users = stack_testenv::command("htpasswd").args(["-nbB", "ann", "secret"]).output().unwrap().stdout;
+    let _ = cluster.file("users", &String::from_utf8(users).unwrap());
+    let libraries = ["/lib", "/lib64"].into_iter().filter(|path| std::path::Path::new(path).exists());
+    let libraries: String = libraries.map(|path| format!(", '{path}:{path}:ro'")).collect();
+    let sso = format!(
+        "name: sso
+services:
+  login:
+    image: busybox:test
+    volumes: ['{}:/oauth2-proxy:ro'{libraries}]
+    secrets: [users]
+    command: /oauth2-proxy --http-address=:4180 --htpasswd-file=/run/secrets/users --client-id=a --client-secret=b --reverse-proxy
+      --cookie-secret=0123456789abcdef0123456789abcdef --cookie-domain=.shop.test --whitelist-domain=.shop.test --set-xauthrequest
+    x-stack-ingress: [{{host: login.shop.test, port: 4180, tls: internal}}]
+secrets: {{users: {{file: users}}}}",
+        program.get_program().display()
+    );
+    let routes = [
+        "{host: app.shop.test, port: 8080, tls: internal, hsts: true, request_headers: {X-Site: app},
+          forward_auth: {service: sso/login, path: /oauth2/auth, sign_in: 'https://login.shop.test/oauth2/sign_in?rd='}}",
+        "{host: open.shop.test, port: 8080, tls: internal, rewrites: [{path: '^/(.*)', to: /cgi-bin/$1}]}",
+        "{host: tcp.shop.test, port: 8080, tls: internal, protocol: tcp}",
+        "{host: '*', port: 8080, tls: none, rate_limit: {requests: 1, period: 1h}}",
+    ];
+    let file = shop("1", "{}", &routes, "");
+    assert!(deploy(&cluster, &file).1.contains("deploy that stack first"));
+    deploy_ok(&cluster, &sso);
+    deploy_ok(&cluster, &file);
+    trust_internal_ca(&cluster);
+    let jar = cluster.file("cookies", "");
+    let get = |arguments: &[&str]| {
+        curl(
+            &cluster,
+            "node2",
+            &[&["-iL", "-b", &jar, "-c", &jar, "-H", "X-Auth-Request-User: forged"], arguments].concat(),
+        )
+    };
+    let url = "https://app.shop.test/cgi-bin/env";
+    let page = get(&[url]);
+    assert!(page.contains(&format!("name=\"rd\" value=\"{url}\"")) && page.contains("max-age=31536000"), "{page}");
+    let page =
+        get(&["-d", &format!("username=ann&password=secret&rd={url}"), "https://login.shop.test/oauth2/sign_in"]);
+    assert!(page.contains("HTTP_X_AUTH_REQUEST_USER=ann") && page.contains("HTTP_X_SITE=app"), "{page}");
+    let page = get(&["https://open.shop.test/env"]);
+    assert!(page.contains("REQUEST_URI=/cgi-bin/env") && !page.contains("forged"), "{page}");
+    let starts =
+        ["https://tcp.shop.test/", "http://any.test/", "http://any.test/"].map(|url| get(&[url])[..12].to_owned());
+    assert_eq!(starts, ["HTTP/1.1 200", "HTTP/1.1 200", "HTTP/1.1 429"]);
+
+    for output in [text(&cluster.stack(&["rm", "sso"])), deploy(&cluster, &sso.replace("  login:", "  auth:")).1] {
+        assert!(output.contains("https://app.shop.test/ needs `sso/login`"), "{output}");
+    }
+    cluster.down();
+}
