@@ -47,6 +47,9 @@ struct Arguments {
     /// Generates failing releases, outages and replaced controllers, instead of work on storage.
     #[arg(long)]
     incidents: bool,
+    /// Generates releases and failures of hosts while requests flow through every host.
+    #[arg(long, conflicts_with = "incidents")]
+    traffic: bool,
     /// Number of clusters at once.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
@@ -123,7 +126,9 @@ fn cases(arguments: &Arguments) -> io::Result<Box<dyn Iterator<Item = (String, S
     let offsets = (0..).take_while(move |offset| end.map_or(*offset < arguments.count, |end| Instant::now() < end));
     let seeds = offsets.flat_map(|offset: u64| arguments.seeds.iter().map(move |first| first.wrapping_add(offset)));
     Ok(Box::new(seeds.map(|seed| {
-        if arguments.incidents {
+        if arguments.traffic {
+            (format!("traffic-{seed}"), Scenario::Incidents(case::traffic::generate(seed)))
+        } else if arguments.incidents {
             (format!("incidents-{seed}"), Scenario::Incidents(case::incidents::generate(seed)))
         } else {
             (format!("seed-{seed}"), Scenario::Storage(Case::generate(seed)))

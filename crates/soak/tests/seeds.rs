@@ -38,3 +38,8 @@ fn twenty_minutes_of_cases_keep_their_data() {
 fn incidents_end_with_the_last_good_release_and_the_right_alerts() {
     soak(1, 8, &["--incidents"]);
 }
+
+#[test]
+fn traffic_reaches_its_service_through_every_host() {
+    soak(1, 2, &["--traffic"]);
+}

@@ -48,6 +48,8 @@ pub enum Incident {
     },
     /// Another team tries its token on the stacks.
     OtherTeam,
+    /// A case has either only these, or none.
+    Traffic(super::traffic::Event),
 }
 
 pub fn generate(seed: u64) -> Vec<Incident> {

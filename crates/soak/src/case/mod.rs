@@ -8,6 +8,7 @@ mod project;
 mod random;
 mod simplify;
 mod step;
+pub mod traffic;
 
 use serde::{Deserialize, Serialize};
 

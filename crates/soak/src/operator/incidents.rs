@@ -1,6 +1,8 @@
 //! Carries out incidents on three controllers and a worker. Each check is a line of the script, and a failed one ends the case,
 //! except for an outage.
 
+mod traffic;
+
 use std::io;
 
 use super::Options;
@@ -39,6 +41,8 @@ struct OnCall<'a> {
     names: Vec<&'static str>,
     /// No release or command since the last good one may have ended its tasks.
     is_intact: bool,
+    /// Under traffic: the host that has failed, and how.
+    failed: Option<(usize, crate::case::traffic::Failure)>,
 }
 
 pub fn run(incidents: &[Incident], options: &Options) -> io::Result<Transcript> {
@@ -55,6 +59,7 @@ pub fn run(incidents: &[Incident], options: &Options) -> io::Result<Transcript> 
         is_atomic: false,
         names,
         is_intact: true,
+        failed: None,
     };
     match operator.carry_out(incidents) {
         Ok(()) => {}
@@ -73,6 +78,11 @@ impl OnCall<'_> {
         self.assign("via", "node1");
         self.assign("limit", &(2 * self.options.timeout.as_secs()).to_string());
         self.must("up 4 3 --set node_timeout=10s")?;
+        if matches!(incidents.first(), Some(Incident::Traffic(_))) {
+            self.must("prepare_traffic")?;
+            incidents.iter().try_for_each(|incident| self.take(incident))?;
+            return self.under_traffic(crate::case::traffic::Event::Recover);
+        }
         if incidents.contains(&Incident::FullDisk) {
             self.must(&format!("small_disk {WORKER} && within 120 is {WORKER} ready"))?;
         }
@@ -99,6 +109,7 @@ impl OnCall<'_> {
                 self.eventually("4-full-disk", &format!("has_problem '.key == \"disk:{WORKER}\"'"))
             }
             Incident::ReplaceController { number, entries } => self.replace_controller(number, entries),
+            Incident::Traffic(event) => self.under_traffic(event),
             Incident::OtherTeam => self.check("7-other-team", "other_team_is_confined"),
         }
     }

@@ -3,6 +3,7 @@
 export WORK STACK_CONFIG_DIR=$WORK/config
 hosts=$WORK/hosts
 . "${BASH_SOURCE[0]%/*}/incidents.sh"
+. "${BASH_SOURCE[0]%/*}/traffic.sh"
 
 # Asks the daemon of the host `via`, or without one the context. Presses Ctrl-C after `limit` seconds.
 stack() {

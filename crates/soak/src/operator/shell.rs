@@ -16,10 +16,11 @@ use nix::unistd::Pid;
 use crate::clock;
 use crate::oracle::Outcome;
 
-const LIBRARY: [(&str, &str); 3] = [
+const LIBRARY: [(&str, &str); 4] = [
     ("incidents.sh", include_str!("incidents.sh")),
     ("lib.sh", include_str!("lib.sh")),
     ("service.sh", include_str!("service.sh")),
+    ("traffic.sh", include_str!("traffic.sh")),
 ];
 /// For a line that hangs in spite of the limits of its commands.
 const MAX_DURATION: Duration = Duration::from_secs(400);

@@ -1,0 +1,39 @@
+//! Pure. A case of the third kind: what happens to services and hosts while requests flow.
+
+use serde::{Deserialize, Serialize};
+
+use super::incidents::Incident;
+use super::random::Random;
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub enum Failure {
+    PowerCut,
+    DeadDaemon,
+    Partition,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub enum Event {
+    /// A new version of the public services, with this many replicas.
+    Release(usize),
+    /// The private service gets new addresses this many times.
+    Churn(usize),
+    Drain(usize),
+    /// The previous failure ends first.
+    Fail(usize, Failure),
+    Recover,
+}
+
+pub fn generate(seed: u64) -> Vec<Incident> {
+    let mut random = Random(seed);
+    let event = |_| match random.below(10) {
+        0..=2 => Event::Release(1 + random.below(3)),
+        3..=4 => Event::Churn(1 + random.below(5)),
+        5 => Event::Drain(1 + random.below(4)),
+        6..=8 => {
+            Event::Fail(1 + random.below(4), random.pick(&[Failure::PowerCut, Failure::DeadDaemon, Failure::Partition]))
+        }
+        _ => Event::Recover,
+    };
+    (0..10).map(event).map(Incident::Traffic).collect()
+}

@@ -1,0 +1,58 @@
+//! Events under traffic. A failure explains failed requests through all hosts until it is healed, and then only through its own.
+
+use super::{End, OnCall};
+use crate::case::traffic::{Event, Failure};
+
+impl OnCall<'_> {
+    pub(super) fn under_traffic(&mut self, event: Event) -> Result<(), End> {
+        match event {
+            Event::Release(replicas) => self.check("4-release", &format!("release_sites {replicas}"))?,
+            Event::Churn(times) => {
+                (0..times).try_for_each(|_| self.check("4-release", "stack restart shop/private"))?
+            }
+            Event::Drain(number) if self.failed.is_some_and(|(failed, _)| failed == number) => {}
+            Event::Drain(number) => {
+                self.must(&format!("stack node drain node{number}"))?;
+                self.eventually("11-health", &format!("has_health node{number} 503"))?;
+                self.eventually("4-drain", &format!("has_left node{number}"))?;
+                self.must(&format!("stack node activate node{number}"))?;
+            }
+            Event::Fail(number, failure) => {
+                self.recover()?;
+                self.fail(number, failure)?;
+            }
+            Event::Recover => self.recover()?,
+        }
+        self.eventually("10-no-traffic", "traffic_flows")?;
+        self.check("9-wrong-service", "no_wrong_responses")?;
+        self.check("10-failed-request", "no_unexplained_failures")?;
+        self.eventually("11-health", "health_is_true")
+    }
+
+    fn fail(&mut self, number: usize, failure: Failure) -> Result<(), End> {
+        self.failed = Some((number, failure));
+        self.assign("via", &format!("node{}", number % 3 + 1));
+        let command = match failure {
+            Failure::PowerCut => "kill",
+            Failure::DeadDaemon => "kill --daemon",
+            Failure::Partition => "partition",
+        };
+        self.must(&format!("excuse all && dev {command} node{number}"))?;
+        self.eventually("4-healing", &format!("is node{number} down"))?;
+        self.eventually("4-healing", &format!("has_healed node{number}"))?;
+        self.must(&format!("sleep 3 && excuse node{number}"))
+    }
+
+    fn recover(&mut self) -> Result<(), End> {
+        let Some((number, failure)) = self.failed.take() else { return Ok(()) };
+        let command = match failure {
+            Failure::PowerCut => "restart",
+            Failure::DeadDaemon => "restart --daemon",
+            Failure::Partition => "heal",
+        };
+        self.must(&format!("dev {command} node{number}"))?;
+        self.eventually("4-healing", &format!("is node{number} ready"))?;
+        self.eventually("4-healing", "has_healed none")?;
+        self.must("sleep 3 && excuse none")
+    }
+}

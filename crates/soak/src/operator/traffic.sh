@@ -1,0 +1,64 @@
+# The vocabulary of traffic. `one` and `two` have a route, a VIP and a published port, and `private` has none. Each responds with its
+# name. Their network is small, so that addresses are reused soon. `client` asks for all of them on every host, and logs
+# `HOST WAY SERVICE EXCUSED_BEFORE EXCUSED_AFTER RESPONSE`.
+prepare_traffic() {
+    mkdir -p "$WORK/traffic" && excuse all && dev ls --format json | jq -r '.[] | .name + " " + .address' >"$WORK/traffic/hosts" || return
+    cat >"$WORK/traffic/client" <<'END'
+while read -r name address && [ "$name" != "$HOST" ]; do :; done </traffic/hosts
+ask() {
+    read -r before </traffic/excused
+    response=$(busybox timeout 10 busybox wget -qO- --header "Host: $2.test" "http://$3/" 2>&1)
+    read -r after </traffic/excused
+    echo "$HOST $1 $2 $before $after" $response >>/traffic/log
+}
+ask_both() { while sleep 0.5; do ask "$1" one "$2" && ask "$1" two "$3"; done; }
+ask_both route "$address" "$address" &
+ask_both port "$address:8001" "$address:8002" &
+ask_both vip one two
+END
+    release_sites 2 && sleep 3 && excuse none
+}
+# excuse all|none|HOST
+excuse() { echo "$1" >"$WORK/traffic/next" && mv "$WORK/traffic/next" "$WORK/traffic/excused"; }
+
+# release_sites REPLICAS
+release_sites() {
+    local public="environment: {VERSION: '$RANDOM'}, deploy: {replicas: $1, update_config: {order: start-first, monitor: 1s}},
+    healthcheck: {test: [CMD, busybox, wget, -qO-, 'http://127.0.0.1/'], start_period: 1m, start_interval: 300ms}"
+    server_of() { echo "$box, command: [sh, -c, 'echo $1 >/index.html; exec busybox httpd -f -h /']"; }
+    cat >shop.yml <<END
+services:
+  one: {$(server_of one), $public, ports: ["8001:80"], x-stack-ingress: [{host: one.test, port: 80, tls: none, hold: 5s}]}
+  two: {$(server_of two), $public, ports: ["8002:80"], x-stack-ingress: [{host: two.test, port: 80, tls: none, hold: 5s}]}
+  private: {$(server_of private), deploy: {replicas: 4, update_config: {parallelism: 0, monitor: 1ms, order: stop-first}}}
+  client: {$box, environment: {HOST: "{{.Node.Hostname}}"}, volumes: ["$WORK/traffic:/traffic"], deploy: {mode: global},
+    command: [sh, /traffic/client]}
+networks: {default: {ipam: {config: [{subnet: 10.99.0.0/27}]}}}
+END
+    stack deploy -n shop shop.yml --stable 0s
+}
+has_healed() { has_left "$1" && stack services --format json | jq -e 'all(.converged)' >/dev/null; }
+
+# Each host without an excuse answers in each way, for both services.
+traffic_flows() {
+    local start excused
+    start=$(wc -l <"$WORK/traffic/log") excused=$(cat "$WORK/traffic/excused") && sleep 3
+    [ "$(awk -v start="$start" -v excused="$excused" 'NR > start && $1 != excused && $3 == $6 && !seen[$1 $2 $3]++' "$WORK/traffic/log" |
+        wc -l)" = $((6 * $(grep -cv "^$excused " "$WORK/traffic/hosts"))) ]
+}
+no_wrong_responses() { ! awk '$6 ~ /^(one|two|private)$/ && $6 != $3' "$WORK/traffic/log" | grep .; }
+no_unexplained_failures() { ! awk '$6 != $3 && $4 != "all" && $5 != "all" && $4 != $1 && $5 != $1' "$WORK/traffic/log" | grep .; }
+
+# status_of HOST NAME PATH
+status_of() {
+    curl -s --noproxy '*' -m 4 -o /dev/null -w '%{http_code}' -H "Host: $2" "http://$(sed -n "s/^$1 //p" "$WORK/traffic/hosts")$3"
+}
+has_health() { [ "$(status_of "$1" any /.well-known/stack-health)" = "$2" ]; }
+# A host is healthy exactly if it serves both sites.
+health_is_true() {
+    local host statuses
+    for host in $(cut -d ' ' -f 1 "$WORK/traffic/hosts"); do
+        statuses=$(status_of "$host" one.test /)$(status_of "$host" two.test /)
+        if has_health "$host" 200; then [ "$statuses" = 200200 ]; else [ "$statuses" != 200200 ]; fi || ! echo "$host: $statuses" || return
+    done
+}
