@@ -25,7 +25,7 @@ const LOADS: [(&str, u32, &str); 3] = [
 #[derive(clap::Args)]
 pub struct Options {
     /// The columns of the report.
-    #[arg(long, value_delimiter = ',', default_value = "stack,stack-log,stack-routes,nginx,caddy,traefik")]
+    #[arg(long, value_delimiter = ',', default_value = "stack,stack-log,stack-routes,nginx,nginx-log,caddy,traefik")]
     proxies: Vec<Proxy>,
 }
 
@@ -52,7 +52,7 @@ pub fn run(workspace: &Workspace, options: &Options, report: &mut Report) -> Res
                     per_cpu_second(workspace, pid, count, flags)?,
                 );
             }
-            if round == 1 && !matches!(proxy, Proxy::StackLog | Proxy::StackRoutes) {
+            if round == 1 && !matches!(proxy, Proxy::NginxLog | Proxy::StackLog | Proxy::StackRoutes) {
                 report.record("with 10,000 idle connections", name, Unit::Mebibytes, with_connections(workspace, pid)?);
             }
         }

@@ -26,6 +26,8 @@ pub enum Proxy {
     /// With 5,000 routes instead of 5.
     StackRoutes,
     Nginx,
+    /// With a buffered access log of the same fields.
+    NginxLog,
     Caddy,
     Traefik,
 }
@@ -37,6 +39,7 @@ impl Proxy {
             Self::StackLog => "stack, access log",
             Self::StackRoutes => "stack, 5,000 routes",
             Self::Nginx => "nginx",
+            Self::NginxLog => "nginx, access log",
             Self::Caddy => "Caddy",
             Self::Traefik => "Traefik",
         }
@@ -49,7 +52,8 @@ impl Proxy {
             Self::Stack => stack(workspace, command, 5, false),
             Self::StackLog => stack(workspace, command, 5, true),
             Self::StackRoutes => stack(workspace, command, 5000, false),
-            Self::Nginx => nginx(workspace, command, "nginx", &nginx_routes()),
+            Self::Nginx => nginx(workspace, command, "nginx", &nginx_routes("off")),
+            Self::NginxLog => nginx(workspace, command, "nginx", &nginx_routes("nginx-access.log all buffer=64k")),
             Self::Caddy => caddy(workspace, command),
             Self::Traefik => traefik(workspace, command),
         }?;
@@ -66,15 +70,19 @@ pub fn server(workspace: &Workspace) -> Result<Background> {
     Ok(process)
 }
 
-fn nginx_routes() -> String {
+fn nginx_routes(access_log: &str) -> String {
     format!(
         "upstream web {{ server {SERVER}; keepalive 512; keepalive_requests 10000000; }}
+        log_format all escape=json '$msec $remote_addr $request_method $host $uri $server_protocol $status $body_bytes_sent '
+            '$request_time $server_name $proxy_host $upstream_addr $http_user_agent';
         server {{
+            access_log {access_log};
             listen {HTTPS} ssl http2 backlog=4096; ssl_certificate tls.crt; ssl_certificate_key tls.key; ssl_protocols TLSv1.3;
             location / {{
                 proxy_pass http://web; proxy_http_version 1.1; proxy_set_header Connection ''; proxy_set_header Host $host;
                 proxy_set_header X-Forwarded-For $remote_addr; proxy_set_header X-Real-IP $remote_addr;
                 proxy_set_header X-Forwarded-Host $host; proxy_set_header X-Forwarded-Proto $scheme;
+                proxy_set_header X-Forwarded-Port $server_port;
             }}
         }}"
     )
