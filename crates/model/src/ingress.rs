@@ -125,6 +125,13 @@ impl IngressRoute {
         basic_auth.then_some("basic_auth").or(allow.then_some("allow")).or(forward_auth.then_some("forward_auth"))
     }
 
+    /// Whether its `allow` permits an address that that of `other` does not.
+    #[must_use]
+    pub fn allows_more_than(&self, other: &Self) -> bool {
+        let is_new = |own: &IpNet| !other.allow.iter().any(|network| network.contains(own));
+        !other.allow.is_empty() && (self.allow.is_empty() || self.allow.iter().any(is_new))
+    }
+
     /// Names the tasks and the port that it leads to. Routes with the same target share it.
     #[must_use]
     pub fn upstream(&self, service: &ServiceKey) -> String {

@@ -358,17 +358,19 @@ fn routed(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) 
         Some((name.clone(), current().or_else(|| old?.secrets.get(name).cloned()).or_else(earlier)?))
     };
     let has_ports = routes.iter().any(|route| route.port.is_some());
+    let handovers = handover::all(before, state, key, service);
+    let former = handovers.iter().filter_map(|handover| Some(&handover.predecessor.as_ref()?.route));
     Some(RoutedService {
         routes: routes.clone(),
         networks: if has_ports { proxied_networks(state, key, service) } else { BTreeSet::new() },
-        secrets: routes.iter().flat_map(IngressRoute::secrets).filter_map(content).collect(),
+        secrets: routes.iter().chain(former).flat_map(IngressRoute::secrets).filter_map(content).collect(),
         has_canaries: service.rollout.has_canaries(),
         is_stopped: service.stopped || service.spec.mode.slots() == Some(0),
         previous_ports: routes
             .iter()
             .filter_map(|route| Some((route.port?, previous_port(before, state, (key, service), route)?)))
             .collect(),
-        handovers: handover::all(before, state, key, service),
+        handovers,
     })
 }
 
@@ -440,8 +442,10 @@ pub fn document(state: &State) -> IngressDocument {
         first_routes.entry(key).or_insert(index);
     }
     for (key, routed, route) in ingress.routes() {
+        let predecessor = routed.predecessor(route);
+        let served = predecessor.map_or_else(|| route.clone(), |old| old.serves(route));
         if !document.certificates.contains_key(&route.host) {
-            document.certificates.extend(certificate(state, routed, route).map(|pem| (route.host.clone(), pem)));
+            document.certificates.extend(certificate(state, routed, &served).map(|pem| (route.host.clone(), pem)));
         }
         let order =
             ingress.acme.get(&route.host).filter(|_| !route.needs_dns()).and_then(|record| record.order.as_ref());
@@ -450,19 +454,13 @@ pub fn document(state: &State) -> IngressDocument {
         document.alpn_challenges.extend(proof.map(|pem| (route.host.clone(), pem)));
         // Without its content, the route rejects every user.
         let content = |name: &String| routed.secrets.get(name).and_then(|id| state.contents.get(id)).cloned();
-        let predecessor = routed.predecessor(route);
         let is_understood = |_: &&Handover| state.nodes.values().all(|node| node.description.protocol >= PROTOCOL_0_4);
-        let mut served = route.clone();
-        if let Some(old) = predecessor {
-            (served.port, served.options.protocol) = (Some(old.port), old.protocol);
-        }
         document.routes.push(ServedRoute {
             service: predecessor.map_or(key, |old| &old.service).clone(),
-            route: served,
-            users: route.basic_auth.as_ref().and_then(content),
+            users: served.basic_auth.as_ref().and_then(content),
             backend_ca: route.options.backend_ca.as_ref().and_then(content),
             authenticator: ingress
-                .authenticator(&key.stack, route)
+                .authenticator(&key.stack, &served)
                 .and_then(|(key, index)| Some(first_routes.get(key)? + index)),
             has_canaries: routed.has_canaries,
             is_stopped: routed.is_stopped,
@@ -471,6 +469,7 @@ pub fn document(state: &State) -> IngressDocument {
                 None => route.port.and_then(|port| routed.previous_ports.get(&port)).cloned(),
             },
             excluded: routed.handover(route).filter(is_understood).map(|one| one.excluded.clone()).unwrap_or_default(),
+            route: served,
         });
     }
     document

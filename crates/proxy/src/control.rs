@@ -90,6 +90,10 @@ async fn respond(stream: UnixStream, control: Arc<Mutex<Control>>) -> io::Result
             return Ok(());
         }
         let response = match serde_json::from_slice(&line) {
+            Ok(Request::ProbeTls(upstreams)) => {
+                let table = control.lock().shared.table.load_full();
+                Ok(Some(Response::TlsFailures(crate::health::tls_failures(&table, &upstreams).await)))
+            }
             Ok(request) => control.lock().handle(request, stream.get_ref()),
             // The error's text could quote a key.
             Err(error) => Err(format!("stack-proxy cannot read column {} of the request", error.column()).into()),
@@ -105,7 +109,7 @@ impl Control {
         self.shared.health.note_daemon();
         match request {
             Request::Update(update) => self.update(*update)?,
-            Request::Status => {}
+            Request::Status | Request::ProbeTls(_) => {}
             Request::Metrics => return Ok(Some(Response::Metrics(metrics::render(self.shared)))),
             Request::TakeRequestCounts => return Ok(Some(Response::RequestCounts(metrics::take_counts(self.shared)))),
             Request::HandOver => return Ok(self.sockets.send(stream.as_raw_fd()).map(|()| None)?),

@@ -28,6 +28,8 @@ pub enum Request {
     Metrics,
     /// The requests that have ended since the last time.
     TakeRequestCounts,
+    /// Tries the TLS handshake of the routes to these upstreams.
+    ProbeTls(BTreeSet<String>),
     /// A successor asks for the listening sockets. The response is one byte with their file descriptors.
     HandOver,
     /// Stop accepting, and exit once the open connections have ended.
@@ -42,6 +44,8 @@ pub enum Response {
     Metrics(String),
     /// By service. Those without requests are absent.
     RequestCounts(BTreeMap<String, RequestCounts>),
+    /// The upstreams for which it has failed.
+    TlsFailures(BTreeSet<String>),
     Failed(String),
 }
 

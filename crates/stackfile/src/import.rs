@@ -33,8 +33,8 @@ pub fn import_routes(source: Source<'_>, environment: &Environment) -> Result<Im
         model["services"].as_object().into_iter().flatten().map(|(name, keys)| Service { name, keys }).collect();
     let mut import = Import::default();
     traefik::translate(&services, &mut import);
+    caddy::translate(&services, &mut import);
     for service in &services {
-        caddy::translate(service, &mut import);
         nginx_proxy::translate(service, &mut import);
     }
     for (service, port) in services.iter().flat_map(|service| service.items("ports").map(|port| (service.name, port))) {

@@ -280,7 +280,8 @@ impl Subject<'_> {
         };
         let closed: Vec<&str> = ingress.closed(&self.key.stack).filter(is_own).map(String::as_str).collect();
         closed.first()?;
-        let summary = format!("is closed at {}: the restored backup lacks later access rules", closed.join(", "));
+        let summary =
+            format!("is closed at {}: the restored backup lacks later access rules or targets", closed.join(", "));
         let hint = format!("deploy the current stack file of `{}`", self.key.stack);
         Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true))
     }

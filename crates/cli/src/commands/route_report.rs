@@ -71,14 +71,14 @@ impl RouteReport {
                 output::warning(&format!("{address} stays closed since a restore, until the whole stack is deployed"));
             } else if new.is_some() && old == new {
                 output::warning(&format!(
-                    "{address} is open again with the route of the backup; its access rules were stricter later"
+                    "{address} is open again, and its route is that of the backup: check its access rules, passwords and maintenance"
                 ));
             }
         }
         if let Some(route) = view.routes.iter().find(|route| route.refused) {
             let message = format!("{} does not work: no task of {} accepts connections", route.url, target(route));
             return Err(Failure::new(ExitCode::NotConverged, message).with_hint(
-                "set `port` to that of the container, which must listen on 0.0.0.0; a slow start needs a health check",
+                "`port`, `protocol` and `backend_ca` must suit the container, which must listen on 0.0.0.0; a slow start needs a health check",
             ));
         }
         if !view.routes.is_empty() && view.proxies.iter().all(|proxy| proxy.status.generation.is_none()) {
@@ -92,7 +92,7 @@ impl RouteReport {
 /// Pure. Lost routes and access rules, and hosts that visitors cannot use.
 fn warnings(before: &[RouteView], after: &[RouteView], now: Timestamp) -> BTreeSet<String> {
     let lost = before.iter().filter_map(|old| {
-        let routes = after.iter().map(|new| &new.route).filter(|new| new.is_tcp() == old.route.is_tcp());
+        let routes = after.iter().map(|new| &new.route);
         match serving_route(routes, &old.route.host, &old.route.path) {
             Some(new) => new.lost_rule(&old.route).map(|rule| format!("{} no longer has `{rule}`", old.url)),
             None => Some(format!("{} no longer has a route", old.url)),

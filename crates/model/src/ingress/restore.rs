@@ -38,15 +38,17 @@ impl RestoredRoutes {
 }
 
 impl ServedRoute {
+    fn target(&self) -> impl PartialEq {
+        (&self.service, self.route.port, self.route.options.protocol)
+    }
+
     /// Whether it admits a client that `other` does not.
     fn admits_more_than(&self, other: &Self) -> bool {
         let (own, theirs) = (&self.route, &other.route);
         let logins = |served: &Self| served.users.as_ref().and_then(|content| users(content).ok()).unwrap_or_default();
         let their_logins = logins(other);
         own.lost_rule(theirs).is_some()
-            || (theirs.redirect.is_some() && own.redirect.is_none())
-            || (!theirs.allow.is_empty()
-                && !own.allow.iter().all(|one| theirs.allow.iter().any(|net| net.contains(one))))
+            || own.allows_more_than(theirs)
             || (theirs.basic_auth.is_some()
                 && logins(self).iter().any(|(user, hash)| their_logins.get(user) != Some(hash)))
             || (theirs.options.forward_auth.is_some() && own.options.forward_auth != theirs.options.forward_auth)
@@ -60,7 +62,7 @@ impl IngressDocument {
         self.routes.iter().find(|served| std::ptr::eq(&served.route, route))
     }
 
-    /// Closes what `previous`, the host's last document, has closed, or has protected better than the backup.
+    /// Closes what `previous`, the host's last document, has closed, or has protected better or sent elsewhere than the backup.
     pub fn keep_protection(&mut self, previous: &Self) {
         let Some(mut restored) = self.restored.take() else { return };
         previous.restored.iter().for_each(|earlier| restored.merge(earlier));
@@ -68,13 +70,13 @@ impl IngressDocument {
             restored.is_compared = true;
             for ServedRoute { route, service, .. } in self.routes.iter().chain(&previous.routes) {
                 let Some(new) = self.serving(&route.host, &route.path) else { continue };
-                let old =
-                    previous.serving(&route.host, &route.path).filter(|old| old.service.stack == new.service.stack);
+                let old = previous.serving(&route.host, &route.path);
                 let was_in_maintenance =
                     previous.maintenance.contains_key(&route.host) && !self.maintenance.contains_key(&route.host);
                 let stack =
                     if restored.closed.contains_key(&service.stack) { &service.stack } else { &new.service.stack };
-                if (was_in_maintenance || old.is_none_or(|old| new.admits_more_than(old)))
+                if (was_in_maintenance
+                    || old.is_none_or(|old| new.target() != old.target() || new.admits_more_than(old)))
                     && let Some(closed) = restored.closed.get_mut(stack)
                 {
                     closed.insert(format!("{}{}", route.host, route.path));

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{IngressRoute, PreviousPort, RouteProtocol};
+use stack_model::ingress::{IngressRoute, PreviousPort, RouteProtocol, Tls};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{ServiceKey, Task, TaskId};
 
@@ -28,12 +28,30 @@ pub struct Handover {
 pub struct Predecessor {
     pub service: ServiceKey,
     pub port: u16,
-    #[serde(default)]
-    pub protocol: RouteProtocol,
+    /// As that service had it.
+    pub route: IngressRoute,
     /// See [`super::RoutedService::previous_ports`].
     pub previous: Option<PreviousPort>,
     /// The networks that all hosts stay on to reach its tasks.
     pub networks: BTreeSet<String>,
+}
+
+/// What the tasks of a route get.
+fn wire_protocol(route: &IngressRoute) -> (RouteProtocol, bool) {
+    (route.options.protocol, route.tls == Tls::Passthrough)
+}
+
+impl Predecessor {
+    /// The route for its tasks. It has its new options at once, unless they would expose those tasks or not suit them.
+    pub(super) fn serves(&self, new: &IngressRoute) -> IngressRoute {
+        let old = &self.route;
+        let mut served = if old.is_tcp() || new.is_tcp() { old.clone() } else { new.clone() };
+        (served.port, served.options.protocol) = (Some(self.port), old.options.protocol);
+        served.allow.clone_from(if new.allows_more_than(old) { &old.allow } else { &new.allow });
+        served.basic_auth = old.basic_auth.clone().or(served.basic_auth);
+        served.options.forward_auth = served.options.forward_auth.take().or_else(|| old.options.forward_auth.clone());
+        served
+    }
 }
 
 /// The unfinished handovers of a service's routes. `before` is the ingress before the entry.
@@ -81,13 +99,20 @@ fn origin(
     key: &ServiceKey,
     route: &IngressRoute,
 ) -> Option<(u64, Option<Predecessor>)> {
-    let (owner, routed, former) = before.same_address(key, route).next()?;
+    // Port 443 of a name has either a TCP route or HTTP routes, so one kind replaces the other.
+    let is_replaced = |old: &&IngressRoute| {
+        (&old.host, &old.path) == (&route.host, &route.path) && old.tls != Tls::None && route.tls != Tls::None
+    };
+    let of_other_kind = before
+        .of_stack(&key.stack)
+        .filter_map(|(owner, routed)| Some((owner, routed, routed.routes.iter().find(is_replaced)?)));
+    let (owner, routed, former) = before.same_address(key, route).chain(of_other_kind).next()?;
     let has_unfit = |last: &Handover| {
         let stable = state.services.get(owner).and_then(|service| service.rollout.stable());
         last.excluded.iter().filter_map(|id| state.tasks.get(id)).any(Task::is_active)
             || stable.is_some_and(|stable| stable.version < last.since)
     };
-    let has_stayed = owner == key && former.options.protocol == route.options.protocol;
+    let has_stayed = owner == key && wire_protocol(former) == wire_protocol(route);
     let (since, predecessor) = match routed.handover(former) {
         Some(Handover { since, predecessor, .. }) if has_stayed || predecessor.is_some() => {
             (*since, predecessor.clone())
@@ -99,18 +124,15 @@ fn origin(
             let predecessor = |port| Predecessor {
                 service: owner.clone(),
                 port,
-                protocol: former.options.protocol,
+                route: former.clone(),
                 previous: routed.previous_ports.get(&port).cloned(),
                 networks: BTreeSet::new(),
             };
             (state.revision, former.port.map(predecessor))
         }
     };
-    // A route has its new options at once, and they must not expose a service that was protected.
-    let is_as_protected = (former.basic_auth.is_none() || former.basic_auth == route.basic_auth)
-        && (former.allow.is_empty() || former.allow == route.allow)
-        && (former.options.forward_auth.is_none() || route.options.forward_auth.is_some());
-    let has_returned =
-        predecessor.as_ref().is_some_and(|old| old.service == *key && old.protocol == route.options.protocol);
-    (!has_returned).then(|| (since, predecessor.filter(|old| is_as_protected || old.service == *key)))
+    let has_returned = predecessor
+        .as_ref()
+        .is_some_and(|old| old.service == *key && wire_protocol(&old.route) == wire_protocol(route));
+    (!has_returned).then_some((since, predecessor))
 }

@@ -91,11 +91,12 @@ fn a_port_and_a_route_that_move_reach_no_task_of_the_wrong_version() {
 }
 
 #[test]
-fn a_route_that_loses_its_protection_does_not_lead_to_its_former_service() {
+fn a_route_that_loses_its_protection_keeps_it_for_its_former_service() {
     let admin = public("secret:1", 9000).with(|spec| spec.ingress[0].allow = vec!["192.0.2.0/24".parse().unwrap()]);
     let mut cluster = deployed(1, stack("app", [("admin", admin)]));
     cluster.deploy(migrated(stack("app", [("site", public("public:2", 9000))])));
-    assert_eq!(reached(&cluster, 9000)[1], BTreeSet::new());
+    let served = document(&cluster.state).routes.remove(0);
+    assert_eq!((served.service.to_string().as_str(), served.route.allow.len()), ("app/admin", 1));
 }
 
 #[test]

@@ -97,9 +97,16 @@ fn only_routed_names_are_renewed_and_a_certificate_outlives_its_route() {
 
 #[test]
 fn old_tasks_serve_in_their_protocol_until_a_new_one_is_ready() {
+    change_protocol(RouteProtocol::Https, &Tls::Acme);
+    change_protocol(RouteProtocol::Tcp, &Tls::Passthrough);
+}
+
+fn change_protocol(protocol: RouteProtocol, tls: &Tls) {
     let encrypted = |version| {
         let mut spec = routed("app", version, "a.test", 443);
-        spec.services.values_mut().for_each(|web| web.ingress[0].options.protocol = RouteProtocol::Https);
+        spec.services
+            .values_mut()
+            .for_each(|web| (web.ingress[0].options.protocol, web.ingress[0].tls) = (protocol, tls.clone()));
         spec
     };
     let served = |cluster: &Cluster| {
@@ -119,7 +126,7 @@ fn old_tasks_serve_in_their_protocol_until_a_new_one_is_ready() {
     cluster.deploy(encrypted("2"));
     assert_eq!(served(&cluster), plain);
     cluster.settle_over_time();
-    assert_eq!(served(&cluster), (RouteProtocol::Https, Some(443), 2));
+    assert_eq!(served(&cluster), (protocol, Some(443), 2));
 }
 
 fn with_routes(routes: &[IngressRoute]) -> StackSpec {

@@ -23,6 +23,10 @@ async fn a_task_is_verified_if_the_route_has_a_ca() {
             proxy.update().await;
             let response = proxy.curl(&["-d", "abc", "http://plain.test/"]).await;
             assert!(response.starts_with(expected), "{response}");
+            let is_reported =
+                async || proxy.process.tls_failures(["web".to_owned()].into()).await.unwrap().contains("web");
+            crate::harness::wait("the probe to agree", async || is_reported().await == expected.starts_with("502"))
+                .await;
         }
     }
 }

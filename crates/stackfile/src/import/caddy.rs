@@ -11,7 +11,19 @@ fn directive(segment: &str) -> &str {
     segment.rsplit_once('_').filter(|(_, last)| is_number(last)).map_or(segment, |(rest, _)| rest)
 }
 
-pub(super) fn translate(service: &Service<'_>, import: &mut Import) {
+pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
+    let mut routes = Vec::new();
+    services.iter().for_each(|service| read(service, &mut routes, import));
+    // Caddy merges the sites of all services, so a login may cover their paths too.
+    for mut route in routes.clone() {
+        if routes.iter().any(|other| other.may_deny() && other.get("host") == route.get("host") && *other != route) {
+            route.gaps.push(format!("the login that other labels set for {}", route.get("host")));
+        }
+        import.routes.push(route);
+    }
+}
+
+fn read(service: &Service<'_>, routes: &mut Vec<Draft>, import: &mut Import) {
     let (labels, mut sites) = (service.labels(), BTreeMap::<_, Vec<_>>::new());
     for (label, value) in &labels {
         let site = label.split('.').next().unwrap_or_default();
@@ -34,13 +46,7 @@ pub(super) fn translate(service: &Service<'_>, import: &mut Import) {
                     route.gaps.push(format!("the label {label}"));
                 }
             }
-            // Caddy merges the sites of all services, so a login or a rule outside the block would cover theirs too.
-            let is_site_wide =
-                |label: &str| label.split('.').nth(1).is_some_and(|first| directive(first).starts_with("basic"));
-            if route.keys.contains_key("path") && directives.iter().any(|(label, _)| is_site_wide(label)) {
-                route.gaps.push("a login for the whole site, beside a route for one path".to_owned());
-            }
-            import.routes.push(route);
+            routes.push(route);
         }
     }
 }

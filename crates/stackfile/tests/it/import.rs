@@ -45,6 +45,16 @@ fn no_route_is_more_open_than_in_traefik() {
     }
 }
 
+#[test]
+fn a_login_of_caddy_is_not_lost_for_the_path_of_another_service() {
+    let output = import(
+        "services:
+  a: {image: 'a:1', labels: {caddy: a.test, caddy.reverse_proxy: '{{upstreams}}', caddy.basic_auth.ann: $$2y}}
+  b: {image: 'a:1', labels: {caddy: a.test, caddy.reverse_proxy: '/api/* {{upstreams}}'}}",
+    );
+    assert!(output.starts_with("services: {}") && output.contains("b: the login"), "{output}");
+}
+
 proptest! {
     #[test]
     fn no_rule_gives_an_open_route_beside_an_unknown_middleware(rule in r"(Host\(`a\.test`\)|PathPrefix\(`/[aä]`\)|[()!,` ä]|&&|\|\|){0,9}") {
