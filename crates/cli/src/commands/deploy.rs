@@ -137,6 +137,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         if let Err(failure) = wait_for(&client, name.as_str(), goal, timeout).await {
             // The leader may have rolled the release back.
             declared.warn_if_detached(&client, name.as_str()).await;
+            routes.warn_after_failure(&client, name.as_str()).await;
             return Err(failure);
         }
         if response.changed {

@@ -41,6 +41,15 @@ impl RouteReport {
         !self.routes.is_empty()
     }
 
+    /// A failed release has changed the routes too.
+    pub async fn warn_after_failure(&self, client: &Client, stack: &str) {
+        if self.had_routes()
+            && let Ok(Ok(view)) = tokio::time::timeout(BEGIN_TIMEOUT, fetch(client, Some(stack))).await
+        {
+            warnings(&self.routes, &view.routes, output::now()).iter().for_each(|warning| output::warning(warning));
+        }
+    }
+
     /// [`Self::finish`] for a command that has no stack file to tell whether there are routes.
     pub async fn finish_if_routed(self, client: &Client, stack: &str, time_left: Duration) -> Result<(), Failure> {
         let detail: Result<StackDetail, _> = client.invoke(routes::STACK, &[stack], QUICK).await;

@@ -10,7 +10,9 @@ use stack_api::ingress::{ProxyRequest, ProxyStatus, RouteView};
 use stack_api::{ErrorCode, routes};
 use stack_certificates::x509;
 use stack_model::ingress::{self, IngressRoute, Tls};
-use stack_model::{Content, Contents, FileKind, Milliseconds, ServiceName, StackName, StackSpec, Timestamp};
+use stack_model::{
+    Content, Contents, FileKind, Milliseconds, ServiceKey, ServiceName, StackName, StackSpec, Timestamp,
+};
 use stack_planner::State;
 use stack_planner::ingress::{are_ports_published, join_pem};
 
@@ -101,7 +103,36 @@ pub(super) fn check_stack(state: &State, spec: &StackSpec, sent: &Contents) -> R
         }
         check_secrets(state, route, |key| content_of(state, spec, sent, key))?;
     }
+    check_change_of_kind(state, spec)?;
     keep_authenticators(state, &spec.name, Some(spec))
+}
+
+/// Pure. While a release changes a name between HTTP and TCP, the old tasks keep only the route for `/`, and a TCP route has no
+/// logins. So further paths and logins must wait for a release that changes only routes.
+fn check_change_of_kind(state: &State, spec: &StackSpec) -> Result<(), Failure> {
+    let Some(stack) = state.stacks.get(&spec.name) else { return Ok(()) };
+    let kept = state.ingress.routes().filter_map(|(_, routed, route)| Some(&routed.predecessor(route)?.route));
+    let all = routes_of(&stack.spec).chain(kept).chain(routes_of(spec)).filter(|route| route.tls != Tls::None);
+    let needs_http =
+        |route: &&IngressRoute| route.path != "/" || route.basic_auth.is_some() || route.options.forward_auth.is_some();
+    let mut tcp = all.clone().filter(|route| route.is_tcp() && routes_of(spec).any(|new| new.host == route.host));
+    let Some(tcp) = tcp.find(|tcp| all.clone().filter(needs_http).any(|http| http.host == tcp.host)) else {
+        return Ok(());
+    };
+    let mut owners = spec.services.iter().filter(|(_, new)| new.ingress.iter().any(|route| route.host == tcp.host));
+    let keeps_tasks = owners.all(|(name, new)| {
+        let present = state.services.get(&ServiceKey { stack: spec.name.clone(), service: name.clone() });
+        present.is_some_and(|present| !present.rollout.is_unfinished() && present.spec.container == new.container)
+    });
+    if keeps_tasks {
+        return Ok(());
+    }
+    let message = format!(
+        "{} has paths or logins, and cannot change between HTTP and TCP while its tasks are replaced",
+        tcp.host
+    );
+    Err(Failure::new(ErrorCode::Conflict, message)
+        .with_hint("first deploy tasks that listen for both, then change only the routes"))
 }
 
 /// Pure. Rejects a new version of a stack, or its removal, if another stack would lose its authentication service.

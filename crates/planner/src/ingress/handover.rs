@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{IngressRoute, PreviousPort, RouteProtocol, Tls};
+use stack_model::ingress::{IngressRoute, PreviousPort, RouteProtocol, Tls, serving_route};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{ServiceKey, Task, TaskId};
 
@@ -106,7 +106,14 @@ fn origin(
     let of_other_kind = before
         .of_stack(&key.stack)
         .filter_map(|(owner, routed)| Some((owner, routed, routed.routes.iter().find(is_replaced)?)));
-    let (owner, routed, former) = before.same_address(key, route).chain(of_other_kind).next()?;
+    // A new path has reached the old tasks by a shorter one, in their protocol.
+    let of_shorter_path = before.services.get_key_value(key).into_iter().filter_map(|(owner, routed)| {
+        let old = serving_route(routed.routes.iter(), &route.host, &route.path)?;
+        let spoken = routed.predecessor(old).map_or(old, |predecessor| &predecessor.route);
+        (!spoken.is_tcp() && !route.is_tcp() && wire_protocol(spoken) != wire_protocol(route))
+            .then_some((owner, routed, old))
+    });
+    let (owner, routed, former) = before.same_address(key, route).chain(of_other_kind).chain(of_shorter_path).next()?;
     let has_unfit = |last: &Handover| {
         let stable = state.services.get(owner).and_then(|service| service.rollout.stable());
         last.excluded.iter().filter_map(|id| state.tasks.get(id)).any(Task::is_active)

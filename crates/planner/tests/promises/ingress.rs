@@ -129,6 +129,18 @@ fn change_protocol(protocol: RouteProtocol, tls: &Tls) {
     assert_eq!(served(&cluster), (protocol, Some(443), 2));
 }
 
+#[test]
+fn a_new_path_reaches_old_tasks_in_their_protocol() {
+    let mut routes =
+        ["/", "/api"].map(|path| IngressRoute { path: path.to_owned(), ..IngressRoute::new("a.test", 80) });
+    routes.iter_mut().for_each(|route| route.options.protocol = RouteProtocol::Https);
+    let mut cluster = deployed(1, routed("app", "1", "a.test", 80));
+    cluster.deploy(stack("app", [("web", service("web:2").with(|spec| spec.ingress = routes.to_vec()))]));
+    assert_eq!(document(&cluster.state).routes[1].route.options.protocol, RouteProtocol::Http);
+    cluster.settle_over_time();
+    assert_eq!(document(&cluster.state).routes[1].route, routes[1]);
+}
+
 fn with_routes(routes: &[IngressRoute]) -> StackSpec {
     stack("app", [("web", service("web:1").with(|spec| spec.ingress = routes.to_vec()))])
 }

@@ -21,6 +21,8 @@ struct Configuration<'a> {
     /// From the arguments and variables of Traefik itself, by `NAME.KEY`.
     entry_points: Settings,
     is_exposed_by_default: bool,
+    /// The expressions that select the services which Traefik sees.
+    constraints: Vec<String>,
     services: &'a [Service<'a>],
 }
 
@@ -33,6 +35,7 @@ pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
         objects: BTreeMap::new(),
         entry_points: Settings::new(),
         is_exposed_by_default: true,
+        constraints: Vec::new(),
         services,
     };
     services.iter().for_each(|service| configuration.read_arguments(service, import));
@@ -74,7 +77,7 @@ pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
 
 /// Where Traefik gives a request to another router than the ingress would. Each route comes with its priority.
 fn overlap((route, priority): &(Draft, i64), (other, other_priority): &(Draft, i64)) -> Option<String> {
-    if other.get("host") == "*" && other.may_deny() {
+    if other.get("host") == "*" && route.get("host") != "*" && other.may_deny() {
         return Some("a router for any host name may protect it".to_owned());
     }
     let (path, shorter) = (route.get("path"), other.get("path"));
@@ -141,6 +144,7 @@ impl<'a> Configuration<'a> {
         for (name, value) in flags.chain(pairs(&service.keys["environment"]).filter_map(variable)) {
             let name = name.to_ascii_lowercase();
             self.is_exposed_by_default &= !name.ends_with(".exposedbydefault") || is_true(&value);
+            self.constraints.extend((name.ends_with(".constraints") && !value.is_empty()).then(|| value.clone()));
             has_files |= name.starts_with("providers.file");
             if name.ends_with("forwardedheaders.trustedips") {
                 import.notes.insert(format!("run `stack ingress set --trusted-proxies {value}`"));
@@ -216,6 +220,12 @@ impl<'a> Configuration<'a> {
         for list in inherited.map(|(_, list)| list.as_str()).chain([get("middlewares")]) {
             middlewares::apply_all(self, protocol, list, &mut route);
         }
+        let has_label = |constraint: &str| {
+            let compact = constraint.replace("`, `", "`,`");
+            owner.labels().iter().any(|(name, value)| compact == format!("Label(`{name}`,`{value}`)"))
+        };
+        let unmet = self.constraints.iter().filter(|constraint| !has_label(constraint));
+        route.gaps.extend(unmet.map(|constraint| format!("Traefik's constraint {constraint}, which may exclude it")));
         route.matches_mid_segment = term.path.as_ref().is_some_and(|path| !path.ends_with('/'));
         route.notes.extend(route.matches_mid_segment.then(|| "a path matches only whole segments".to_owned()));
         let known = [

@@ -60,5 +60,9 @@ secrets: {{users: {{file: users}}}}",
     for output in [text(&cluster.stack(&["rm", "sso"])), deploy(&cluster, &sso.replace("  login:", "  auth:")).1] {
         assert!(output.contains("https://app.shop.test/ needs `sso/login`"), "{output}");
     }
+    let as_tcp =
+        |version| shop(version, "{}", &["{host: app.shop.test, port: 8080, tls: internal, protocol: tcp}"], "");
+    assert!(deploy(&cluster, &as_tcp("2")).1.contains("cannot change between HTTP and TCP"));
+    assert!(deploy_ok(&cluster, &as_tcp("1")).contains("no longer has `forward_auth`"));
     cluster.down();
 }

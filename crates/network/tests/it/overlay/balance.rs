@@ -50,15 +50,18 @@ fn each_backend_gets_its_share_and_sees_the_client_address() {
 #[test]
 fn connection_attempt_to_an_unreachable_task_is_retransmitted_to_another() {
     let (mut cluster, [one, ..]) = three();
-    // Task 4 has no container, so nothing replies for it, as on a host that has failed.
-    cluster.place("app", 4, Some(2));
     let conntrack = one.run(Conntrack::open).unwrap();
     for service in [cluster.networks["app"].ipv4(SERVICE), cluster.networks["app"].ipv6(SERVICE)] {
+        // Task 4 has no container, so nothing replies for it, as on a host that has failed.
+        cluster.place("app", 4, Some(2));
         cluster.serve("app", SERVICE, &[4]);
         cluster.tell();
         std::thread::scope(|scope| {
             let attempt = scope.spawn(|| one.ask(service, 80));
             wait_until("the first SYN", || !conntrack.connections(Filter::TranslatedUnreplied).unwrap().is_empty());
+            // The next SYN, after a second, then meets a released address before its conntrack entry is deleted.
+            std::thread::sleep(std::time::Duration::from_millis(750));
+            cluster.place("app", 4, None);
             cluster.serve("app", SERVICE, &[2]);
             cluster.tell();
             assert_eq!(attempt.join().unwrap().unwrap().0, "task2");
