@@ -122,7 +122,14 @@ fn check_change_of_kind(state: &State, spec: &StackSpec) -> Result<(), Failure> 
     let mut owners = spec.services.iter().filter(|(_, new)| new.ingress.iter().any(|route| route.host == tcp.host));
     let keeps_tasks = owners.all(|(name, new)| {
         let present = state.services.get(&ServiceKey { stack: spec.name.clone(), service: name.clone() });
-        present.is_some_and(|present| !present.rollout.is_unfinished() && present.spec.container == new.container)
+        present.is_some_and(|present| {
+            // A deploy is checked before its images are pinned, and again afterwards.
+            let mut container = new.container.clone();
+            for (image, pinned) in container.images_mut().zip(present.spec.container.images()) {
+                image.digest = image.digest.take().or_else(|| pinned.digest.clone());
+            }
+            !present.rollout.is_unfinished() && present.spec.container == container
+        })
     });
     if keeps_tasks {
         return Ok(());
