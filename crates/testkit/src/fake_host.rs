@@ -406,7 +406,7 @@ impl FakeHost {
         Ok(())
     }
 
-    /// A port of this task that a running container already holds. Tasks of one service share their ports unless those
+    /// A port of this task that a running container already holds. Tasks of one stack share their ports unless those
     /// are exclusive.
     fn taken_port(&self, task: TaskId, assigned: &AssignedTask) -> Option<u16> {
         let others = self
@@ -417,7 +417,7 @@ impl FakeHost {
             .flat_map(|(_, other)| other.assigned.spec.ports.iter().map(move |port| (other, port)))
             .find(|(other, theirs)| {
                 assigned.spec.ports.iter().any(|port| {
-                    let shared = other.assigned.service == assigned.service
+                    let shared = other.assigned.service.stack == assigned.service.stack
                         && port.mode == PublishMode::Ingress
                         && theirs.mode == PublishMode::Ingress;
                     port.published == theirs.published && port.protocol == theirs.protocol && !shared

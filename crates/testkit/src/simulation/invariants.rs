@@ -240,8 +240,10 @@ impl World {
 
     pub(super) fn some_rollout_waits_for_a_place(&self) -> bool {
         self.state.services.iter().any(|(key, service)| {
+            // Between two attempts, the task of an old version that hosts reject is not active.
+            let is_kept = |task: &Task| task.is_active() || task.status.phase == stack_model::Phase::Rejected;
             service.unplaced.is_some()
-                && self.state.tasks_of(key).any(|task| task.is_active() && task.spec != service.task_spec)
+                && self.state.tasks_of(key).any(|task| is_kept(task) && task.spec != service.task_spec)
         })
     }
 
