@@ -177,7 +177,7 @@ pub struct Options {
     pub passthrough: bool,
     /// A TCP route that first sends the client's address, in version 1 of the PROXY protocol.
     pub proxy_protocol: bool,
-    /// Its access rules are unknown, so it serves nobody.
+    /// Its access rules are unknown, so it rejects all requests.
     pub is_closed: bool,
     /// An empty value removes the header.
     pub request_headers: BTreeMap<String, String>,
