@@ -11,7 +11,7 @@ use stack_api::{ErrorCode, routes};
 use stack_certificates::x509;
 use stack_model::ingress::{self, IngressRoute, Tls};
 use stack_model::{
-    Content, Contents, FileKind, Milliseconds, ServiceKey, ServiceName, StackName, StackSpec, Timestamp,
+    Content, Contents, FileKind, Milliseconds, ServiceKey, ServiceName, ServiceSpec, StackName, StackSpec, Timestamp,
 };
 use stack_planner::State;
 use stack_planner::ingress::{are_ports_published, join_pem};
@@ -115,12 +115,7 @@ fn check_change_of_kind(state: &State, spec: &StackSpec) -> Result<(), Failure> 
     let all = routes_of(&stack.spec).chain(kept).chain(routes_of(spec)).filter(|route| route.tls != Tls::None);
     let needs_http =
         |route: &&IngressRoute| route.path != "/" || route.basic_auth.is_some() || route.options.forward_auth.is_some();
-    let mut tcp = all.clone().filter(|route| route.is_tcp() && routes_of(spec).any(|new| new.host == route.host));
-    let Some(tcp) = tcp.find(|tcp| all.clone().filter(needs_http).any(|http| http.host == tcp.host)) else {
-        return Ok(());
-    };
-    let mut owners = spec.services.iter().filter(|(_, new)| new.ingress.iter().any(|route| route.host == tcp.host));
-    let keeps_tasks = owners.all(|(name, new)| {
+    let keeps_tasks = |name: &ServiceName, new: &ServiceSpec| {
         let present = state.services.get(&ServiceKey { stack: spec.name.clone(), service: name.clone() });
         present.is_some_and(|present| {
             // A deploy is checked before its images are pinned, and again afterwards.
@@ -130,10 +125,15 @@ fn check_change_of_kind(state: &State, spec: &StackSpec) -> Result<(), Failure> 
             }
             !present.rollout.is_unfinished() && present.spec.container == container
         })
-    });
-    if keeps_tasks {
-        return Ok(());
-    }
+    };
+    let loses_tasks = |host: &str| {
+        spec.services
+            .iter()
+            .any(|(name, new)| new.ingress.iter().any(|route| route.host == host) && !keeps_tasks(name, new))
+    };
+    let mut changing =
+        all.clone().filter(|tcp| tcp.is_tcp() && all.clone().filter(needs_http).any(|http| http.host == tcp.host));
+    let Some(tcp) = changing.find(|tcp| loses_tasks(&tcp.host)) else { return Ok(()) };
     let message = format!(
         "{} has paths or logins, and cannot change between HTTP and TCP while its tasks are replaced",
         tcp.host
