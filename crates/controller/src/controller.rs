@@ -64,8 +64,8 @@ fn stay_certified(store: &Store, credentials: &Credentials, state_directory: &Pa
     if !state.nodes.contains_key(&credentials.identity().node) {
         return;
     }
-    let incarnation = time::Duration::try_from(store.tuning().certificate_lifetime).unwrap_or(time::Duration::days(90));
-    match renewal::certify_itself(credentials, state_directory, &state, incarnation) {
+    let lifetime = time::Duration::try_from(store.tuning().certificate_lifetime).unwrap_or(time::Duration::days(90));
+    match renewal::certify_itself(credentials, state_directory, &state, lifetime) {
         Ok(true) => {
             tracing::info!("the node's certificate was no longer valid: this controller issued itself a new one")
         }
@@ -270,14 +270,14 @@ pub(crate) fn first_identity(
 ) -> Result<NodeIdentity, IssueError> {
     let node = NodeId::from_bits(rand::rng().random());
     let (key, request) = authority::new_key()?;
-    let incarnation = time::Duration::try_from(tuning.certificate_lifetime).unwrap_or(time::Duration::days(90));
+    let lifetime = time::Duration::try_from(tuning.certificate_lifetime).unwrap_or(time::Duration::days(90));
     let subject = Subject::Node { id: node, role: NodeRole::Controller };
     Ok(NodeIdentity {
         cluster_id,
         node,
         role: NodeRole::Controller,
         raft_id: Some(rand::rng().random_range(1..u64::MAX)),
-        certificate: ca.issue(&request, &subject, time::OffsetDateTime::now_utc(), incarnation)?,
+        certificate: ca.issue(&request, &subject, time::OffsetDateTime::now_utc(), lifetime)?,
         key: key.to_string(),
         ca_certificate: ca.certificate_pem().to_owned(),
         address: Some(address),

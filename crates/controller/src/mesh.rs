@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -23,6 +23,9 @@ const CALL_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The keepalive timeout for the stream connection. A host that is writing an image can be busy for seconds, which must
 /// not abort the transfer.
 const STREAM_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// No host boots faster than this.
+const MIN_BOOT_TIME: Duration = Duration::from_millis(250);
 
 /// Why a call to another host failed.
 #[derive(Debug, thiserror::Error)]
@@ -78,11 +81,31 @@ impl Resolve for Resolver {
     }
 }
 
+/// One connection to each host.
+#[derive(Clone)]
+struct Pool {
+    client: reqwest::Client,
+    last_responses: Arc<RwLock<HashMap<NodeId, Instant>>>,
+}
+
+impl Pool {
+    async fn execute(
+        &self,
+        (node, address): (NodeId, SocketAddr),
+        request: reqwest::RequestBuilder,
+        timeout: Option<Duration>,
+    ) -> Result<reqwest::Response, MeshError> {
+        let response = request.send().await.map_err(|error| failure(node, address, timeout, &error))?;
+        self.last_responses.write().insert(node, Instant::now());
+        Ok(response)
+    }
+}
+
 /// The client for calls to other hosts. Cheap to clone.
 #[derive(Clone)]
 pub struct Mesh {
-    calls: reqwest::Client,
-    streams: reqwest::Client,
+    calls: Pool,
+    streams: Pool,
     addresses: Arc<Addresses>,
 }
 
@@ -96,7 +119,7 @@ impl Mesh {
     /// Creates a client that authenticates with these credentials.
     pub fn new(credentials: &Credentials) -> Result<Self, CredentialsError> {
         let addresses = Arc::new(Addresses::default());
-        let connections = |silence: Duration| -> Result<reqwest::Client, CredentialsError> {
+        let connections = |silence: Duration| -> Result<Pool, CredentialsError> {
             reqwest::Client::builder()
                 .tls_backend_preconfigured(credentials.client_config()?)
                 .no_proxy()
@@ -112,6 +135,7 @@ impl Mesh {
                 .connect_timeout(Duration::from_millis(1500))
                 .dns_resolver(Arc::new(Resolver(Arc::clone(&addresses))))
                 .build()
+                .map(|client| Pool { client, last_responses: Arc::default() })
                 .map_err(|error| CredentialsError::Tls(rustls::Error::General(innermost(&error))))
         };
         let (calls, streams) = (connections(CALL_KEEPALIVE_TIMEOUT)?, connections(STREAM_KEEPALIVE_TIMEOUT)?);
@@ -128,8 +152,25 @@ impl Mesh {
         body: reqwest::Body,
         timeout: Duration,
     ) -> Result<reqwest::Response, MeshError> {
+        let (started, (node, address)) = (Instant::now(), target);
+        let verified = tokio::time::timeout(timeout, self.drop_stale_connection(&self.calls, target)).await;
+        verified.map_err(|_| MeshError::Timeout { node, address, timeout })??;
         let request = self.request(&self.calls, target, method, path_and_query, body).headers(headers);
-        request.timeout(timeout).send().await.map_err(|error| failure(target.0, target.1, Some(timeout), &error))
+        self.calls.execute(target, request.timeout(timeout.saturating_sub(started.elapsed())), Some(timeout)).await
+    }
+
+    /// [`Self::send`] in one round trip, for a caller that repeats its requests.
+    pub(crate) async fn send_at_once(
+        &self,
+        target: (NodeId, SocketAddr),
+        method: http::Method,
+        path_and_query: &str,
+        headers: http::HeaderMap,
+        body: reqwest::Body,
+        timeout: Duration,
+    ) -> Result<reqwest::Response, MeshError> {
+        let request = self.request(&self.calls, target, method, path_and_query, body).headers(headers);
+        self.calls.execute(target, request.timeout(timeout), Some(timeout)).await
     }
 
     /// Sends a request whose body or response is an unbounded stream that may stall.
@@ -141,13 +182,26 @@ impl Mesh {
         headers: http::HeaderMap,
         body: reqwest::Body,
     ) -> Result<reqwest::Response, MeshError> {
+        self.drop_stale_connection(&self.streams, target).await?;
         let request = self.request(&self.streams, target, method, path_and_query, body).headers(headers);
-        request.send().await.map_err(|error| failure(target.0, target.1, None, &error))
+        self.streams.execute(target, request, None).await
+    }
+
+    /// A host that lost power has closed no connection, and resets it at its next use. Few requests can be repeated, so one without
+    /// an effect goes first.
+    async fn drop_stale_connection(&self, pool: &Pool, target: (NodeId, SocketAddr)) -> Result<(), MeshError> {
+        if pool.last_responses.read().get(&target.0).is_some_and(|at| at.elapsed() < MIN_BOOT_TIME) {
+            return Ok(());
+        }
+        match pool.execute(target, self.request(pool, target, http::Method::HEAD, "/", "".into()), None).await {
+            Ok(_) | Err(MeshError::Broken { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     fn request(
         &self,
-        connections: &reqwest::Client,
+        pool: &Pool,
         (node, address): (NodeId, SocketAddr),
         method: http::Method,
         path_and_query: &str,
@@ -160,7 +214,7 @@ impl Mesh {
         }
         // reqwest can retry only a body that it knows to be in memory.
         let body = if body.as_bytes().is_some() { body } else { reqwest::Body::wrap(WithoutEmptyChunks(body)) };
-        connections.request(method, format!("https://{name}:{}{path_and_query}", address.port())).body(body)
+        pool.client.request(method, format!("https://{name}:{}{path_and_query}", address.port())).body(body)
     }
 
     /// Posts bytes and returns the body of a successful response.

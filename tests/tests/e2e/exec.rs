@@ -409,3 +409,21 @@ fn a_shell_survives_many_other_commands() {
     assert_eq!(shell.code(), Some(9));
     cluster.down();
 }
+
+#[test]
+fn a_power_cut_closes_no_connection_and_fails_no_request_after_the_reboot() {
+    let cluster = failover_cluster(2, 1, &[]);
+    let file = "name: shop\nservices:\n  db: {image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s,\n    \
+        volumes: ['rows:/data'], deploy: {placement: {constraints: ['node.role == worker']}}}\nvolumes: {rows: {}}";
+    assert!(cluster.stack(&["deploy", &cluster.file("shop.yml", file), "--stable", "0s"]).status.success());
+    assert_eq!(cluster.stack_ok(&["exec", "shop/db", "--", "touch", "/data/precious"]), "");
+    let mut idle = std::net::TcpStream::connect(format!("{}:4600", cluster.host("node2").address)).unwrap();
+    idle.set_nonblocking(true).unwrap();
+    cluster.dev(&["kill", "node2"]);
+    crate::storage::wait_for_readiness(&cluster, "node2", "down");
+    assert_eq!(idle.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
+    cluster.dev(&["restart", "node2"]);
+    crate::storage::wait_for_readiness(&cluster, "node2", "ready");
+    assert!(cluster.stack_ok(&["volume", "backup", "shop_rows", "-"]).contains("precious"));
+    cluster.down();
+}

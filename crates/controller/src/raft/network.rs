@@ -191,7 +191,7 @@ impl Connection {
         let node = self.member.node;
         headers.extend(self.network.greeter.greeting());
         let target = (node, address);
-        let response = self.network.mesh.send(target, http::Method::POST, path, headers, body, timeout).await?;
+        let response = self.network.mesh.send_at_once(target, http::Method::POST, path, headers, body, timeout).await?;
         let status = response.status();
         self.network.greeter.greeted(node, response.headers());
         let bytes = response.bytes().await.map_err(|error| {
