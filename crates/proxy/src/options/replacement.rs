@@ -4,13 +4,16 @@ use std::borrow::Cow;
 
 use http::request::Parts;
 use http::{Response, StatusCode};
-use percent_encoding::percent_decode_str;
-use regex::bytes::{Regex, RegexBuilder};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+use regex::bytes::{Captures, Regex, RegexBuilder};
 use stack_proxy::protocol;
 
 use crate::body::Content;
 use crate::handler::{Target, with_query};
 use crate::responses::{self, BAD_TARGET, Rejection};
+
+/// Plain characters in a path that have a meaning in a query.
+const QUERY_SYNTAX: &AsciiSet = &CONTROLS.add(b'&').add(b'+').add(b';');
 
 pub struct Replacement {
     pattern: Regex,
@@ -22,8 +25,30 @@ impl Replacement {
         Ok(Self { pattern: RegexBuilder::new(&config.pattern).unicode(false).build()?, config: config.clone() })
     }
 
+    /// A part of the path that goes into the query cannot add parameters to it.
+    fn expand(&self, groups: &Captures<'_>) -> Vec<u8> {
+        let expand = |template: &str| {
+            let mut text = Vec::new();
+            groups.expand(template.as_bytes(), &mut text);
+            text
+        };
+        let to = &self.config.to;
+        let (path, query) = to.split_at(to.find('?').filter(|_| !self.config.matches_url).unwrap_or(to.len()));
+        let mut text = expand(path);
+        for part in query.split_inclusive(['&', '+', ';']) {
+            let template = part.trim_end_matches(['&', '+', ';']);
+            text.extend(
+                percent_encode(&expand(template), QUERY_SYNTAX)
+                    .flat_map(str::bytes)
+                    .chain(part.bytes().skip(template.len())),
+            );
+        }
+        text
+    }
+
     fn apply(&self, text: &str) -> Option<String> {
-        let Cow::Owned(replaced) = self.pattern.replace(text.as_bytes(), self.config.to.as_bytes()) else {
+        let Cow::Owned(replaced) = self.pattern.replace(text.as_bytes(), |groups: &Captures<'_>| self.expand(groups))
+        else {
             return None;
         };
         Some(String::from_utf8_lossy(&replaced).into_owned())
@@ -56,4 +81,17 @@ pub fn rewrite(rules: &[Replacement], path: &str) -> Result<Option<String>, Reje
         return Err(BAD_TARGET);
     }
     Ok(Some(if target.starts_with('/') { target } else { format!("/{target}") }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_captured_path_adds_no_parameter() {
+        let (pattern, to) = ("^/(.*)".to_owned(), "/$1?page=$1&role=a+b".to_owned());
+        let rule =
+            Replacement::new(&protocol::Replacement { pattern, to, matches_url: false, is_permanent: false }).unwrap();
+        assert_eq!(rule.apply("/c+%20&role=x").unwrap(), "/c+%20&role=x?page=c%2B%20%26role=x&role=a+b");
+    }
 }
