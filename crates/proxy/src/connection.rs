@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::client_stream::ClientStream;
+use crate::coalescing::Coalescing;
 use crate::tls::{self, Session};
 use crate::transport::Stream;
 use crate::{Error, Shared, handler, milliseconds, now};
@@ -229,8 +230,9 @@ async fn serve_http2(stream: ClientStream, client: &Arc<Client>) {
     builder
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW_BYTES);
-    let (mut connection, mut closing_since) = (builder.serve_connection(TokioIo::new(stream), service), None);
-    while timeout(client.tick(), &mut connection).await.is_err() {
+    let stream = Coalescing::new(stream);
+    let (mut connection, mut closing_since) = (builder.serve_connection(TokioIo::new(stream.clone()), service), None);
+    while timeout(client.tick(), stream.drive(&mut connection)).await.is_err() {
         match closing_since {
             _ if client.idle_since.load(Relaxed) == 0 && client.has_expired() => return,
             // The end of the last response may still be in a buffer.

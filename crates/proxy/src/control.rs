@@ -90,9 +90,9 @@ async fn respond(stream: UnixStream, control: Arc<Mutex<Control>>) -> io::Result
             return Ok(());
         }
         let response = match serde_json::from_slice(&line) {
-            Ok(Request::ProbeTls(upstreams)) => {
+            Ok(Request::ProbeProtocols(upstreams)) => {
                 let table = control.lock().shared.table.load_full();
-                Ok(Some(Response::TlsFailures(crate::health::tls_failures(&table, &upstreams).await)))
+                Ok(Some(Response::Mismatches(crate::protocol_probe::mismatches(&table, &upstreams).await)))
             }
             Ok(request) => control.lock().handle(request, stream.get_ref()),
             // The error's text could quote a key.
@@ -109,7 +109,7 @@ impl Control {
         self.shared.health.note_daemon();
         match request {
             Request::Update(update) => self.update(*update)?,
-            Request::Status | Request::ProbeTls(_) => {}
+            Request::Status | Request::ProbeProtocols(_) => {}
             Request::Metrics => return Ok(Some(Response::Metrics(metrics::render(self.shared)))),
             Request::TakeRequestCounts => return Ok(Some(Response::RequestCounts(metrics::take_counts(self.shared)))),
             Request::HandOver => return Ok(self.sockets.send(stream.as_raw_fd()).map(|()| None)?),

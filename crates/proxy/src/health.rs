@@ -1,7 +1,6 @@
 //! The health URL. While the table is current, other hosts could do no better. Once it may be stale, its backends are probed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -74,7 +73,7 @@ async fn probe(table: &Table) -> Probe {
     let upstreams: BTreeMap<_, _> = table.routes().map(|route| (&route.config.upstream, &route.upstream)).collect();
     let (mut probe, mut connects) = (Probe::default(), JoinSet::new());
     for (name, upstream) in upstreams {
-        for address in upstream.addresses().into_iter().take(MAX_PROBES_PER_UPSTREAM) {
+        for address in upstream.members().iter().map(|backend| backend.address).take(MAX_PROBES_PER_UPSTREAM) {
             let name = name.clone();
             probe.dead.insert(name.clone());
             connects.spawn(async move {
@@ -88,21 +87,4 @@ async fn probe(table: &Table) -> Probe {
         probe.is_any_alive |= result.ok().flatten().is_some_and(|name| probe.dead.remove(&name));
     }
     Probe { valid_until: now() + PROBE_INTERVAL_MS, ..probe }
-}
-
-/// Those of these upstreams whose backends all fail the TLS handshake of a route. A slow one has not failed.
-pub async fn tls_failures(table: &Table, upstreams: &BTreeSet<String>) -> BTreeSet<String> {
-    let routes =
-        table.routes().filter(|route| route.config.options.transport.tls && upstreams.contains(&route.config.upstream));
-    let probes = routes.map(Arc::clone).map(|route| {
-        timeout(PROBE_TIMEOUT, async move {
-            let (transport, addresses) = (&route.options.transport, route.upstream.addresses());
-            for address in &addresses {
-                let stream = TcpStream::connect(address).await.ok()?;
-                transport.handshake(stream, transport.key(route.config.options.transport.http2)).await.err()?;
-            }
-            addresses.first().map(|_| route.config.upstream.clone())
-        })
-    });
-    probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().flatten().collect()
 }

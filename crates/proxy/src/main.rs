@@ -5,6 +5,7 @@
 mod access_log;
 mod body;
 mod client_stream;
+mod coalescing;
 mod connection;
 mod control;
 mod forward;
@@ -13,6 +14,7 @@ mod headers;
 mod health;
 mod metrics;
 mod options;
+mod protocol_probe;
 mod responses;
 mod sockets;
 mod table;

@@ -65,7 +65,7 @@ impl Process {
         match call(&self.socket(), &Request::Metrics).await? {
             Some(Response::Metrics(text)) => Ok(text),
             Some(Response::Failed(reason)) => Err(ProcessError::Failed(reason)),
-            Some(Response::Status(_) | Response::RequestCounts(_) | Response::TlsFailures(_)) | None => {
+            Some(Response::Status(_) | Response::RequestCounts(_) | Response::Mismatches(_)) | None => {
                 Ok(String::new())
             }
         }
@@ -76,14 +76,14 @@ impl Process {
         match call(&self.socket(), &Request::TakeRequestCounts).await? {
             Some(Response::RequestCounts(counts)) => Ok(counts),
             Some(Response::Failed(reason)) => Err(ProcessError::Failed(reason)),
-            Some(Response::Status(_) | Response::Metrics(_) | Response::TlsFailures(_)) | None => Ok(BTreeMap::new()),
+            Some(Response::Status(_) | Response::Metrics(_) | Response::Mismatches(_)) | None => Ok(BTreeMap::new()),
         }
     }
 
-    /// Those of these upstreams whose tasks fail the TLS handshake of a route.
-    pub async fn tls_failures(&self, upstreams: BTreeSet<String>) -> Result<BTreeSet<String>, ProcessError> {
-        let response = call(&self.socket(), &Request::ProbeTls(upstreams)).await?;
-        Ok(if let Some(Response::TlsFailures(failures)) = response { failures } else { BTreeSet::new() })
+    /// Those of these upstreams whose tasks speak another protocol than a route.
+    pub async fn protocol_mismatches(&self, upstreams: BTreeSet<String>) -> Result<BTreeSet<String>, ProcessError> {
+        let response = call(&self.socket(), &Request::ProbeProtocols(upstreams)).await?;
+        Ok(if let Some(Response::Mismatches(failures)) = response { failures } else { BTreeSet::new() })
     }
 
     pub async fn update(&self, update: Update) -> Result<Status, ProcessError> {
@@ -144,7 +144,7 @@ fn status_of(response: Response) -> Result<Status, ProcessError> {
     match response {
         Response::Status(status) => Ok(status),
         Response::Failed(reason) => Err(ProcessError::Failed(reason)),
-        Response::Metrics(_) | Response::RequestCounts(_) | Response::TlsFailures(_) => {
+        Response::Metrics(_) | Response::RequestCounts(_) | Response::Mismatches(_) => {
             Err(ProcessError::Failed("stack-proxy sent an unexpected response".to_owned()))
         }
     }

@@ -28,8 +28,8 @@ pub enum Request {
     Metrics,
     /// The requests that have ended since the last time.
     TakeRequestCounts,
-    /// Tries the TLS handshake of the routes to these upstreams.
-    ProbeTls(BTreeSet<String>),
+    /// Tries the protocols of the routes to these upstreams.
+    ProbeProtocols(BTreeSet<String>),
     /// A successor asks for the listening sockets. The response is one byte with their file descriptors.
     HandOver,
     /// Stop accepting, and exit once the open connections have ended.
@@ -44,8 +44,8 @@ pub enum Response {
     Metrics(String),
     /// By service. Those without requests are absent.
     RequestCounts(BTreeMap<String, RequestCounts>),
-    /// The upstreams for which it has failed.
-    TlsFailures(BTreeSet<String>),
+    /// The upstreams that speak another one.
+    Mismatches(BTreeSet<String>),
     Failed(String),
 }
 

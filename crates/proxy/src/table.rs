@@ -69,6 +69,10 @@ impl Route {
         })
     }
 
+    pub const fn is_tcp(&self) -> bool {
+        self.path.is_empty()
+    }
+
     /// The route that has replaced this one, if only its services differ. Held requests continue there.
     pub fn successor(&self, table: &Table) -> Option<Arc<Self>> {
         let rules = |route: &Self| {

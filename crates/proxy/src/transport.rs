@@ -97,6 +97,10 @@ impl Transport {
         })
     }
 
+    pub const fn id(&self) -> u64 {
+        self.hash
+    }
+
     pub const fn key(&self, is_http2: bool) -> PoolKey {
         PoolKey { transport: self.hash, is_http2 }
     }

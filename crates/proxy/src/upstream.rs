@@ -34,6 +34,8 @@ pub struct Backend {
     /// It was removed without draining, so it may never respond.
     pub is_lost: AtomicBool,
     ejected_until: AtomicU64,
+    /// The id of the transport in which it has passed a probe.
+    pub verified_transport: AtomicU64,
     /// One for each worker.
     pools: Box<[Mutex<Pool>]>,
 }
@@ -128,8 +130,8 @@ impl Upstream {
         self.members.load().all.len()
     }
 
-    pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.members.load().all.iter().map(|backend| backend.address).collect()
+    pub fn members(&self) -> Vec<Arc<Backend>> {
+        self.members.load().all.clone()
     }
 
     /// Chooses the sticky backend, or else the less busy of a preferred one and the next one in turn. An ejected backend is the last
@@ -222,6 +224,7 @@ impl Upstreams {
                         is_removed: AtomicBool::new(false),
                         is_lost: AtomicBool::new(false),
                         ejected_until: AtomicU64::new(0),
+                        verified_transport: AtomicU64::new(0),
                         pools: (0..self.workers).map(|_| Mutex::default()).collect(),
                     })
                 })

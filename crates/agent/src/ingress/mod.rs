@@ -104,8 +104,8 @@ impl Ingress {
         if let Some(prefix) = probe {
             let backends = Arc::clone(&self.backends.borrow());
             status.accepts = probe::local_backends(&backends, &prefix).await;
-            if self.document.borrow().routes.iter().any(|served| served.route.options.protocol.has_tls()) {
-                let failures = self.process.tls_failures(status.accepts.keys().cloned().collect()).await;
+            if !status.accepts.is_empty() {
+                let failures = self.process.protocol_mismatches(status.accepts.keys().cloned().collect()).await;
                 status.accepts.extend(failures.into_iter().flatten().map(|upstream| (upstream, false)));
             }
         }

@@ -1,5 +1,7 @@
 //! TLS to tasks, and TCP routes. A second proxy is the task with a certificate.
 
+use std::sync::atomic::Ordering::SeqCst;
+
 use stack_proxy::protocol::{ANY_HOST, Host, Route, Transport, Update};
 
 use crate::harness::{Proxy, echo, listen, read_until, route};
@@ -12,6 +14,7 @@ fn roots(proxy: &Proxy) -> String {
 async fn a_task_is_verified_if_the_route_has_a_ca() {
     let task = Proxy::start(&[echo("web").await.0]).await;
     let mut proxy = Proxy::start(&[task.process.https]).await;
+    proxy.routes.hosts.retain(|name, _| name == "plain.test");
     proxy.route("/").options.request_headers.insert("host".to_owned(), "tls.test".to_owned());
     for (ca, expected) in
         [(None, "web POST /"), (Some(roots(&proxy)), "502 Bad Gateway: the TLS"), (Some(roots(&task)), "web POST /")]
@@ -24,11 +27,29 @@ async fn a_task_is_verified_if_the_route_has_a_ca() {
             let response = proxy.curl(&["-d", "abc", "http://plain.test/"]).await;
             assert!(response.starts_with(expected), "{response}");
             let is_reported =
-                async || proxy.process.tls_failures(["web".to_owned()].into()).await.unwrap().contains("web");
+                async || proxy.process.protocol_mismatches(["web".to_owned()].into()).await.unwrap().contains("web");
             crate::harness::wait("the probe to agree", async || is_reported().await == expected.starts_with("502"))
                 .await;
         }
     }
+}
+
+#[tokio::test]
+async fn a_task_of_another_protocol_is_reported_and_a_right_one_is_asked_once() {
+    let (plain, requests) = echo("web").await;
+    let task = Proxy::start(&[plain]).await;
+    let mut proxy = Proxy::start(&[task.process.https]).await;
+    proxy.routes.hosts.retain(|name, _| name == "tls.test");
+    proxy.update().await;
+    let is_reported =
+        async |proxy: &Proxy| !proxy.process.protocol_mismatches(["web".to_owned()].into()).await.unwrap().is_empty();
+    crate::harness::wait("a report", async || is_reported(&proxy).await).await;
+    crate::harness::wait("a probe without a request", async || {
+        let before = requests.load(SeqCst);
+        assert!(!is_reported(&task).await);
+        before > 0 && requests.load(SeqCst) == before
+    })
+    .await;
 }
 
 #[tokio::test]

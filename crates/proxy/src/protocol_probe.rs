@@ -1,0 +1,99 @@
+//! Finds routes whose tasks accept connections, and speak another protocol. Only proof counts: a task may be slow, or drop requests
+//! that it does not like.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use http::uri::PathAndQuery;
+use http::{Request, StatusCode, header};
+use stack_proxy::protocol::{self, HEALTH_PATH};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::body::RequestBody;
+use crate::table::{Route, Table};
+use crate::transport::{self, Sender, Transport};
+
+/// For all backends of a route.
+const TIMEOUT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(600);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Response(StatusCode),
+    NoHandshake,
+    Closed,
+}
+
+/// Those of these upstreams whose backends all speak another protocol than a route.
+pub async fn mismatches(table: &Table, upstreams: &BTreeSet<String>) -> BTreeSet<String> {
+    let routes = table.routes().filter(|route| !route.is_tcp() && upstreams.contains(&route.config.upstream));
+    let mut seen = BTreeSet::new();
+    let distinct = routes.filter(|route| seen.insert((&route.config.upstream, route.options.transport.id())));
+    let probes = distinct.map(Arc::clone).map(|route| {
+        timeout(TIMEOUT, async move {
+            let (backends, id) = (route.upstream.members(), route.options.transport.id());
+            for backend in &backends {
+                // The request appears in the log of the task. A certificate can expire, so TLS is tried each time.
+                let is_known = backend.verified_transport.load(Relaxed) == id;
+                if !is_mismatch(&route, backend.address, is_known).await? {
+                    backend.verified_transport.store(id, Relaxed);
+                    return None;
+                }
+            }
+            backends.first().map(|_| route.config.upstream.clone())
+        })
+    });
+    probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().flatten().collect()
+}
+
+/// `None` if the task does not react.
+async fn is_mismatch(route: &Route, address: SocketAddr, is_known: bool) -> Option<bool> {
+    let own = &route.config.options.transport;
+    if is_known {
+        let transport = &route.options.transport;
+        return Some(
+            own.tls
+                && transport
+                    .handshake(transport::connect(address).await.ok()?, transport.key(own.http2))
+                    .await
+                    .is_err(),
+        );
+    }
+    let host = route.host.replace('*', "probe");
+    let attempt =
+        async |config: &protocol::Transport| timeout(ATTEMPT_TIMEOUT, request(config, &host, address)).await.ok()?;
+    let outcome = attempt(own).await?;
+    match outcome {
+        // nginx, Apache and Go answer plain HTTP on a TLS port with 400.
+        Outcome::Response(status) if own.tls || status != StatusCode::BAD_REQUEST => return Some(false),
+        Outcome::NoHandshake => return Some(true),
+        Outcome::Response(_) | Outcome::Closed => {}
+    }
+    let responds = async |config| matches!(attempt(&config).await, Some(Outcome::Response(_)));
+    if !own.tls && responds(protocol::Transport { tls: true, server_name: Some(host.clone()), ..own.clone() }).await {
+        return Some(true);
+    }
+    // The reverse is no fault: a route for HTTP/1 also serves gRPC.
+    let is_http1 =
+        own.http2 && outcome == Outcome::Closed && responds(protocol::Transport { http2: false, ..own.clone() }).await;
+    Some(is_http1)
+}
+
+async fn request(config: &protocol::Transport, host: &str, address: SocketAddr) -> Option<Outcome> {
+    let (transport, stream) = (Transport::new(config).ok()?, transport::connect(address).await.ok()?);
+    let Ok(connection) = transport.handshake(stream, transport.key(config.http2)).await else {
+        return Some(if config.tls { Outcome::NoHandshake } else { Outcome::Closed });
+    };
+    let head = Request::options("/").header(header::HOST, host).header(header::USER_AGENT, "stack-proxy");
+    let (mut head, body) = head.body(RequestBody::default()).ok()?.into_parts();
+    transport::set_target(&mut head, PathAndQuery::from_static(HEALTH_PATH), config.http2, config.tls)?;
+    let response = match connection.sender {
+        Sender::Http1(mut sender) => sender.send_request(Request::from_parts(head, body)).await,
+        Sender::Http2(mut sender) => sender.send_request(Request::from_parts(head, body)).await,
+    };
+    Some(response.map_or(Outcome::Closed, |response| Outcome::Response(response.status())))
+}
