@@ -414,6 +414,17 @@ fn a_certificate_is_reported_after_its_renewal_has_failed_for_long() {
 }
 
 #[test]
+fn a_route_without_its_authentication_service_is_reported() {
+    let options = serde_json::json!({"forward_auth": {"service": "sso/login", "path": "/"}});
+    let route = serde_json::json!({"host": "shop.test", "path": "/", "port": 80, "tls": "none", "options": options});
+    let web = service("web:1").with(|spec| spec.ingress.push(serde_json::from_value(route).unwrap()));
+    assert_eq!(
+        Watched::with(1, stack("shop", [("web", web)])).wait(200),
+        ["critical: shop/web is closed at http://shop.test/: its authentication service `sso/login` has no route"]
+    );
+}
+
+#[test]
 fn a_silence_postpones_a_message_and_never_hides_a_resolution() {
     let mut watched = Watched::new(3);
     let silence = |name: &str| AlertChange::Silence {

@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use stack_api::ingress::{ProxyRequest, ProxyStatus, ProxyView};
 use stack_api::routes::{self, Route};
+use stack_model::ingress::RestoredRoutes;
 use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Milliseconds, Readiness, Timestamp};
 use stack_planner::alerts::AlertChange;
@@ -77,16 +78,25 @@ pub(crate) async fn statuses(store: &Store, state: &State, stack: Option<&str>) 
     up.chain(down).collect()
 }
 
+/// Pure. A host without a status may be the one that knows later rules.
+fn merge_closed_routes(known: &RestoredRoutes, statuses: &[Option<ProxyStatus>], is_awaited: bool) -> RestoredRoutes {
+    let mut found = known.clone();
+    statuses.iter().flatten().flat_map(|status| &status.restored).for_each(|of_host| found.merge(of_host));
+    let is_settled =
+        |status: &Option<ProxyStatus>| status.as_ref().is_some_and(|status| status.is_settled(known.since));
+    found.is_compared |= !is_awaited && statuses.iter().all(is_settled);
+    found
+}
+
 /// After a restore, what one host has closed is closed on all, and reported.
 async fn collect_closed_routes(store: &Store, state: &State) -> Result<(), ProposeError> {
     let Some(known) = state.ingress.restored.as_deref().filter(|_| state.controllers_support(PROTOCOL_0_4)) else {
         return Ok(());
     };
     let responses = ask_all::<ProxyStatus>(store, state, routes::HOST_INGRESS, &ProxyRequest::default()).await;
-    let (statuses, mut found) = (responses.iter().flat_map(|(_, status)| status), known.clone());
-    statuses.clone().filter_map(|status| status.restored.as_ref()).for_each(|of_host| found.merge(of_host));
     let is_awaited = state.nodes.values().any(|node| state.is_pending(node.id) && node.readiness == Readiness::Ready);
-    found.is_compared |= !is_awaited && statuses.clone().all(|status| status.is_settled(known.since));
+    let statuses: Vec<_> = responses.into_iter().map(|(_, status)| status.ok()).collect();
+    let found = merge_closed_routes(known, &statuses, is_awaited);
     if found != *known {
         store.propose(&Command::ChangeIngress { change: IngressChange::Close(found) }).await?;
     }
@@ -158,5 +168,18 @@ impl Step for RouteProbes {
             store.propose(&Command::ChangeAlerts { change: AlertChange::RefusingUpstreams(refusing) }).await?;
         }
         Ok(Next::after(PROBE_INTERVAL))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restored_routes_stay_closed_while_a_host_does_not_respond() {
+        let (known, settled) =
+            (RestoredRoutes::default(), ProxyStatus { generation: Some(1), ..ProxyStatus::default() });
+        assert!(!merge_closed_routes(&known, &[Some(settled.clone()), None], false).is_compared);
+        assert!(merge_closed_routes(&known, &[Some(settled)], false).is_compared);
     }
 }

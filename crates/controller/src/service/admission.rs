@@ -22,6 +22,9 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     check_handovers(state, command)?;
     check_working_replicas_stay(state, command)?;
     check_atomic(state, command)?;
+    if let Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. } = command {
+        ingress_checks::check_change_of_kind(state, spec, || applied(state, command))?;
+    }
     match command {
         Command::PutStack { spec, contents, .. } | Command::Release { spec, contents, services: None, .. } => {
             stack(state, spec, contents)

@@ -1,5 +1,6 @@
 //! Rejects routes that could not work, and explains those that do not.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use stack_api::{ErrorCode, routes};
 use stack_certificates::x509;
 use stack_model::ingress::{self, IngressRoute, Tls};
 use stack_model::{
-    Content, Contents, FileKind, Milliseconds, ServiceKey, ServiceName, ServiceSpec, StackName, StackSpec, Timestamp,
+    Content, Contents, FileKind, Milliseconds, ServiceKey, ServiceName, StackName, StackSpec, TaskSpec, Timestamp,
 };
 use stack_planner::State;
 use stack_planner::ingress::{are_ports_published, join_pem};
@@ -103,33 +104,36 @@ pub(super) fn check_stack(state: &State, spec: &StackSpec, sent: &Contents) -> R
         }
         check_secrets(state, route, |key| content_of(state, spec, sent, key))?;
     }
-    check_change_of_kind(state, spec)?;
     keep_authenticators(state, &spec.name, Some(spec))
 }
 
 /// Pure. While a release changes a name between HTTP and TCP, the old tasks keep only the route for `/`, and a TCP route has no
 /// logins. So further paths and logins must wait for a release that changes only routes.
-fn check_change_of_kind(state: &State, spec: &StackSpec) -> Result<(), Failure> {
+pub(super) fn check_change_of_kind(
+    state: &State,
+    spec: &StackSpec,
+    apply: impl FnOnce() -> Option<State>,
+) -> Result<(), Failure> {
     let Some(stack) = state.stacks.get(&spec.name) else { return Ok(()) };
     let kept = state.ingress.routes().filter_map(|(_, routed, route)| Some(&routed.predecessor(route)?.route));
     let all = routes_of(&stack.spec).chain(kept).chain(routes_of(spec)).filter(|route| route.tls != Tls::None);
     let needs_http =
         |route: &&IngressRoute| route.path != "/" || route.basic_auth.is_some() || route.options.forward_auth.is_some();
-    let keeps_tasks = |name: &ServiceName, new: &ServiceSpec| {
-        let present = state.services.get(&ServiceKey { stack: spec.name.clone(), service: name.clone() });
-        present.is_some_and(|present| {
+    let after = LazyCell::new(apply);
+    let keeps_tasks = |name: &ServiceName| {
+        let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
+        let Some(new) = after.as_ref().and_then(|after| after.services.get(&key)) else { return true };
+        state.services.get(&key).is_some_and(|present| {
             // A deploy is checked before its images are pinned, and again afterwards.
-            let mut container = new.container.clone();
-            for (image, pinned) in container.images_mut().zip(present.spec.container.images()) {
+            let mut task_spec = TaskSpec::clone(&new.task_spec);
+            for (image, pinned) in task_spec.container.images_mut().zip(present.task_spec.container.images()) {
                 image.digest = image.digest.take().or_else(|| pinned.digest.clone());
             }
-            !present.rollout.is_unfinished() && present.spec.container == container
+            !present.rollout.is_unfinished() && *present.task_spec == task_spec
         })
     };
     let loses_tasks = |host: &str| {
-        spec.services
-            .iter()
-            .any(|(name, new)| new.ingress.iter().any(|route| route.host == host) && !keeps_tasks(name, new))
+        spec.services.iter().any(|(name, new)| new.ingress.iter().any(|route| route.host == host) && !keeps_tasks(name))
     };
     let mut changing =
         all.clone().filter(|tcp| tcp.is_tcp() && all.clone().filter(needs_http).any(|http| http.host == tcp.host));
@@ -369,6 +373,18 @@ mod tests {
             explain(CertificateView { expires_at: Some(Timestamp(5 * DAY)), problem: None, ..failed }, Some(foreign)),
             ""
         );
+    }
+
+    #[test]
+    fn neither_a_busy_ca_nor_an_unreachable_host_is_blamed_on_ports_or_dns() {
+        let problem = Some("the CA responded with 503".to_owned());
+        assert!(
+            explain(CertificateView { problem, ..CertificateView::default() }, Some(&[]))
+                .contains("-> correct the cause")
+        );
+        let status =
+            ProxyStatus { problem: Some(format!("{}: timeout", proxies::UNREACHABLE)), ..ProxyStatus::default() };
+        assert_eq!(of_proxy(&status)[0].remedy.as_deref(), Some("start `stackd` there"));
     }
 
     #[test]

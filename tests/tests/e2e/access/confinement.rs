@@ -52,6 +52,11 @@ const OF_STACKS: &[(&str, &str, &str)] = &[
     ("runtime: other", "", "runtime:other"),
     ("ports: ['22:22']", "", "port:22"),
     ("x-stack-ingress: [{host: bank.test, port: 80, tls: none}]", "", "host:bank.test"),
+    (
+        "x-stack-ingress: [{host: a.test, port: 80, tls: none, forward_auth: {service: rival/app, path: /}}]",
+        "",
+        "network:rival_default",
+    ),
     ("labels: {com.docker.stack.namespace: rival}", "", "label:com.docker.stack.namespace"),
     ("mem_limit: 64g", "", "memory:"),
     ("scale: 1000", "", "replicas:1000"),
