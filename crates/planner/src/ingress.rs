@@ -2,6 +2,7 @@
 
 pub mod certificates;
 pub mod handover;
+pub mod protection;
 pub(crate) mod restore;
 pub mod substitutes;
 
@@ -21,6 +22,7 @@ use stack_model::{Availability, Content, ContentId, Node, NodeId, ServiceKey, St
 
 use self::certificates::{CertificateRecord, Issuer};
 use self::handover::{Handover, Predecessor};
+use self::protection::{FormerRoute, Protection};
 use self::substitutes::FormerTls;
 use crate::networks;
 use crate::rejected::Rejected;
@@ -74,9 +76,25 @@ pub struct RoutedService {
     pub previous_ports: BTreeMap<u16, PreviousPort>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub handovers: Vec<Handover>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protection: Option<Protection>,
 }
 
 impl RoutedService {
+    /// The contents that proxies get for it.
+    pub(crate) fn contents(&self) -> impl Iterator<Item = &ContentId> {
+        self.secrets.values().chain(self.former_routes().flat_map(|former| &former.users))
+    }
+
+    fn former_routes(&self) -> impl Iterator<Item = &FormerRoute> {
+        self.protection.iter().flat_map(|protection| &protection.routes)
+    }
+
+    /// Whether it depends on the states of tasks.
+    const fn is_in_transition(&self) -> bool {
+        !self.handovers.is_empty() || self.protection.is_some()
+    }
+
     fn handover(&self, route: &IngressRoute) -> Option<&Handover> {
         self.handovers.iter().find(|handover| self.routes.get(handover.route) == Some(route))
     }
@@ -301,14 +319,18 @@ pub(crate) fn track(before: &State, state: &mut State) {
             stacks.insert(&task.service.stack);
         }
         let routed = stacks.into_iter().flat_map(|stack| state.ingress.of_stack(stack));
-        changed.extend(routed.filter(|(_, routed)| !routed.handovers.is_empty()).map(|(key, _)| key.clone()));
+        changed.extend(routed.filter(|(_, routed)| routed.is_in_transition()).map(|(key, _)| key.clone()));
     }
-    let mut affected_networks = BTreeSet::new();
+    let (mut affected_networks, mut rerouted) = (BTreeSet::new(), BTreeSet::new());
     for key in changed {
         let old = state.ingress.services.get(&key);
         let new = state.services.get(&key).and_then(|service| routed(&before.ingress, state, &key, service));
         if old == new.as_ref() {
             continue;
+        }
+        if old.map(|old| &old.routes) != new.as_ref().map(|new| &new.routes) && state.controllers_support(PROTOCOL_0_4)
+        {
+            rerouted.insert(key.stack.clone());
         }
         for routed in old.into_iter().chain(&new) {
             affected_networks
@@ -319,6 +341,7 @@ pub(crate) fn track(before: &State, state: &mut State) {
             None => state.ingress.services.remove(&key),
         };
     }
+    rerouted.iter().for_each(|stack| protection::track(&before.ingress, state, stack));
     affected_networks.iter().for_each(|name| networks::settle_hosts(state, name));
     let is_drained = |node: Option<(&NodeId, &Node)>| node.is_some_and(|(_, node)| is_drained(node));
     let has_drain_changed = !state.ingress.services.is_empty()
@@ -360,7 +383,7 @@ fn routed(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) 
     let has_ports = routes.iter().any(|route| route.port.is_some());
     let handovers = handover::all(before, state, key, service);
     let former = handovers.iter().filter_map(|handover| Some(&handover.predecessor.as_ref()?.route));
-    Some(RoutedService {
+    let routed = RoutedService {
         routes: routes.clone(),
         networks: if has_ports { proxied_networks(state, key, service) } else { BTreeSet::new() },
         secrets: routes.iter().chain(former).flat_map(IngressRoute::secrets).filter_map(content).collect(),
@@ -371,7 +394,10 @@ fn routed(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) 
             .filter_map(|route| Some((route.port?, previous_port(before, state, (key, service), route)?)))
             .collect(),
         handovers,
-    })
+        protection: None,
+    };
+    let protection = old.and_then(|old| old.protection.clone()?.renewed(state, key, &routed));
+    Some(RoutedService { protection, ..routed })
 }
 
 /// The port that tasks of other versions still listen on. It is that of the route before the change, and in a rollback that of the
@@ -441,6 +467,9 @@ pub fn document(state: &State) -> IngressDocument {
     for (index, (key, ..)) in ingress.routes().enumerate() {
         first_routes.entry(key).or_insert(index);
     }
+    let authenticator = |stack: &StackName, route: &IngressRoute| {
+        ingress.authenticator(stack, route).and_then(|(key, index)| Some(first_routes.get(key)? + index))
+    };
     for (key, routed, route) in ingress.routes() {
         let predecessor = routed.predecessor(route);
         let served = predecessor.map_or_else(|| route.clone(), |old| old.serves(route));
@@ -459,9 +488,7 @@ pub fn document(state: &State) -> IngressDocument {
             service: predecessor.map_or(key, |old| &old.service).clone(),
             users: served.basic_auth.as_ref().and_then(content),
             backend_ca: route.options.backend_ca.as_ref().and_then(content),
-            authenticator: ingress
-                .authenticator(&key.stack, &served)
-                .and_then(|(key, index)| Some(first_routes.get(key)? + index)),
+            authenticator: authenticator(&key.stack, &served),
             has_canaries: routed.has_canaries,
             is_stopped: routed.is_stopped,
             previous: match predecessor {
@@ -472,5 +499,6 @@ pub fn document(state: &State) -> IngressDocument {
             route: served,
         });
     }
+    protection::enforce(state, &mut document, authenticator);
     document
 }

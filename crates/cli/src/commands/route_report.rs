@@ -7,7 +7,7 @@ use stack_api::ingress::RouteView;
 use stack_api::views::StackDetail;
 use stack_api::{Client, routes};
 use stack_model::Timestamp;
-use stack_model::ingress::serving_route;
+use stack_model::ingress::{IngressRoute, serving_route};
 
 use super::ingress::{APPLY_TIMEOUT, closed_addresses, fetch, require_proxies, target, wait, warn_about_proxies};
 use crate::failure::{ExitCode, Failure};
@@ -46,7 +46,11 @@ impl RouteReport {
         if self.had_routes()
             && let Ok(Ok(view)) = tokio::time::timeout(BEGIN_TIMEOUT, fetch(client, Some(stack))).await
         {
-            warnings(&self.routes, &view.routes, output::now()).iter().for_each(|warning| output::warning(warning));
+            let rules = lost_rules(&self.routes, &view.routes)
+                .map(|text| format!("{text}, except for tasks that were to be replaced"));
+            rules
+                .chain(warnings(&self.routes, &view.routes, output::now()))
+                .for_each(|warning| output::warning(&warning));
         }
     }
 
@@ -71,6 +75,7 @@ impl RouteReport {
             view = wait(client, Some(stack), timeout, |view| !view.routes.iter().any(|route| route.refused)).await?;
         }
         view.routes.iter().for_each(|route| output::progress(&format!("{} -> {}", route.url, target(route))));
+        lost_rules(&self.routes, &view.routes).for_each(|warning| output::warning(&warning));
         warnings(&self.routes, &view.routes, output::now()).iter().for_each(|warning| output::warning(warning));
         for address in &self.closed {
             let (host, path) = address.split_at(address.find('/').unwrap_or(0));
@@ -85,7 +90,11 @@ impl RouteReport {
             }
         }
         if let Some(route) = view.routes.iter().find(|route| route.refused) {
-            let message = format!("{} does not work: no task of {} accepts connections", route.url, target(route));
+            let message = format!(
+                "{} does not work: no task of {} accepts connections in its protocol",
+                route.url,
+                target(route)
+            );
             return Err(Failure::new(ExitCode::NotConverged, message).with_hint(
                 "`port`, `protocol` and `backend_ca` must suit the container, which must listen on 0.0.0.0; a slow start needs a health check",
             ));
@@ -98,15 +107,22 @@ impl RouteReport {
     }
 }
 
-/// Pure. Lost routes and access rules, and hosts that visitors cannot use.
+fn successor<'a>(old: &RouteView, after: &'a [RouteView]) -> Option<&'a IngressRoute> {
+    serving_route(after.iter().map(|new| &new.route), &old.route.host, &old.route.path)
+}
+
+fn lost_rules(before: &[RouteView], after: &[RouteView]) -> impl Iterator<Item = String> {
+    before.iter().filter_map(|old| {
+        Some(format!("{} no longer has `{}`", old.url, successor(old, after)?.lost_rule(&old.route)?))
+    })
+}
+
+/// Pure. Lost routes, and hosts that visitors cannot use.
 fn warnings(before: &[RouteView], after: &[RouteView], now: Timestamp) -> BTreeSet<String> {
-    let lost = before.iter().filter_map(|old| {
-        let routes = after.iter().map(|new| &new.route);
-        match serving_route(routes, &old.route.host, &old.route.path) {
-            Some(new) => new.lost_rule(&old.route).map(|rule| format!("{} no longer has `{rule}`", old.url)),
-            None => Some(format!("{} no longer has a route", old.url)),
-        }
-    });
+    let lost = before
+        .iter()
+        .filter(|old| successor(old, after).is_none())
+        .map(|old| format!("{} no longer has a route", old.url));
     let unusable = after.iter().filter_map(|view| {
         let host = &view.route.host;
         if view.maintenance {
@@ -127,8 +143,6 @@ fn warnings(before: &[RouteView], after: &[RouteView], now: Timestamp) -> BTreeS
 
 #[cfg(test)]
 mod tests {
-    use stack_model::ingress::IngressRoute;
-
     use super::*;
 
     fn view(host: &str, path: &str, basic_auth: Option<&str>) -> RouteView {
@@ -152,8 +166,9 @@ mod tests {
     #[test]
     fn a_lost_route_or_access_rule_is_named() {
         let before = [view("a.test", "/admin", Some("staff")), view("a.test", "/api", None), view("b.test", "/", None)];
+        let after = [view("a.test", "/", None)];
         assert_eq!(
-            Vec::from_iter(warnings(&before, &[view("a.test", "/", None)], Timestamp(0))),
+            Vec::from_iter(lost_rules(&before, &after).chain(warnings(&before, &after, Timestamp(0)))),
             ["https://a.test/admin no longer has `basic_auth`", "https://b.test/ no longer has a route"]
         );
         assert_eq!(warnings(&before, &before, Timestamp(0)), BTreeSet::new());

@@ -89,7 +89,7 @@ pub(crate) fn sweep(state: &mut State) {
     }
     let manual = KINDS.into_iter().flat_map(|kind| state.files(kind).values()).map(|file| &file.content);
     let named: BTreeSet<&ContentId> =
-        manual.chain(state.ingress.services.values().flat_map(|routed| routed.secrets.values())).collect();
+        manual.chain(state.ingress.services.values().flat_map(crate::ingress::RoutedService::contents)).collect();
     let unnamed: Vec<ContentId> = state.references.unused.iter().filter(|id| !named.contains(id)).cloned().collect();
     for id in unnamed {
         state.contents.remove(&id);

@@ -113,7 +113,15 @@ fn origin(
         (!spoken.is_tcp() && !route.is_tcp() && wire_protocol(spoken) != wire_protocol(route))
             .then_some((owner, routed, old))
     });
-    let (owner, routed, former) = before.same_address(key, route).chain(of_other_kind).chain(of_shorter_path).next()?;
+    let Some((owner, routed, former)) =
+        before.same_address(key, route).chain(of_other_kind).chain(of_shorter_path).next()
+    else {
+        // A new address waits for the tasks that speak its protocol.
+        let routed = before.services.get(key)?;
+        let spoken = routed.routes.iter().map(|old| routed.predecessor(old).map_or(old, |kept| &kept.route));
+        let on_port: Vec<_> = spoken.filter(|old| old.port == route.port).map(wire_protocol).collect();
+        return (!on_port.is_empty() && !on_port.contains(&wire_protocol(route))).then_some((state.revision, None));
+    };
     let has_unfit = |last: &Handover| {
         let stable = state.services.get(owner).and_then(|service| service.rollout.stable());
         last.excluded.iter().filter_map(|id| state.tasks.get(id)).any(Task::is_active)

@@ -4,10 +4,11 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{IngressDocument, IngressRoute, Tls, serving_route, wildcard_of};
-use stack_model::{Content, Timestamp};
+use stack_model::ingress::{IngressDocument, IngressRoute, ServedRoute, Tls, serving_route, wildcard_of};
+use stack_model::{Content, ServiceKey, Timestamp};
 
 use super::certificates::Issuer;
+use super::protection::is_protected;
 use super::{Ingress, certificate};
 use crate::shared_map::sides;
 use crate::state::State;
@@ -18,6 +19,7 @@ use crate::state::State;
 pub enum FormerTls {
     Certificate(Content),
     Plain,
+    Passthrough(ServiceKey, Box<IngressRoute>),
 }
 
 fn issued<'a>(ingress: &'a Ingress, issuer: Issuer, host: &str, now: Timestamp) -> Option<&'a Content> {
@@ -32,7 +34,10 @@ fn is_waiting(ingress: &Ingress, route: &IngressRoute, now: Timestamp) -> bool {
 pub(super) fn track(before: &State, state: &mut State) {
     let mut former = state.ingress.former_tls.clone();
     for (old, new) in before.ingress.services.diff(&state.ingress.services).map(sides) {
-        let Some((_, old)) = old else { continue };
+        let Some((key, old)) = old else { continue };
+        for route in old.routes.iter().filter(|route| route.tls == Tls::Passthrough) {
+            former.insert(route.host.clone(), FormerTls::Passthrough(key.clone(), Box::new(route.clone())));
+        }
         for route in old.routes.iter().filter(|route| matches!(route.tls, Tls::Secret { .. })) {
             former.extend(certificate(before, old, route).map(|pem| (route.host.clone(), FormerTls::Certificate(pem))));
         }
@@ -63,7 +68,7 @@ pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspe
     let of_secrets = LazyCell::new(|| {
         let former = ingress.former_tls.values().filter_map(|tls| match tls {
             FormerTls::Certificate(pem) => Some(pem.clone()),
-            FormerTls::Plain => None,
+            FormerTls::Plain | FormerTls::Passthrough(..) => None,
         });
         let current = ingress.routes().filter(|(.., route)| matches!(route.tls, Tls::Secret { .. }));
         let mut by_name = BTreeMap::new();
@@ -84,5 +89,27 @@ pub fn fill(state: &State, document: &mut IngressDocument, now: Timestamp, inspe
         } else if let Some(pem) = substitute.or_else(|| of(Issuer::Internal)) {
             document.certificates.insert(route.host.clone(), pem.clone());
         }
+    }
+    for tls in ingress.former_tls.values() {
+        if let FormerTls::Passthrough(service, route) = tls {
+            pass_through(document, service, route);
+        }
+    }
+}
+
+/// Not if that would bypass an access rule.
+fn pass_through(document: &mut IngressDocument, service: &ServiceKey, former: &IngressRoute) {
+    let of_host = || document.routes.iter().enumerate().filter(|(_, served)| served.route.host == former.host);
+    let is_unfit = |route: &IngressRoute| is_protected(route) || route.tls == Tls::Passthrough;
+    let Some((index, new)) = of_host().find(|(_, served)| served.service.stack == service.stack) else { return };
+    if document.certificates.contains_key(&former.host) || of_host().any(|(_, served)| is_unfit(&served.route)) {
+        return;
+    }
+    let (service, route) = (service.clone(), former.clone());
+    let served = ServedRoute { service, route, previous: None, excluded: BTreeSet::new(), ..new.clone() };
+    // Routes refer to each other by their positions.
+    match document.routes.get_mut(index).filter(|new| new.route.is_tcp()) {
+        Some(new) => *new = served,
+        None => document.routes.push(served),
     }
 }

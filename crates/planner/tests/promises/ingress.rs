@@ -244,3 +244,34 @@ fn no_other_service_gets_an_address_that_an_absent_host_knows() {
     cluster.settle_over_time();
     assert_eq!((cluster.state.networks["app_default"].free(), cluster.state.stale_hosts.len()), (3, 0));
 }
+
+#[test]
+fn a_new_name_waits_for_the_tasks_that_speak_its_protocol() {
+    let mut routes = ["a.test", "b.test"].map(|host| IngressRoute::new(host, 80));
+    routes.iter_mut().for_each(|route| route.options.protocol = RouteProtocol::Https);
+    let mut cluster = deployed(1, routed("app", "1", "a.test", 80));
+    let old = cluster.active("app/web").iter().map(|task| task.id).collect();
+    cluster.deploy(stack("app", [("web", service("web:2").replicas(2).with(|spec| spec.ingress = routes.to_vec()))]));
+    assert_eq!(document(&cluster.state).routes[1].excluded, old);
+    cluster.settle_over_time();
+    assert!(document(&cluster.state).routes[1].excluded.is_empty());
+}
+
+#[test]
+fn a_name_is_passed_through_until_it_has_its_certificate() {
+    let (terminated, mut passed) = (IngressRoute::new("a.test", 80), IngressRoute::new("a.test", 443));
+    (passed.tls, passed.options.protocol) = (Tls::Passthrough, RouteProtocol::Tcp);
+    let restricted = IngressRoute { allow: vec!["192.0.2.0/24".parse().unwrap()], ..terminated.clone() };
+    let mut cluster = deployed(1, with_routes(std::slice::from_ref(&passed)));
+    let is_passed = |cluster: &mut Cluster, route: &IngressRoute| {
+        cluster.deploy(with_routes(std::slice::from_ref(route)));
+        cluster.settle_over_time();
+        let mut document = document(&cluster.state);
+        substitutes::fill(&cluster.state, &mut document, cluster.state.time, |_| None);
+        document.routes.iter().any(|served| served.route == passed)
+    };
+    assert!(is_passed(&mut cluster, &terminated));
+    assert!(!is_passed(&mut cluster, &restricted));
+    issue(&mut cluster, "a.test");
+    assert!(!is_passed(&mut cluster, &terminated));
+}

@@ -33,6 +33,7 @@ mod networks;
 mod owners;
 mod placement;
 mod properties;
+mod protection;
 mod rebalance;
 mod recovery;
 mod relative;

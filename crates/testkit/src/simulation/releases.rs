@@ -1,7 +1,6 @@
 //! Several clients release good and bad versions of one stack, and steer its rollouts, while hosts are drained and lost. Also the
 //! invariants of releases, which hold in every kind of run.
 
-use stack_model::ingress::IngressRoute;
 use stack_model::job::{Concurrency, JobSchedule, RunOutcome};
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::{ReleaseKind, ReleaseOutcome, RolloutAction};
@@ -106,7 +105,10 @@ impl World {
         };
         let action = if self.dice.chance(30) { FailureAction::Rollback } else { FailureAction::Pause };
         let mut web = specs::service("web").replicas(self.count(2, 4)).command(&[behaviour, "1", "400", &version]);
-        let route = self.dice.chance(80).then(|| IngressRoute::new(HOST, if self.dice.chance(70) { 80 } else { 81 }));
+        let route = self
+            .dice
+            .chance(80)
+            .then(|| super::ingress::route(HOST, if self.dice.chance(70) { 80 } else { 81 }, &version));
         let completion = Dependency { condition: DependencyCondition::Completed, ..Dependency::default() };
         web = web.monitor(1_000).on_failure(action).with(|spec| {
             spec.ingress.extend(route);
@@ -185,9 +187,10 @@ impl World {
             let mut routed = self.state.ingress.services.iter().filter(|(key, _)| key.stack == *name);
             if stack.latest_release().is_some_and(|(_, release)| release.outcome == ReleaseOutcome::Succeeded)
                 && self.state.services_of(name).all(is_complete)
-                && let Some((key, routed)) = routed.find(|(_, routed)| !routed.handovers.is_empty())
+                && let Some((key, routed)) =
+                    routed.find(|(_, routed)| !routed.handovers.is_empty() || routed.protection.is_some())
             {
-                return Err(format!("a route of {key} is still moving: {:?}", routed.handovers));
+                return Err(format!("a route of {key} is still moving: {routed:?}"));
             }
             match evaluate(&self.state, stack, self.leader_clock()) {
                 None | Some(Evaluation::Waiting { needs_operator: true, .. }) => {}

@@ -62,7 +62,40 @@ secrets: {{users: {{file: users}}}}",
     }
     let as_tcp =
         |version| shop(version, "{}", &["{host: app.shop.test, port: 8080, tls: internal, protocol: tcp}"], "");
-    assert!(deploy(&cluster, &as_tcp("2")).1.contains("cannot change between HTTP and TCP"));
+    for file in [as_tcp("2"), as_tcp("1").replace("deploy: {}", "deploy: {resources: {limits: {memory: 64M}}}")] {
+        assert!(deploy(&cluster, &file).1.contains("cannot change between HTTP and TCP"));
+    }
     assert!(deploy_ok(&cluster, &as_tcp("1")).contains("no longer has `forward_auth`"));
+    cluster.down();
+}
+
+#[test]
+fn a_login_stays_until_the_tasks_that_need_it_are_replaced() {
+    let cluster = cluster(1, 1, &[]);
+    let users = stack_testenv::command("htpasswd").args(["-nbB", "ann", "secret"]).output().unwrap().stdout;
+    let _ = cluster.file("users", &String::from_utf8(users).unwrap());
+    let routes = [
+        "{host: shop.test, port: 8080, tls: none}",
+        "{host: shop.test, path: /cgi-bin, port: 8080, tls: none, basic_auth: users}",
+    ];
+    let update = "{update_config: {order: start-first, monitor: 1s}}";
+    deploy_ok(&cluster, &shop("1", update, &routes, "secrets: {users: {file: users}}"));
+    let statuses = || {
+        ["ann:secret", "bob:none"]
+            .map(|user| curl(&cluster, "node1", &["-iu", user, "http://shop.test/cgi-bin/env"])[9..12].to_owned())
+    };
+    let unhealthy = "    healthcheck: {test: 'false', interval: 200ms, retries: 1}";
+    let (code, output) = deploy(&cluster, &shop("2", update, &routes[..1], unhealthy));
+    assert!(code == 4 && output.contains("no longer has `basic_auth`, except for tasks"), "{output}");
+    assert_eq!(statuses(), ["200", "401"]);
+    deploy_ok(&cluster, &shop("3", update, &routes[..1], ""));
+    assert_eq!(statuses(), ["200", "200"]);
+
+    let file = shop("3", update, &["{host: shop.test, port: 8080, tls: none, protocol: h2c}"], "");
+    assert!(cluster.stack(&["deploy", "--detach", &cluster.file("shop.yml", &file)]).status.success());
+    cluster.wait("a report of the wrong protocol", || {
+        let listed = text(&cluster.stack(&["ingress", "ls"]));
+        listed.contains("refusing connections").then_some(()).ok_or(listed)
+    });
     cluster.down();
 }

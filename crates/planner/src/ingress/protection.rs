@@ -1,0 +1,171 @@
+//! Pure. A release may remove an access rule because its new tasks protect themselves. The rule stays while old tasks get requests.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use stack_model::ingress::{ANY_HOST, IngressDocument, IngressRoute, ServedRoute, serving_route, wildcard_of};
+use stack_model::{ContentId, ServiceKey, StackName, Task, TaskId};
+
+use super::{Ingress, RoutedService};
+use crate::rollout::is_current;
+use crate::state::State;
+
+/// The former access rules of addresses that lead to one service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Protection {
+    /// The revision that removed them.
+    pub since: u64,
+    /// The tasks that rely on them.
+    pub tasks: BTreeSet<TaskId>,
+    pub routes: Vec<FormerRoute>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerRoute {
+    pub route: IngressRoute,
+    /// The content of its `basic_auth`.
+    pub users: Option<ContentId>,
+}
+
+impl Protection {
+    /// `None` once no task relies on it.
+    pub(super) fn renewed(mut self, state: &State, key: &ServiceKey, routed: &RoutedService) -> Option<Self> {
+        let service = state.services.get(key)?;
+        let may_serve = |task: &&Task| task.is_active() || (task.status.ready && task.holds_its_node());
+        let is_old = |task: &&Task| task.spec_version < self.since && !is_current(service, task);
+        self.tasks = state.tasks_of(key).filter(may_serve).filter(is_old).map(|task| task.id).collect();
+        let stable = service.rollout.stable().filter(|stable| stable.version < self.since);
+        let may_heal = stable.is_some_and(|stable| stable.task_spec != service.task_spec);
+        (!self.tasks.is_empty() || may_heal || routed.predecessors().next().is_some()).then_some(self)
+    }
+}
+
+const fn has_login(route: &IngressRoute) -> bool {
+    route.basic_auth.is_some() || route.options.forward_auth.is_some()
+}
+
+pub(super) const fn is_protected(route: &IngressRoute) -> bool {
+    has_login(route) || !route.allow.is_empty()
+}
+
+/// Another login, or other networks, apply at once: they say who may enter, and leave no task unprotected.
+fn with_lost_rules(new: &IngressRoute, old: &IngressRoute) -> IngressRoute {
+    let mut route = new.clone();
+    if new.allow.is_empty() {
+        route.allow.clone_from(&old.allow);
+    }
+    if !has_login(new) {
+        route.basic_auth.clone_from(&old.basic_auth);
+        route.options.forward_auth.clone_from(&old.options.forward_auth);
+    }
+    route
+}
+
+/// Routes by their host, and whether they are TCP routes.
+struct Table<'a, T>(BTreeMap<(String, bool), Vec<(&'a IngressRoute, T)>>);
+
+impl<'a, T> Table<'a, T> {
+    fn new(routes: impl Iterator<Item = (&'a IngressRoute, T)>) -> Self {
+        let mut hosts = BTreeMap::<_, Vec<_>>::new();
+        routes.for_each(|entry| hosts.entry((entry.0.host.clone(), entry.0.is_tcp())).or_default().push(entry));
+        Self(hosts)
+    }
+
+    fn of(&self, (host, is_tcp): &(String, bool)) -> &[(&'a IngressRoute, T)] {
+        let names = [host.clone(), wildcard_of(host), ANY_HOST.to_owned()];
+        names.into_iter().find_map(|name| self.0.get(&(name, *is_tcp))).map_or(&[], Vec::as_slice)
+    }
+
+    /// Of routes with the same path, the last one wins.
+    fn serving(&self, host: &(String, bool), path: &str) -> Option<&(&'a IngressRoute, T)> {
+        let entries = self.of(host);
+        let route = serving_route(entries.iter().map(|entry| entry.0), &host.0, path)?;
+        entries.iter().find(|entry| std::ptr::eq(entry.0, route))
+    }
+}
+
+/// The routes of a stack with the rules that are in force.
+fn enforced(ingress: &Ingress, stack: &StackName) -> Vec<FormerRoute> {
+    let declared = ingress.of_stack(stack).flat_map(|(_, routed)| {
+        let users = |route: &IngressRoute| routed.secrets.get(route.basic_auth.as_ref()?).cloned();
+        routed.routes.iter().map(move |route| FormerRoute { route: route.clone(), users: users(route) })
+    });
+    declared.chain(ingress.of_stack(stack).flat_map(|(_, routed)| routed.former_routes().cloned())).collect()
+}
+
+/// Runs after an entry that has changed the routes of a stack.
+pub(super) fn track(before: &Ingress, state: &mut State, stack: &StackName) {
+    let (enforced, after) = (enforced(before, stack), state.ingress.clone());
+    let old = Table::new(enforced.iter().map(|former| (&former.route, &former.users)));
+    let new = Table::new(
+        after.of_stack(stack).flat_map(|(key, routed)| routed.routes.iter().map(move |route| (route, (key, routed)))),
+    );
+    let mut kept: BTreeMap<&ServiceKey, Vec<FormerRoute>> = BTreeMap::new();
+    for host in old.0.keys().chain(new.0.keys()).collect::<BTreeSet<_>>() {
+        let routes = old.of(host).iter().map(|entry| entry.0).chain(new.of(host).iter().map(|entry| entry.0));
+        let paths: BTreeSet<&String> = routes.map(|route| &route.path).collect();
+        let pairs = paths.iter().filter_map(|path| Some((*path, old.serving(host, path)?, new.serving(host, path)?)));
+        let pairs: Vec<_> = pairs.filter(|(.., (new, _))| new.port.is_some()).collect();
+        if pairs.iter().all(|(_, (old, _), (new, _))| with_lost_rules(new, old) == **new) {
+            continue;
+        }
+        // Open paths too, so that the rule of a shorter path does not close them.
+        for (path, (old, old_users), (new, (key, routed))) in pairs {
+            let users = new.basic_auth.as_ref().map_or(old_users.as_ref(), |name| routed.secrets.get(name)).cloned();
+            let mut route = with_lost_rules(new, old);
+            (route.host, route.path, route.strip_path) = (host.0.clone(), path.clone(), old.strip_path);
+            kept.entry(key).or_default().push(FormerRoute { route, users });
+        }
+    }
+    for (key, routed) in after.of_stack(stack) {
+        let protection = kept.remove(key).and_then(|routes| {
+            Protection { since: state.revision, tasks: BTreeSet::new(), routes }.renewed(state, key, routed)
+        });
+        if protection != routed.protection {
+            state.ingress.services.insert(key.clone(), RoutedService { protection, ..routed.clone() });
+        }
+    }
+}
+
+/// Adds the former rules. `authenticator` finds the route that answers a `forward_auth`.
+pub(super) fn enforce(
+    state: &State,
+    document: &mut IngressDocument,
+    authenticator: impl Fn(&StackName, &IngressRoute) -> Option<usize>,
+) {
+    let protected = state.ingress.services.iter().filter_map(|(key, routed)| Some((key, routed.protection.as_ref()?)));
+    let all = protected.flat_map(|(key, kept)| kept.routes.iter().map(move |former| (key, &kept.tasks, former)));
+    all.clone().for_each(|(.., former)| _ = split_off(document, &former.route));
+    for (key, tasks, FormerRoute { route: former, users }) in all {
+        let mut own = document.routes.iter_mut().filter(|served| served.service.stack == key.stack);
+        let Some(served) = own.find(|served| served.route.has_same_address(former)) else { continue };
+        let mut route = with_lost_rules(&served.route, former);
+        if !has_login(&served.route) {
+            served.users = users.as_ref().and_then(|id| state.contents.get(id)).cloned();
+            served.authenticator = authenticator(&key.stack, &route);
+            // Its authentication service went with the rule, so requests wait for the new tasks.
+            if served.authenticator.is_none() && served.service == *key && route.options.forward_auth.take().is_some() {
+                served.excluded.extend(tasks);
+            }
+        }
+        served.route = route;
+    }
+}
+
+/// Gives an address a route of its own, if it has only that of a wildcard or of a shorter path.
+fn split_off(document: &mut IngressDocument, former: &IngressRoute) -> Option<()> {
+    let IngressRoute { host, path, strip_path, .. } = former;
+    let wildcard = document.serving(host, path)?.route.host.clone();
+    if wildcard != *host {
+        let mut inherited: Vec<ServedRoute> =
+            document.routes.iter().filter(|served| served.route.host == wildcard).cloned().collect();
+        inherited.iter_mut().for_each(|served| served.route.host.clone_from(host));
+        document.routes.extend(inherited);
+        document.certificates.extend(document.certificates.get(&wildcard).map(|pem| (host.clone(), pem.clone())));
+        document.maintenance.extend(document.maintenance.get(&wildcard).map(|page| (host.clone(), page.clone())));
+    }
+    let mut own = document.serving(host, path).filter(|served| served.route.path != *path)?.clone();
+    (own.route.path, own.route.strip_path) = (path.clone(), *strip_path);
+    document.routes.push(own);
+    Some(())
+}

@@ -1,0 +1,78 @@
+//! An access rule that a release removes stays for the tasks that the release has not replaced.
+
+use stack_model::ingress::{ForwardAuth, IngressRoute};
+use stack_model::{Phase, StackSpec};
+use stack_planner::ingress::document;
+use stack_testkit::cluster::Cluster;
+use stack_testkit::specs::{service, stack};
+
+use crate::releases::{deployed, end_newest};
+
+/// `HOST/PATH`, with `!` before it for an access rule.
+fn route(address: &str) -> IngressRoute {
+    let (host, path) = address.split_at(address.find('/').unwrap());
+    let allow = host.starts_with('!').then(|| "192.0.2.0/24".parse().unwrap()).into_iter().collect();
+    IngressRoute { path: path.to_owned(), allow, ..IngressRoute::new(host.trim_start_matches('!'), 80) }
+}
+
+fn file(name: &str, version: &str, addresses: &str) -> StackSpec {
+    let web = service(&format!("web:{version}")).replicas(2).start_first();
+    stack("app", [(name, web.with(|spec| spec.ingress = addresses.split(' ').map(route).collect()))])
+}
+
+fn protected(cluster: &Cluster) -> [bool; 3] {
+    let document = document(&cluster.state);
+    ["/", "/admin", "/admin/x"].map(|path| !document.serving("a.test", path).unwrap().route.allow.is_empty())
+}
+
+#[test]
+fn every_path_keeps_its_rule_through_failed_releases() {
+    let changes = [
+        ("!a.test/", "a.test/"),
+        ("a.test/ !a.test/admin", "a.test/"),
+        ("!a.test/", "!a.test/ a.test/admin"),
+        ("!a.test/ a.test/admin", "a.test/"),
+        ("a.test/ !a.test/admin", "*.test/ *.test/admin/x"),
+        ("*.test/ !*.test/admin", "a.test/"),
+    ];
+    for (old, new) in changes {
+        let mut cluster = deployed(2, file("web", "1", old));
+        let (before, after) = (protected(&cluster), protected(&deployed(2, file("web", "2", new))));
+        for (version, addresses) in [("bad", new), ("worse", &format!("{new} other.example/"))] {
+            cluster.deploy(file("web", version, addresses));
+            end_newest(&mut cluster, "app/web", Phase::Failed);
+            assert_eq!(protected(&cluster), before, "{old} -> {addresses}");
+        }
+        cluster.deploy(file("web", "2", new));
+        cluster.settle_over_time();
+        assert_eq!(protected(&cluster), after, "{old} -> {new}");
+
+        let mut cluster = deployed(2, file("web", "1", old));
+        cluster.deploy(file("web", "1", new));
+        assert_eq!(protected(&cluster), after, "a release that replaces no task: {old} -> {new}");
+    }
+}
+
+#[test]
+fn a_renamed_service_keeps_the_rule_of_a_removed_path() {
+    let mut cluster = deployed(2, file("web", "1", "a.test/ !a.test/admin"));
+    cluster.deploy(file("site", "2", "a.test/"));
+    assert_eq!(protected(&cluster), [false, true, true]);
+    cluster.settle_over_time();
+    assert_eq!(protected(&cluster), [false; 3]);
+}
+
+#[test]
+fn old_tasks_get_no_requests_without_their_authentication_service() {
+    let mut old = file("web", "1", "a.test/");
+    for web in old.services.values_mut() {
+        web.ingress[0].options.forward_auth =
+            Some(ForwardAuth { service: "login".to_owned(), ..ForwardAuth::default() });
+    }
+    old.services.extend(file("login", "1", "login.test/").services);
+    let mut cluster = deployed(2, old);
+    let tasks = cluster.active("app/web").iter().map(|task| task.id).collect();
+    cluster.deploy(file("web", "2", "a.test/"));
+    let served = document(&cluster.state).routes.remove(0);
+    assert_eq!((served.route, served.excluded), (route("a.test/"), tasks));
+}
