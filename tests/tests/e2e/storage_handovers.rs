@@ -3,6 +3,7 @@
 use stack_testenv::namespaced::text;
 
 use crate::cluster;
+use crate::storage::{deploy, host_of, must, shell, wait_for_volume};
 
 #[test]
 fn no_deploy_stops_a_task_whose_successor_cannot_reach_the_data() {
@@ -42,5 +43,22 @@ volumes: {{rows: {{}}}}
     cluster.stack_ok(&["volume", "move", "shop_rows", "--to", "node1"]);
     cluster.wait_ready("shop/database", 1);
     assert!(cluster.stack_ok(&["exec", "shop/database", "cat", "/other/rows"]).lines().count() >= 2);
+    cluster.down();
+}
+
+#[test]
+fn a_drain_with_moves_sends_no_replica_away_from_its_copy() {
+    let cluster = cluster(3, 1, &[]);
+    deploy(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    let home = host_of(&cluster, "shop/db");
+    must(&cluster, &["scale", "shop/db=2"]);
+    let drain = ["node", "drain", &home, "--move-volumes", "--wait"];
+    let output = text(&cluster.stack(&drain));
+    assert!(output.contains("was not drained") && output.contains("`stack scale shop/db=1`"), "{output}");
+    must(&cluster, &["scale", "shop/db=1"]);
+    wait_for_volume(&cluster, |volume| volume["only_on"] == serde_json::json!([home]));
+    must(&cluster, &drain);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
     cluster.down();
 }

@@ -10,7 +10,7 @@ use stack_planner::volumes::copies::{self, FormerStandby, Stranded};
 use stack_planner::volumes::departures::{self, Detached};
 use stack_planner::volumes::losses::{self, Loss};
 use stack_planner::volumes::protection::{self, Gap};
-use stack_planner::volumes::{self, Volume, backups, groups, is_host_path, location, unverified};
+use stack_planner::volumes::{self, Volume, backups, groups, inventory, is_host_path, location, unverified};
 
 use super::Finding;
 use super::hosts::lost_key;
@@ -136,7 +136,13 @@ fn former_standby(state: &State, FormerStandby { name, original, node }: FormerS
 
 fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> Finding {
     let names: Vec<String> = nodes.iter().map(|node| node_name(state, *node)).collect();
-    let (first, all) = (names.first().map_or("NODE", String::as_str), names.join(" and "));
+    // Later replicas have begun with empty copies, which have no generation.
+    let original = nodes
+        .iter()
+        .rev()
+        .max_by_key(|node| inventory::reported(state, name, **node).map(|copy| copy.identity.generation));
+    let (first, all) =
+        (original.map_or_else(|| "NODE".to_owned(), |node| node_name(state, *node)), names.join(" and "));
     let (what, hint) = if is_host_path(name) {
         (
             format!("its files in {name}"),
@@ -159,7 +165,8 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
             format!("; `{stop} && stack volume restore {present} FILE{node} && {start}` then puts it in the place of the present data")
         });
         let hint = format!(
-            "`stack volume backup {name} FILE --node {first}` saves that data{}; `stack volume rm {name} --node {first}` discards it",
+            "`stack volume backup {name} FILE --node {first}` saves that data{}; `stack volume rm {name} --node {first}` discards it. \
+             Compare the sizes first: `stack volume inspect {name}`",
             back.unwrap_or_default()
         );
         (format!("the data of volume {name}{place}"), hint)

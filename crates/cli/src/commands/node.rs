@@ -64,6 +64,9 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
             output::json(&find_node(&session.reader()?, &node).await?)?;
         }
         NodeCommand::Drain { node, move_volumes, wait, timeout } => {
+            if move_volumes {
+                node_drain::check_movable(&client, &find_node(&client, &node).await?).await?;
+            }
             let replicas = node_drain::replicas_on(&client, &node).await;
             let request = UpdateNodeRequest { availability: Some(Availability::Drain), ..Default::default() };
             let node = update(&client, &node, &request).await?;

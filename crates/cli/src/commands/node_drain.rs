@@ -44,6 +44,28 @@ pub async fn replicas_on(client: &Client, node: &str) -> BTreeSet<(ServiceKey, S
     tasks.into_iter().filter(|task| task.ready).map(|task| (task.service, task.slot)).collect()
 }
 
+/// Rejects a drain with `--move-volumes` that would send replicas away from data that no move can carry.
+pub async fn check_movable(client: &Client, node: &NodeView) -> Result<(), Failure> {
+    if node.availability == Availability::Drain || node.readiness != Readiness::Ready {
+        return Ok(());
+    }
+    let (node, tasks) = (&node.name, tasks_on(client, &node.name).await?);
+    let left = binding(client, node).await.into_iter().find_map(|volume| {
+        let is_user =
+            |task: &&TaskView| matches!(task.slot, Slot::Replica(_)) && volume.services.contains(&task.service);
+        let task = tasks.iter().find(is_user).filter(|_| volume.nodes.contains(node) && !is_movable(&volume, node))?;
+        Some((volume.name, &task.service))
+    });
+    let Some((volume, service)) = left else { return Ok(()) };
+    let message = format!(
+        "{node} was not drained: each host of {service} has its own copy of volume {volume}, so that cannot move"
+    );
+    Err(Failure::new(ExitCode::Failed, message).with_hint(format!(
+        "to carry the data of the first replica, run `stack scale {service}=1` first. To leave the copy on {node}, run \
+         `stack node drain {node}` first"
+    )))
+}
+
 /// Completes a drain. `move_volumes` also moves the node's volumes; `wait` waits until no task is left and their successors are
 /// ready. `replicas` is the result of [`replicas_on`].
 pub async fn finish_drain(
@@ -55,9 +77,7 @@ pub async fn finish_drain(
 ) -> Result<ExitCode, Failure> {
     output::progress(&format!("{node} is draining; `stack ps --node {node}` shows the remaining tasks"));
     let mut left = timeout;
-    if move_volumes {
-        move_all(client, node, &mut left).await?;
-    }
+    let moved = if move_volumes { move_all(client, node, &mut left).await } else { Ok(()) };
     // The leader moves the anonymous volumes of tasks.
     let is_carried = |volume: &VolumeView| volume.anonymous.is_some() && !volume.services.is_empty();
     let (carried, staying): (Vec<_>, Vec<_>) = binding(client, node).await.into_iter().partition(is_carried);
@@ -75,6 +95,7 @@ pub async fn finish_drain(
             output::progress(&format!("volume {} exists only on this node and is not moved", volume.name));
         }
     }
+    moved?;
     if staying.iter().any(|volume| is_movable(volume, node)) {
         output::hint(&format!(
             "`stack node drain {node} --move-volumes` moves them too; `stack scale SERVICE=0` stops a service"

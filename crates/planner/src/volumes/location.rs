@@ -53,10 +53,14 @@ fn record<'a>(state: &'a State, key: &ServiceKey, name: &str) -> Option<(&'a Str
 }
 
 /// Whether the only copy of a volume has to leave its node. Replicas that left before it would start on empty copies.
-fn is_leaving(state: &State, volume: &Volume) -> bool {
+fn is_leaving(state: &State, service: &Service, name: &str, volume: &Volume) -> bool {
     let mut nodes = volume.nodes().into_iter().filter_map(|node| state.nodes.get(&node));
     let (Some(node), None) = (nodes.next(), nodes.next()) else { return false };
-    state.is_up(node.id) && (node.availability == Availability::Drain || volume.moving().is_some())
+    let is_excluded = service.spec.mode.slots().is_some()
+        && !schedule::matches_constraints(node, &service.spec)
+        && has_data(state, name, node.id)
+        && copies::deployed_users(state, name).len() == 1;
+    state.is_up(node.id) && (node.availability == Availability::Drain || volume.moving().is_some() || is_excluded)
 }
 
 /// Whether a volume's only copy is that of a single replica, on a node that is down. More replicas would all start empty.
@@ -120,10 +124,11 @@ pub(super) fn anchors<'a>(
         let Some((name, volume)) = record(state, key, &name) else { continue };
         let name = Cow::from(name.as_str());
         if let Some(spec) = spec {
-            let is_shared = (is_grouped || is_leaving(state, volume) || is_awaited(state, &name, volume))
-                && !is_alone(service)
-                && !spec.per_replica
-                && !spec.start_empty;
+            let is_shared =
+                (is_grouped || is_leaving(state, service, &name, volume) || is_awaited(state, &name, volume))
+                    && !is_alone(service)
+                    && !spec.per_replica
+                    && !spec.start_empty;
             let node = is_shared.then(|| volume.nodes().into_iter().find(|node| state.nodes.contains_key(node)));
             let is_free = !spec.per_replica && (spec.start_empty || !is_alone(service));
             let node = node

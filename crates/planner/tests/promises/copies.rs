@@ -806,3 +806,18 @@ fn a_prune_after_the_deploy_of_a_rename_reports_the_detached_volume() {
     crate::releases::release(&mut cluster, shop([("new", new())]), Some("db"), options).unwrap();
     assert!(stack_planner::volumes::departures::detached(&cluster.state).map(|found| found.name).eq(["shop_x"]));
 }
+
+#[test]
+fn a_scale_up_with_a_constraint_to_another_host_waits_for_the_move_of_the_data() {
+    let mut cluster = deployed(shop([("db", mounting("db", &["x"]))]));
+    let home = number_of(&cluster, "shop/db");
+    report(&mut cluster, home, holding(home, "shop_x", 5));
+    let elsewhere = format!("node.hostname != node-{home}").parse().unwrap();
+    cluster.deploy(shop([(
+        "db",
+        mounting("db", &["x"]).replicas(2).with(|spec| spec.placement.constraints.push(elsewhere)),
+    )]));
+    cluster.settle_over_time();
+    assert!(cluster.active("shop/db").iter().all(|task| task.node == node(home)));
+    assert!(carrying::plan_move(&cluster.state, "shop_x", None).is_ok());
+}
