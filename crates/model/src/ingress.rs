@@ -104,6 +104,15 @@ impl IngressRoute {
         self.options.protocol == RouteProtocol::Tcp
     }
 
+    /// Connects to its tasks as `other` does.
+    #[must_use]
+    pub fn with_transport_of(mut self, other: &Self) -> Self {
+        (self.port, self.options.protocol) = (other.port, other.options.protocol);
+        self.options.backend_ca.clone_from(&other.options.backend_ca);
+        self.options.backend_name.clone_from(&other.options.backend_name);
+        self
+    }
+
     /// Whether release 0.3 can read and serve it.
     #[must_use]
     pub fn is_in_0_3(&self) -> bool {
@@ -342,6 +351,33 @@ pub struct IngressDocument {
     pub restored: Option<RestoredRoutes>,
 }
 
+impl IngressDocument {
+    #[must_use]
+    pub fn serving(&self, host: &str, path: &str) -> Option<&ServedRoute> {
+        let route = serving_route(self.routes.iter().map(|served| &served.route), host, path)?;
+        self.routes.iter().find(|served| std::ptr::eq(&served.route, route))
+    }
+
+    /// Gives an address a route of its own, if it has only that of a wildcard or of a shorter path.
+    pub fn split_off(&mut self, host: &str, path: &str) -> Option<&mut ServedRoute> {
+        let wildcard = self.serving(host, path)?.route.host.clone();
+        if wildcard != host {
+            let mut inherited: Vec<_> =
+                self.routes.iter().filter(|served| served.route.host == wildcard).cloned().collect();
+            inherited.iter_mut().for_each(|served| host.clone_into(&mut served.route.host));
+            self.routes.extend(inherited);
+            self.certificates.extend(self.certificates.get(&wildcard).map(|pem| (host.to_owned(), pem.clone())));
+            self.maintenance.extend(self.maintenance.get(&wildcard).map(|page| (host.to_owned(), page.clone())));
+        }
+        if let Some(mut own) = self.serving(host, path).filter(|served| served.route.path != path).cloned() {
+            let shorter = std::mem::replace(&mut own.route.path, path.to_owned());
+            own.prefix.get_or_insert(shorter);
+            self.routes.push(own);
+        }
+        self.routes.iter_mut().find(|served| served.route.host == host && served.route.path == path)
+    }
+}
+
 /// A route with the state of its service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -365,6 +401,31 @@ pub struct ServedRoute {
     /// The index of the route whose tasks answer its `forward_auth`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authenticator: Option<usize>,
+    /// What `strip_path` removes, if that is not the route's path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
+    /// Takes precedence over `previous`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub older: Vec<OlderTasks>,
+}
+
+impl ServedRoute {
+    /// The port on which a task gets the requests.
+    #[must_use]
+    pub fn port_of(&self, task: TaskId) -> Option<u16> {
+        let older = self.older.iter().find(|older| older.tasks.contains(&task)).and_then(|older| older.route.port);
+        let previous = self.previous.as_ref().filter(|previous| previous.tasks.contains(&task));
+        older.or(previous.map(|previous| previous.port)).or(self.route.port)
+    }
+}
+
+/// Tasks that a release replaces, and the route of their version. Only its port, protocol, path and request headers count.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct OlderTasks {
+    pub tasks: BTreeSet<TaskId>,
+    pub route: IngressRoute,
+    pub backend_ca: Option<Content>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -1,6 +1,7 @@
 //! Pure. The state of the ingress: which services have routes, on which network the proxies reach them, and the settings.
 
 pub mod certificates;
+pub mod earlier;
 pub mod handover;
 pub mod protection;
 pub(crate) mod restore;
@@ -21,6 +22,7 @@ use stack_model::spec::{Protocol, ServiceSpec};
 use stack_model::{Availability, Content, ContentId, Node, NodeId, ServiceKey, StackName, Task, TaskId};
 
 use self::certificates::{CertificateRecord, Issuer};
+use self::earlier::EarlierRoutes;
 use self::handover::{Handover, Predecessor};
 use self::protection::{FormerRoute, Protection};
 use self::substitutes::FormerTls;
@@ -72,18 +74,24 @@ pub struct RoutedService {
     pub secrets: BTreeMap<String, ContentId>,
     pub has_canaries: bool,
     pub is_stopped: bool,
-    /// The ports that a rollout is replacing, by the new port.
+    /// The ports that a rollout is replacing, by the new port. It is what release 0.3 has instead of `earlier`.
     pub previous_ports: BTreeMap<u16, PreviousPort>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub handovers: Vec<Handover>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protection: Option<Protection>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier: Vec<EarlierRoutes>,
 }
 
 impl RoutedService {
     /// The contents that proxies get for it.
     pub(crate) fn contents(&self) -> impl Iterator<Item = &ContentId> {
-        self.secrets.values().chain(self.former_routes().flat_map(|former| &former.users))
+        let earlier = self.earlier.iter().chain(self.predecessors().flat_map(|old| &old.earlier));
+        self.secrets
+            .values()
+            .chain(earlier.flat_map(|earlier| earlier.roots.values()))
+            .chain(self.former_routes().flat_map(|former| &former.users))
     }
 
     fn former_routes(&self) -> impl Iterator<Item = &FormerRoute> {
@@ -91,8 +99,9 @@ impl RoutedService {
     }
 
     /// Whether it depends on the states of tasks.
-    const fn is_in_transition(&self) -> bool {
-        !self.handovers.is_empty() || self.protection.is_some()
+    #[must_use]
+    pub const fn is_in_transition(&self) -> bool {
+        !self.handovers.is_empty() || self.protection.is_some() || !self.earlier.is_empty()
     }
 
     fn handover(&self, route: &IngressRoute) -> Option<&Handover> {
@@ -105,7 +114,7 @@ impl RoutedService {
         self.handover(route)?.predecessor.as_ref()
     }
 
-    fn predecessors(&self) -> impl Iterator<Item = &Predecessor> {
+    pub(crate) fn predecessors(&self) -> impl Iterator<Item = &Predecessor> {
         self.handovers.iter().filter_map(|handover| handover.predecessor.as_ref())
     }
 }
@@ -395,9 +404,11 @@ fn routed(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) 
             .collect(),
         handovers,
         protection: None,
+        earlier: Vec::new(),
     };
     let protection = old.and_then(|old| old.protection.clone()?.renewed(state, key, &routed));
-    Some(RoutedService { protection, ..routed })
+    let earlier = state.controllers_support(PROTOCOL_0_4).then(|| earlier::all(before, state, (key, service), &routed));
+    Some(RoutedService { protection, earlier: earlier.unwrap_or_default(), ..routed })
 }
 
 /// The port that tasks of other versions still listen on. It is that of the route before the change, and in a rollback that of the
@@ -483,11 +494,10 @@ pub fn document(state: &State) -> IngressDocument {
         document.alpn_challenges.extend(proof.map(|pem| (route.host.clone(), pem)));
         // Without its content, the route rejects every user.
         let content = |name: &String| routed.secrets.get(name).and_then(|id| state.contents.get(id)).cloned();
-        let is_understood = |_: &&Handover| state.nodes.values().all(|node| node.description.protocol >= PROTOCOL_0_4);
         document.routes.push(ServedRoute {
             service: predecessor.map_or(key, |old| &old.service).clone(),
             users: served.basic_auth.as_ref().and_then(content),
-            backend_ca: route.options.backend_ca.as_ref().and_then(content),
+            backend_ca: served.options.backend_ca.as_ref().and_then(content),
             authenticator: authenticator(&key.stack, &served),
             has_canaries: routed.has_canaries,
             is_stopped: routed.is_stopped,
@@ -495,10 +505,20 @@ pub fn document(state: &State) -> IngressDocument {
                 Some(old) => old.previous.clone(),
                 None => route.port.and_then(|port| routed.previous_ports.get(&port)).cloned(),
             },
-            excluded: routed.handover(route).filter(is_understood).map(|one| one.excluded.clone()).unwrap_or_default(),
+            excluded: routed.handover(route).map(|one| one.excluded.clone()).unwrap_or_default(),
+            prefix: predecessor.map(|old| old.route.path.clone()),
+            older: earlier::older_tasks(state, predecessor.map_or(&routed.earlier, |old| &old.earlier), &served),
             route: served,
         });
     }
+    earlier::keep_removed_paths(state, &mut document);
     protection::enforce(state, &mut document, authenticator);
+    if ingress.services.values().any(RoutedService::is_in_transition)
+        && state.nodes.values().any(|node| node.description.protocol < PROTOCOL_0_4)
+    {
+        for served in &mut document.routes {
+            (served.excluded, served.prefix, served.older) = Default::default();
+        }
+    }
     document
 }

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use crate::body::{Progress, RequestBody};
 use crate::responses::Rejection;
 use crate::transport::{self, Sender, Transport};
-use crate::upstream::{Affinity, Lease, Upstream};
+use crate::upstream::{Affinity, Backend, Lease, Upstream};
 use crate::{milliseconds, now};
 
 /// How often a waiting request checks its timeout, and whether its backend is lost.
@@ -31,11 +31,17 @@ const NO_TLS: Rejection = Rejection(StatusCode::BAD_GATEWAY, "the TLS handshake 
 const BROKEN: Rejection = Rejection(StatusCode::BAD_GATEWAY, "the task sent no valid response");
 const TIMED_OUT: Rejection = Rejection(StatusCode::GATEWAY_TIMEOUT, "the task did not respond in time");
 
-pub struct Forward<'a> {
+/// Makes the request for one backend from its body, and says how to connect to that.
+type Adapt<'a, 'r> =
+    dyn Fn(&Backend, RequestBody) -> Result<(Request<RequestBody>, &'r Transport), Rejection> + Sync + 'a;
+
+pub struct Forward<'a, 'r> {
     pub upstream: &'a Upstream,
     /// The upstream that has taken its place since the request began.
     pub successor: &'a (dyn Fn() -> Option<Arc<Upstream>> + Sync),
     pub transport: &'a Transport,
+    /// `None` if all backends get the same request.
+    pub adapt: Option<&'a Adapt<'a, 'r>>,
     pub worker: usize,
     pub affinity: Affinity<'a>,
     pub hold: Duration,
@@ -62,7 +68,7 @@ impl Drop for Held<'_> {
     }
 }
 
-impl Forward<'_> {
+impl Forward<'_, '_> {
     pub async fn send(
         &self,
         mut request: Request<RequestBody>,
@@ -79,9 +85,13 @@ impl Forward<'_> {
                 (tried, at, successor) = (Vec::new(), now(), (self.successor)());
                 continue;
             };
+            let mut transport = self.transport;
+            if let Some(adapt) = self.adapt {
+                (request, transport) = adapt(&lease.backend, request.into_body())?;
+            }
             let copy = (is_repeatable && repeats < MAX_REPEATS).then(|| without_body(&request));
             let waiting = Waiting { since: at, progress: progress.as_deref() };
-            request = match self.attempt(&mut lease, request, may_reuse, waiting).await {
+            request = match self.attempt(&mut lease, transport, request, may_reuse, waiting).await {
                 Ok(response) => {
                     if upstream.unavailable_since.load(Relaxed) != 0 {
                         upstream.unavailable_since.store(0, Relaxed);
@@ -149,18 +159,19 @@ impl Forward<'_> {
     async fn attempt(
         &self,
         lease: &mut Lease,
+        transport: &Transport,
         request: Request<RequestBody>,
         may_reuse: bool,
         waiting: Waiting<'_>,
     ) -> Result<Response<Incoming>, Failure> {
-        let key = self.transport.key(request.version() == Version::HTTP_2);
+        let key = transport.key(request.version() == Version::HTTP_2);
         let connection = match may_reuse.then(|| lease.idle_connection(key, waiting.since)).flatten() {
             Some(connection) => Ok(connection),
             // Boxed, because it would make the future of every request several times as large.
             None => {
                 Box::pin(async {
                     let stream = transport::connect(lease.backend.address).await.map_err(|_| REFUSED)?;
-                    self.transport.handshake(stream, key).await.map_err(|_| NO_TLS).inspect(|_| lease.backend.restore())
+                    transport.handshake(stream, key).await.map_err(|_| NO_TLS).inspect(|_| lease.backend.restore())
                 })
                 .await
             }

@@ -25,7 +25,7 @@ use crate::options::forward_auth::Verdict;
 use crate::options::{self, compression, replacement};
 use crate::responses::{self, BAD_TARGET, Rejection, own};
 use crate::table::{AmbiguousPath, Route, Table};
-use crate::upstream::{Affinity, Lease};
+use crate::upstream::{Affinity, Backend, Lease};
 use crate::{now, transport};
 
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
@@ -171,7 +171,7 @@ fn decide(exchange: &mut Exchange, table: &Table, request: &Parts, raw_head: &[u
 
 /// The path without the route's prefix, if that is stripped.
 fn stripped<'a>(path: &'a str, route: &Route) -> &'a str {
-    let prefix = if route.config.strip_path { route.path.trim_end_matches('/') } else { "" };
+    let prefix = if route.config.strip_path { route.prefix().trim_end_matches('/') } else { "" };
     path.strip_prefix(prefix).filter(|rest| !rest.is_empty()).unwrap_or("/")
 }
 
@@ -214,10 +214,18 @@ async fn forward(
             Verdict::Deny(response) => return Ok(*response),
         }
     }
+    let adapt = (!route.options.older.is_empty()).then(|| {
+        let (head, protocol) = (Box::new(request.clone()), protocol.clone());
+        move |backend: &Backend, body| {
+            let route = route.options.older.route_of(backend).unwrap_or(route);
+            Ok((backend_request(Parts::clone(&head), body, route, protocol.clone())?, &route.options.transport))
+        }
+    });
     let forward = Forward {
         upstream: &route.upstream,
         successor: &|| Some(Arc::clone(&route.successor(&shared.table.load())?.upstream)),
         transport: &route.options.transport,
+        adapt: adapt.as_ref().map(|adapt| adapt as _),
         worker,
         affinity: session.as_ref().map_or(Affinity::Local, |cookie| Affinity::Session(cookie.as_deref())),
         hold: route.config.hold,
@@ -273,7 +281,7 @@ fn backend_request(
         fields.insert(header::UPGRADE, protocol);
     }
     if route.config.strip_path {
-        fields.insert(headers::FORWARDED_PREFIX, HeaderValue::from_str(&route.path).map_err(|_| BAD_TARGET)?);
+        fields.insert(headers::FORWARDED_PREFIX, HeaderValue::from_str(route.prefix()).map_err(|_| BAD_TARGET)?);
     }
     if !is_http2 && !body.is_end_stream() && body.size_hint().exact().is_none() {
         // Without it, hyper would drop the body of a GET.

@@ -4,6 +4,7 @@ mod basic_auth;
 pub mod compression;
 mod cors;
 pub mod forward_auth;
+mod older_tasks;
 mod rate_limit;
 pub mod replacement;
 
@@ -18,6 +19,7 @@ use stack_proxy::protocol;
 use self::basic_auth::Users;
 use self::cors::Cors;
 use self::forward_auth::{ForwardAuth, Verdict};
+use self::older_tasks::OlderTasks;
 use self::rate_limit::RateLimiter;
 use self::replacement::Replacement;
 use crate::Error;
@@ -38,6 +40,7 @@ pub struct Options {
     /// False for a closed route, and for one with an invalid option.
     is_open: bool,
     pub transport: Transport,
+    pub older: OlderTasks,
     pub request_headers: HeaderEdits,
     response_headers: HeaderEdits,
     pub cors: Option<Box<Cors>>,
@@ -61,6 +64,7 @@ impl Options {
         Ok(Self {
             is_open: !options.is_closed,
             transport: Transport::new(&options.transport)?,
+            older: OlderTasks::new(&options.older, upstreams),
             request_headers: HeaderEdits::new(&options.request_headers)?,
             response_headers: HeaderEdits::new(&options.response_headers)?,
             cors: options.cors.as_ref().map(Cors::new).transpose()?.map(Box::new),

@@ -191,6 +191,18 @@ pub struct Options {
     pub forward_auth: Option<ForwardAuth>,
     pub redirects: Vec<Replacement>,
     pub rewrites: Vec<Replacement>,
+    /// What `strip_path` removes. By default the route's path.
+    pub prefix: Option<String>,
+    pub older: Vec<OlderTasks>,
+}
+
+/// Tasks that get their requests with the transport, path and request headers of another route.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct OlderTasks {
+    /// See [`Endpoint::task`].
+    pub tasks: Vec<String>,
+    pub route: Route,
 }
 
 /// How the proxy connects to tasks.
@@ -233,6 +245,7 @@ pub struct ForwardAuth {
     /// The key in [`Backends::ready`].
     pub upstream: String,
     pub transport: Transport,
+    pub older: Vec<OlderTasks>,
     /// With its query.
     pub path: String,
     /// Those of its response that the task gets.
@@ -241,7 +254,7 @@ pub struct ForwardAuth {
     pub sign_in: Option<String>,
 }
 
-/// Replaces the first match of a regular expression.
+/// Replaces each match of a regular expression.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Replacement {

@@ -39,6 +39,9 @@ pub async fn mismatches(table: &Table, upstreams: &BTreeSet<String>) -> BTreeSet
             for backend in &backends {
                 // The request appears in the log of the task. A certificate can expire, so TLS is tried each time.
                 let is_known = backend.verified_transport.load(Relaxed) == id;
+                if route.options.older.route_of(backend).is_some() {
+                    return None;
+                }
                 if !is_mismatch(&route, backend.address, is_known).await? {
                     backend.verified_transport.store(id, Relaxed);
                     return None;

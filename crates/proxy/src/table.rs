@@ -50,7 +50,7 @@ pub struct Route {
 
 impl Route {
     /// An unchanged route is kept, with its verified passwords and the rates of its clients.
-    fn new(
+    pub fn new(
         (host, path): (&str, String),
         config: protocol::Route,
         old: Option<&Arc<Self>>,
@@ -69,6 +69,11 @@ impl Route {
         })
     }
 
+    /// What `strip_path` removes.
+    pub fn prefix(&self) -> &str {
+        self.config.options.prefix.as_ref().unwrap_or(&self.path)
+    }
+
     pub const fn is_tcp(&self) -> bool {
         self.path.is_empty()
     }
@@ -77,7 +82,8 @@ impl Route {
     pub fn successor(&self, table: &Table) -> Option<Arc<Self>> {
         let rules = |route: &Self| {
             let mut config = route.config.clone();
-            (config.service, config.upstream, config.hold) = Default::default();
+            (config.service, config.upstream, config.hold, config.options.older) = Default::default();
+            config.options.prefix = config.strip_path.then(|| route.prefix().to_owned());
             config.options.forward_auth.iter_mut().for_each(|auth| auth.upstream.clear());
             config
         };

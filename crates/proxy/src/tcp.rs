@@ -49,6 +49,7 @@ impl Relay {
             upstream: &route.upstream,
             successor: &|| Some(Arc::clone(&route.successor(&table.load())?.upstream)),
             transport: &route.options.transport,
+            adapt: None,
             worker: client.worker,
             affinity: Affinity::Local,
             hold: route.config.hold,

@@ -190,6 +190,10 @@ fn token(text: &str, bytes: usize) -> String {
     digest.as_ref().iter().take(bytes).map(|byte| format!("{byte:02x}")).collect()
 }
 
+pub fn task_cookie(task: &str) -> String {
+    token(task, 8)
+}
+
 impl Upstreams {
     pub fn new(workers: usize) -> Self {
         Self { workers, by_name: HashMap::new(), retired: Vec::new(), revision: 0 }
@@ -213,7 +217,7 @@ impl Upstreams {
             endpoints.sort_by_key(|endpoint| !endpoint.preferred);
             let preferred = endpoints.iter().filter(|endpoint| endpoint.preferred).count();
             let all = endpoints.into_iter().map(|endpoint| {
-                let key = (endpoint.address, token(&endpoint.task, 8));
+                let key = (endpoint.address, task_cookie(&endpoint.task));
                 old.remove(&key).cloned().unwrap_or_else(|| {
                     upstream.unavailable_since.store(0, Relaxed);
                     Arc::new(Backend {

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stack_model::ingress::{self, IngressDocument, RouteProtocol, ServedRoute, Tls};
+use stack_model::ingress::{self, IngressDocument, IngressRoute, RouteProtocol, ServedRoute, Tls};
 use stack_model::{Content, Milliseconds, ServiceKey};
-use stack_proxy::protocol::{Cors, ForwardAuth, Options, RateLimit, Replacement, Transport};
+use stack_proxy::protocol::{Cors, ForwardAuth, OlderTasks, Options, RateLimit, Replacement, Route, Transport};
 
 pub(super) fn text(pem: &Content) -> String {
     String::from_utf8_lossy(&pem.0).trim_start_matches('\u{feff}').to_owned()
@@ -22,7 +22,7 @@ pub(super) fn identity_headers(document: &IngressDocument) -> BTreeMap<&ServiceK
     all
 }
 
-fn transport(ServedRoute { route, backend_ca, .. }: &ServedRoute) -> Transport {
+fn transport(route: &IngressRoute, backend_ca: Option<&Content>) -> Transport {
     let (options, tls) = (&route.options, route.options.protocol.has_tls());
     Transport {
         http2: matches!(options.protocol, RouteProtocol::H2c | RouteProtocol::H2),
@@ -30,12 +30,34 @@ fn transport(ServedRoute { route, backend_ca, .. }: &ServedRoute) -> Transport {
         server_name: Some(options.backend_name.as_ref().unwrap_or(&route.host))
             .filter(|name| tls && !name.starts_with('*'))
             .cloned(),
-        roots: options.backend_ca.as_ref().map(|_| backend_ca.as_ref().map(text).unwrap_or_default()),
+        roots: options.backend_ca.as_ref().map(|_| backend_ca.map(text).unwrap_or_default()),
     }
 }
 
 fn replacement(ingress::Replacement { pattern, to, matches_url, permanent }: &ingress::Replacement) -> Replacement {
     Replacement { pattern: pattern.clone(), to: to.clone(), matches_url: *matches_url, is_permanent: *permanent }
+}
+
+/// The part of a route that says what its tasks get.
+fn for_tasks(route: &IngressRoute, prefix: &str, backend_ca: Option<&Content>) -> Route {
+    let options = Options {
+        transport: transport(route, backend_ca),
+        prefix: route.strip_path.then(|| prefix.to_owned()),
+        request_headers: route.options.request_headers.clone(),
+        rewrites: route.options.rewrites.iter().map(replacement).collect(),
+        ..Options::default()
+    };
+    Route { strip_path: route.strip_path, options, ..Route::default() }
+}
+
+/// Only those that differ, because each change of a route resets its rate limit and its verified passwords.
+fn older_tasks(ServedRoute { route, prefix, backend_ca, older, .. }: &ServedRoute) -> Vec<OlderTasks> {
+    let all = older.iter().map(|older| OlderTasks {
+        tasks: older.tasks.iter().map(ToString::to_string).collect(),
+        route: for_tasks(&older.route, &older.route.path, older.backend_ca.as_ref()),
+    });
+    all.filter(|older| older.route != for_tasks(route, prefix.as_ref().unwrap_or(&route.path), backend_ca.as_ref()))
+        .collect()
 }
 
 pub(super) fn translate(
@@ -50,7 +72,9 @@ pub(super) fn translate(
         .as_ref()
         .is_some_and(|restored| !restored.is_compared && restored.closed.contains_key(&served.service.stack));
     Options {
-        transport: transport(served),
+        transport: transport(&served.route, served.backend_ca.as_ref()),
+        prefix: served.prefix.clone().filter(|_| served.route.strip_path),
+        older: older_tasks(served),
         passthrough: served.route.tls == Tls::Passthrough,
         proxy_protocol: options.proxy_protocol,
         is_closed: awaits_hosts || (options.forward_auth.is_some() && authenticator.is_none()),
@@ -75,7 +99,8 @@ pub(super) fn translate(
         }),
         forward_auth: options.forward_auth.as_ref().zip(authenticator).map(|(auth, authenticator)| ForwardAuth {
             upstream: super::translate::upstream(document, authenticator),
-            transport: transport(authenticator),
+            transport: transport(&authenticator.route, authenticator.backend_ca.as_ref()),
+            older: older_tasks(authenticator),
             path: auth.path.clone(),
             headers: auth.identity_headers().map(str::to_owned).collect(),
             sign_in: auth.sign_in.clone(),

@@ -11,13 +11,19 @@ use super::options;
 use crate::network::overlay::Serving;
 use crate::reconcile::networks::HostNetworks;
 
-/// Routes to the same port of a service share their backends, unless they exclude different tasks.
+/// Routes to the same port of a service share their backends, unless they exclude different tasks, or reach them on different ports.
 pub(super) fn upstream(document: &IngressDocument, served: &ServedRoute) -> String {
-    let ServedRoute { service, route, excluded, .. } = served;
-    let differs = |other: &ServedRoute| {
-        (&other.service, other.route.port) == (service, route.port) && other.excluded != *excluded
+    let ServedRoute { service, route, .. } = served;
+    let exceptions = |served: &ServedRoute| -> BTreeMap<TaskId, Option<u16>> {
+        let older =
+            served.older.iter().flat_map(|older| &older.tasks).chain(served.previous.iter().flat_map(|old| &old.tasks));
+        let ports = older.map(|task| (*task, served.port_of(*task))).filter(|(_, port)| *port != served.route.port);
+        ports.chain(served.excluded.iter().map(|task| (*task, None))).collect()
     };
-    if !excluded.is_empty() && document.routes.iter().any(differs) {
+    let own = exceptions(served);
+    let differs =
+        |other: &ServedRoute| (&other.service, other.route.port) == (service, route.port) && exceptions(other) != own;
+    if !own.is_empty() && document.routes.iter().any(differs) {
         return format!("{} for {}{}", route.upstream(service), route.host, route.path);
     }
     route.upstream(service)
@@ -116,8 +122,7 @@ pub(super) fn backends(node: NodeId, document: &IngressDocument, networks: &Host
     for served in &document.routes {
         let (Some(port), Some(tasks)) = (served.route.port, ready.get(&served.service)) else { continue };
         let endpoint = |(task, (address, is_local)): (&TaskId, &(IpAddr, bool))| {
-            let previous = served.previous.as_ref().filter(|previous| previous.tasks.contains(task));
-            let address = (*address, previous.map_or(port, |previous| previous.port)).into();
+            let address = (*address, served.port_of(*task).unwrap_or(port)).into();
             Endpoint { address, task: task.to_string(), preferred: *is_local && !served.has_canaries }
         };
         let tasks = tasks.iter().filter(|(task, _)| !served.excluded.contains(task));

@@ -143,7 +143,7 @@ impl ForwardAuth {
     }
 }
 
-/// Replaces the first match of a regular expression.
+/// Replaces each match of a regular expression.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Replacement {

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{IngressDocument, ServedRoute, serving_route, users};
+use super::{IngressDocument, ServedRoute, users};
 use crate::name::StackName;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -56,12 +56,6 @@ impl ServedRoute {
 }
 
 impl IngressDocument {
-    #[must_use]
-    pub fn serving(&self, host: &str, path: &str) -> Option<&ServedRoute> {
-        let route = serving_route(self.routes.iter().map(|served| &served.route), host, path)?;
-        self.routes.iter().find(|served| std::ptr::eq(&served.route, route))
-    }
-
     /// Closes what `previous`, the host's last document, has closed, or has protected better or sent elsewhere than the backup.
     pub fn keep_protection(&mut self, previous: &Self) {
         let Some(mut restored) = self.restored.take() else { return };

@@ -1,13 +1,15 @@
 //! Pure. A route that a release moves to another service of the stack. It stays with its former service until the new one can serve
-//! it, and never leads to a task of a version that did not have it. A new `protocol` is such a move within one service.
+//! it, and never leads to a task of a version that did not have it. So does a path or a name that is split off. A change
+//! to, from or between kinds of TCP routes is such a move within one service.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{IngressRoute, PreviousPort, RouteProtocol, Tls, serving_route};
+use stack_model::ingress::{IngressRoute, PreviousPort, Tls, serving_route};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{ServiceKey, Task, TaskId};
 
+use super::earlier::EarlierRoutes;
 use super::{Ingress, proxied_networks};
 use crate::rollout::is_current;
 use crate::state::{Service, State};
@@ -32,21 +34,25 @@ pub struct Predecessor {
     pub route: IngressRoute,
     /// See [`super::RoutedService::previous_ports`].
     pub previous: Option<PreviousPort>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier: Vec<EarlierRoutes>,
     /// The networks that all hosts stay on to reach its tasks.
     pub networks: BTreeSet<String>,
 }
 
-/// What the tasks of a route get.
-fn wire_protocol(route: &IngressRoute) -> (RouteProtocol, bool) {
-    (route.options.protocol, route.tls == Tls::Passthrough)
+/// What the proxy must know before it has chosen a task.
+fn kind(route: &IngressRoute) -> [bool; 3] {
+    [route.is_tcp(), route.tls == Tls::Passthrough, route.options.proxy_protocol]
 }
 
 impl Predecessor {
     /// The route for its tasks. It has its new options at once, unless they would expose those tasks or not suit them.
     pub(super) fn serves(&self, new: &IngressRoute) -> IngressRoute {
         let old = &self.route;
-        let mut served = if old.is_tcp() || new.is_tcp() { old.clone() } else { new.clone() };
-        (served.port, served.options.protocol) = (Some(self.port), old.options.protocol);
+        let mut served = if old.is_tcp() || new.is_tcp() { old } else { new }.clone().with_transport_of(old);
+        (served.host, served.path, served.strip_path) = (new.host.clone(), new.path.clone(), old.strip_path);
+        served.options.rewrites.clone_from(&old.options.rewrites);
+        served.options.request_headers.clone_from(&old.options.request_headers);
         served.allow.clone_from(if new.allows_more_than(old) { &old.allow } else { &new.allow });
         served.basic_auth = old.basic_auth.clone().or(served.basic_auth);
         served.options.forward_auth = served.options.forward_auth.take().or_else(|| old.options.forward_auth.clone());
@@ -71,10 +77,11 @@ fn handover(
     let is_unfit = |task: &&Task| task.spec_version < since && !is_current(service, task);
     let can_serve = !service.rollout.has_canaries()
         && state.tasks_of(key).any(|task| task.is_active() && task.status.ready && !is_unfit(&task));
-    let kept = predecessor.and_then(|predecessor| {
+    let kept = predecessor.and_then(|mut predecessor| {
         let old = state.services.get(&predecessor.service)?;
         let (had_route, later): (Vec<&Task>, Vec<&Task>) =
             state.tasks_of(&predecessor.service).partition(|task| task.spec_version < since);
+        predecessor.earlier.iter_mut().for_each(|earlier| earlier.find_tasks(&had_route));
         // The leader decides how long a removed service serves. See `crate::renames`.
         let is_needed = old.removing || !(can_serve || service.stopped || service.spec.mode.slots() == Some(0));
         let networks = proxied_networks(state, &predecessor.service, old);
@@ -106,28 +113,26 @@ fn origin(
     let of_other_kind = before
         .of_stack(&key.stack)
         .filter_map(|(owner, routed)| Some((owner, routed, routed.routes.iter().find(is_replaced)?)));
-    // A new path has reached the old tasks by a shorter one, in their protocol.
-    let of_shorter_path = before.services.get_key_value(key).into_iter().filter_map(|(owner, routed)| {
-        let old = serving_route(routed.routes.iter(), &route.host, &route.path)?;
-        let spoken = routed.predecessor(old).map_or(old, |predecessor| &predecessor.route);
-        (!spoken.is_tcp() && !route.is_tcp() && wire_protocol(spoken) != wire_protocol(route))
-            .then_some((owner, routed, old))
+    let of_wider_route = std::iter::once_with(|| {
+        let routes: Vec<_> = before.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes).collect();
+        let old = serving_route(routes.iter().copied(), &route.host, &route.path)?;
+        before.same_address(key, old).next().filter(|_| old.port.is_some() && kind(old) == kind(route))
     });
     let Some((owner, routed, former)) =
-        before.same_address(key, route).chain(of_other_kind).chain(of_shorter_path).next()
+        before.same_address(key, route).chain(of_other_kind).chain(of_wider_route.flatten()).next()
     else {
-        // A new address waits for the tasks that speak its protocol.
+        // A new address waits for the tasks of its kind.
         let routed = before.services.get(key)?;
         let spoken = routed.routes.iter().map(|old| routed.predecessor(old).map_or(old, |kept| &kept.route));
-        let on_port: Vec<_> = spoken.filter(|old| old.port == route.port).map(wire_protocol).collect();
-        return (!on_port.is_empty() && !on_port.contains(&wire_protocol(route))).then_some((state.revision, None));
+        let on_port: Vec<_> = spoken.filter(|old| old.port == route.port).map(kind).collect();
+        return (!on_port.is_empty() && !on_port.contains(&kind(route))).then_some((state.revision, None));
     };
     let has_unfit = |last: &Handover| {
         let stable = state.services.get(owner).and_then(|service| service.rollout.stable());
         last.excluded.iter().filter_map(|id| state.tasks.get(id)).any(Task::is_active)
             || stable.is_some_and(|stable| stable.version < last.since)
     };
-    let has_stayed = owner == key && wire_protocol(former) == wire_protocol(route);
+    let has_stayed = owner == key && kind(former) == kind(route);
     let (since, predecessor) = match routed.handover(former) {
         Some(Handover { since, predecessor, .. }) if has_stayed || predecessor.is_some() => {
             (*since, predecessor.clone())
@@ -141,13 +146,12 @@ fn origin(
                 port,
                 route: former.clone(),
                 previous: routed.previous_ports.get(&port).cloned(),
+                earlier: routed.earlier.clone(),
                 networks: BTreeSet::new(),
             };
             (state.revision, former.port.map(predecessor))
         }
     };
-    let has_returned = predecessor
-        .as_ref()
-        .is_some_and(|old| old.service == *key && wire_protocol(&old.route) == wire_protocol(route));
+    let has_returned = predecessor.as_ref().is_some_and(|old| old.service == *key && kind(&old.route) == kind(route));
     (!has_returned).then_some((since, predecessor))
 }

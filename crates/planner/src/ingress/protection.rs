@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stack_model::ingress::{ANY_HOST, IngressDocument, IngressRoute, ServedRoute, serving_route, wildcard_of};
+use stack_model::ingress::{ANY_HOST, IngressDocument, IngressRoute, serving_route, wildcard_of};
 use stack_model::{ContentId, ServiceKey, StackName, Task, TaskId};
 
 use super::{Ingress, RoutedService};
@@ -113,7 +113,7 @@ pub(super) fn track(before: &Ingress, state: &mut State, stack: &StackName) {
         for (path, (old, old_users), (new, (key, routed))) in pairs {
             let users = new.basic_auth.as_ref().map_or(old_users.as_ref(), |name| routed.secrets.get(name)).cloned();
             let mut route = with_lost_rules(new, old);
-            (route.host, route.path, route.strip_path) = (host.0.clone(), path.clone(), old.strip_path);
+            (route.host, route.path) = (host.0.clone(), path.clone());
             kept.entry(key).or_default().push(FormerRoute { route, users });
         }
     }
@@ -135,7 +135,7 @@ pub(super) fn enforce(
 ) {
     let protected = state.ingress.services.iter().filter_map(|(key, routed)| Some((key, routed.protection.as_ref()?)));
     let all = protected.flat_map(|(key, kept)| kept.routes.iter().map(move |former| (key, &kept.tasks, former)));
-    all.clone().for_each(|(.., former)| _ = split_off(document, &former.route));
+    all.clone().for_each(|(.., former)| _ = document.split_off(&former.route.host, &former.route.path));
     for (key, tasks, FormerRoute { route: former, users }) in all {
         let mut own = document.routes.iter_mut().filter(|served| served.service.stack == key.stack);
         let Some(served) = own.find(|served| served.route.has_same_address(former)) else { continue };
@@ -150,22 +150,4 @@ pub(super) fn enforce(
         }
         served.route = route;
     }
-}
-
-/// Gives an address a route of its own, if it has only that of a wildcard or of a shorter path.
-fn split_off(document: &mut IngressDocument, former: &IngressRoute) -> Option<()> {
-    let IngressRoute { host, path, strip_path, .. } = former;
-    let wildcard = document.serving(host, path)?.route.host.clone();
-    if wildcard != *host {
-        let mut inherited: Vec<ServedRoute> =
-            document.routes.iter().filter(|served| served.route.host == wildcard).cloned().collect();
-        inherited.iter_mut().for_each(|served| served.route.host.clone_from(host));
-        document.routes.extend(inherited);
-        document.certificates.extend(document.certificates.get(&wildcard).map(|pem| (host.clone(), pem.clone())));
-        document.maintenance.extend(document.maintenance.get(&wildcard).map(|page| (host.clone(), page.clone())));
-    }
-    let mut own = document.serving(host, path).filter(|served| served.route.path != *path)?.clone();
-    (own.route.path, own.route.strip_path) = (path.clone(), *strip_path);
-    document.routes.push(own);
-    Some(())
 }

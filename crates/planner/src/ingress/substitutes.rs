@@ -106,7 +106,8 @@ fn pass_through(document: &mut IngressDocument, service: &ServiceKey, former: &I
         return;
     }
     let (service, route) = (service.clone(), former.clone());
-    let served = ServedRoute { service, route, previous: None, excluded: BTreeSet::new(), ..new.clone() };
+    let served =
+        ServedRoute { service, route, previous: None, older: Vec::new(), excluded: BTreeSet::new(), ..new.clone() };
     // Routes refer to each other by their positions.
     match document.routes.get_mut(index).filter(|new| new.route.is_tcp()) {
         Some(new) => *new = served,

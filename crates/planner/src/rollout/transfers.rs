@@ -111,6 +111,11 @@ fn recipients<'a>(state: &'a State, key: &ServiceKey) -> impl Iterator<Item = &'
             *other != key
                 && (takes(&new.spec)
                     || released.is_some_and(takes)
+                    || state
+                        .ingress
+                        .services
+                        .get(*other)
+                        .is_some_and(|routed| routed.predecessors().any(|one| one.service == *key))
                     || takes_alias(&old.task_spec, &service.task_spec, &new.task_spec))
                 && !new.spec.mode.is_job()
                 && !new.is_sidecar()

@@ -96,12 +96,8 @@ fn only_routed_names_are_renewed_and_a_certificate_outlives_its_route() {
 }
 
 #[test]
-fn old_tasks_serve_in_their_protocol_until_a_new_one_is_ready() {
-    change_protocol(RouteProtocol::Https, &Tls::Acme);
-    change_protocol(RouteProtocol::Tcp, &Tls::Passthrough);
-}
-
-fn change_protocol(protocol: RouteProtocol, tls: &Tls) {
+fn old_tasks_serve_http_until_a_new_one_is_ready_for_tcp() {
+    let (protocol, tls) = (RouteProtocol::Tcp, Tls::Passthrough);
     let encrypted = |version| {
         let mut spec = routed("app", version, "a.test", 443);
         spec.services
@@ -127,18 +123,6 @@ fn change_protocol(protocol: RouteProtocol, tls: &Tls) {
     assert_eq!(served(&cluster), plain);
     cluster.settle_over_time();
     assert_eq!(served(&cluster), (protocol, Some(443), 2));
-}
-
-#[test]
-fn a_new_path_reaches_old_tasks_in_their_protocol() {
-    let mut routes =
-        ["/", "/api"].map(|path| IngressRoute { path: path.to_owned(), ..IngressRoute::new("a.test", 80) });
-    routes.iter_mut().for_each(|route| route.options.protocol = RouteProtocol::Https);
-    let mut cluster = deployed(1, routed("app", "1", "a.test", 80));
-    cluster.deploy(stack("app", [("web", service("web:2").with(|spec| spec.ingress = routes.to_vec()))]));
-    assert_eq!(document(&cluster.state).routes[1].route.options.protocol, RouteProtocol::Http);
-    cluster.settle_over_time();
-    assert_eq!(document(&cluster.state).routes[1].route, routes[1]);
 }
 
 fn with_routes(routes: &[IngressRoute]) -> StackSpec {
@@ -243,18 +227,6 @@ fn no_other_service_gets_an_address_that_an_absent_host_knows() {
     cluster.set_readiness(2, Readiness::Ready);
     cluster.settle_over_time();
     assert_eq!((cluster.state.networks["app_default"].free(), cluster.state.stale_hosts.len()), (3, 0));
-}
-
-#[test]
-fn a_new_name_waits_for_the_tasks_that_speak_its_protocol() {
-    let mut routes = ["a.test", "b.test"].map(|host| IngressRoute::new(host, 80));
-    routes.iter_mut().for_each(|route| route.options.protocol = RouteProtocol::Https);
-    let mut cluster = deployed(1, routed("app", "1", "a.test", 80));
-    let old = cluster.active("app/web").iter().map(|task| task.id).collect();
-    cluster.deploy(stack("app", [("web", service("web:2").replicas(2).with(|spec| spec.ingress = routes.to_vec()))]));
-    assert_eq!(document(&cluster.state).routes[1].excluded, old);
-    cluster.settle_over_time();
-    assert!(document(&cluster.state).routes[1].excluded.is_empty());
 }
 
 #[test]

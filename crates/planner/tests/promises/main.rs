@@ -12,6 +12,7 @@ mod backups;
 mod copies;
 mod deploys;
 mod drains;
+mod earlier_routes;
 mod edits;
 mod encryption;
 mod events;

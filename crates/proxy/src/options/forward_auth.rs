@@ -10,13 +10,14 @@ use http::{Request, Response, StatusCode, Version};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use stack_proxy::protocol;
 
+use super::older_tasks::OlderTasks;
 use crate::body::{Content, RequestBody, discard};
 use crate::connection::Client;
 use crate::forward::Forward;
 use crate::handler::{Target, with_query};
 use crate::responses::{self, BAD_TARGET, Rejection};
 use crate::transport::{Transport, set_target};
-use crate::upstream::{Affinity, Upstream, Upstreams};
+use crate::upstream::{Affinity, Backend, Upstream, Upstreams};
 use crate::{Error, headers, now};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,6 +36,7 @@ pub struct ForwardAuth {
     config: protocol::ForwardAuth,
     upstream: Arc<Upstream>,
     transport: Transport,
+    older: OlderTasks,
     path: PathAndQuery,
     headers: Vec<HeaderName>,
 }
@@ -53,13 +55,20 @@ impl ForwardAuth {
             config: config.clone(),
             upstream: upstreams.get(&config.upstream),
             transport: Transport::new(&config.transport)?,
+            older: OlderTasks::new(&config.older, upstreams),
             path: config.path.parse()?,
             headers: config.headers.iter().map(HeaderName::try_from).collect::<Result<_, _>>()?,
         })
     }
 
     /// Access rules depend on these headers, so not even a trusted proxy sets them.
-    fn subrequest(&self, target: &Target, request: &Parts, uri: &str) -> Option<Request<RequestBody>> {
+    fn subrequest(
+        &self,
+        target: &Target,
+        request: &Parts,
+        uri: &str,
+        transport: &protocol::Transport,
+    ) -> Option<Request<RequestBody>> {
         let (mut parts, body) = Request::new(RequestBody::default()).into_parts();
         parts.headers = request.headers.clone();
         OMITTED.into_iter().for_each(|name| drop(parts.headers.remove(name)));
@@ -74,7 +83,7 @@ impl ForwardAuth {
         ] {
             parts.headers.insert(name, value.try_into().ok()?);
         }
-        set_target(&mut parts, self.path.clone(), self.config.transport.http2, self.config.transport.tls)?;
+        set_target(&mut parts, self.path.clone(), transport.http2, transport.tls)?;
         Some(Request::from_parts(parts, body))
     }
 
@@ -84,17 +93,23 @@ impl ForwardAuth {
             let route = target.route.successor(&client.shared.table.load())?;
             Some(Arc::clone(&route.options.forward_auth.as_ref()?.upstream))
         };
+        let uri = with_query(request.uri.path(), request);
+        let subrequest = |transport| self.subrequest(target, request, &uri, transport).ok_or(BAD_TARGET);
+        let adapt = |backend: &Backend, _| match self.older.route_of(backend) {
+            Some(route) => Ok((subrequest(&route.config.options.transport)?, &route.options.transport)),
+            None => Ok((subrequest(&self.config.transport)?, transport)),
+        };
         let forward = Forward {
             upstream,
             successor,
             transport,
+            adapt: (!self.older.is_empty()).then_some(&adapt),
             worker: client.worker,
             affinity: Affinity::Local,
             hold,
             timeout: Some(TIMEOUT),
         };
-        let uri = with_query(request.uri.path(), request);
-        let sent = forward.send(self.subrequest(target, request, &uri).ok_or(BAD_TARGET)?, now()).await;
+        let sent = forward.send(subrequest(&self.config.transport)?, now()).await;
         let (mut response, lease) =
             sent.map_err(|failure| Rejection(failure.0, "the authentication service does not respond"))?;
         if let Some(sign_in) = self.config.sign_in.as_ref().filter(|_| response.status() == StatusCode::UNAUTHORIZED) {

@@ -47,7 +47,8 @@ impl Replacement {
     }
 
     fn apply(&self, text: &str) -> Option<String> {
-        let Cow::Owned(replaced) = self.pattern.replace(text.as_bytes(), |groups: &Captures<'_>| self.expand(groups))
+        let Cow::Owned(replaced) =
+            self.pattern.replace_all(text.as_bytes(), |groups: &Captures<'_>| self.expand(groups))
         else {
             return None;
         };
@@ -86,6 +87,14 @@ pub fn rewrite(rules: &[Replacement], path: &str) -> Result<Option<String>, Reje
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_match_is_replaced_once() {
+        for (pattern, to, expected) in [("_", "-", "/a-b-c"), ("(.*)", "/x$1", "/x/a_b_c")] {
+            let config = protocol::Replacement { pattern: pattern.to_owned(), to: to.to_owned(), ..Default::default() };
+            assert_eq!(Replacement::new(&config).unwrap().apply("/a_b_c").unwrap(), expected);
+        }
+    }
 
     #[test]
     fn a_captured_path_adds_no_parameter() {

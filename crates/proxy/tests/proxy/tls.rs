@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use stack_proxy::protocol::{ANY_HOST, Host, Route, Transport, Update};
+use stack_proxy::protocol::{ANY_HOST, Host, OlderTasks, Route, Transport, Update};
 
 use crate::harness::{Proxy, echo, listen, read_until, route};
 
@@ -50,6 +50,25 @@ async fn a_task_of_another_protocol_is_reported_and_a_right_one_is_asked_once() 
         before > 0 && requests.load(SeqCst) == before
     })
     .await;
+}
+
+#[tokio::test]
+async fn each_task_gets_the_protocol_and_path_of_its_version() {
+    let old = Proxy::start(&[echo("old").await.0]).await;
+    let mut proxy = Proxy::start(&[old.process.https, echo("new").await.0]).await;
+    let mut earlier = Route { strip_path: true, ..Route::default() };
+    earlier.options.prefix = Some("/api".to_owned());
+    earlier.options.request_headers.insert("host".to_owned(), "tls.test".to_owned());
+    earlier.options.transport =
+        Transport { http2: true, tls: true, server_name: Some("tls.test".to_owned()), roots: None };
+    let tasks = vec![proxy.backends.ready["web"][0].task.clone()];
+    let route = proxy.route("/");
+    (route.sticky, route.options.older) = (true, vec![OlderTasks { tasks, route: earlier }]);
+    proxy.update().await;
+    for expected in ["old POST /x\n", "new POST /api/x\n"] {
+        let response = proxy.curl(&["-d", "abc", "http://plain.test/api/x"]).await;
+        assert!(response.starts_with(expected) && response.contains("3 bytes"), "{response}");
+    }
 }
 
 #[tokio::test]

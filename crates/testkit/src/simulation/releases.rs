@@ -187,8 +187,7 @@ impl World {
             let mut routed = self.state.ingress.services.iter().filter(|(key, _)| key.stack == *name);
             if stack.latest_release().is_some_and(|(_, release)| release.outcome == ReleaseOutcome::Succeeded)
                 && self.state.services_of(name).all(is_complete)
-                && let Some((key, routed)) =
-                    routed.find(|(_, routed)| !routed.handovers.is_empty() || routed.protection.is_some())
+                && let Some((key, routed)) = routed.find(|(_, routed)| routed.is_in_transition())
             {
                 return Err(format!("a route of {key} is still moving: {routed:?}"));
             }

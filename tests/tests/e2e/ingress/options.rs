@@ -70,7 +70,7 @@ secrets: {{users: {{file: users}}}}",
 }
 
 #[test]
-fn a_login_stays_until_the_tasks_that_need_it_are_replaced() {
+fn old_tasks_keep_their_login_protocol_and_paths_until_they_are_replaced() {
     let cluster = cluster(1, 1, &[]);
     let users = stack_testenv::command("htpasswd").args(["-nbB", "ann", "secret"]).output().unwrap().stdout;
     let _ = cluster.file("users", &String::from_utf8(users).unwrap());
@@ -85,7 +85,8 @@ fn a_login_stays_until_the_tasks_that_need_it_are_replaced() {
             .map(|user| curl(&cluster, "node1", &["-iu", user, "http://shop.test/cgi-bin/env"])[9..12].to_owned())
     };
     let unhealthy = "    healthcheck: {test: 'false', interval: 200ms, retries: 1}";
-    let (code, output) = deploy(&cluster, &shop("2", update, &routes[..1], unhealthy));
+    let other = "{host: shop.test, port: 8081, tls: none, protocol: h2c, rewrites: [{path: ^/, to: /v2/}]}";
+    let (code, output) = deploy(&cluster, &shop("2", update, &[other], unhealthy));
     assert!(code == 4 && output.contains("no longer has `basic_auth`, except for tasks"), "{output}");
     assert_eq!(statuses(), ["200", "401"]);
     deploy_ok(&cluster, &shop("3", update, &routes[..1], ""));

@@ -1,0 +1,102 @@
+//! Pure. A task that a release replaces gets its requests as the routes of its own version had them: on their ports, in their
+//! protocols, and with their paths and headers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use stack_model::ingress::{IngressDocument, IngressRoute, OlderTasks, serving_route};
+use stack_model::{ContentId, ServiceKey, Task, TaskId};
+
+use super::{Ingress, RoutedService};
+use crate::rollout::is_current;
+use crate::state::{Service, State};
+
+/// The routes that a service had before a change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlierRoutes {
+    pub routes: Vec<IngressRoute>,
+    /// The contents of their `backend_ca`.
+    pub roots: BTreeMap<String, ContentId>,
+    /// The outdated versions that had them, and that have tasks or may get some.
+    pub versions: BTreeSet<u64>,
+    pub tasks: BTreeSet<TaskId>,
+}
+
+fn roots(routed: &RoutedService) -> BTreeMap<String, ContentId> {
+    let names = routed.routes.iter().flat_map(|route| &route.options.backend_ca);
+    names.filter_map(|name| Some((name.clone(), routed.secrets.get(name)?.clone()))).collect()
+}
+
+/// The oldest come first. `before` is the ingress before the entry.
+pub(super) fn all(
+    before: &Ingress,
+    state: &State,
+    (key, service): (&ServiceKey, &Service),
+    new: &RoutedService,
+) -> Vec<EarlierRoutes> {
+    let old = before.services.get(key);
+    let mut all = old.map(|old| old.earlier.clone()).unwrap_or_default();
+    let has_changed = old.is_none_or(|old| old.routes != new.routes || roots(old) != roots(new));
+    if all.is_empty() && !has_changed {
+        return all;
+    }
+    let outdated: Vec<&Task> =
+        state.tasks_of(key).filter(|task| task.holds_its_node() && !is_current(service, task)).collect();
+    let stable = service.rollout.stable().filter(|stable| stable.task_spec != service.task_spec);
+    let mut versions: BTreeSet<u64> =
+        outdated.iter().map(|task| task.spec_version).chain(stable.map(|stable| stable.version)).collect();
+    if has_changed {
+        // It may still serve routes that it has given to another service.
+        let given = before.of_stack(&key.stack).flat_map(|(_, other)| other.predecessors());
+        let given: Vec<_> = given.filter(|predecessor| predecessor.service == *key).collect();
+        all.extend(given.iter().flat_map(|predecessor| predecessor.earlier.clone()));
+        let routes =
+            old.into_iter().flat_map(|old| &old.routes).chain(given.iter().map(|predecessor| &predecessor.route));
+        let (routes, roots) = (routes.cloned().collect(), old.map(roots).unwrap_or_default());
+        all.push(EarlierRoutes { routes, roots, versions: versions.clone(), tasks: BTreeSet::new() });
+    }
+    for earlier in &mut all {
+        earlier.versions.retain(|version| versions.remove(version));
+        earlier.find_tasks(&outdated);
+    }
+    all.retain(|earlier| !earlier.versions.is_empty() && !earlier.routes.is_empty());
+    all
+}
+
+impl EarlierRoutes {
+    pub(super) fn find_tasks(&mut self, tasks: &[&Task]) {
+        self.tasks =
+            tasks.iter().filter(|task| self.versions.contains(&task.spec_version)).map(|task| task.id).collect();
+    }
+
+    /// How its tasks get the requests of a present route.
+    fn for_route(&self, state: &State, new: &IngressRoute) -> Option<OlderTasks> {
+        let routes = self.routes.iter().filter(|old| old.port.is_some() && old.is_tcp() == new.is_tcp());
+        let route = serving_route(routes.clone(), &new.host, &new.path).cloned().or_else(|| {
+            // The address is new, but the protocol of the port is known.
+            let known = routes.clone().find(|old| old.port == new.port)?;
+            Some(new.clone().with_transport_of(known))
+        })?;
+        let backend_ca =
+            route.options.backend_ca.as_ref().and_then(|name| state.contents.get(self.roots.get(name)?)).cloned();
+        Some(OlderTasks { tasks: self.tasks.clone(), route, backend_ca })
+    }
+}
+
+pub(super) fn older_tasks(state: &State, earlier: &[EarlierRoutes], route: &IngressRoute) -> Vec<OlderTasks> {
+    earlier.iter().filter_map(|earlier| earlier.for_route(state, route)).collect()
+}
+
+/// A removed path falls to a shorter one. If that has the same service, its older tasks get the path as they did.
+pub(super) fn keep_removed_paths(state: &State, document: &mut IngressDocument) {
+    for (key, routed) in &state.ingress.services {
+        for old in routed.earlier.iter().flat_map(|earlier| &earlier.routes) {
+            if routed.routes.iter().all(|new| !new.has_same_address(old))
+                && document.serving(&old.host, &old.path).is_some_and(|served| served.service == *key)
+                && let Some(served) = document.split_off(&old.host, &old.path)
+            {
+                served.older = older_tasks(state, &routed.earlier, &served.route);
+            }
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Each task gets its requests as the routes of its own version had them.
+
+use std::collections::BTreeSet;
+
+use stack_model::ingress::{IngressRoute, RouteProtocol};
+use stack_model::{Availability, Phase};
+use stack_planner::ingress::document;
+use stack_testkit::cluster::Cluster;
+use stack_testkit::specs::{Service, service, stack};
+
+use crate::releases::{deployed, end_newest};
+
+fn route(path: &str, port: u16, protocol: RouteProtocol) -> IngressRoute {
+    let mut route =
+        IngressRoute { path: path.to_owned(), strip_path: path != "/", ..IngressRoute::new("a.test", port) };
+    route.options.protocol = protocol;
+    route
+}
+
+fn version(tag: &str, routes: &[IngressRoute]) -> Service {
+    service(tag).command(&[tag]).replicas(2).start_first().with(|spec| spec.ingress = routes.to_vec())
+}
+
+/// For the ready tasks that get an address: their version, port, protocol and stripped prefix.
+fn backends(cluster: &Cluster, host: &str, path: &str) -> Vec<String> {
+    let document = document(&cluster.state);
+    let served = document.serving(host, path).unwrap();
+    let tasks = cluster.state.tasks_of(&served.service).filter(|task| task.is_active() && task.status.ready);
+    let described = tasks.filter(|task| !served.excluded.contains(&task.id)).map(|task| {
+        let older = served.older.iter().find(|older| older.tasks.contains(&task.id)).map(|older| &older.route);
+        let route = older.unwrap_or(&served.route);
+        let prefix = served.prefix.as_ref().filter(|_| older.is_none()).unwrap_or(&route.path);
+        let (tag, port) =
+            (task.spec.container.command.iter().flatten().next().unwrap(), served.port_of(task.id).unwrap());
+        format!("{tag} {port} {} {prefix}", route.options.protocol.as_str())
+    });
+    Vec::from_iter(described.collect::<BTreeSet<_>>())
+}
+
+#[test]
+fn the_working_version_keeps_its_routes_through_any_two_failed_releases() {
+    let (root, api) = (route("/", 80, RouteProtocol::Http), route("/api", 90, RouteProtocol::Http));
+    let changes = [
+        vec![("web", vec![root.clone(), api.clone()])],
+        vec![("web", vec![route("/", 81, RouteProtocol::H2c)])],
+        vec![("web", vec![route("/", 82, RouteProtocol::Http), route("/api", 80, RouteProtocol::Https)])],
+        vec![("web", vec![root.clone(), api.clone(), route("/api/v2", 91, RouteProtocol::H2)])],
+        vec![("web", vec![root.clone(), api.clone()]), ("other", vec![route("/api/v2", 92, RouteProtocol::H2c)])],
+        vec![("web", vec![root.clone()]), ("other", vec![route("/api", 93, RouteProtocol::Http)])],
+    ];
+    let mut wrong = Vec::new();
+    for pair in (0..changes.len()).flat_map(|first| (0..changes.len()).map(move |second| [first, second])) {
+        let mut cluster = deployed(2, stack("app", [("web", version("good", &[root.clone(), api.clone()]))]));
+        for (tag, index) in ["bad", "worse"].into_iter().zip(pair) {
+            let mut spec = stack("app", [("web", service("web"))]);
+            for (name, routes) in &changes[index] {
+                spec.services.extend(
+                    stack("app", [(*name, version(tag, routes).replicas(if *name == "web" { 2 } else { 1 }))]).services,
+                );
+            }
+            cluster.deploy(spec);
+            end_newest(&mut cluster, if changes[index].len() == 1 { "app/web" } else { "app/other" }, Phase::Failed);
+            let found = ["/", "/api", "/api/v2"].map(|path| backends(&cluster, "a.test", path).join(", "));
+            if found != ["good 80 http /", "good 90 http /api", "good 90 http /api"] {
+                wrong.push(format!("{pair:?} {tag}: {found:?}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn a_canary_of_another_protocol_shares_the_requests_with_healed_tasks() {
+    let mut cluster = deployed(2, stack("app", [("web", version("old", &[route("/", 80, RouteProtocol::Http)]))]));
+    let encrypted = route("/", 80, RouteProtocol::Https);
+    let routes = [IngressRoute { host: "new.test".to_owned(), ..encrypted.clone() }, encrypted];
+    cluster.deploy(stack("app", [("web", version("new", &routes).with(|spec| spec.canary = Some(1)))]));
+    cluster.settle_over_time();
+    cluster.set_availability(1, Availability::Drain);
+    cluster.settle_over_time();
+    for host in ["a.test", "new.test"] {
+        assert_eq!(backends(&cluster, host, "/"), ["new 80 https /", "old 80 http /"]);
+    }
+}
