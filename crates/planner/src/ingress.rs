@@ -94,7 +94,7 @@ impl RoutedService {
             .chain(self.former_routes().flat_map(|former| &former.users))
     }
 
-    fn former_routes(&self) -> impl Iterator<Item = &FormerRoute> {
+    fn former_routes(&self) -> impl Iterator<Item = &FormerRoute> + Clone {
         self.protection.iter().flat_map(|protection| &protection.routes)
     }
 
@@ -114,7 +114,7 @@ impl RoutedService {
         self.handover(route)?.predecessor.as_ref()
     }
 
-    pub(crate) fn predecessors(&self) -> impl Iterator<Item = &Predecessor> {
+    fn predecessors(&self) -> impl Iterator<Item = &Predecessor> {
         self.handovers.iter().filter_map(|handover| handover.predecessor.as_ref())
     }
 }
@@ -190,6 +190,11 @@ impl Ingress {
     ) -> impl Iterator<Item = (&'a ServiceKey, &'a RoutedService)> + use<'a> {
         let (stack, first) = (stack.clone(), ServiceKey::lower_bound(stack.clone()));
         self.services.range(first..).take_while(move |(key, _)| key.stack == stack)
+    }
+
+    /// Whether a service still gets the requests of a route that `recipient` has taken from it.
+    pub(crate) fn stands_in(&self, giver: &ServiceKey, recipient: &ServiceKey) -> bool {
+        self.services.get(recipient).is_some_and(|routed| routed.predecessors().any(|old| old.service == *giver))
     }
 
     /// Whether all hosts must join a network for this service.
@@ -379,7 +384,7 @@ fn routed(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) 
     if service.spec.ingress.is_empty() || service.removing {
         return None;
     }
-    let (old, routes) = (state.ingress.services.get(key), &service.spec.ingress);
+    let (old, (routes, handovers)) = (state.ingress.services.get(key), handover::all(before, state, key, service));
     // After an automatic rollback, the stack may no longer have the secret.
     let content = |name: &String| {
         let current = || state.stacks.get(&key.stack)?.spec.secrets.get(name)?.content.clone();
@@ -390,7 +395,6 @@ fn routed(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) 
         Some((name.clone(), current().or_else(|| old?.secrets.get(name).cloned()).or_else(earlier)?))
     };
     let has_ports = routes.iter().any(|route| route.port.is_some());
-    let handovers = handover::all(before, state, key, service);
     let former = handovers.iter().filter_map(|handover| Some(&handover.predecessor.as_ref()?.route));
     let routed = RoutedService {
         routes: routes.clone(),

@@ -17,15 +17,21 @@ pub(crate) fn successors<'a>(
     let mut specs = stack.versions.iter().rev().filter_map(|version| version.spec.as_deref());
     let before = specs.find(|spec| spec.services.contains_key(&key.service));
     let Some(before) = before.filter(|spec| !spec.runs_once(&key.service)) else { return Vec::new() };
+    let is_merged = |other: &ServiceKey, new: &Service| {
+        state.ingress.stands_in(key, other)
+            && before.services.get(&other.service).is_none_or(|was| was.container != new.spec.container)
+    };
     let succeeds = |(other, new): &(&ServiceKey, &Service)| {
         let is_successor = match before.services.get(&other.service) {
             None => is_alike(&old.spec, &new.spec),
             Some(was) => takes_traffic(&old.spec, &new.spec) && !takes_traffic(&old.spec, was),
         };
-        is_successor && !new.removing && !stack.spec.runs_once(&other.service)
+        (is_successor || is_merged(other, new)) && !new.removing && !stack.spec.runs_once(&other.service)
     };
-    let (with_traffic, others): (Vec<_>, Vec<_>) =
-        state.services_of(&key.stack).filter(succeeds).partition(|(_, new)| takes_traffic(&old.spec, &new.spec));
+    let (with_traffic, others): (Vec<_>, Vec<_>) = state
+        .services_of(&key.stack)
+        .filter(succeeds)
+        .partition(|(other, new)| takes_traffic(&old.spec, &new.spec) || is_merged(other, new));
     let found = if with_traffic.is_empty() { others } else { with_traffic };
     found.into_iter().filter(|(_, new)| is_server(new)).collect()
 }

@@ -10,7 +10,7 @@ use stack_model::node::PROTOCOL_0_4;
 use stack_model::{ServiceKey, Task, TaskId};
 
 use super::earlier::EarlierRoutes;
-use super::{Ingress, proxied_networks};
+use super::{Ingress, RoutedService, protection, proxied_networks};
 use crate::rollout::is_current;
 use crate::state::{Service, State};
 
@@ -51,6 +51,7 @@ impl Predecessor {
         let old = &self.route;
         let mut served = if old.is_tcp() || new.is_tcp() { old } else { new }.clone().with_transport_of(old);
         (served.host, served.path, served.strip_path) = (new.host.clone(), new.path.clone(), old.strip_path);
+        served.redirect = None;
         served.options.rewrites.clone_from(&old.options.rewrites);
         served.options.request_headers.clone_from(&old.options.request_headers);
         served.allow.clone_from(if new.allows_more_than(old) { &old.allow } else { &new.allow });
@@ -60,11 +61,47 @@ impl Predecessor {
     }
 }
 
-/// The unfinished handovers of a service's routes. `before` is the ingress before the entry.
-pub(super) fn all(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) -> Vec<Handover> {
-    let routes = service.spec.ingress.iter().enumerate();
-    let routes = routes.filter(|(_, route)| route.port.is_some() && state.controllers_support(PROTOCOL_0_4));
-    routes.filter_map(|route| handover(before, state, (key, service), route)).collect()
+/// The routes of a service, and their unfinished handovers. `before` is the ingress before the entry.
+pub(super) fn all(
+    before: &Ingress,
+    state: &State,
+    key: &ServiceKey,
+    service: &Service,
+) -> (Vec<IngressRoute>, Vec<Handover>) {
+    let mut routes = service.spec.ingress.clone();
+    if !state.controllers_support(PROTOCOL_0_4) {
+        return (routes, Vec::new());
+    }
+    let can_move = |(_, route): &(usize, &IngressRoute)| route.port.is_some() || !service.spec.mode.is_job();
+    let declared = routes.iter().enumerate().filter(can_move);
+    let mut handovers: Vec<_> = declared.filter_map(|route| handover(before, state, (key, service), route)).collect();
+    for route in merged_paths(before, state, key, service) {
+        if let Some(unfinished) = handover(before, state, (key, service), (routes.len(), &route)) {
+            handovers.push(unfinished);
+            routes.push(route);
+        }
+    }
+    (routes, handovers)
+}
+
+/// Removed paths of other services that fall to a shorter path of this one. Each has a route of its own until it has moved.
+fn merged_paths(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) -> Vec<IngressRoute> {
+    let of_stack = || before.of_stack(&key.stack);
+    let is_unchanged = |(other, routed): (&ServiceKey, &RoutedService)| {
+        state.services.get(other).is_some_and(|other| !other.removing && other.spec.ingress == routed.routes)
+    };
+    let removed: Vec<_> = of_stack().filter(|one| !is_unchanged(*one)).flat_map(|(_, routed)| &routed.routes).collect();
+    let services = state.services_of(&key.stack).filter(|(_, other)| !other.removing && !removed.is_empty());
+    let declared: Vec<_> = services.flat_map(|(_, other)| &other.spec.ingress).collect();
+    let merged = removed.into_iter().filter_map(|old| {
+        let wider = serving_route(declared.iter().copied(), &old.host, &old.path)?;
+        let is_own = service.spec.ingress.iter().any(|own| std::ptr::eq(own, wider));
+        // A route of its own would strip more.
+        let is_equivalent = wider.host == old.host && !wider.is_tcp() && !wider.strip_path;
+        (is_own && is_equivalent && wider.path != old.path)
+            .then(|| IngressRoute { path: old.path.clone(), ..wider.clone() })
+    });
+    merged.collect()
 }
 
 fn handover(
@@ -121,11 +158,13 @@ fn origin(
     let Some((owner, routed, former)) =
         before.same_address(key, route).chain(of_other_kind).chain(of_wider_route.flatten()).next()
     else {
-        // A new address waits for the tasks of its kind.
+        // A new address waits for the tasks of its kind, and for those that need no access rule.
         let routed = before.services.get(key)?;
         let spoken = routed.routes.iter().map(|old| routed.predecessor(old).map_or(old, |kept| &kept.route));
         let on_port: Vec<_> = spoken.filter(|old| old.port == route.port).map(kind).collect();
-        return (!on_port.is_empty() && !on_port.contains(&kind(route))).then_some((state.revision, None));
+        let is_other_kind = !on_port.is_empty() && !on_port.contains(&kind(route));
+        let is_bypass = protection::is_bypassed(routed, &state.services.get(key)?.spec.ingress, route);
+        return (is_other_kind || is_bypass).then_some((state.revision, None));
     };
     let has_unfit = |last: &Handover| {
         let stable = state.services.get(owner).and_then(|service| service.rollout.stable());

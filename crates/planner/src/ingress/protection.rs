@@ -61,6 +61,15 @@ fn with_lost_rules(new: &IngressRoute, old: &IngressRoute) -> IngressRoute {
     route
 }
 
+/// Whether `route`, one of `new`, opens a path that the service has protected under another name.
+pub(super) fn is_bypassed(before: &RoutedService, new: &[IngressRoute], route: &IngressRoute) -> bool {
+    let old = || before.routes.iter().chain(before.former_routes().map(|former| &former.route));
+    old().filter(|one| one.port.is_some() && with_lost_rules(route, one) != *route).any(|one| {
+        serving_route(new.iter(), &route.host, &one.path) == Some(route)
+            || serving_route(old(), &one.host, &route.path) == Some(one)
+    })
+}
+
 /// Routes by their host, and whether they are TCP routes.
 struct Table<'a, T>(BTreeMap<(String, bool), Vec<(&'a IngressRoute, T)>>);
 

@@ -254,6 +254,16 @@ impl<'a, 'b> Lanes<'a, 'b> {
     pub(crate) fn plan_frozen(&self, slot: Slot, tasks: &[&'a Task], needs: &mut Needs<'a>) -> bool {
         let (new, old) = self.split(tasks);
         let has_canaries = self.service.rollout.has_canaries() && !self.is_gated;
+        let works = |task: &&&Task| {
+            task.is_active()
+                && task.status.ready
+                && self.state.is_up(task.node)
+                && !is_on_drained_node(self.state, task)
+        };
+        let stands_in = |task: &&Task| rollout::transfers::is_last_stand_in(self.state, self.service, task);
+        if self.is_held && new.iter().any(|task| works(&task)) && old.iter().filter(works).any(stands_in) {
+            return true;
+        }
         if !self.is_frozen() || !(has_canaries || self.is_unreached(tasks)) {
             return false;
         }

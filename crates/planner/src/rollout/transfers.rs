@@ -33,9 +33,25 @@ pub fn awaited<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Service) 
         });
         let but_this = |third: &ServiceKey| if third == key { Vec::new() } else { gives_to(third) };
         (!is_done && !waits_for_this(vec![*other]))
+            || is_ahead(state, (key, service), other)
             || reachable(vec![*other], but_this).iter().filter(|third| **third != key).any(is_stopped_short)
     };
     recipients(state, key).find(cannot_serve).filter(|_| !must_yield(state, key, service))
+}
+
+/// Services that swap routes begin together. The first one with a ready task then waits for the other.
+fn is_ahead(state: &State, (key, service): (&ServiceKey, &Service), other: &ServiceKey) -> bool {
+    state.ingress.stands_in(key, other)
+        && !service.rollout.has_canaries()
+        && state.services.get(other).is_some_and(|new| !new.rollout.is_gated() && !new.rollout.has_canaries())
+        && state.tasks_of(key).any(|task| task.is_active() && task.status.ready && is_current(service, task))
+}
+
+/// Whether an old task is the only one that serves a route for a service that is behind, and so stays beside its successor.
+pub(super) fn is_last_stand_in(state: &State, service: &Service, task: &Task) -> bool {
+    let key = &task.service;
+    let is_other = |other: &Task| other.id != task.id && other.is_active() && !is_current(service, other);
+    recipients(state, key).any(|other| is_ahead(state, (key, service), other)) && !state.tasks_of(key).any(is_other)
 }
 
 /// A port that a stack would take from the old tasks of another, whose release is stuck. That one could not even roll back.
@@ -111,11 +127,7 @@ fn recipients<'a>(state: &'a State, key: &ServiceKey) -> impl Iterator<Item = &'
             *other != key
                 && (takes(&new.spec)
                     || released.is_some_and(takes)
-                    || state
-                        .ingress
-                        .services
-                        .get(*other)
-                        .is_some_and(|routed| routed.predecessors().any(|one| one.service == *key))
+                    || state.ingress.stands_in(key, other)
                     || takes_alias(&old.task_spec, &service.task_spec, &new.task_spec))
                 && !new.spec.mode.is_job()
                 && !new.is_sidecar()

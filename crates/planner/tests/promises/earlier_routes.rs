@@ -82,3 +82,45 @@ fn a_canary_of_another_protocol_shares_the_requests_with_healed_tasks() {
         assert_eq!(backends(&cluster, host, "/"), ["new 80 https /", "old 80 http /"]);
     }
 }
+
+#[test]
+fn a_merged_path_and_a_redirected_name_stay_with_their_service_until_the_new_one_works() {
+    let (root, api) = ([route("/", 80, RouteProtocol::Http)], [route("/api", 90, RouteProtocol::Http)]);
+    let redirect = IngressRoute { port: None, redirect: Some("https://b.test".to_owned()), ..root[0].clone() };
+    for (name, routes) in [("web", root.to_vec()), ("site", vec![redirect, IngressRoute::new("b.test", 80)])] {
+        let mut cluster = deployed(2, stack("app", [("web", version("web", &root)), ("api", version("api", &api))]));
+        cluster.deploy(stack("app", [(name, version("bad", &routes).replicas(1))]));
+        end_newest(&mut cluster, &format!("app/{name}"), Phase::Failed);
+        assert_eq!(
+            ["/", "/api"].map(|path| backends(&cluster, "a.test", path)),
+            [["web 80 http /"], ["api 90 http /api"]]
+        );
+        cluster.deploy(stack("app", [(name, version("good", &routes))]));
+        cluster.settle_over_time();
+        assert_eq!(Vec::from_iter(document(&cluster.state).routes.into_iter().map(|served| served.route)), routes);
+        assert_eq!(cluster.state.services.len(), 1);
+    }
+}
+
+#[test]
+fn a_swap_of_routes_keeps_the_old_tasks_for_the_side_that_fails() {
+    for replicas in [1, 2] {
+        let side = |tag, host| version(tag, &[IngressRoute::new(host, 80)]).replicas(replicas);
+        let swapped = |tag| stack("app", [("a", side("new", "b.test")), ("b", side(tag, "a.test"))]);
+        let mut cluster = deployed(2, stack("app", [("a", side("old", "a.test")), ("b", side("other", "b.test"))]));
+        cluster.deploy(swapped("bad"));
+        cluster.decide();
+        let first = cluster.active("app/a").into_iter().max_by_key(|task| task.revision).unwrap();
+        cluster.say(first.id, |status| (status.phase, status.ready) = (Phase::Running, true));
+        end_newest(&mut cluster, "app/b", Phase::Failed);
+        cluster.settle_over_time();
+        assert_eq!(
+            ["a.test", "b.test"].map(|host| backends(&cluster, host, "/")),
+            [["old 80 http /"], ["new 80 http /"]]
+        );
+        cluster.deploy(swapped("good"));
+        cluster.settle_over_time();
+        assert_eq!(backends(&cluster, "a.test", "/"), ["good 80 http /"]);
+        assert!(cluster.all_run_image("app/a", "new"));
+    }
+}

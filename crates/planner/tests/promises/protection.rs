@@ -76,3 +76,17 @@ fn old_tasks_get_no_requests_without_their_authentication_service() {
     let served = document(&cluster.state).routes.remove(0);
     assert_eq!((served.route, served.excluded), (route("a.test/"), tasks));
 }
+
+#[test]
+fn a_new_name_reaches_old_tasks_only_with_their_rules() {
+    for (old, new, excluded) in [
+        ("!a.test/", "b.test/", 2),
+        ("!a.test/", "b.test/admin", 2),
+        ("a.test/ !a.test/admin", "b.test/ a.test/", 2),
+        ("a.test/ !a.test/admin", "b.test/ !b.test/admin", 0),
+    ] {
+        let mut cluster = deployed(2, file("web", "1", old));
+        cluster.deploy(file("web", "2", new));
+        assert_eq!(document(&cluster.state).routes[0].excluded.len(), excluded, "{old} -> {new}");
+    }
+}

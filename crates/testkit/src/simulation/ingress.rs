@@ -23,7 +23,9 @@ fn check_protection(before: &IngressDocument, after: &IngressDocument, state: &S
         let Some((old, service)) = old.zip(state.services.get(&new.service)) else { continue };
         let was_protected = |task: &&Task| {
             let version = task.spec.container.command.iter().flatten().last();
-            old.service == new.service && version.is_some_and(|version| !route("", 0, version).allow.is_empty())
+            old.service == new.service
+                && !old.excluded.contains(&task.id)
+                && version.is_some_and(|version| !route("", 0, version).allow.is_empty())
         };
         let is_exposed =
             |task: &&Task| task.is_active() && !new.excluded.contains(&task.id) && !is_current(service, task);

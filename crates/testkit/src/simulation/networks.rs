@@ -106,12 +106,13 @@ fn check_tasks(before: &State, after: &State) -> Result<(), String> {
         let assigned = reported.entry(task.node).or_insert_with(|| assignment(after, task.node));
         if assigned.tasks.get(&id).is_some_and(|task| task.desired == DesiredState::Stopped) {
             let late = after.time >= draining.since + stack_model::Draining::ACKNOWLEDGEMENT_TIMEOUT;
-            // A host that joined the network later never routed to the task.
+            // A host that joined the network later never routed to the task. One that returns may do so after the leader's decision.
             let missing = task.spec.networks.keys().filter_map(|name| before.networks.get(name)).any(|network| {
                 network
                     .hosts
                     .keys()
                     .filter_map(|node| before.nodes.get(node))
+                    .filter(|node| node.readiness_since <= draining.since)
                     .any(|node| node.readiness == Readiness::Ready && node.networks_applied < draining.revision)
             });
             if missing && !late {
