@@ -216,3 +216,21 @@ fn a_restored_stack_file_deletes_neither_newer_backups_nor_newer_volumes() {
     assert!(must(&cluster, &["rollback", "shop", "--detach"]).contains("falls from 30 to 1"));
     cluster.down();
 }
+
+#[test]
+fn an_anonymous_volume_of_a_stack_that_the_backup_lacks_is_not_pruned() {
+    let cluster = crate::cluster(2, 1, &[]);
+    let deploy = || crate::storage::deploy(&cluster, &[("db", "volumes: [/data]")]);
+    restore_after(&cluster, || {
+        deploy();
+        shell(&cluster, "shop/db", "touch /data/rows");
+        crate::storage::wait_for_volume(&cluster, |_| true);
+        must(&cluster, &["stop", "shop"]);
+    });
+    wait_for_text(&cluster, &["status"], "(anonymous, at /data of shop/db) on node2 was used after the restored state");
+    must(&cluster, &["volume", "prune", "--yes"]);
+    deploy();
+    assert_eq!(shell(&cluster, "shop/db", "ls /data"), "rows");
+    wait_for_text(&cluster, &["status"], "no problems");
+    cluster.down();
+}

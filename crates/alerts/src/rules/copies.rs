@@ -68,7 +68,9 @@ fn detached(state: &State, found @ Detached { name, mount, successor }: Detached
 
 fn orphan(state: &State, node: NodeId, name: &str) -> Finding {
     let node = node_name(state, node);
-    let summary = format!("volume {name} on {node} was used after the restored state, and no service mounts it");
+    let mount = state.volumes.get(name).and_then(Volume::anonymous);
+    let place = mount.map(|mount| format!(" (anonymous, at {} of {})", mount.path, mount.service)).unwrap_or_default();
+    let summary = format!("volume {name}{place} on {node} was used after the restored state, and no service mounts it");
     let hint = format!("deploy the current stack files; `stack volume rm {name} --node {node}` discards it");
     Finding::new(format!("{DATA_KEY}orphan:{name}:{node}"), AlertKind::MissingReplicas, name, summary, hint)
 }

@@ -70,6 +70,7 @@ pub async fn start(session: &Session, names: &[String], detach: bool, timeout: D
                 timeouts,
             )
             .await?;
+            super::status::warn_about_data(&client, Some(stack.as_str())).await;
         }
     }
     Ok(ExitCode::Done)

@@ -2,12 +2,13 @@
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
+use stack_model::inventory::AnonymousVolume;
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{NodeId, StackName};
 
 use super::copies::{deployed_users, is_set_aside};
 use super::inventory::{self, ReportedCopy};
-use super::templates;
+use super::{anonymous, templates};
 use crate::state::State;
 
 /// What no deploy has confirmed since a restore.
@@ -30,7 +31,12 @@ impl Unverified {
 }
 
 fn is_orphan(state: &State, node: NodeId, name: &str) -> bool {
-    inventory::reported(state, name, node).is_some_and(|copy| !copy.empty && copy.anonymous.is_none())
+    // Such a one is reported and kept as stranded.
+    let is_overtaken = |found: &AnonymousVolume| {
+        state.services.contains_key(&found.mount.service) && anonymous::attachment(state, name).is_none()
+    };
+    inventory::reported(state, name, node)
+        .is_some_and(|copy| !copy.empty && !copy.anonymous.as_ref().is_some_and(is_overtaken))
         && deployed_users(state, name).is_empty()
         && templates::user_on(state, name, node).is_none()
 }
@@ -39,8 +45,12 @@ fn is_orphan(state: &State, node: NodeId, name: &str) -> bool {
 pub(crate) fn record(state: &mut State, node: NodeId, before: &OrdMap<String, ReportedCopy>) {
     let Some(found) = state.reconciliation.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4)) else { return };
     let is_new = |(name, copy): &(&String, &ReportedCopy)| {
-        let was_mounted =
-            copy.identity.generation > found.backup || copy.mounts != before.get(*name).and_then(|old| old.mounts);
+        let was_mounted = copy.identity.generation > found.backup
+            || copy
+                .anonymous
+                .as_ref()
+                .is_some_and(|one| one.revision > Some(found.backup) || !before.contains_key(*name))
+            || copy.mounts != before.get(*name).and_then(|old| old.mounts);
         was_mounted && !is_set_aside(name) && is_orphan(state, node, name)
     };
     let reported = state.inventories.get(&node).into_iter().flatten();
