@@ -62,3 +62,21 @@ fn a_drain_with_moves_sends_no_replica_away_from_its_copy() {
     assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
     cluster.down();
 }
+
+#[test]
+fn a_rollback_names_a_relative_mount_that_is_written_only_at_shutdown() {
+    let cluster = cluster(2, 1, &[]);
+    std::fs::create_dir(cluster.scratch().join("data")).unwrap();
+    let _ = cluster.file("data/seed", "shipped");
+    deploy(&cluster, &[("db", "volumes: []")]);
+    let script = "trap \"echo precious >/data/dump; exit\" TERM; touch /ready; sleep 9999 & wait";
+    deploy(
+        &cluster,
+        &[("db", &format!("volumes: ['./data:/data'], stop_grace_period: 1m, command: [sh, -c, '{script}']"))],
+    );
+    shell(&cluster, "shop/db", "until test -e /ready; do sleep 0.1; done");
+    let output = must(&cluster, &["rollback", "shop"]);
+    assert!(output.contains("that data stays in volume shop_data"), "{output}");
+    assert!(cluster.stack_ok(&["volume", "backup", "shop_data", "-"]).contains("precious"));
+    cluster.down();
+}

@@ -69,6 +69,7 @@ pub(super) fn warnings(
                 && !task.spec.volumes.contains_key(old.key)
         };
         let volume = data.expansions(old).pop_first().or_else(|| data.of(&old.name));
+        warnings.extend(volume.is_none().then(|| unreported_writes(state, spec, old)).flatten());
         let Some(volume) = volume.filter(|_| !state.newer_tasks().any(has_left)) else { continue };
         // What a failed release has put into its volume is older than what the stable version has written since.
         let is_stable = stable.iter().any(|one| one.name == old.name);
@@ -117,6 +118,16 @@ pub(super) fn warnings(
         ));
     }
     warnings
+}
+
+/// Hosts report the first write to a relative mount late, and a program may save its state only when it ends.
+fn unreported_writes(state: &State, spec: &StackSpec, old: &Mounted<'_>) -> Option<String> {
+    let (source, Mounted { service, name, .. }) = (old.source.filter(|_| old.writes)?, old);
+    let key = ServiceKey { stack: spec.name.clone(), service: old.service.clone() };
+    state.tasks_of(&key).find(|task| task.holds_its_node() && task.spec.volumes.contains_key(old.key))?;
+    Some(format!(
+        "`{service}` no longer mounts `{source}`. If it has written there by its end, that data stays in volume {name}"
+    ))
 }
 
 /// Volumes on hosts that the constraints of a global service no longer allow. No data holds or follows such a service.
