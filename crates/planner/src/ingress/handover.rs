@@ -13,6 +13,7 @@ use super::earlier::EarlierRoutes;
 use super::{Ingress, RoutedService, protection, proxied_networks};
 use crate::rollout::is_current;
 use crate::state::{Service, State};
+use crate::volumes::reconciliation::is_same_spec;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {
@@ -36,6 +37,9 @@ pub struct Predecessor {
     pub previous: Option<PreviousPort>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<EarlierRoutes>,
+    /// Its later versions that differ from one with the route only by a restart.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub restarts: BTreeSet<u64>,
     /// The networks that all hosts stay on to reach its tasks.
     pub networks: BTreeSet<String>,
 }
@@ -46,6 +50,23 @@ fn kind(route: &IngressRoute) -> [bool; 3] {
 }
 
 impl Predecessor {
+    fn had_route(&self, version: u64, since: u64) -> bool {
+        version < since || self.restarts.contains(&version)
+    }
+
+    /// Returns its tasks that had the route before the revision `since`, and its others.
+    fn follow<'a>(&mut self, state: &'a State, service: &Service, since: u64) -> (Vec<&'a Task>, Vec<&'a Task>) {
+        let tasks = || state.tasks_of(&self.service);
+        let is_same =
+            |task: &Task| self.had_route(task.spec_version, since) && is_same_spec(&task.spec, &service.task_spec);
+        if !self.had_route(service.version, since) && tasks().any(is_same) {
+            self.restarts.insert(service.version);
+        }
+        let (had_route, later): (Vec<_>, _) = tasks().partition(|task| self.had_route(task.spec_version, since));
+        self.earlier.iter_mut().for_each(|earlier| earlier.find_tasks(&had_route));
+        (had_route, later)
+    }
+
     /// The route for its tasks. It has its new options at once, unless they would expose those tasks or not suit them.
     pub(super) fn serves(&self, new: &IngressRoute) -> IngressRoute {
         let old = &self.route;
@@ -112,17 +133,20 @@ fn handover(
 ) -> Option<Handover> {
     let (since, predecessor) = origin(before, state, key, route)?;
     let is_unfit = |task: &&Task| task.spec_version < since && !is_current(service, task);
-    let can_serve = !service.rollout.has_canaries()
-        && state.tasks_of(key).any(|task| task.is_active() && task.status.ready && !is_unfit(&task));
+    let is_ready = state.tasks_of(key).any(|task| task.is_active() && task.status.ready && !is_unfit(&task));
+    let release = state.stacks.get(&key.stack).and_then(|stack| stack.latest_release());
+    // To stop a service that has failed is no reason to give it the route.
+    let is_idle = (service.stopped || service.spec.mode.slots() == Some(0))
+        && release.is_none_or(|(_, release)| !release.unproven.contains(&key.service));
     let kept = predecessor.and_then(|mut predecessor| {
         let old = state.services.get(&predecessor.service)?;
-        let (had_route, later): (Vec<&Task>, Vec<&Task>) =
-            state.tasks_of(&predecessor.service).partition(|task| task.spec_version < since);
-        predecessor.earlier.iter_mut().for_each(|earlier| earlier.find_tasks(&had_route));
+        let (had_route, later) = predecessor.follow(state, old, since);
         // The leader decides how long a removed service serves. See `crate::renames`.
-        let is_needed = old.removing || !(can_serve || service.stopped || service.spec.mode.slots() == Some(0));
+        let is_needed = old.removing || !(is_idle || (is_ready && !service.rollout.has_canaries()));
+        let mut versions = old.rollout.stable().map(|stable| stable.version).into_iter().chain([old.version]);
+        let may_return = !old.removing && !is_ready && versions.any(|version| predecessor.had_route(version, since));
         let networks = proxied_networks(state, &predecessor.service, old);
-        (is_needed && had_route.iter().any(|task| task.is_active()))
+        (is_needed && (may_return || had_route.iter().any(|task| task.is_active())))
             .then_some((Predecessor { networks, ..predecessor }, later))
     });
     let (predecessor, excluded) = match kept {
@@ -186,6 +210,7 @@ fn origin(
                 route: former.clone(),
                 previous: routed.previous_ports.get(&port).cloned(),
                 earlier: routed.earlier.clone(),
+                restarts: BTreeSet::new(),
                 networks: BTreeSet::new(),
             };
             (state.revision, former.port.map(predecessor))

@@ -124,6 +124,7 @@ fn recipients<'a>(state: &'a State, key: &ServiceKey) -> impl Iterator<Item = &'
             // After an automatic rollback, only the stack's spec says what the service was to get.
             let released = state.stacks.get(&key.stack).and_then(|stack| stack.spec.services.get(&other.service));
             let takes = |spec: &ServiceSpec| takes_port_or_route(&old.spec, &service.spec, spec);
+            let is_suspended = (new.stopped || new.spec.mode.slots() == Some(0)) && state.ingress.stands_in(key, other);
             *other != key
                 && (takes(&new.spec)
                     || released.is_some_and(takes)
@@ -131,7 +132,7 @@ fn recipients<'a>(state: &'a State, key: &ServiceKey) -> impl Iterator<Item = &'
                     || takes_alias(&old.task_spec, &service.task_spec, &new.task_spec))
                 && !new.spec.mode.is_job()
                 && !new.is_sidecar()
-                && !desired_slots(state, other, new).is_empty()
+                && (!desired_slots(state, other, new).is_empty() || is_suspended)
         });
         found.map(|(other, _)| other)
     })

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 
 use stack_model::ingress::{IngressRoute, RouteProtocol};
+use stack_model::spec::RestartCondition;
 use stack_model::{Availability, Phase};
+use stack_planner::Command;
 use stack_planner::ingress::document;
 use stack_testkit::cluster::Cluster;
-use stack_testkit::specs::{Service, service, stack};
+use stack_testkit::specs::{Service, key, service, stack};
 
 use crate::releases::{deployed, end_newest};
 
@@ -122,5 +124,32 @@ fn a_swap_of_routes_keeps_the_old_tasks_for_the_side_that_fails() {
         cluster.settle_over_time();
         assert_eq!(backends(&cluster, "a.test", "/"), ["good 80 http /"]);
         assert!(cluster.all_run_image("app/a", "new"));
+    }
+}
+
+#[test]
+fn a_failed_move_keeps_its_route_through_restarts_and_stops() {
+    let routes = [route("/", 80, RouteProtocol::Http)];
+    let restart = Command::Restart { services: [key("app/a")].into(), before: None };
+    let set = |name, stopped| Command::SetStopped { services: [key(name)].into(), stopped, temporary: false };
+    for (tag, commands) in [
+        ("old", vec![restart.clone(), restart]),
+        ("old", vec![set("app/a", true), set("app/a", false)]),
+        ("next", vec![set("app/a", true), set("app/a", false)]),
+        ("next", vec![set("app/b", true)]),
+    ] {
+        let mut cluster = deployed(2, stack("app", [("a", version("old", &routes))]));
+        let broken = version("bad", &routes).replicas(1).with(|spec| spec.restart.condition = RestartCondition::None);
+        cluster.deploy(stack("app", [("a", version(tag, &[])), ("b", broken)]));
+        end_newest(&mut cluster, "app/b", Phase::Failed);
+        for command in &commands {
+            cluster.must(command.clone());
+            cluster.settle_over_time();
+        }
+        assert_eq!(backends(&cluster, "a.test", "/"), ["old 80 http /"], "{tag}: {commands:?}");
+        cluster.must(set("app/b", false));
+        cluster.deploy(stack("app", [("a", version(tag, &[])), ("b", version("good", &routes))]));
+        cluster.settle_over_time();
+        assert_eq!(backends(&cluster, "a.test", "/"), ["good 80 http /"]);
     }
 }

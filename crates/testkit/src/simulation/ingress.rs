@@ -51,15 +51,16 @@ pub(super) fn check(before: &State, after: &State) -> Result<(), String> {
     for ((key, route), served) in desired.zip(&served.routes) {
         let (owner, mut tasks) = (after.services.get(key), after.tasks_of(&served.service));
         let is_handed_over = after.ingress.services.get(key).is_some_and(|routed| routed.predecessor(route).is_none());
+        let is_new = |task: &Task| owner.is_some_and(|owner| is_current(owner, task));
         let is_right = if is_handed_over {
-            let is_new = |task: &Task| owner.is_some_and(|owner| is_current(owner, task));
             let allow = if route.allow.is_empty() { &served.route.allow } else { &route.allow }.clone();
             served.service == *key
                 && served.route == IngressRoute { allow, ..route.clone() }
                 && !tasks.any(|task| is_new(task) && served.excluded.contains(&task.id))
         } else {
             served.service.stack == key.stack
-                && tasks.any(|task| task.is_active() && !served.excluded.contains(&task.id))
+                && (tasks.any(|task| task.is_active() && !served.excluded.contains(&task.id))
+                    || !after.tasks_of(key).any(|task| task.is_active() && task.status.ready && is_new(task)))
         };
         if !is_right {
             return Err(format!("a route of {key} is kept from its tasks: {served:?}"));
