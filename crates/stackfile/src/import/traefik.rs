@@ -85,6 +85,11 @@ fn overlap((route, priority): &(Draft, i64), (other, other_priority): &(Draft, i
     if other_priority > priority {
         return Some(format!("the priority of `{shorter}/` over `{path}`: here, the longest path wins"));
     }
+    if !route.matches_mid_segment && other.may_deny() && !route.may_deny() && route.service == other.service {
+        return Some(format!(
+            "the access rules of `{shorter}/` for `{path}` itself; remove the last `/` of the prefix if that may be open"
+        ));
+    }
     let is_opened = route.matches_mid_segment && route.may_deny() && route.service == other.service;
     is_opened.then(|| {
         format!(

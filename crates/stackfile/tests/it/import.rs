@@ -47,6 +47,17 @@ fn no_route_is_more_open_than_in_traefik() {
 }
 
 #[test]
+fn an_open_directory_does_not_open_its_name_without_the_slash() {
+    let output = import(
+        "services: {web: {image: 'a:1', expose: [80], labels: {
+  traefik.http.routers.all.rule: Host(`a.test`), traefik.http.routers.all.middlewares: lan,
+  traefik.http.routers.files.rule: Host(`a.test`) && PathPrefix(`/files/`),
+  traefik.http.middlewares.lan.ipallowlist.sourcerange: 10.0.0.0/8}}}",
+    );
+    assert!(output.contains("untranslated") && output.contains("for `/files` itself"), "{output}");
+}
+
+#[test]
 fn a_login_of_caddy_is_not_lost_for_the_path_of_another_service() {
     let output = import(
         "services:
