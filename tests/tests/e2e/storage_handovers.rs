@@ -3,7 +3,7 @@
 use stack_testenv::namespaced::text;
 
 use crate::cluster;
-use crate::storage::{deploy, host_of, must, shell, wait_for_volume};
+use crate::storage::{deploy, host_of, must, project, shell, wait_for_volume};
 
 #[test]
 fn no_deploy_stops_a_task_whose_successor_cannot_reach_the_data() {
@@ -78,5 +78,23 @@ fn a_rollback_names_a_relative_mount_that_is_written_only_at_shutdown() {
     let output = must(&cluster, &["rollback", "shop"]);
     assert!(output.contains("that data stays in volume shop_data"), "{output}");
     assert!(cluster.stack_ok(&["volume", "backup", "shop_data", "-"]).contains("precious"));
+    cluster.down();
+}
+
+#[test]
+fn a_written_host_path_is_named_also_after_a_read_only_version() {
+    let cluster = cluster(2, 1, &[]);
+    // The scratch directory may be on a tmpfs, which does not count as a local disk.
+    let directory = tempfile::tempdir_in("/var/tmp").unwrap();
+    let path = directory.path().display();
+    for mode in ["rw", "ro"] {
+        deploy(&cluster, &[("db", &format!("volumes: ['{path}:/data:{mode}']"))]);
+        for keys in ["volumes: []", "volumes: ['rows:/data']"] {
+            cluster.wait("the warning", || {
+                let plan = text(&cluster.stack(&["plan", &project(&cluster, &[("db", keys)])]));
+                plan.contains(&format!("Its files stay in {path}")).then_some(()).ok_or(plan)
+            });
+        }
+    }
     cluster.down();
 }

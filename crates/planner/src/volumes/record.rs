@@ -190,7 +190,8 @@ impl Volume {
     }
 
     /// The node of a service's first replica.
-    pub(crate) fn node_of_service(&self, key: &ServiceKey) -> Option<NodeId> {
+    #[must_use]
+    pub fn node_of_service(&self, key: &ServiceKey) -> Option<NodeId> {
         self.usages().find(|(_, usage)| usage.services.contains(key)).map(|(node, _)| node)
     }
 

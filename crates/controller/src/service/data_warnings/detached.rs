@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use stack_model::spec::{Mount, MountSource, ServiceSpec};
-use stack_model::{Origin, ServiceKey, StackSpec, Task};
+use stack_model::{NodeId, Origin, ServiceKey, ServiceName, StackName, StackSpec, Task};
 use stack_planner::names::node_name;
-use stack_planner::volumes::copies;
+use stack_planner::volumes::{VolumeKind, copies};
 use stack_planner::{Stack, State, matches_constraints};
 
 use super::hidden;
@@ -186,12 +186,22 @@ fn made_global(state: &State, spec: &StackSpec, after: &[Mounted<'_>], sees: &dy
     after.iter().filter_map(warning).collect()
 }
 
-/// Writable host paths whose place an empty volume takes.
+/// The node on which a service would miss the files of a host path. It may have written them before the mount became read-only.
+fn node_with_files(state: &State, stack: &StackName, service: &ServiceName, mount: &Mount) -> Option<NodeId> {
+    let MountSource::Bind { path, .. } = &mount.source else { return None };
+    if !mount.read_only {
+        return copies::irreplaceable(state, path).pop_first();
+    }
+    let record = state.volumes.get(path).filter(|found| found.kind == VolumeKind::HostPath { is_local: true })?;
+    record.node_of_service(&ServiceKey { stack: stack.clone(), service: service.clone() })
+}
+
+/// Written host paths whose place an empty volume takes.
 fn host_paths(state: &State, old: &StackSpec, after: &[Mounted<'_>]) -> Vec<String> {
     let warning = |new: &Mounted<'_>| {
         let mount = old.services.get(new.service)?.container.mounts.iter().find(|mount| mount.target == new.target)?;
         let MountSource::Bind { path, .. } = &mount.source else { return None };
-        let node = node_name(state, *copies::irreplaceable(state, path).first()?);
+        let node = node_name(state, node_with_files(state, &old.name, new.service, mount)?);
         let first = if new.volume.per_replica { format!("{}.1", new.name) } else { new.name.clone() };
         let remedy = match new.volume.driver_options.get("device") {
             Some(device) if device == path => return None,
@@ -210,11 +220,11 @@ fn host_paths(state: &State, old: &StackSpec, after: &[Mounted<'_>]) -> Vec<Stri
     after.iter().filter_map(warning).collect()
 }
 
-/// Writable host paths whose place another path, an anonymous volume or a tmpfs takes, or none.
+/// Written host paths whose place another path, an anonymous volume or a tmpfs takes, or none.
 fn changed_host_paths(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<String> {
     let mounts =
         old.services.iter().flat_map(|(name, old)| old.container.mounts.iter().map(move |mount| (name, mount)));
-    let warnings = mounts.filter(|(_, mount)| !mount.read_only).filter_map(|(name, old)| {
+    let warnings = mounts.filter_map(|(name, old)| {
         let MountSource::Bind { path: from, .. } = &old.source else { return None };
         let mounts = &spec.services.get(name)?.container.mounts;
         let is_around = |mount: &Mount| matches!(&mount.source, MountSource::Bind { path, .. } if Path::new(from).starts_with(path));
@@ -226,7 +236,7 @@ fn changed_host_paths(state: &State, old: &StackSpec, spec: &StackSpec) -> Vec<S
             None if mounts.iter().any(is_around) => return None,
             Some(_) | None => ("no longer mounts its data".to_owned(), ""),
         };
-        let node = node_name(state, *copies::irreplaceable(state, from).first()?);
+        let node = node_name(state, node_with_files(state, &spec.name, name, old)?);
         Some(format!("`{name}` {change} at {}. Its files stay in {from} on {node}{remedy}", old.target))
     });
     warnings.collect()
