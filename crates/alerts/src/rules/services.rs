@@ -272,16 +272,22 @@ impl Subject<'_> {
 
     fn closed_route(&self) -> Option<Finding> {
         let ingress = &self.state.ingress;
+        // An address without a route has no service.
+        let mut servers = self
+            .state
+            .services_of(&self.key.stack)
+            .filter(|(_, one)| !(one.removing || one.stopped || one.spec.mode.is_job()));
+        let is_first = ingress.restored.is_some() && servers.next().is_some_and(|(key, _)| key == self.key);
         let is_own = |address: &&String| {
             let (host, path) = address.split_at(address.find('/').unwrap_or(0));
             let routes = ingress.routes().filter(|(key, ..)| key.stack == self.key.stack).map(|(.., route)| route);
             let own = &self.service.spec.ingress;
-            stack_model::ingress::serving_route(routes, host, path).map_or(!own.is_empty(), |route| own.contains(route))
+            stack_model::ingress::serving_route(routes, host, path).map_or(is_first, |route| own.contains(route))
         };
         let closed: Vec<&str> = ingress.closed(&self.key.stack).filter(is_own).map(String::as_str).collect();
         closed.first()?;
         let summary =
-            format!("is closed at {}: the restored backup lacks later access rules or targets", closed.join(", "));
+            format!("is closed at {}: the restored backup lacks later routes or access rules", closed.join(", "));
         let hint = format!("deploy the current stack file of `{}`", self.key.stack);
         Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true))
     }

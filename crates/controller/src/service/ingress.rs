@@ -85,7 +85,10 @@ pub async fn show(context: &Context, query: StackQuery) -> Result<IngressView, F
     routes.retain(|route| context.sees(Some(&route.service.stack)));
     for status in proxies.iter_mut().map(|proxy| &mut proxy.status).filter(|_| !context.sees(None)) {
         status.certificate_errors.retain(|host, _| routes.iter().any(|view| view.route.host == *host));
-        status.restored.iter_mut().for_each(|restored| restored.closed.retain(|stack, _| context.sees(Some(stack))));
+        if let Some(restored) = &mut status.restored {
+            restored.closed.retain(|stack, _| context.sees(Some(stack)));
+            restored.confirmed.clear();
+        }
         status.accepts.retain(|upstream, _| routes.iter().any(|view| view.route.upstream(&view.service) == *upstream));
     }
     Ok(IngressView {

@@ -19,6 +19,10 @@ pub struct RestoredRoutes {
     /// The stacks that were not deployed since, each with its closed addresses as `HOST/PATH`.
     #[schema(value_type = BTreeMap<String, Vec<String>>)]
     pub closed: BTreeMap<StackName, BTreeSet<String>>,
+    /// The stacks that were deployed or removed since. Hosts may know further ones than the backup.
+    #[serde(default)]
+    #[schema(value_type = Vec<String>)]
+    pub confirmed: BTreeSet<StackName>,
     /// A host has compared the backup with its later routes, or none can. Until then, all routes of those stacks are closed.
     pub is_compared: bool,
     /// The trusted proxies of the backup that were removed later.
@@ -27,10 +31,16 @@ pub struct RestoredRoutes {
 }
 
 impl RestoredRoutes {
+    fn close(&mut self, stack: &StackName, address: String) {
+        if !self.confirmed.contains(stack) {
+            self.closed.entry(stack.clone()).or_default().insert(address);
+        }
+    }
+
     /// Adds what a host has found.
     pub fn merge(&mut self, other: &Self) {
         for (stack, addresses) in &other.closed {
-            self.closed.get_mut(stack).into_iter().for_each(|closed| closed.extend(addresses.iter().cloned()));
+            addresses.iter().for_each(|address| self.close(stack, address.clone()));
         }
         self.is_compared |= other.is_compared && other.since == self.since;
         self.distrusted.extend(&other.distrusted);
@@ -63,17 +73,20 @@ impl IngressDocument {
         if (restored.backup..restored.since).contains(&previous.generation) {
             restored.is_compared = true;
             for ServedRoute { route, service, .. } in self.routes.iter().chain(&previous.routes) {
-                let Some(new) = self.serving(&route.host, &route.path) else { continue };
+                let address = format!("{}{}", route.host, route.path);
+                let Some(new) = self.serving(&route.host, &route.path) else {
+                    // Nothing serves it, and an operator must learn of that.
+                    restored.close(&service.stack, address);
+                    continue;
+                };
                 let old = previous.serving(&route.host, &route.path);
                 let was_in_maintenance =
                     previous.maintenance.contains_key(&route.host) && !self.maintenance.contains_key(&route.host);
                 let stack =
                     if restored.closed.contains_key(&service.stack) { &service.stack } else { &new.service.stack };
-                if (was_in_maintenance
-                    || old.is_none_or(|old| new.target() != old.target() || new.admits_more_than(old)))
-                    && let Some(closed) = restored.closed.get_mut(stack)
+                if was_in_maintenance || old.is_none_or(|old| new.target() != old.target() || new.admits_more_than(old))
                 {
-                    closed.insert(format!("{}{}", route.host, route.path));
+                    restored.close(stack, address);
                 }
             }
             let is_removed =

@@ -38,7 +38,8 @@ pub fn recover_without_controllers(state: &mut State, now: Timestamp, survivor: 
     if !state.images.is_untouched() {
         state.images.generation = revision;
     }
-    if !state.ingress.is_untouched() {
+    // Hosts may know later routes. A state with an audit log is too new for a controller without the ingress anyway.
+    if !state.ingress.is_untouched() || (closes_routes && !state.audit.is_empty()) {
         state.ingress.restore(revision, closes_routes);
     }
     if !state.access.is_untouched() {

@@ -12,10 +12,10 @@ use crate::command::Command;
 
 impl Ingress {
     pub(crate) fn restore(&mut self, revision: u64, can_close: bool) {
-        let stacks = self.services.keys().filter(|_| can_close).map(|key| &key.stack);
+        let stacks = self.services.keys().map(|key| &key.stack);
         let closed: BTreeMap<_, _> =
             stacks.map(|stack| (stack.clone(), self.closed(stack).cloned().collect())).collect();
-        self.restored = (!closed.is_empty()).then(|| {
+        self.restored = can_close.then(|| {
             Arc::new(RestoredRoutes { backup: self.generation, since: revision, closed, ..RestoredRoutes::default() })
         });
         self.generation = revision;
@@ -35,7 +35,10 @@ impl Ingress {
     }
 
     pub(crate) fn confirm(&mut self, stack: &StackName) {
-        self.restored.iter_mut().for_each(|restored| drop(Arc::make_mut(restored).closed.remove(stack)));
+        if let Some(restored) = self.restored.as_mut().map(Arc::make_mut) {
+            restored.closed.remove(stack);
+            restored.confirmed.insert(stack.clone());
+        }
         self.restored.take_if(|restored| restored.closed.is_empty());
     }
 }

@@ -279,3 +279,20 @@ fn a_restore_opens_no_path_that_was_protected_after_the_backup() {
     assert!(protected("node1").starts_with("403"));
     cluster.down();
 }
+
+#[test]
+fn a_restore_names_the_site_that_its_backup_lacks() {
+    let cluster = cluster(2, 1, &[]);
+    let (backup, passphrase) = (cluster.file("backup.age", ""), cluster.file("passphrase", "correct horse"));
+    cluster.stack_ok(&["cluster", "backup", &backup, "--passphrase-file", &passphrase, "--images"]);
+    let file = shop("1", ON_NODE2, &["{host: shop.test, port: 8080, tls: none}"], "");
+    deploy_ok(&cluster, &file);
+    crate::inventory::rebuild(&cluster, "node1");
+    crate::commands::on_ok(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]);
+    let status = || text(&cluster.stack(&["status"]));
+    cluster.wait("the problem", || status().contains("closed at shop.test/").then_some(()).ok_or_else(status));
+    deploy_ok(&cluster, &file);
+    assert_eq!(curl(&cluster, "node2", &["http://shop.test/"]), "1");
+    assert!(!status().contains("closed at"));
+    cluster.down();
+}
