@@ -31,6 +31,9 @@ pub struct RouteView {
     /// `stack/service`.
     pub service: ServiceKey,
     pub route: IngressRoute,
+    /// `stack/service:port` of the former tasks, while they still get its requests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub served_by: Option<String>,
     /// The tasks that get its requests.
     pub backends: Vec<BackendView>,
     /// Hosts have just tried to connect to their backends, and none accepted.

@@ -203,7 +203,8 @@ fn list(view: &IngressView, format: Format) -> Result<(), Failure> {
             count if nodes.len() > 3 => format!("{count} on {} hosts", nodes.len()),
             count => format!("{count} on {}", Vec::from_iter(nodes).join(", ")),
         };
-        vec![route.url.clone(), target(route), backends, certificate(route, now)]
+        let former = route.served_by.as_ref().map(|former| format!(" (still {former})")).unwrap_or_default();
+        vec![route.url.clone(), target(route) + &former, backends, certificate(route, now)]
     })?;
     let failed = view
         .routes

@@ -59,6 +59,7 @@ pub(super) fn route_views(state: &State, stack: Option<&str>, proxies: &[ProxyVi
             url: route.url(),
             service: key.clone(),
             route: route.clone(),
+            served_by: routed.predecessor(route).map(|old| old.route.upstream(&old.service)),
             backends: if route.port.is_some() {
                 backends(routed.predecessor(route).map_or(key, |old| &old.service))
             } else {

@@ -343,6 +343,7 @@ mod tests {
             url: route.url(),
             service,
             route,
+            served_by: None,
             backends: Vec::new(),
             refused: false,
             certificate: Some(certificate),

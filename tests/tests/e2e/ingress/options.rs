@@ -91,6 +91,9 @@ fn old_tasks_keep_their_login_protocol_and_paths_until_they_are_replaced() {
     assert_eq!(statuses(), ["200", "401"]);
     deploy_ok(&cluster, &shop("3", update, &routes[..1], ""));
     assert_eq!(statuses(), ["200", "200"]);
+    assert_eq!(deploy(&cluster, &shop("4", update, &routes[..1], unhealthy).replace("  web:", "  site:")).0, 4);
+    assert!(cluster.stack_ok(&["ingress", "ls"]).contains("shop/site:8080 (still shop/web:8080)"));
+    deploy_ok(&cluster, &shop("3", update, &routes[..1], ""));
 
     let file = shop("3", update, &["{host: shop.test, port: 8080, tls: none, protocol: h2c}"], "");
     assert!(cluster.stack(&["deploy", "--detach", &cluster.file("shop.yml", &file)]).status.success());
