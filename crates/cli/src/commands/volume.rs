@@ -79,7 +79,7 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
             for removed in remove(&client, &name, node).await? {
                 output::data(&format!("{}: removed {name}{}", removed.node, freed(removed.freed_bytes)));
             }
-            warn_of_replaced(&client, &name).await;
+            report_remaining_copies(&client, &name).await;
         }
         VolumeCommand::Prune { yes } => return prune(&session.client()?, yes).await,
         VolumeCommand::Forget { name, node: Some(node) } => {
@@ -129,8 +129,11 @@ async fn remove(client: &Client, name: &str, node: Option<String>) -> Result<Vec
 }
 
 /// The removal of a restored copy does not undo the restore.
-async fn warn_of_replaced(client: &Client, name: &str) {
+async fn report_remaining_copies(client: &Client, name: &str) {
     let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
+    if let Some(volume) = volumes.iter().find(|volume| volume.name == name && !volume.nodes.is_empty()) {
+        output::progress(&format!("{name} continues with its data on {}", volume.nodes.join(" and ")));
+    }
     let left =
         volumes.iter().filter(|volume| volume.name == name && volume.nodes.is_empty() && !volume.services.is_empty());
     for CopyView { node, .. } in left.flat_map(|volume| &volume.copies).filter(|copy| copy.state == CopyStateView::Kept)

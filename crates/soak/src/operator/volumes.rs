@@ -134,8 +134,9 @@ impl Operator<'_> {
         let host = choose(&Vec::from_iter(volume.hosts()), index).filter(|_| one_host).map(|host| (*host).clone());
         let name = volume.name;
         let option = host.as_ref().map(|host| format!(" --node {host}")).unwrap_or_default();
-        let request =
-            Request::new("volume rm", format!("{name}{option}")).intending(Intent::Discard(Some(name.clone())));
+        let intent =
+            if host.is_some() { Intent::DiscardCopy(name.clone()) } else { Intent::Discard(Some(name.clone())) };
+        let request = Request::new("volume rm", format!("{name}{option}")).intending(intent);
         self.issue(request.claiming(Claim::VolumeGone { volume: name, host }), pace).map(drop)
     }
 

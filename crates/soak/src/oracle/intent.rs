@@ -21,6 +21,8 @@ pub enum Intent {
     RemoveStack(String),
     /// It gives up this volume, and those that its output names.
     Discard(Option<String>),
+    /// It gives up one host's copy of this volume, in favour of another that may be listed.
+    DiscardCopy(String),
     /// It gives up the volumes that its output names, but none that a service has.
     Prune,
     /// It replaces the volume by these rows.
@@ -130,7 +132,16 @@ impl Ledger {
                 }
             }
             Intent::Discard(Some(volume)) => self.discard(&format!("{volume} {output}"), &[], outcome),
-            Intent::Discard(None) => self.discard_listed(&output, &[], outcome),
+            Intent::DiscardCopy(volume) => {
+                self.named_in(volume)
+                    .filter(|(_, account)| account.has_left_with_host)
+                    .for_each(|(_, account)| account.discarded.clear());
+                self.discard(&format!("{volume} {output}"), &[], outcome);
+            }
+            Intent::Discard(None) => {
+                self.named_in(&output).for_each(|(_, account)| account.has_left_with_host = true);
+                self.discard_listed(&output, &[], outcome);
+            }
             // Only the standard output lists what was removed. Errors name volumes too.
             Intent::Prune if outcome.disturbed => self.discard_listed(&outcome.stdout, &[], outcome),
             Intent::Prune => self.discard_listed(&outcome.stdout, &attached, outcome),

@@ -43,6 +43,8 @@ pub(super) struct Account {
     pub history: BTreeMap<u64, BTreeSet<Row>>,
     /// A command has replaced its rows since they were last read.
     pub is_replaced: bool,
+    /// A host was removed with a copy, and may bring that back.
+    pub has_left_with_host: bool,
     /// It had a violation, and any later one may be a consequence.
     broken: bool,
 }

@@ -91,6 +91,22 @@ fn rows_that_a_restore_replaced_do_not_return() {
 }
 
 #[test]
+fn the_copy_of_a_removed_host_returns_only_if_its_successor_is_removed() {
+    let name = || "shop_rows".to_owned();
+    for (first, second, expected) in [
+        (Intent::Discard(None), Intent::DiscardCopy(name()), &[][..]),
+        (Intent::Discard(None), Intent::Discard(Some(name())), &[Breach::Outdated]),
+        (Intent::Discard(Some(name())), Intent::DiscardCopy(name()), &[Breach::Outdated]),
+    ] {
+        let mut ledger = ledger();
+        ledger.apply(&first, &outcome(0, "shop_rows"));
+        ledger.record(&db(30, "node2", rows("b", 0..1)), true);
+        ledger.apply(&second, &outcome(0, ""));
+        assert_eq!(breaches(&ledger, &db(40, "node1", rows("a", 0..10))), expected);
+    }
+}
+
+#[test]
 fn rows_stay_behind_only_on_a_lost_host_that_the_status_names() {
     let (mut ledger, mut seen) = (ledger(), db(30, "node2", rows("b", 0..1)));
     let copy = ListedCopy { volume: "shop_rows".to_owned(), host: "node1".to_owned(), rows: Some(rows("a", 0..10)) };
