@@ -190,12 +190,18 @@ impl World {
             if service.removing && partner.is_some_and(|(_, partner)| partner.unplaced.is_some()) {
                 continue;
             }
-            // A renamed service serves while its successor cannot.
+            // A renamed service serves while its successor cannot, or lacks room that the old tasks do not hold.
+            let reserves = |task: &stack_model::Task| {
+                task.is_active()
+                    && (task.spec.resources.cpu_reservation_millis > 0
+                        || task.spec.resources.memory_reservation_bytes > 0)
+            };
             let is_failing_successor = |(other, new): (&stack_model::ServiceKey, &stack_planner::Service)| {
                 !new.removing
                     && new.spec.container.image.reference == service.spec.container.image.reference
                     && new.unplaced.is_some()
-                    && !self.state.tasks_of(other).any(|task| task.status.ready)
+                    && !(self.state.tasks_of(other).any(|task| task.status.ready)
+                        && self.state.tasks_of(key).any(reserves))
             };
             if service.removing && self.state.services_of(&key.stack).any(is_failing_successor) {
                 continue;
