@@ -396,7 +396,7 @@ pub struct NewTask {
     /// Start the task beside its predecessor in the slot, whatever the update order.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub surge: bool,
-    /// A failed move has stopped the slot's last task, so this one starts on the source although that is paused or drained.
+    /// A rename or a failed move has stopped the last task with its data, so this one starts although its node is paused or drained.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resumes: bool,
     /// Its units of named generic resources.

@@ -9,7 +9,8 @@ use crate::plan::Ids;
 use crate::schedule::{Hints, Scheduler, TaskRequest, affinity, is_full, matches_constraints};
 use crate::state::{Service, State};
 use crate::volumes::groups::{self, Member};
-use crate::volumes::{self, claims, location, moves, reconciliation, writers};
+use crate::volumes::location::{self, Hold};
+use crate::volumes::{self, claims, moves, reconciliation, writers};
 use crate::{names, rollout};
 
 /// The replacement for a task.
@@ -89,7 +90,10 @@ impl<'a> Placing<'a, '_, '_> {
             });
         }
         if let Some(anchor) = bound {
-            let desired = TaskRequest { resumes: moves::has_interrupted(state, (self.key, slot), &anchor), ..pinned };
+            let resumes = moves::has_interrupted(state, (self.key, slot), &anchor)
+                || (anchor.hold <= Hold::HostPath
+                    && writers::has_begun_handover(state, (self.key, self.service), slot, anchor.node));
+            let desired = TaskRequest { resumes, ..pinned };
             return self.scheduler.choose(state, desired, only(anchor.node)).map_err(|reason| {
                 self.scheduler
                     .problem(state, desired, anchor.node)

@@ -8,7 +8,7 @@ use crate::networks::ports;
 use crate::rollout::{self, Candidate, Needs, SlotState, desired_slots, drain, is_current};
 use crate::schedule::{fits_an_empty_node, is_on_drained_node};
 use crate::state::{Service, State};
-use crate::volumes::location;
+use crate::volumes::{location, writers};
 use crate::{renames, volumes};
 
 /// Whether a removed service serves for its successor, and is not in the way of that or of its dependencies.
@@ -37,7 +37,12 @@ pub(super) fn cannot_start(state: &State, key: &ServiceKey, service: &Service) -
     let has_started = || {
         state.tasks_of(key).any(|task| task.is_active() && is_current(service, task) && task.revision > service.version)
     };
-    service.rollout.is_gated() || !(fits_an_empty_node(state, key, service) || has_started())
+    let reaches_data = || !is_kept_from_data(state, key, service, Slot::Replica(1));
+    service.rollout.is_gated() || !(has_started() || (fits_an_empty_node(state, key, service) && reaches_data()))
+}
+
+fn is_kept_from_data(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> bool {
+    service.spec.mode.slots().is_some() && writers::obstacle(state, (key, service), slot).is_some()
 }
 
 /// Whether a task of the stack cannot be placed, possibly because of the old tasks of this service.
@@ -61,6 +66,7 @@ pub(super) fn crowded_out<'a>(state: &'a State, stack: &'a StackName) -> impl It
         let is_crowded_out = |slot: Slot| {
             !state.tasks_in(key, slot).any(is_placed)
                 && !location::bound(state, key, service, slot).is_some_and(|anchor| is_unusable(anchor.node))
+                && !is_kept_from_data(state, key, service, slot)
         };
         fits_an_empty_node(state, key, service) && desired_slots(state, key, service).into_iter().any(is_crowded_out)
     };

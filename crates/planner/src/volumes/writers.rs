@@ -2,6 +2,7 @@
 
 use std::mem::discriminant;
 
+use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Availability, DesiredState, Node, NodeId, Phase, ServiceKey, Slot, StackName, Task, TaskSpec};
 
 use super::groups::Member;
@@ -64,6 +65,25 @@ pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, no
     })
 }
 
+/// Whether a task on the node was stopped so that this slot can take over its storage. A later pause or drain must not come between them.
+pub(crate) fn has_begun_handover(state: &State, (key, service): Member<'_>, slot: Slot, node: NodeId) -> bool {
+    let Some(record) = service.record.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4)) else {
+        return false;
+    };
+    let has_yielded = |old: &Task| {
+        let is_removed = state.services.get(&old.service).is_some_and(|other| other.removing);
+        old.desired == DesiredState::Stopped
+            && old.ended_at.is_none_or(|end| end >= record.stamp.time)
+            && (is_removed || (old.service == *key && matches!(old.slot, Slot::Node(_))))
+            && shares_storage(old, &service.task_spec, slot)
+    };
+    !state.tasks_in(key, slot).any(Task::is_active) && state.tasks_on(node).any(has_yielded)
+}
+
+fn shares_storage(task: &Task, spec: &TaskSpec, slot: Slot) -> bool {
+    accesses(spec, slot).any(|new| accesses(&task.spec, task.slot).any(|old| old.overlaps(&new)))
+}
+
 /// A working task that ends with its service or its mode, while the service that takes over its storage cannot start.
 #[derive(Debug)]
 pub struct BlockedHandover<'a> {
@@ -92,8 +112,7 @@ pub fn blocked_handover<'a>(state: &'a State, stack: &'a StackName) -> Option<Bl
             let starts = !(service.removing || service.is_idle() || service.is_sidecar() || service.spec.mode.is_job());
             let takes_over = starts
                 && !state.tasks_in(successor, slot).any(Task::is_active)
-                && accesses(&service.task_spec, slot)
-                    .any(|new| accesses(&task.spec, task.slot).any(|old| old.overlaps(&new)));
+                && shares_storage(task, &service.task_spec, slot);
             let reason = takes_over.then(|| obstacle(state, (successor, service), slot))??;
             Some(BlockedHandover { task, successor, reason })
         })
@@ -101,7 +120,7 @@ pub fn blocked_handover<'a>(state: &'a State, stack: &'a StackName) -> Option<Bl
 }
 
 /// What keeps a slot from its data until a user acts.
-fn obstacle(state: &State, (key, service): Member<'_>, slot: Slot) -> Option<String> {
+pub(crate) fn obstacle(state: &State, (key, service): Member<'_>, slot: Slot) -> Option<String> {
     let matches = |node: &Node| schedule::matches_constraints(node, &service.spec);
     let problem = |node: &NodeId| {
         let node = state.nodes.get(node)?;

@@ -6,9 +6,10 @@ use stack_model::release::ReleaseOutcome::{Failed, Succeeded};
 use stack_model::release::RolloutAction;
 use stack_model::spec::VolumeSpec;
 use stack_model::{Availability, Phase, Readiness, StackSpec};
+use stack_planner::Command;
 use stack_planner::ingress::document;
 use stack_testkit::cluster::Cluster;
-use stack_testkit::specs::{Service, service, stack};
+use stack_testkit::specs::{Service, key, service, stack};
 
 use crate::groups::mounting;
 use crate::releases::{control, deployed, outcomes, waiting};
@@ -185,4 +186,57 @@ fn the_old_name_stays_with_its_volume_through_a_reboot_and_a_drain() {
     cluster.set_availability(host, Availability::Drain);
     cluster.settle_over_time();
     assert_eq!((cluster.active("app/web")[0].id, upstream(&cluster)), (task, "app/web:80".to_owned()));
+}
+
+/// `web` with a volume, and the number of its node.
+fn with_data() -> (Cluster, u64) {
+    let cluster = deployed(2, with_volume(stack("app", [("web", mounting("shop:1", &["x"]))])));
+    let host = if cluster.spread("app/web") == [1, 0] { 1 } else { 2 };
+    (cluster, host)
+}
+
+#[test]
+fn the_old_name_stays_if_the_host_of_its_data_is_paused_or_drained_during_the_migration() {
+    for availability in [Availability::Pause, Availability::Drain] {
+        let (mut cluster, host) = with_data();
+        let tasks = cluster.active("app/web");
+        cluster.deploy(migrated(
+            "site",
+            mounting("shop:2", &["x"]),
+            service("shop:2").only_where("node.hostname", &format!("node-{}", 3 - host)),
+        ));
+        cluster.settle_over_time();
+        cluster.set_availability(host, availability);
+        end_migration(&mut cluster, Phase::Complete);
+        assert_eq!(cluster.active("app/web"), tasks);
+        cluster.set_availability(host, Availability::Active);
+        cluster.settle_over_time();
+        assert_eq!((cluster.ready("app/site"), outcomes(&cluster)), (1, vec![Succeeded; 2]));
+    }
+}
+
+#[test]
+fn the_new_name_starts_if_the_host_of_its_data_is_paused_or_drained_while_the_old_one_stops() {
+    for availability in [Availability::Pause, Availability::Drain] {
+        let (mut cluster, host) = with_data();
+        let spread = cluster.spread("app/web");
+        cluster.deploy(with_volume(stack("app", [("site", mounting("shop:2", &["x"]))])));
+        cluster.decide();
+        assert!(cluster.active("app/web").is_empty() && cluster.active("app/site").is_empty());
+        cluster.set_availability(host, availability);
+        cluster.settle_over_time();
+        assert_eq!((cluster.ready("app/site"), cluster.spread("app/site")), (1, spread));
+    }
+}
+
+#[test]
+fn the_rename_of_a_stopped_service_starts_nothing_on_a_drained_host() {
+    let (mut cluster, host) = with_data();
+    cluster.must(Command::SetStopped { services: [key("app/web")].into(), stopped: true, temporary: false });
+    cluster.settle_over_time();
+    cluster.set_availability(host, Availability::Drain);
+    cluster.pass(1000);
+    cluster.deploy(with_volume(stack("app", [("site", mounting("shop:2", &["x"]))])));
+    cluster.settle_over_time();
+    assert_eq!(cluster.active("app/site"), []);
 }

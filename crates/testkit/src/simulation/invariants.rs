@@ -460,7 +460,8 @@ fn check_new_task(before: &State, state: &State, task: &Task) -> Result<(), Stri
     let stable = stable.filter(|stable| stable.version == task.spec_version);
     let (spec, task_spec) =
         stable.map_or((&service.spec, &service.task_spec), |stable| (&stable.spec, &stable.task_spec));
-    let availability = if resumes_after_failed_move(before, task) { Availability::Active } else { node.availability };
+    let resumes = resumes_after_failed_move(before, task) || completes_handover(before, task);
+    let availability = if resumes { Availability::Active } else { node.availability };
     let node = &Node { availability, ..node.clone() };
     if !fits(node, &here, &task.service, &with_reservations_of_sidecars(spec, task_spec)) {
         return Err(format!("t{id} of {} was placed on {}, which cannot take it", task.service, node.name));
@@ -522,6 +523,17 @@ fn resumes_after_failed_move(before: &State, task: &Task) -> bool {
         let here = before.volumes.values().filter(|volume| volume.is_on(task.node));
         here.filter_map(|volume| volume.failed.as_ref()).any(|failed| failed.generation > last.revision)
     })
+}
+
+/// Whether the task takes storage over from one that a rename or a change of mode has stopped on its node.
+fn completes_handover(before: &State, task: &Task) -> bool {
+    let mounts = |task: &Task| task.spec.with_sidecars().any(|spec| !spec.container.mounts.is_empty());
+    mounts(task)
+        && before.tasks_on(task.node).filter(|old| !old.is_active() && mounts(old)).any(|old| {
+            let has_former_mode =
+                old.service == task.service && matches!((old.slot, task.slot), (Slot::Node(_), Slot::Replica(_)));
+            has_former_mode || before.services.get(&old.service).is_some_and(|service| service.removing)
+        })
 }
 
 fn with_reservations_of_sidecars(service: &ServiceSpec, task: &stack_model::TaskSpec) -> ServiceSpec {
