@@ -123,6 +123,42 @@ fn a_copy_that_is_rolled_back_or_gone_is_reported_until_that_is_accepted() {
 }
 
 #[test]
+fn a_snapshot_from_after_the_start_of_the_only_writer_is_reported() {
+    let cluster = failover_cluster(2, 1, &[]);
+    let on_worker = format!("deploy: {{placement: {{{ON_WORKERS}}}}}");
+    let db = format!("volumes: ['rows:/data', /cache], {on_worker}");
+    deploy(&cluster, &[("db", &db)]);
+    shell(&cluster, "shop/db", "echo old >/data/rows; echo old >/cache/rows");
+    let anonymous =
+        wait_for_volume(&cluster, |volume| volume["name"] != "shop_rows" && volume["only_on"][0] == "node2");
+    let names = ["shop_rows", anonymous["name"].as_str().unwrap()];
+    let records = names.map(|name| cluster.host_directory("node2").join(format!("state/volumes/{name}/volume.json")));
+    let snapshots = records.each_ref().map(|path| {
+        cluster.wait("a mount count", || {
+            let mut record: serde_json::Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+            record.as_object_mut().unwrap().remove("mounts").map(|_| record.to_string()).ok_or(record.to_string())
+        })
+    });
+    // The host reports the counts with this task at the latest.
+    deploy(&cluster, &[("db", &db), ("other", &on_worker)]);
+    cluster.dev(&["kill", "node2"]);
+    records.iter().zip(snapshots).for_each(|(path, snapshot)| fs::write(path, snapshot).unwrap());
+    cluster.dev(&["restart", "node2"]);
+    for name in names {
+        let problem = format!("volume {name} on node2 was rolled back");
+        cluster.wait("problem", || {
+            let status = text(&cluster.stack(&["status"]));
+            status.contains(&problem).then_some(()).ok_or(status)
+        });
+        must(&cluster, &["volume", "forget", name, "--node", "node2"]);
+        assert!(!text(&cluster.stack(&["status"])).contains(&problem));
+    }
+    must(&cluster, &["restart", "shop/db"]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows /cache/rows"), "old old");
+    cluster.down();
+}
+
+#[test]
 fn a_drain_fails_if_its_host_dies_before_an_anonymous_volume_has_moved() {
     let cluster = cluster(3, 1, &["--set", "node_timeout=15s"]);
     deploy(&cluster, &[("db", "volumes: ['/data']")]);

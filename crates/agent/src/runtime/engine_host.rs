@@ -42,6 +42,7 @@ use crate::runtime::translate::{
 };
 use crate::secrets::Files;
 use crate::volumes::inventory::{self, InventoryCache};
+use crate::volumes::recount::Recount;
 
 /// Converts a registry credential to the engine's type.
 #[must_use]
@@ -80,6 +81,7 @@ pub struct EngineHost {
     files: Files,
     address: IpAddr,
     inventory: InventoryCache,
+    recount: Recount,
     host_paths: HostPaths,
 }
 
@@ -106,6 +108,7 @@ impl EngineHost {
             files,
             address,
             inventory,
+            recount: Recount::default(),
             host_paths: HostPaths::default(),
         }
     }
@@ -375,7 +378,7 @@ fn observed(container: &Container, volumes: ObservedVolumes) -> ObservedContaine
 
 impl Host for EngineHost {
     async fn observe(&self) -> Observed {
-        let (mut containers, mut used) = (BTreeMap::new(), BTreeMap::new());
+        let (mut containers, mut used, mut in_use) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
         let mut listed = self.engine.list();
         // Of the containers with one anonymous volume, the newest is reported.
         listed.sort_by_key(|container| container.created_at);
@@ -383,17 +386,21 @@ impl Host for EngineHost {
             let Some(task) = container.labels.get(TASK_LABEL).and_then(|task| task.parse().ok()) else { continue };
             let mounts = anonymous::mounts(&self.engine, &container, self.node);
             let anonymous: BTreeSet<String> = mounts.values().map(|mount| mount.path.clone()).collect();
+            let (written, writes) = (self.relative.written(&container).await, host_paths::writes(&container));
+            if matches!(container.state, ContainerState::Running { .. }) {
+                in_use.extend(writes.iter().filter(|name| !name.starts_with('/')).chain(mounts.keys()).cloned());
+            }
             used.extend(
                 mounts
                     .into_iter()
                     .map(|(name, mount)| (name, AnonymousVolume { mount, task: Some(task), revision: None })),
             );
             let heir = if anonymous.is_empty() { None } else { slot_of(&container.labels) };
-            let (written, writes) = (self.relative.written(&container).await, host_paths::writes(&container));
             let host_paths = self.host_paths.of(&container, &writes);
             containers
                 .insert(task, observed(&container, ObservedVolumes { written, anonymous, heir, writes, host_paths }));
         }
+        self.recount.tick(self.engine.volumes(), in_use);
         Observed { containers, inventory: self.inventory.get(&self.engine, used).await }
     }
 

@@ -4,4 +4,5 @@ mod backup_hooks;
 pub(crate) mod backups;
 pub(crate) mod inventory;
 pub(crate) mod locks;
+pub(crate) mod recount;
 pub(crate) mod standby;

@@ -45,7 +45,8 @@ fn user<'a>(state: &'a State, name: &'a str, node: NodeId) -> Option<&'a Service
     spec(state, name).is_none_or(|volume| volume.is_local() && !volume.start_empty).then_some(key)
 }
 
-/// Whether a copy had data that tasks would start without. The only writer of a volume waits for it instead.
+/// Whether a copy had data that tasks would start without. The only writer of a volume waits for it instead, unless the copy still
+/// satisfies its claim.
 fn is_unguarded(state: &State, name: &str, node: NodeId, copy: &ReportedCopy) -> bool {
     let mut recorded = state.volumes.get(name).into_iter().flat_map(super::Volume::copies);
     let is_replaced = copy.outdated || recorded.any(|other| other.node == node && !other.is_mountable());
@@ -54,7 +55,10 @@ fn is_unguarded(state: &State, name: &str, node: NodeId, copy: &ReportedCopy) ->
         let is_written = copy.identity.generation > 0 || !versions(state, service).any(|spec| is_shipped(spec, name));
         is_written && (service.spec.mode.slots().is_none() || !(is_alone(service) || is_per_replica))
     });
-    !copy.empty && !is_replaced && (starts_anyway || templates::user_on(state, name, node).is_some())
+    let is_claimed = copy.identity.generation > 0 || copy.anonymous.is_some();
+    let satisfies_claim =
+        is_claimed && inventory::reported(state, name, node).is_some_and(|now| now.identity == copy.identity);
+    !copy.empty && !is_replaced && (starts_anyway || satisfies_claim || templates::user_on(state, name, node).is_some())
 }
 
 /// Compares the inventory that was just stored with the node's previous one.

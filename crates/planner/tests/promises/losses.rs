@@ -75,3 +75,15 @@ fn a_new_task_and_a_removal_by_a_user_are_no_loss() {
         assert!(cluster.state.lost_copies.is_empty());
     }
 }
+
+#[test]
+fn a_snapshot_from_after_the_start_of_the_only_writer_is_reported() {
+    let mut cluster = deployed(shop([("db", mounting("db", &["x"]).only_where("node.hostname", "node-1"))]));
+    let generation = cluster.state.revision;
+    for (count, expected) in [(1, vec![]), (2, vec![]), (1, vec![true]), (3, vec![true])] {
+        report(&mut cluster, 1, Inventory { mounts: copy(1, count, 0).mounts, ..holding(1, NAME, generation) });
+        assert_eq!(losses(&cluster), expected);
+    }
+    change(&mut cluster, VolumeChange::AcceptLoss { node: node(1) });
+    assert!(losses(&cluster).is_empty() && cluster.ready("shop/db") == 1);
+}
