@@ -175,7 +175,9 @@ pub fn of(state: &State, name: &str) -> Vec<VolumeCopy> {
         copies.retain(|copy| copy.state != CopyState::Kept(KeptReason::Stranded) || !is_absent(state, name, copy.node));
     }
     for (node, reported) in inventory::copies(state, name) {
-        let is_unwritten = has_files && reported.identity.generation == 0 && !reported.outdated;
+        // The first write of any replica records the copies of all.
+        let is_recorded = volume.is_some_and(|volume| volume.copies().any(|copy| copy.node == node));
+        let is_unwritten = has_files && reported.identity.generation == 0 && !reported.outdated && !is_recorded;
         if copies.iter().any(|copy| copy.node == node)
             || (is_unwritten && (state.is_up(node) || !is_unverified(state, name, node)))
         {

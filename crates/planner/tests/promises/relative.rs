@@ -2,8 +2,11 @@
 
 use stack_model::shipping::Shipment;
 use stack_model::{Availability, Phase, Readiness, StackSpec, Task};
+use stack_planner::volumes::copies;
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::{service, ship, stack};
+
+use crate::copies::{holding, report};
 
 fn site(version: &str) -> StackSpec {
     let mut spec = stack("shop", [("web", service("web").start_first())]);
@@ -122,4 +125,18 @@ fn a_first_write_during_a_move_abandons_it_and_the_next_one_takes_both_volumes()
     assert!(failed.reason.contains("`shop_html`, which must move as well"), "{}", failed.reason);
     cluster.must(begin());
     assert!(cluster.state.volumes["shop_html"].moving().is_some());
+}
+
+#[test]
+fn the_copy_of_a_lost_replica_is_kept_if_only_another_one_has_reported_a_write() {
+    let (mut cluster, first, home) = deployed(site("1"));
+    cluster.scale("shop/web", 2);
+    cluster.settle_over_time();
+    let second = cluster.active("shop/web").into_iter().find(|task| task.node != first.node).unwrap();
+    cluster.say(second.id, |status| status.written_volumes = ["shop_html".to_owned()].into());
+    report(&mut cluster, home, holding(1, "shop_html", 0));
+    cluster.set_readiness(home, Readiness::Down);
+    cluster.settle_over_time();
+    assert_eq!(Vec::from_iter(copies::stranded(&cluster.state).flat_map(|found| found.nodes)), [first.node]);
+    assert_eq!(Vec::from_iter(copies::only_on(&cluster.state, first.node)), ["shop_html"]);
 }
