@@ -125,10 +125,11 @@ impl Place {
         }
     }
 
-    /// Removes all but the newest `keep` backups with this prefix and suffix.
-    pub async fn remove_old(&self, series: (&str, &str), keep: usize) -> Result<Pruned, PlaceError> {
+    /// Removes all but the newest `keep` backups with this prefix and suffix. `written` has just been saved. Backups with a later
+    /// time come from a wrong clock, so they neither count nor are removed.
+    pub async fn remove_old(&self, series: (&str, &str), written: &str, keep: usize) -> Result<Pruned, PlaceError> {
         let mut old: Vec<String> = self.list(series.0).await?.into_iter().map(|(name, _)| name).collect();
-        old.retain(|name| is_in_series(name, series));
+        old.retain(|name| is_in_series(name, series) && name.as_str() <= written);
         // The rest of each name is its timestamp.
         old.sort();
         // While backups are missing, a hidden version may be what saves the user from an accident.
@@ -215,12 +216,23 @@ mod tests {
         {
             place.write(other, &mut &b""[..], None).await.unwrap();
         }
-        let removed = place.remove_old(("shop_rows-", ".tar.zst"), 2).await.unwrap().removed;
+        let removed = place.remove_old(("shop_rows-", ".tar.zst"), &name(5), 2).await.unwrap().removed;
         assert_eq!(removed, [name(1), name(2), name(3)]);
         assert!(place.has(&name(4)).await.unwrap() && !place.has(&name(3)).await.unwrap());
         let kept = std::fs::read(directory.path().join("new/backups").join(name(5))).unwrap();
         assert_eq!(kept, b"day 5");
         assert_eq!(std::fs::read_dir(directory.path().join("new/backups")).unwrap().count(), 5);
+    }
+
+    #[tokio::test]
+    async fn backups_from_the_future_displace_none() {
+        let directory = tempfile::tempdir().unwrap();
+        let place = Place::Directory(directory.path().to_owned());
+        let name = |year: u32| format!("rows-{year}1201T030000Z.tar.zst");
+        for year in 2024..=2028 {
+            place.write(&name(year), &mut &b""[..], None).await.unwrap();
+        }
+        assert_eq!(place.remove_old(("rows-", ".tar.zst"), &name(2026), 2).await.unwrap().removed, [name(2024)]);
     }
 
     #[tokio::test]

@@ -203,7 +203,7 @@ impl Daemon {
         let size = Some(size.saturating_add(size / 100));
         place.write(&name, &mut StreamReader::new(sealed), size).await.map_err(|error| chain(&error))?;
         tracing::info!(backup = name, ?place, "backed up the cluster state");
-        match place.remove_old(("cluster-", &suffix), backups.keep).await {
+        match place.remove_old(("cluster-", &suffix), &name, backups.keep).await {
             // Not an error: the access key may deliberately lack delete permission, to protect the backups from an
             // intruder.
             Err(PlaceError::Bucket(error)) if error.is_access_denied() => Ok(true),

@@ -64,6 +64,7 @@ fn restore_with_slow_stop(cluster: &NamespacedCluster) -> (Child, PathBuf) {
 fn a_service_that_is_stopped_during_a_restore_stays_stopped() {
     let cluster = cluster(2, 1, &[]);
     let (restore, data) = restore_with_slow_stop(&cluster);
+    assert!(text(&cluster.stack(&["status"])).contains("shop/db is stopped for the restore"));
     must(&cluster, &["stop", "shop/db", "--detach"]);
     fs::write(data.join("go"), "").unwrap();
     let output = restore.wait_with_output().unwrap();
@@ -172,5 +173,28 @@ fn a_restore_stops_no_service_that_could_not_start_again() {
     let output = text(&cluster.stack(&["backup", "restore", "shop_rows"]));
     assert!(output.contains("accepts no tasks, so `shop/db` would not start again"), "{output}");
     assert_eq!(cluster.wait_ready("shop/db", 1)[0]["id"], task);
+    cluster.down();
+}
+
+#[test]
+fn the_restore_of_a_lost_replica_leaves_the_others_running() {
+    let cluster = failover_cluster(3, 1, &[]);
+    let keys = "volumes: ['rows:/data'], deploy: {replicas: 2, placement: {constraints: [node.role == worker]}}";
+    let (file, to) = (project(&cluster, &[("db", keys)]), cluster.scratch().join("backups").display().to_string());
+    let volume = format!("rows: {{x-stack-per-replica: true, x-stack-backup: {{schedule: '0 3 1 1 *', to: {to:?}}}}}");
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", &volume)).unwrap();
+    must(&cluster, &["deploy", &file, "--stable", "0s"]);
+    let on = |host: &str| cluster.tasks("shop/db").into_iter().find(|task| task["node"] == host).unwrap();
+    let data = |host, name| cluster.host_directory(host).join(format!("state/volumes/{name}/_data"));
+    let (survivor, lost) =
+        (on("node2"), ["shop_rows.1", "shop_rows.2"].into_iter().find(|name| data("node3", *name).exists()).unwrap());
+    fs::write(data("node3", lost).join("rows"), "precious").unwrap();
+    must(&cluster, &["backup", "run", lost]);
+    cluster.dev(&["kill", "node3"]);
+    crate::storage::wait_for_readiness(&cluster, "node3", "down");
+    must(&cluster, &["backup", "restore", lost, "--from", &to, "--node", "node2"]);
+    cluster.wait_ready("shop/db", 2);
+    assert!(cluster.tasks("shop/db").iter().any(|task| task["id"] == survivor["id"] && task["ready"] == true));
+    assert_eq!(fs::read_to_string(data("node2", lost).join("rows")).unwrap(), "precious");
     cluster.down();
 }

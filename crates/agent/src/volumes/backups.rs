@@ -136,7 +136,7 @@ impl Saver {
             after.map_err(|reason| Rejection::new(ErrorCode::Unprocessable, format!("`after`: {reason}")))?;
         }
         let keep = usize::try_from(request.spec.keep).unwrap_or(usize::MAX);
-        let pruned = match place.remove_old((&prefix, &suffix), keep).await {
+        let pruned = match place.remove_old((&prefix, &suffix), &file, keep).await {
             // The access key may deliberately lack delete permission, to protect the backups from an intruder.
             Err(PlaceError::Bucket(error)) if error.is_access_denied() => {
                 tracing::warn!(

@@ -22,10 +22,15 @@ const MIN_STEADY_RUN: Milliseconds = Milliseconds::from_seconds(10);
 const MAX_BLOCKED_RUNS: usize = 3;
 
 pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
-    let services = state.services.iter().filter(|(_, service)| !service.removing && !service.stopped);
+    let services = state
+        .services
+        .iter()
+        .filter(|(_, service)| !service.removing && (!service.stopped || service.stop_is_temporary));
     let findings = services.filter_map(|(key, service)| {
         let subject = Subject { state, key, service, status: service_status(state, key)?, now };
-        let mut finding = if service.spec.mode.is_job() {
+        let mut finding = if service.stopped {
+            Some(subject.stopped_by_restore())
+        } else if service.spec.mode.is_job() {
             subject
                 .failed_job()
                 .or_else(|| subject.hung_job())
@@ -300,6 +305,11 @@ impl Subject<'_> {
             format!("is closed at {}: its authentication service `{}` has no route", route.url(), auth.service);
         let hint = "deploy that service with its route, or change `forward_auth`".to_owned();
         Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true))
+    }
+
+    fn stopped_by_restore(&self) -> Finding {
+        let hint = format!("if no `stack backup restore` is running, `stack start {}` starts it", self.key);
+        self.finding(AlertKind::MissingReplicas, "is stopped for the restore of a volume", hint)
     }
 
     fn hung_job(&self) -> Option<Finding> {

@@ -62,7 +62,7 @@ fn a_bucket_keeps_the_newest_backups() {
         let large = b"rows".repeat(20 << 18);
         backups.write(&name(2), &mut large.as_slice(), None).await.unwrap();
         backups.write(&name(3), &mut &b"last"[..], None).await.unwrap();
-        assert_eq!(backups.remove_old(("rows-", ".tar.zst"), 2).await.unwrap().removed, [name(1)]);
+        assert_eq!(backups.remove_old(("rows-", ".tar.zst"), &name(3), 2).await.unwrap().removed, [name(1)]);
         assert!(backups.has(&name(2)).await.unwrap() && !backups.has(&name(1)).await.unwrap());
 
         assert_eq!(backups.list("rows-").await.unwrap(), [(name(2), large.len() as u64), (name(3), 4)]);

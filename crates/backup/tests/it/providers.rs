@@ -186,7 +186,7 @@ async fn responses_are_read_in_any_namespace() {
         // Large enough for a multipart upload.
         place.write(&name(5), &mut vec![0; 9 << 20].as_slice(), None).await.unwrap();
         assert_eq!(place.list("rows-").await.unwrap(), [1, 2, 3, 4, 5].map(|day| (name(day), 4)));
-        assert_eq!(place.remove_old(SERIES, 2).await.unwrap().removed, [1, 2, 3].map(name));
+        assert_eq!(place.remove_old(SERIES, &name(31), 2).await.unwrap().removed, [1, 2, 3].map(name));
         assert_eq!(mock.lock().unwrap().billed(), [4, 5].map(name));
     }
 }
@@ -201,8 +201,8 @@ async fn old_backups_free_their_space_in_a_bucket_with_versions() {
         {
             mock.lock().unwrap().add(&format!("shop/{key}"), is_marker);
         }
-        assert_eq!(place.remove_old(SERIES, 4).await.unwrap().removed, [""; 0], "hidden ones may be needed");
-        let pruned = place.remove_old(SERIES, 2).await.unwrap();
+        assert_eq!(place.remove_old(SERIES, &name(31), 4).await.unwrap().removed, [""; 0], "hidden ones may be needed");
+        let pruned = place.remove_old(SERIES, &name(31), 2).await.unwrap();
         let mock = mock.lock().unwrap();
         assert_eq!(mock.billed(), [name(3), name(4), name(5), "rows-notes".to_owned()]);
         assert_eq!((pruned.removed, pruned.hidden), (vec![name(1), name(2)], Vec::new()));
@@ -216,17 +216,17 @@ async fn a_backup_whose_version_stays_is_not_reported_as_removed() {
         [(Versions::Locked, "WORM"), (Versions::Unlistable, "AccessDenied"), (Versions::Ignored, "still lists")]
     {
         let (place, mock) = Mock::start(AMAZON, versions, 3).await;
-        let pruned = place.remove_old(SERIES, 2).await.unwrap();
+        let pruned = place.remove_old(SERIES, &name(31), 2).await.unwrap();
         assert_eq!(pruned.removed, [""; 0]);
         assert!(
             matches!(&pruned.hidden[..], [(hidden, why)] if *hidden == name(1) && why.contains(reason)),
             "{pruned:?}"
         );
         assert!(!place.has(&name(1)).await.unwrap());
-        assert_eq!(place.remove_old(SERIES, 2).await.unwrap().hidden, [], "it is reported once");
+        assert_eq!(place.remove_old(SERIES, &name(31), 2).await.unwrap().hidden, [], "it is reported once");
         // The lock has ended, or the key has got the permission.
         mock.lock().unwrap().versions = Versions::Deletable;
-        assert_eq!(place.remove_old(SERIES, 2).await.unwrap().removed, [name(1)]);
+        assert_eq!(place.remove_old(SERIES, &name(31), 2).await.unwrap().removed, [name(1)]);
         assert_eq!(mock.lock().unwrap().billed(), [2, 3].map(name));
     }
 }
@@ -272,7 +272,7 @@ async fn a_wrong_clock_is_not_taken_for_a_write_only_key() {
             (Err(error), Some(expected)) => assert!(error.to_string().contains(expected), "{error}"),
             (result, _) => panic!("{message}: {result:?}"),
         }
-        let Err(PlaceError::Bucket(error)) = place.remove_old(SERIES, 1).await else { panic!("{message}") };
+        let Err(PlaceError::Bucket(error)) = place.remove_old(SERIES, &name(31), 1).await else { panic!("{message}") };
         assert_eq!(error.is_access_denied(), expected.is_none(), "{error}");
     }
 }

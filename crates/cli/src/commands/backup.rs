@@ -9,9 +9,12 @@ use stack_api::backups::{StoredBackupView, VerifiedBackupView};
 use stack_api::routes;
 use stack_api::volumes::{LastBackupView, RestoreQuery};
 use stack_backup::{Address, BackupName, Bucket, ByteStream, Key, Place};
+use stack_model::schedule::stamp;
+use stack_model::{Milliseconds, Timestamp};
 
 use crate::arguments::{BackupChoice, BackupCommand, BackupSource};
 use crate::commands::cluster_backup::key;
+use crate::commands::prefetch::prefetch;
 use crate::commands::upload::{Archive, upload};
 use crate::commands::volume_data::restore_archive;
 use crate::failure::{ExitCode, Failure, chain};
@@ -20,6 +23,7 @@ use crate::request::{SLOW, Session};
 
 /// Generous, because backup time grows with the size of the volume.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const MAX_CLOCK_SKEW: Milliseconds = Milliseconds::from_seconds(900);
 
 pub fn failed(error: &(dyn std::error::Error + 'static)) -> Failure {
     Failure::new(ExitCode::Failed, chain(error))
@@ -67,10 +71,16 @@ async fn list(
 }
 
 /// Pure. Returns the newest backup. If there are several backup series, the user must choose, because the newest backup
-/// could be of an empty volume.
-pub fn newest<'a>(backups: &'a [StoredBackupView], of: &str) -> Result<&'a StoredBackupView, Failure> {
-    let mut series = BTreeMap::new();
+/// could be of an empty volume. One with a time in the future could be of any age.
+pub fn newest<'a>(backups: &'a [StoredBackupView], of: &str, now: Timestamp) -> Result<&'a StoredBackupView, Failure> {
+    let (mut series, latest) = (BTreeMap::new(), stamp(now + MAX_CLOCK_SKEW));
     for (name, backup) in backups.iter().filter_map(|backup| Some((BackupName::parse(&backup.name)?, backup))) {
+        if name.time > latest.as_str() {
+            let message = format!("the time of {} is in the future, so the newest backup is unknown", backup.name);
+            return Err(
+                Failure::new(ExitCode::Usage, message).with_hint("name a backup, or check this machine's clock")
+            );
+        }
         let newest = series.entry((name.volume, name.series)).or_insert((name.time, backup));
         if name.time > newest.0 {
             *newest = (name.time, backup);
@@ -92,8 +102,8 @@ pub fn newest<'a>(backups: &'a [StoredBackupView], of: &str) -> Result<&'a Store
 }
 
 /// Pure. `VOLUME.SUFFIX` is the copy of a host, or another volume with a dot in its name, so only the user chooses it.
-fn newest_of_volume<'a>(backups: &'a [StoredBackupView], volume: &str) -> Result<&'a str, Failure> {
-    let name = &newest(backups, &format!("volume `{volume}`"))?.name;
+fn newest_of_volume<'a>(backups: &'a [StoredBackupView], volume: &str, now: Timestamp) -> Result<&'a str, Failure> {
+    let name = &newest(backups, &format!("volume `{volume}`"), now)?.name;
     let suffix = BackupName::parse(name).and_then(|parts| parts.volume?.strip_prefix(volume)?.strip_prefix('.'));
     if suffix.is_some_and(|suffix| suffix.parse::<u32>().is_err()) {
         return Err(Failure::new(ExitCode::Usage, format!("no backup has the exact name of volume `{volume}`"))
@@ -103,11 +113,13 @@ fn newest_of_volume<'a>(backups: &'a [StoredBackupView], volume: &str) -> Result
 }
 
 /// Opens a backup and returns its name and decrypted content.
-async fn open(session: &Session, choice: &BackupChoice) -> Result<(String, ByteStream), Failure> {
+async fn open(session: &Session, choice: &BackupChoice, prefetches: bool) -> Result<(String, ByteStream), Failure> {
     let (place, volume) = (place(&choice.source)?, choice.volume.as_str());
     let name = match &choice.backup {
         Some(name) => name.clone(),
-        None => newest_of_volume(&list(session, place.as_ref(), Some(volume)).await?, volume)?.to_owned(),
+        None => {
+            newest_of_volume(&list(session, place.as_ref(), Some(volume)).await?, volume, output::now())?.to_owned()
+        }
     };
     let parts = BackupName::parse(&name).filter(|parts| parts.volume.is_some()).ok_or_else(|| {
         Failure::new(ExitCode::Usage, format!("`{name}` is not the name of a volume backup"))
@@ -125,6 +137,13 @@ async fn open(session: &Session, choice: &BackupChoice) -> Result<(String, ByteS
             stream.map_err(io::Error::other).boxed()
         }
     };
+    if prefetches {
+        output::progress(&format!("fetching {name}"));
+        let fetched = prefetch(&name, content).await;
+        content = fetched.map_err(|error| {
+            Failure::new(ExitCode::Failed, format!("{name}: {}; volume `{volume}` is unchanged", chain(&error)))
+        })?;
+    }
     if let Some(identity) = identity.filter(|_| parts.is_encrypted) {
         let opened = stack_backup::open_stream(content, identity).await;
         content = opened.map_err(|error| Failure::new(ExitCode::Failed, format!("{name}: {}", chain(&error))))?;
@@ -145,7 +164,7 @@ pub async fn run(session: &Session, command: BackupCommand) -> Result<ExitCode, 
             output::progress(&format!("{volume} is backed up; `stack backup ls {volume}` lists its backups"));
         }
         BackupCommand::Verify(choice) => {
-            let (name, content) = open(session, &choice).await?;
+            let (name, content) = open(session, &choice, false).await?;
             let archive = Archive { name: name.clone(), content, bytes: 0 };
             let verified: VerifiedBackupView =
                 upload(&session.client()?, (routes::VERIFY_BACKUP, &[]), None::<&()>, archive).await?;
@@ -153,8 +172,10 @@ pub async fn run(session: &Session, command: BackupCommand) -> Result<ExitCode, 
             output::progress(&format!("{name} is complete: {} entries, {digest}", verified.entries));
         }
         BackupCommand::Restore { choice, node } => {
-            let (name, content) = open(session, &choice).await?;
-            output::progress(&format!("restoring {name}"));
+            let (name, content) = open(session, &choice, true).await?;
+            output::progress(&format!(
+                "restoring {name}; a service that is using the volume stops for that, with all its replicas"
+            ));
             let (query, archive) = (RestoreQuery { node, stop: true }, Archive { name, content, bytes: 0 });
             restore_archive(&session.client()?, &choice.volume, &query, archive).await?;
         }
@@ -166,21 +187,26 @@ pub async fn run(session: &Session, command: BackupCommand) -> Result<ExitCode, 
 mod tests {
     use super::*;
 
+    /// In January 2027.
+    const NOW: Timestamp = Timestamp(1_800_000_000_000);
+
     #[test]
     fn the_newest_backup_is_chosen_only_within_one_series() {
         let backup = |name: &str| StoredBackupView { name: name.to_owned(), size_bytes: 1 };
         let mut all = vec![backup("rows-20261224T030000Z-aa.tar.zst.age"), backup("rows-20261223T030000Z-aa.tar.zst")];
-        assert_eq!(newest(&all, "rows").ok(), all.first());
+        assert_eq!(newest(&all, "rows", NOW).ok(), all.first());
+        let future = [&all[..], &[backup("rows-20281224T030000Z-aa.tar.zst")]].concat();
+        assert!(newest(&future, "rows", NOW).unwrap_err().message.contains("in the future"));
         all.push(backup("rows-20261225T030000Z-bb.tar.zst"));
-        assert!(newest(&all, "rows").unwrap_err().message.contains("2 different series"));
-        assert!(newest(&[], "rows").is_err());
+        assert!(newest(&all, "rows", NOW).unwrap_err().message.contains("2 different series"));
+        assert!(newest(&[], "rows", NOW).is_err());
     }
 
     #[test]
     fn the_backup_of_a_volume_with_a_longer_name_is_not_chosen() {
         for (stem, is_chosen) in [("rows", true), ("rows.1", true), ("rows.cache", false)] {
             let all = [StoredBackupView { name: format!("{stem}-20261224T030000Z-aa.tar.zst"), size_bytes: 1 }];
-            assert_eq!(newest_of_volume(&all, "rows").is_ok(), is_chosen, "{stem}");
+            assert_eq!(newest_of_volume(&all, "rows", NOW).is_ok(), is_chosen, "{stem}");
         }
     }
 }

@@ -118,7 +118,7 @@ async fn read(file: Option<&Path>, source: &BackupSource) -> Result<(String, Byt
             None => {
                 let mut found = backup::stored(&place, "cluster-").await?;
                 found.retain(|found| BackupName::parse(&found.name).is_some_and(|name| name.volume.is_none()));
-                backup::newest(&found, "a cluster")?.name.clone()
+                backup::newest(&found, "a cluster", output::now())?.name.clone()
             }
         };
         output::progress(&format!("reading {name}"));

@@ -49,6 +49,7 @@ pub mod node_drain;
 pub mod pages;
 pub mod plan;
 mod port_forward;
+mod prefetch;
 mod rebalance;
 pub mod registry;
 pub mod restart;

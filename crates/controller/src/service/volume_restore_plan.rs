@@ -68,6 +68,15 @@ impl<'a> RestorePlan<'a> {
         self.left.iter().filter(|_| !keeps_others).map(|node| node.name.clone()).collect()
     }
 
+    /// Whether only one replica has the volume, and waits for it. A stop would only interrupt the others.
+    pub(super) fn is_for_lost_replica(&self) -> bool {
+        let Self { state, name, .. } = *self;
+        let is_lost = |home: &&Node| !state.is_up(home.id) || inventory::is_missing(state, name, home.id);
+        volumes::spec(state, name).is_some_and(|volume| volume.per_replica)
+            && homes(state, name).iter().map(is_lost).min() == Some(true)
+            && volumes::users(state, name).all(|task| !state.is_up(task.node))
+    }
+
     /// Rejects a restore that would stop working services, and leave their data where they cannot start.
     pub(super) fn check_restart(&self, services: &BTreeSet<ServiceKey>) -> Result<(), Failure> {
         let Self { state, name, node, .. } = *self;
