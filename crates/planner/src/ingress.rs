@@ -3,6 +3,7 @@
 pub mod certificates;
 pub mod earlier;
 pub mod handover;
+mod maintenance;
 pub mod protection;
 pub(crate) mod restore;
 pub mod substitutes;
@@ -239,7 +240,9 @@ pub(crate) fn change(state: &mut State, change: IngressChange) -> Result<(), Rej
             certificates::change_all(ingress, revision, |record| record.failure = None);
         }
         IngressChange::Maintenance { host, page } => {
-            find(ingress, &host)?;
+            if page.is_some() || !ingress.maintenance.contains_key(&host) {
+                find(ingress, &host)?;
+            }
             match page {
                 Some(page) => ingress.maintenance.insert(host, page.into()),
                 None => ingress.maintenance.remove(&host),
@@ -312,11 +315,13 @@ pub(crate) fn check(
 pub(crate) fn track(before: &State, state: &mut State) {
     let is_routed = |key: &ServiceKey| state.ingress.services.contains_key(key);
     let mut changed: BTreeSet<ServiceKey> = BTreeSet::new();
+    let mut stacks = BTreeSet::new();
     for item in before.services.diff(&state.services) {
         let (DiffItem::Add(key, service)
         | DiffItem::Remove(key, service)
         | DiffItem::Update { new: (key, service), .. }) = item;
         changed.extend((!service.spec.ingress.is_empty() || is_routed(key)).then(|| key.clone()));
+        stacks.insert(&key.stack);
     }
     if !state.ingress.services.is_empty() {
         for item in before.stacks.diff(&state.stacks) {
@@ -325,7 +330,6 @@ pub(crate) fn track(before: &State, state: &mut State) {
                 stack.spec.services.keys().map(|service| ServiceKey { stack: name.clone(), service: service.clone() });
             changed.extend(keys.filter(is_routed));
         }
-        let mut stacks = BTreeSet::new();
         for (old, new) in before.tasks.diff(&state.tasks).map(sides) {
             let Some((_, task)) = new.or(old) else { continue };
             let has_come_or_gone = old.is_none() || new.is_none();
@@ -365,11 +369,8 @@ pub(crate) fn track(before: &State, state: &mut State) {
         if state.controllers_support(PROTOCOL_0_4) {
             substitutes::track(before, state);
         }
-        let ingress = &mut state.ingress;
-        let is_unrouted = |host: &&String| ingress.routes().all(|(_, _, route)| route.host != **host);
-        let unrouted: Vec<String> = ingress.maintenance.keys().filter(is_unrouted).cloned().collect();
-        unrouted.iter().for_each(|host| drop(ingress.maintenance.remove(host)));
-        ingress.generation = state.revision;
+        maintenance::track(before, state);
+        state.ingress.generation = state.revision;
     }
 }
 
@@ -474,7 +475,7 @@ pub fn document(state: &State) -> IngressDocument {
     let ingress = &state.ingress;
     let mut document = IngressDocument {
         generation: ingress.generation,
-        maintenance: ingress.maintenance.iter().map(|(host, page)| (host.clone(), page.to_string())).collect(),
+        maintenance: maintenance::pages(state),
         settings: IngressSettings::clone(&ingress.settings),
         ..IngressDocument::default()
     };

@@ -51,6 +51,17 @@ impl RouteReport {
             rules
                 .chain(warnings(&self.routes, &view.routes, output::now()))
                 .for_each(|warning| output::warning(&warning));
+            self.warn_of_shadowed(client, &view.routes).await;
+        }
+    }
+
+    /// The wildcard may belong to another stack.
+    async fn warn_of_shadowed(&self, client: &Client, routes: &[RouteView]) {
+        let hosts = new_hosts_without_root(&self.routes, routes);
+        if !hosts.is_empty()
+            && let Ok(all) = fetch(client, None).await
+        {
+            hosts.iter().filter_map(|host| shadowed(host, &all.routes)).for_each(|warning| output::warning(&warning));
         }
     }
 
@@ -77,6 +88,7 @@ impl RouteReport {
         view.routes.iter().for_each(|route| output::progress(&format!("{} -> {}", route.url, target(route))));
         lost_rules(&self.routes, &view.routes).for_each(|warning| output::warning(&warning));
         warnings(&self.routes, &view.routes, output::now()).iter().for_each(|warning| output::warning(warning));
+        self.warn_of_shadowed(client, &view.routes).await;
         for address in &self.closed {
             let (host, path) = address.split_at(address.find('/').unwrap_or(0));
             let [old, new] = [&self.routes, &view.routes]
@@ -109,6 +121,20 @@ impl RouteReport {
 
 fn successor<'a>(old: &RouteView, after: &'a [RouteView]) -> Option<&'a IngressRoute> {
     serving_route(after.iter().map(|new| &new.route), &old.route.host, &old.route.path)
+}
+
+fn new_hosts_without_root<'a>(before: &[RouteView], after: &'a [RouteView]) -> BTreeSet<&'a str> {
+    let mut hosts: BTreeSet<&str> = after.iter().map(|view| view.route.host.as_str()).collect();
+    for view in after.iter().filter(|view| view.route.path == "/").chain(before) {
+        hosts.remove(view.route.host.as_str());
+    }
+    hosts
+}
+
+/// Pure. A name with a route of its own gets nothing from a wildcard.
+fn shadowed(host: &str, all: &[RouteView]) -> Option<String> {
+    let wider = &serving_route(all.iter().map(|view| &view.route).filter(|route| route.host != host), host, "/")?.host;
+    Some(format!("`{wider}` no longer serves {host}, so its other paths get 404; add a route for its `/`"))
 }
 
 fn lost_rules(before: &[RouteView], after: &[RouteView]) -> impl Iterator<Item = String> {
@@ -162,6 +188,14 @@ mod tests {
             certificate: None,
             maintenance: false,
         }
+    }
+
+    #[test]
+    fn a_path_that_takes_its_name_from_a_wildcard_is_named() {
+        let all = [view("*.a.test", "/", None), view("x.a.test", "/docs", None), view("b.test", "/docs", None)];
+        assert_eq!(new_hosts_without_root(&all[2..], &all), ["x.a.test"].into());
+        assert!(shadowed("x.a.test", &all).unwrap().starts_with("`*.a.test` no longer serves x.a.test"));
+        assert_eq!(shadowed("b.test", &all), None);
     }
 
     #[test]

@@ -141,6 +141,7 @@ fn handover(
     let kept = predecessor.and_then(|mut predecessor| {
         let old = state.services.get(&predecessor.service)?;
         let (had_route, later) = predecessor.follow(state, old, since);
+        let is_ready = is_ready && (index < service.spec.ingress.len() || is_updated(state, &predecessor.service, old));
         // The leader decides how long a removed service serves. See `crate::renames`.
         let is_needed = old.removing || !(is_idle || (is_ready && !service.rollout.has_canaries()));
         let mut versions = old.rollout.stable().map(|stable| stable.version).into_iter().chain([old.version]);
@@ -158,6 +159,12 @@ fn handover(
     let may_heal = service.rollout.stable().is_some_and(|stable| stable.version < since) && service.version >= since;
     let is_unfinished = predecessor.is_some() || !excluded.is_empty() || may_heal;
     is_unfinished.then_some(Handover { route: index, since, predecessor, excluded })
+}
+
+/// A removed path may have become another one of its service, so it stays until the new version of that can serve.
+fn is_updated(state: &State, key: &ServiceKey, service: &Service) -> bool {
+    let serves = |task: &Task| task.is_active() && task.status.ready && is_current(service, task);
+    service.rollout.stable().is_none() || (!service.rollout.has_canaries() && state.tasks_of(key).any(serves))
 }
 
 /// The revision at which a route came from another service, and that service if it may still get the requests.

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 
 use stack_model::ingress::{IngressRoute, RouteProtocol};
+use stack_model::release::RolloutAction;
 use stack_model::spec::RestartCondition;
 use stack_model::{Availability, Phase};
 use stack_planner::Command;
-use stack_planner::ingress::document;
+use stack_planner::ingress::{IngressChange, document};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{Service, key, service, stack};
 
-use crate::releases::{deployed, end_newest};
+use crate::releases::{control, deployed, end_newest};
 
 fn route(path: &str, port: u16, protocol: RouteProtocol) -> IngressRoute {
     let mut route =
@@ -151,5 +152,48 @@ fn a_failed_move_keeps_its_route_through_restarts_and_stops() {
         cluster.deploy(stack("app", [("a", version(tag, &[])), ("b", version("good", &routes))]));
         cluster.settle_over_time();
         assert_eq!(backends(&cluster, "a.test", "/"), ["good 80 http /"]);
+    }
+}
+
+#[test]
+fn a_renamed_path_stays_with_its_service_until_the_new_version_serves() {
+    let with_api = |tag, path, canary| {
+        let api = version(tag, &[route(path, 90, RouteProtocol::Http)]).with(|spec| spec.canary = canary);
+        stack("app", [("web", version("web", &[route("/", 80, RouteProtocol::Http)])), ("api", api)])
+    };
+    let reached = |cluster: &Cluster| ["/api", "/v2"].map(|path| backends(cluster, "a.test", path).join(", "));
+    for canary in [None, Some(1)] {
+        let mut cluster = deployed(2, with_api("old", "/api", canary));
+        let before = reached(&cluster);
+        cluster.deploy(with_api("bad", "/v2", canary));
+        end_newest(&mut cluster, "app/api", Phase::Failed);
+        assert_eq!(reached(&cluster), before);
+        let mut aborted = cluster.clone();
+        control(&mut aborted, RolloutAction::Abort).unwrap();
+        assert_eq!(reached(&aborted), before);
+
+        cluster.deploy(with_api("new", "/v2", canary));
+        cluster.settle_over_time();
+        if canary.is_some() {
+            assert_eq!(reached(&cluster), before);
+            control(&mut cluster, RolloutAction::Promote).unwrap();
+            cluster.settle_over_time();
+        }
+        assert_eq!(reached(&cluster), ["web 80 http /", "new 90 http /v2"]);
+        assert!(cluster.all_run_image("app/api", "new"));
+    }
+}
+
+#[test]
+fn a_name_returns_with_its_maintenance_only_to_its_own_stack() {
+    let site = |name, host| stack(name, [("web", version("web", &[IngressRoute::new(host, 80)]))]);
+    for (name, pages) in [("app", 1), ("other", 0)] {
+        let mut cluster = deployed(1, site("app", "a.test"));
+        let change = IngressChange::Maintenance { host: "a.test".to_owned(), page: Some("closed".to_owned()) };
+        cluster.must(Command::ChangeIngress { change });
+        cluster.deploy(site("app", "b.test"));
+        cluster.settle_over_time();
+        cluster.deploy(site(name, "a.test"));
+        assert_eq!(document(&cluster.state).maintenance.len(), pages);
     }
 }

@@ -1,0 +1,32 @@
+//! Pure. The maintenance of a host name outlives its routes while a rollback can restore them.
+
+use std::collections::BTreeMap;
+
+use stack_model::node::PROTOCOL_0_4;
+
+use super::owner;
+use crate::state::{Stack, State};
+
+fn had_route(stack: &Stack, host: &str) -> bool {
+    let earlier = stack.versions.iter().filter_map(|version| version.spec.as_ref());
+    let mut routes = earlier.flat_map(|spec| spec.services.values()).flat_map(|service| &service.ingress);
+    !stack.removing && routes.any(|route| route.host == host)
+}
+
+/// Ends the maintenance of names that cannot return, or that another stack has taken.
+pub(super) fn track(before: &State, state: &mut State) {
+    let stays = |host: &str| match owner(state, host) {
+        Some(stack) => {
+            owner(before, host).is_some() || state.stacks.get(stack).is_some_and(|stack| had_route(stack, host))
+        }
+        None => state.controllers_support(PROTOCOL_0_4) && state.stacks.values().any(|stack| had_route(stack, host)),
+    };
+    let ended: Vec<String> = state.ingress.maintenance.keys().filter(|host| !stays(host)).cloned().collect();
+    ended.iter().for_each(|host| drop(state.ingress.maintenance.remove(host)));
+}
+
+/// The pages of the names that have routes.
+pub(super) fn pages(state: &State) -> BTreeMap<String, String> {
+    let routed = state.ingress.maintenance.iter().filter(|(host, _)| owner(state, host).is_some());
+    routed.map(|(host, page)| (host.clone(), page.to_string())).collect()
+}
