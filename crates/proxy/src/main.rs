@@ -16,6 +16,7 @@ mod metrics;
 mod options;
 mod protocol_probe;
 mod responses;
+mod sending;
 mod sockets;
 mod table;
 mod tcp;
@@ -39,6 +40,10 @@ use crate::access_log::{AccessLog, LogFile};
 use crate::health::Health;
 use crate::sockets::Sockets;
 use crate::table::Table;
+
+/// glibc's allocator took a sixth of the time of a request outside the kernel.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The id of the unprivileged user `nobody`.
 const NOBODY: u32 = 65534;

@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::{StartHandshake, TlsStream};
 
 use crate::Shared;
+use crate::sending::Sending;
 use crate::table::{Route, Table};
 use crate::tcp::{Relay, proxy_header};
 
@@ -48,7 +49,7 @@ pub fn server_config(shared: &'static Shared) -> Result<Arc<ServerConfig>, rustl
 }
 
 pub enum Session {
-    Http(Box<TlsStream<TcpStream>>),
+    Http(Box<TlsStream<Sending>>),
     Tcp(Relay),
 }
 
@@ -80,10 +81,10 @@ pub async fn accept(mut stream: TcpStream, shared: &Shared, http: &Arc<ServerCon
         None => Arc::clone(http),
     };
     drop((table, received));
-    let stream = Box::new(StartHandshake::from_parts(accepted, stream).into_stream(config).await.ok()?);
+    let stream = Box::new(StartHandshake::from_parts(accepted, Sending(stream)).into_stream(config).await.ok()?);
     Some(match route {
         Some((route, name)) => {
-            Session::Tcp(Relay { prefix: proxy_header(&route, stream.get_ref().0).ok()?, stream, route, name })
+            Session::Tcp(Relay { prefix: proxy_header(&route, &stream.get_ref().0.0).ok()?, stream, route, name })
         }
         None => Session::Http(stream),
     })

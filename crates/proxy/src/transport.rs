@@ -24,6 +24,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::Error;
 use crate::body::RequestBody;
+use crate::sending::poll_send;
 use crate::sockets::KEEPALIVE;
 
 /// Allows for one retransmission of the SYN.
@@ -179,7 +180,7 @@ impl AsyncWrite for TaskStream {
         context: &mut Context<'_>,
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.0).poll_write_vectored(context, data);
+        let written = poll_send(&mut self.0, context, data);
         written.map(|result| result.or_else(|_| Ok(data.iter().map(|slice| slice.len()).sum())))
     }
 
