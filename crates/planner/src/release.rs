@@ -73,6 +73,9 @@ pub struct Release {
     pub inherited: BTreeSet<ServiceName>,
     /// The services whose definitions in this version are not known to work, including those that an earlier release left so.
     pub unproven: BTreeSet<ServiceName>,
+    /// For a failed release: those of them that worked by the next deploy. The undo of that one returns to them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub recovered: BTreeSet<ServiceName>,
     pub outcome: ReleaseOutcome,
     /// Why it did not succeed.
     pub reason: Option<String>,
@@ -148,9 +151,14 @@ pub(crate) fn begin(
     }
     let (mut unproven, LateEvidence { recovered, disproved }) = (BTreeSet::new(), &evidence.unwrap_or_default());
     if let Some(last) = before.as_mut().and_then(|stack| stack.latest_release_mut()) {
-        // A failed release stays unfit as the target of a rollback.
+        // A failed release stays unfit as the target of `stack rollback`.
         if last.outcome == ReleaseOutcome::Succeeded {
             last.unproven = &(&last.unproven - recovered) | disproved;
+        } else if last.outcome == ReleaseOutcome::Failed
+            && disproved.is_empty()
+            && !matches!(options.kind, ReleaseKind::Rollback | ReleaseKind::Retry)
+        {
+            last.recovered.clone_from(recovered);
         }
         unproven = &(&last.unproven - recovered) - &services;
     }

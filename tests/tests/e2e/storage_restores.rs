@@ -234,3 +234,27 @@ fn an_anonymous_volume_of_a_stack_that_the_backup_lacks_is_not_pruned() {
     wait_for_text(&cluster, &["status"], "no problems");
     cluster.down();
 }
+
+#[test]
+fn a_promotion_after_the_backup_is_not_undone() {
+    let cluster = failover_cluster(3, 1, &[]);
+    let version = |version| {
+        let stateless = project("shop", version, "{}").replace("volumes: ['rows:/data']", "x-stack-canary: 1");
+        stateless.replace("deploy: {", "deploy: {replicas: 3, update_config: {monitor: 1s}, ")
+    };
+    let running = || -> Vec<_> {
+        let tasks = cluster.tasks("shop/db").into_iter().filter(|task| task["desired"] == "running");
+        tasks.map(|task| task["id"].clone()).collect()
+    };
+    deploy_text(&cluster, &version("one"));
+    must(&cluster, &["deploy", &cluster.file("app.yml", &version("two")), "--detach"]);
+    wait_for_text(&cluster, &["rollout", "status", "shop"], "await promotion");
+    let mut promoted = Vec::new();
+    restore_after(&cluster, || {
+        must(&cluster, &["rollout", "promote", "shop"]);
+        promoted = running();
+    });
+    wait_for_text(&cluster, &["rollout", "status", "shop"], "succeeded");
+    assert_eq!(running(), promoted);
+    cluster.down();
+}

@@ -7,7 +7,7 @@ use stack_model::inventory::VolumeClaim;
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::spec::{ServiceMode, ServiceSpec, StackSpec};
 use stack_model::{
-    AssignedTask, DesiredState, HostState, NetworkService, NodeId, Phase, ServiceKey, Task, TaskId, TaskStatus,
+    AssignedTask, DesiredState, HostState, NetworkService, NodeId, Phase, ServiceKey, Slot, Task, TaskId, TaskStatus,
 };
 
 use super::tasks::{lose, take_report};
@@ -199,6 +199,9 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
         lose(state, rival);
     }
     state.insert_task(task.clone());
+    if is_same && !is_decided && shows_promotion(state, &task) {
+        state.services.get_mut(key)?.rollout.set_canaries(false);
+    }
     let mut superseded = Vec::new();
     for (name, addresses) in &task.addresses {
         // Otherwise the task would end, and the version of the backup would start on its data.
@@ -219,6 +222,21 @@ fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTas
     networks::settle_service(state, key);
     inventory::confirm(state, id, host.report.inventory.as_ref());
     Some(())
+}
+
+/// Whether a task of the canaries' version cannot be one of them. The restored rollout would replace it with the old version.
+fn shows_promotion(state: &State, task: &Task) -> bool {
+    let service = state.services.get(&task.service).filter(|_| state.controllers_support(PROTOCOL_0_4));
+    let Some((service, count)) = service.and_then(|service| Some((service, service.spec.canary?))) else {
+        return false;
+    };
+    match task.slot {
+        Slot::Replica(number) => number > count,
+        Slot::Node(_) => {
+            let reported = state.tasks_of(&task.service).filter(|one| one.id == task.id || !state.is_pending(one.node));
+            reported.filter(|one| one.is_active() && service.is_canary(one)).count() > count as usize
+        }
+    }
 }
 
 /// Adds a completed task to the history of its slot. It counts for the restored version, and for a deploy of its own specification.

@@ -207,13 +207,13 @@ pub(super) fn control_rollout(
             |key: &&ServiceKey| state.services.get(*key).is_some_and(|one| !one.removing && is_meant(key, one));
         services_of(state, name).filter(is_selected).cloned().collect()
     };
+    let is_unproven = |name: &ServiceName| latest.is_some_and(|(_, release)| release.unproven.contains(name));
     let (keys, change): (_, fn(&mut Service)) = match action {
         RolloutAction::Pause => {
             (select(&|_, service| service.rollout.is_unfinished()), |service| service.rollout.set_paused(true))
         }
         RolloutAction::Resume => {
             let paused = select(&|_, service| service.rollout.is_paused());
-            let is_unproven = |name: &ServiceName| latest.is_some_and(|(_, release)| release.unproven.contains(name));
             let failed = select(&|key, service| service.rollout.has_failed() || is_unproven(&key.service));
             if stack.release_in_progress().is_none() && !failed.is_empty() {
                 let services = Some(failed.into_iter().chain(paused).map(|key| key.service).collect());
@@ -233,6 +233,14 @@ pub(super) fn control_rollout(
                 select(&|key, service| has_canaries(service) && !stable::awaits_promotion(state, key, service));
             if let Some(key) = unready.first() {
                 return reject(format!("the canaries of {} are not ready", key.service));
+            }
+            // No release would judge the rollout, so a later rollback would skip its version.
+            let failed = select(&|key, service| has_canaries(service) && is_unproven(&key.service));
+            if let Some(key) = failed.first().filter(|_| state.controllers_support(PROTOCOL_0_4)) {
+                return reject(format!(
+                    "the release of {} has failed; run `stack rollout resume {name} --detach` first",
+                    key.service
+                ));
             }
             (select(&|_, service| has_canaries(service)), |service| service.rollout.set_canaries(false))
         }

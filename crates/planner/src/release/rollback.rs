@@ -1,6 +1,7 @@
 //! Pure. Selects the release that a rollback restores. The target travels in the command, so these rules need no protocol gate.
 //!
-//! Scaling is no release, and so never a target. A release that failed or was undone is restored only if the user names it.
+//! Scaling is no release, and so never a target. A release that failed or was undone is restored only if the user names it,
+//! or if it has recovered and its successor is undone.
 
 mod candidates;
 
@@ -126,8 +127,8 @@ pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
             },
         )
     };
-    let mut overlaid = beside_failures.clone().filter_map(|one| without_failures(stack, &history, one));
-    let target = overlaid.find(|target| may_be_current || !is_present(target) || is_repeated(target));
+    let mut targets = beside_failures.clone().filter_map(|one| overlaid(stack, &history, one, &history.failures(one)));
+    let target = targets.find(|target| may_be_current || !is_present(target) || is_repeated(target));
     let target = target.unwrap_or_else(|| Target {
         revision: found.revision,
         replicas: replicas(stack, &history, found),
@@ -138,12 +139,6 @@ pub fn choose(stack: &Stack, scope: Scope<'_>) -> Option<Choice> {
     }
     let passed_over = history.passed_over(beside_failures.map(|one| one.revision).fold(found.revision, u64::max));
     Some(passed_over.filter(|_| scope == Scope::Stack).map_or(Choice::Restore(target), Choice::Ambiguous))
-}
-
-fn without_failures(stack: &Stack, history: &History<'_>, release: &Released<'_>) -> Option<Target> {
-    let mut failed = release.record?.unproven.clone();
-    failed.retain(|name| !history.is_left_alone(release, name));
-    overlaid(stack, history, release, &failed)
 }
 
 fn overlaid(

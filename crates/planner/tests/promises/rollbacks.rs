@@ -567,3 +567,45 @@ fn the_rollback_of_one_service_leaves_the_rest_of_its_release_to_be_undone() {
         assert_eq!(*app(&cluster).spec, version("web:3"));
     }
 }
+
+#[test]
+fn an_undo_returns_to_a_failed_release_that_has_recovered() {
+    let with_api = |image| stack("app", [("web", service(image).start_first()), ("api", service("api"))]);
+    for (only, atomic) in [(None, false), (None, true), (Some("web"), true)] {
+        let mut cluster = deployed(1, stack("app", [("web", service("web:1").start_first())]));
+        cluster.deploy(with_api("web:2"));
+        cluster.settle();
+        let api = cluster.active("app/api")[0].id;
+        cluster.say(api, |status| (status.ready, status.restarts) = (false, 3));
+        cluster.decide();
+        cluster.say(api, |status| status.ready = true);
+        cluster.settle_over_time();
+        cluster.pass(30_000);
+        assert_eq!(outcomes(&cluster), [Succeeded, Failed]);
+        release(&mut cluster, with_api("web:bad"), only, ReleaseOptions { atomic, ..Default::default() }).unwrap();
+        end_newest(&mut cluster, "app/web", Phase::Failed);
+        for _ in 0..2 {
+            control(&mut cluster, RolloutAction::Abort).unwrap();
+            assert_eq!(running(&mut cluster), ["web:2"], "{only:?} {atomic}");
+            assert_eq!(cluster.active("app/api")[0].id, api);
+        }
+    }
+}
+
+#[test]
+fn the_canaries_of_a_failed_release_are_promoted_only_after_a_resume() {
+    let version = |image| stack("app", [("web", service(image).replicas(2).with(|spec| spec.canary = Some(1)))]);
+    let mut cluster = deployed(1, version("web:1"));
+    cluster.deploy(version("web:2"));
+    cluster.settle_over_time();
+    for stopped in [true, false] {
+        cluster.must(Command::SetStopped { services: [key("app/web")].into(), stopped, temporary: false });
+        cluster.settle_over_time();
+    }
+    assert!(control(&mut cluster, RolloutAction::Promote).unwrap_err().to_string().contains("rollout resume"));
+    for action in [RolloutAction::Resume, RolloutAction::Promote] {
+        control(&mut cluster, action).unwrap();
+        cluster.settle_over_time();
+    }
+    assert!(cluster.all_run_image("app/web", "web:2") && outcomes(&cluster) == [Succeeded, Failed, Succeeded]);
+}

@@ -290,7 +290,9 @@ pub(super) fn check_transition(before: &State, after: &State) -> Result<(), Stri
             let is_unfit = |target: &Version| {
                 target.release.as_ref().is_none_or(|one| {
                     one.outcome.is_failure()
-                        && one.unproven.intersection(&release.services).any(|name| has_failed_definition(target, name))
+                        && (&one.unproven - &one.recovered)
+                            .intersection(&release.services)
+                            .any(|name| has_failed_definition(target, name))
                 })
             };
             if target.is_some_and(is_unfit) {
@@ -301,14 +303,17 @@ pub(super) fn check_transition(before: &State, after: &State) -> Result<(), Stri
                 .get(name)
                 .and_then(|stack| stack.versions.iter().find(|version| version.revision == revision));
             let earlier = earlier.and_then(|version| version.release.as_ref());
-            // A service that had failed before a successful release may recover after it, and an untried one may fail.
+            // A service that has failed may recover after the verdict, and an untried one may fail.
             let has_only_late_evidence = |earlier: &Release| {
-                earlier.outcome == ReleaseOutcome::Succeeded
-                    && *release
-                        == Release {
-                            unproven: &(&earlier.unproven | &earlier.services) & &release.unproven,
-                            ..earlier.clone()
-                        }
+                let mut updated = earlier.clone();
+                match earlier.outcome {
+                    ReleaseOutcome::Succeeded => {
+                        updated.unproven = &(&earlier.unproven | &earlier.services) & &release.unproven
+                    }
+                    ReleaseOutcome::Failed => updated.recovered = &earlier.unproven & &release.recovered,
+                    _ => {}
+                }
+                *release == updated
             };
             let ended = earlier.filter(|earlier| earlier.outcome != ReleaseOutcome::InProgress);
             if ended.is_some_and(|earlier| earlier != release && !has_only_late_evidence(earlier)) {

@@ -1,5 +1,7 @@
 //! Pure. What the history of a stack says about each release as the target of a rollback.
 
+use std::collections::BTreeSet;
+
 use stack_model::release::{ReleaseKind, ReleaseOutcome};
 use stack_model::{ServiceName, StackSpec};
 
@@ -78,16 +80,25 @@ impl<'a> History<'a> {
             Scope::Stack => record.is_good(),
             Scope::Service(name) => !record.unproven.contains(name),
             // An older release would undo more than the latest one.
-            Scope::Latest => record.unproven.iter().all(|name| self.is_left_alone(one, name)) && self.may_be_base(one),
+            Scope::Latest => self.failures(one).is_empty() && self.may_be_base(one),
         }
     }
 
+    /// The services of a release that must be taken from earlier ones.
+    pub(super) fn failures(&self, one: &Released<'_>) -> BTreeSet<ServiceName> {
+        let unproven = one.record.into_iter().flat_map(|record| record.unproven.difference(&record.recovered));
+        unproven.filter(|name| !self.is_left_alone(one, name)).cloned().collect()
+    }
+
     /// Whether a release may be restored, apart from its failed services. The undo of a partial release leaves the others as
-    /// they are, even after a failure.
+    /// they are, even after a failure. Any undo returns to a failed release that has recovered as a whole.
     pub(super) fn may_be_base(&self, one: &Released<'_>) -> bool {
         let is_partial = || !self.latest.spec.services.keys().all(|name| self.is_attempted(name));
         let is_earlier = || self.attempts().all(|attempt| attempt.revision > one.revision);
-        one.has_succeeded() || (self.scope == Scope::Latest && one.has_failed() && is_partial() && is_earlier())
+        let has_recovered =
+            one.record.is_some_and(|record| !record.recovered.is_empty() && record.recovered == record.unproven);
+        one.has_succeeded()
+            || (self.scope == Scope::Latest && one.has_failed() && (has_recovered || is_partial()) && is_earlier())
     }
 
     /// The latest release, and the failed ones that it resumes.
@@ -98,7 +109,7 @@ impl<'a> History<'a> {
     }
 
     /// Whether the undo of the latest release is not about a service, which `one` has in its present form.
-    pub(super) fn is_left_alone(&self, one: &Released<'_>, name: &ServiceName) -> bool {
+    fn is_left_alone(&self, one: &Released<'_>, name: &ServiceName) -> bool {
         self.scope == Scope::Latest
             && !self.is_attempted(name)
             && is_same_service(&with_counts_of(one.spec, self.latest.spec), self.latest.spec, name)
