@@ -10,6 +10,7 @@ use stack_model::{Contents, RequestId, ServiceKey, ServiceName, StackName, Task,
 
 use super::{Applied, Entry, changed, releases, unchanged};
 use crate::apply::secrets::{self, Pinned};
+use crate::ingress::handover;
 use crate::networks::{self, ports};
 use crate::rejected::Rejected;
 use crate::release::history::{self, NewVersion};
@@ -153,8 +154,11 @@ fn store_stack(state: &mut State, deploy: Deploy, entry: &Entry) -> Result<Appli
     let now = state.time;
     let request = entry.request.as_ref();
     let present = state.stacks.get(&spec.name).cloned();
-    let evidence = present.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4));
-    let evidence = evidence.map(|stack| verdict::late_evidence(state, stack));
+    let judged = present.as_ref().filter(|_| state.controllers_support(PROTOCOL_0_4));
+    let moves_routes = judged.is_some_and(|stack| handover::needs_atomic_release(&stack.spec, &spec));
+    let options =
+        ReleaseOptions { atomic: options.atomic || (moves_routes && options.kind == ReleaseKind::Deploy), ..options };
+    let evidence = judged.map(|stack| verdict::late_evidence(state, stack));
     let created_at = present.as_ref().map_or(now, |stack| stack.created_at);
     // Keep the stored origin if the client sends none.
     let origin = entry.origin.clone().or_else(|| present.as_ref().and_then(|stack| stack.origin.clone()));

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use stack_model::ingress::{IngressRoute, PreviousPort, Tls, serving_route};
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{ServiceKey, Task, TaskId};
+use stack_model::spec::FailureAction;
+use stack_model::{ServiceKey, ServiceSpec, StackSpec, Task, TaskId};
 
 use super::earlier::EarlierRoutes;
 use super::{Ingress, RoutedService, protection, proxied_networks};
@@ -167,6 +168,34 @@ fn is_updated(state: &State, key: &ServiceKey, service: &Service) -> bool {
     service.rollout.stable().is_none() || (!service.rollout.has_canaries() && state.tasks_of(key).any(serves))
 }
 
+type OwnedRoute<'a> = (&'a ServiceKey, &'a RoutedService, &'a IngressRoute);
+
+/// If `new` takes the place of a redirect within the stack: the route that its visitors ended at.
+fn behind_redirect<'a>(
+    before: &'a Ingress,
+    (owner, routed, old): OwnedRoute<'a>,
+    new: &IngressRoute,
+) -> Option<OwnedRoute<'a>> {
+    let url = old.redirect.as_ref().filter(|_| new.port.is_some() && routed.predecessor(old).is_none())?;
+    let target = IngressRoute { host: url.split_once("://")?.1.trim_end_matches('/').to_owned(), ..old.clone() };
+    before.same_address(owner, &target).find(|(.., route)| route.port.is_some() && kind(route) == kind(new))
+}
+
+/// Whether a service with `failure_action: rollback` gets an address while another one gives up a route. Its rollback alone could
+/// leave that site without any.
+pub(crate) fn needs_atomic_release(old: &StackSpec, new: &StackSpec) -> bool {
+    let has_own = |service: &ServiceSpec, other: Option<&ServiceSpec>| {
+        let others = || other.iter().flat_map(|other| &other.ingress).filter(|route| route.port.is_some());
+        service.ingress.iter().any(|route| route.port.is_some() && !others().any(|one| one.has_same_address(route)))
+    };
+    let mut takers = new.services.iter().filter(|(name, service)| {
+        service.update.failure_action == FailureAction::Rollback
+            && old.services.get(*name).is_some_and(|was| has_own(service, Some(was)))
+    });
+    takers
+        .any(|(taker, _)| old.services.iter().any(|(name, was)| name != taker && has_own(was, new.services.get(name))))
+}
+
 /// The revision at which a route came from another service, and that service if it may still get the requests.
 fn origin(
     before: &Ingress,
@@ -186,9 +215,12 @@ fn origin(
         let old = serving_route(routes.iter().copied(), &route.host, &route.path)?;
         before.same_address(key, old).next().filter(|_| old.port.is_some() && kind(old) == kind(route))
     });
-    let Some((owner, routed, former)) =
-        before.same_address(key, route).chain(of_other_kind).chain(of_wider_route.flatten()).next()
-    else {
+    let found = before.same_address(key, route).chain(of_other_kind).chain(of_wider_route.flatten()).next();
+    let found = match found.and_then(|found| behind_redirect(before, found, route).filter(|_| found.0 != key)) {
+        Some(target) => Some(target).filter(|(owner, ..)| *owner != key),
+        None => found,
+    };
+    let Some((owner, routed, former)) = found else {
         // A new address waits for the tasks of its kind, and for those that need no access rule.
         let routed = before.services.get(key)?;
         let spoken = routed.routes.iter().map(|old| routed.predecessor(old).map_or(old, |kept| &kept.route));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use stack_model::ingress::{IngressRoute, RouteProtocol};
 use stack_model::release::RolloutAction;
-use stack_model::spec::RestartCondition;
+use stack_model::spec::{FailureAction, RestartCondition};
 use stack_model::{Availability, Phase};
 use stack_planner::Command;
 use stack_planner::ingress::{IngressChange, document};
@@ -195,5 +195,39 @@ fn a_name_returns_with_its_maintenance_only_to_its_own_stack() {
         cluster.settle_over_time();
         cluster.deploy(site(name, "a.test"));
         assert_eq!(document(&cluster.state).maintenance.len(), pages);
+    }
+}
+
+fn redirect(from: &str, to: &str) -> IngressRoute {
+    IngressRoute { port: None, redirect: Some(format!("https://{to}")), ..IngressRoute::new(from, 80) }
+}
+
+#[test]
+fn an_automatic_rollback_returns_a_moved_route() {
+    let [a, b] = ["a.test", "b.test"].map(|host| [IngressRoute::new(host, 80)]);
+    for (left, taken) in [(vec![], &a), (vec![redirect("a.test", "b.test")], &b)] {
+        let mut cluster = deployed(2, stack("app", [("a", version("old", &a)), ("b", version("other", &[]))]));
+        let taker = version("bad", taken).on_failure(FailureAction::Rollback);
+        cluster.deploy(stack("app", [("a", version("old", &left)), ("b", taker)]));
+        end_newest(&mut cluster, "app/b", Phase::Failed);
+        cluster.settle_over_time();
+        assert_eq!(backends(&cluster, "a.test", "/"), ["old 80 http /"]);
+    }
+}
+
+#[test]
+fn a_name_that_was_a_redirect_leads_to_the_tasks_of_its_target_until_new_ones_work() {
+    let (old, redirecting) = (version("old", &[IngressRoute::new("a.test", 80)]), [redirect("b.test", "a.test")]);
+    let swapped = [redirect("a.test", "b.test"), IngressRoute::new("b.test", 80)];
+    for name in ["web", "site"] {
+        let mut cluster = deployed(2, stack("app", [("web", old.clone()), ("other", version("other", &redirecting))]));
+        let release =
+            |tag| stack("app", [(name, version(tag, &swapped).replicas(1)), ("other", version("other", &[]))]);
+        cluster.deploy(release("bad"));
+        end_newest(&mut cluster, &format!("app/{name}"), Phase::Failed);
+        assert_eq!(backends(&cluster, "b.test", "/"), ["old 80 http /"], "{name}");
+        cluster.deploy(release("good"));
+        cluster.settle_over_time();
+        assert_eq!(backends(&cluster, "b.test", "/"), ["good 80 http /"], "{name}");
     }
 }
