@@ -198,3 +198,26 @@ fn the_restore_of_a_lost_replica_leaves_the_others_running() {
     assert_eq!(fs::read_to_string(data("node2", lost).join("rows")).unwrap(), "precious");
     cluster.down();
 }
+
+#[test]
+fn a_restore_that_cannot_succeed_stops_nothing() {
+    let cluster = cluster(2, 1, &[]);
+    deploy_with_backups(&cluster, "", "");
+    must(&cluster, &["backup", "run", "shop_rows"]);
+    let task = cluster.wait_ready("shop/db", 1)[0]["id"].clone();
+    let fails_with = |expected: &str| {
+        let output = cluster.stack(&["backup", "restore", "shop_rows"]);
+        assert!(!output.status.success() && text(&output).contains(expected), "{}", text(&output));
+        assert_eq!(cluster.wait_ready("shop/db", 1)[0]["id"], task);
+    };
+    let file = fs::read_dir(cluster.scratch().join("backups")).unwrap().next().unwrap().unwrap().path();
+    let whole = fs::read(&file).unwrap();
+    fs::write(&file, &whole[..whole.len() / 2]).unwrap();
+    fails_with("truncated");
+    fs::write(&file, whole).unwrap();
+    let run = ["run", "-d", "--name", "side", "-v", "shop_rows:/data", "busybox:test", "sleep", "9999"];
+    let output = crate::standalone::docker(&cluster, "node2", &run);
+    assert!(output.status.success(), "{}", text(&output));
+    fails_with("in use by container side");
+    cluster.down();
+}

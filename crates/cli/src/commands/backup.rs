@@ -14,7 +14,7 @@ use stack_model::{Milliseconds, Timestamp};
 
 use crate::arguments::{BackupChoice, BackupCommand, BackupSource};
 use crate::commands::cluster_backup::key;
-use crate::commands::prefetch::prefetch;
+use crate::commands::prefetch::{self, Prefetched};
 use crate::commands::upload::{Archive, upload};
 use crate::commands::volume_data::restore_archive;
 use crate::failure::{ExitCode, Failure, chain};
@@ -112,8 +112,8 @@ fn newest_of_volume<'a>(backups: &'a [StoredBackupView], volume: &str, now: Time
     Ok(name)
 }
 
-/// Opens a backup and returns its name and decrypted content.
-async fn open(session: &Session, choice: &BackupChoice, prefetches: bool) -> Result<(String, ByteStream), Failure> {
+/// Opens a backup and returns its content as stored.
+async fn open(session: &Session, choice: &BackupChoice) -> Result<(Backup, ByteStream), Failure> {
     let (place, volume) = (place(&choice.source)?, choice.volume.as_str());
     let name = match &choice.backup {
         Some(name) => name.clone(),
@@ -125,30 +125,56 @@ async fn open(session: &Session, choice: &BackupChoice, prefetches: bool) -> Res
         Failure::new(ExitCode::Usage, format!("`{name}` is not the name of a volume backup"))
             .with_hint("`stack backup ls` lists the backups; use `stack volume restore` for other archives")
     })?;
-    let identity = choice.identity_file.as_deref().map(|path| key(path, Key::identities)).transpose()?;
+    let read_key = |path| key(path, |text| Key::identities(text).map(|_| text.to_owned()));
+    let identity = choice.identity_file.as_deref().map(read_key).transpose()?.filter(|_| parts.is_encrypted);
     if parts.is_encrypted && identity.is_none() {
         let failure = Failure::new(ExitCode::Usage, format!("{name} is encrypted"));
         return Err(failure.with_hint("pass the secret key with `--identity-file`"));
     }
-    let mut content = match &place {
+    let content = match &place {
         Some(place) => place.read(&name).await.map_err(|error| failed(&error))?,
         None => {
             let stream = session.client()?.stream(routes::VOLUME_BACKUP, &[volume, &name], None::<&()>).await?;
             stream.map_err(io::Error::other).boxed()
         }
     };
-    if prefetches {
-        output::progress(&format!("fetching {name}"));
-        let fetched = prefetch(&name, content).await;
-        content = fetched.map_err(|error| {
-            Failure::new(ExitCode::Failed, format!("{name}: {}; volume `{volume}` is unchanged", chain(&error)))
-        })?;
-    }
-    if let Some(identity) = identity.filter(|_| parts.is_encrypted) {
+    Ok((Backup { name, identity }, content))
+}
+
+struct Backup {
+    name: String,
+    /// The text of the key file, if the backup is encrypted. That file may be a pipe, so it is read once.
+    identity: Option<String>,
+}
+
+async fn decrypt(Backup { name, identity }: &Backup, mut content: ByteStream) -> Result<Archive, Failure> {
+    if let Some(text) = identity {
+        let identity = Key::identities(text).map_err(|error| failed(&error))?;
         let opened = stack_backup::open_stream(content, identity).await;
         content = opened.map_err(|error| Failure::new(ExitCode::Failed, format!("{name}: {}", chain(&error))))?;
     }
-    Ok((name, content))
+    Ok(Archive { name: name.clone(), content, bytes: 0 })
+}
+
+async fn verify(session: &Session, archive: Archive) -> Result<VerifiedBackupView, Failure> {
+    Ok(upload(&session.client()?, (routes::VERIFY_BACKUP, &[]), None::<&()>, archive).await?)
+}
+
+/// Downloads and verifies a backup while its services still run.
+async fn prepare_restore(session: &Session, choice: &BackupChoice) -> Result<Archive, Failure> {
+    let (backup, content) = open(session, choice).await?;
+    let name = &backup.name;
+    let unreadable = |error: io::Error| Failure::new(ExitCode::Failed, format!("{name}: {}", chain(&error)));
+    output::progress(&format!("fetching {name}"));
+    let content = match prefetch::prefetch(name, content).await.map_err(unreadable)? {
+        Prefetched::Whole(mut file) => {
+            let first = prefetch::read(&mut file).await.map_err(unreadable)?;
+            verify(session, decrypt(&backup, first).await?).await?;
+            prefetch::read(&mut file).await.map_err(unreadable)?
+        }
+        Prefetched::Partial(content) => content,
+    };
+    decrypt(&backup, content).await
 }
 
 pub async fn run(session: &Session, command: BackupCommand) -> Result<ExitCode, Failure> {
@@ -164,19 +190,18 @@ pub async fn run(session: &Session, command: BackupCommand) -> Result<ExitCode, 
             output::progress(&format!("{volume} is backed up; `stack backup ls {volume}` lists its backups"));
         }
         BackupCommand::Verify(choice) => {
-            let (name, content) = open(session, &choice, false).await?;
-            let archive = Archive { name: name.clone(), content, bytes: 0 };
-            let verified: VerifiedBackupView =
-                upload(&session.client()?, (routes::VERIFY_BACKUP, &[]), None::<&()>, archive).await?;
+            let (backup, content) = open(session, &choice).await?;
+            let name = &backup.name;
+            let verified = verify(session, decrypt(&backup, content).await?).await?;
             let digest = if verified.has_digest { "its digest matches" } else { "it has no digest" };
             output::progress(&format!("{name} is complete: {} entries, {digest}", verified.entries));
         }
         BackupCommand::Restore { choice, node } => {
-            let (name, content) = open(session, &choice, true).await?;
+            let archive = prepare_restore(session, &choice).await?;
+            let (name, query) = (&archive.name, RestoreQuery { node, stop: true });
             output::progress(&format!(
                 "restoring {name}; a service that is using the volume stops for that, with all its replicas"
             ));
-            let (query, archive) = (RestoreQuery { node, stop: true }, Archive { name, content, bytes: 0 });
             restore_archive(&session.client()?, &choice.volume, &query, archive).await?;
         }
     }

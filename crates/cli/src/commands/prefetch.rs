@@ -1,4 +1,4 @@
-//! A restore stops services. Downloading its backup first keeps a slow or failing source out of that time.
+//! A restore stops services. Downloading its backup first keeps a slow source and a damaged archive out of that time.
 
 use std::io;
 use std::path::PathBuf;
@@ -15,12 +15,26 @@ use crate::output;
 /// This machine may be the host of the volume, which needs room for the restored data.
 const MAX_PERCENT_OF_FREE_SPACE: u64 = 10;
 
-/// Returns the same bytes, from a temporary file as far as there is room.
-pub async fn prefetch(name: &str, content: ByteStream) -> io::Result<ByteStream> {
+pub enum Prefetched {
+    /// For [`read`].
+    Whole(File),
+    /// All bytes, some of which are still to come from the source.
+    Partial(ByteStream),
+}
+
+/// Downloads into a temporary file, as far as there is room.
+pub async fn prefetch(name: &str, content: ByteStream) -> io::Result<Prefetched> {
     match temporary_file().await {
         Ok((file, limit)) => spool(name, content, file, limit).await,
-        Err(error) => Ok(streamed(&error.to_string(), content)),
+        Err(error) => Ok(partial(&error.to_string(), content)),
     }
+}
+
+/// Reads from the start. The streams of one file share its offset, so an earlier one must have ended.
+pub async fn read(file: &mut File) -> io::Result<ByteStream> {
+    file.flush().await?;
+    file.rewind().await?;
+    Ok(ReaderStream::with_capacity(file.try_clone().await?, 256 << 10).boxed())
 }
 
 /// An unlinked file, and how many bytes it may take.
@@ -32,27 +46,25 @@ async fn temporary_file() -> io::Result<(File, u64)> {
     Ok((file, space.blocks_available() * space.fragment_size() / 100 * MAX_PERCENT_OF_FREE_SPACE))
 }
 
-async fn spool(name: &str, content: ByteStream, mut file: File, limit: u64) -> io::Result<ByteStream> {
-    let (mut rest, mut size, transfers) = (content.fuse().boxed(), 0, Transfers::default());
-    while let Some(chunk) = rest.try_next().await? {
+async fn spool(name: &str, mut content: ByteStream, mut file: File, limit: u64) -> io::Result<Prefetched> {
+    let (mut size, transfers) = (0, Transfers::default());
+    while let Some(chunk) = content.try_next().await? {
         size += chunk.len() as u64;
         if size > limit {
-            rest = streamed("too little free space", futures::stream::iter([Ok(chunk)]).chain(rest).boxed());
-            break;
+            let all = read(&mut file).await?.chain(futures::stream::iter([Ok(chunk)])).chain(content);
+            return Ok(partial("too little free space", all.boxed()));
         }
         file.write_all(&chunk).await?;
         transfers.add(name, chunk.len(), 0);
     }
-    file.flush().await?;
-    file.rewind().await?;
-    Ok(ReaderStream::with_capacity(file, 256 << 10).chain(rest).boxed())
+    Ok(Prefetched::Whole(file))
 }
 
-fn streamed(reason: &str, content: ByteStream) -> ByteStream {
+fn partial(reason: &str, content: ByteStream) -> Prefetched {
     output::warning(&format!(
         "cannot fetch the whole backup first ({reason}), so the restore waits for its source; TMPDIR selects another directory"
     ));
-    content
+    Prefetched::Partial(content)
 }
 
 #[cfg(test)]
@@ -63,7 +75,10 @@ mod tests {
     async fn all_bytes_arrive_whatever_room_there_is() {
         for limit in 0..8 {
             let content = futures::stream::iter(["ab", "cde", "f"].map(|part| Ok(part.into()))).boxed();
-            let spooled = spool("rows", content, tempfile::tempfile().unwrap().into(), limit).await.unwrap();
+            let spooled = match spool("rows", content, tempfile::tempfile().unwrap().into(), limit).await.unwrap() {
+                Prefetched::Whole(mut file) => read(&mut file).await.unwrap(),
+                Prefetched::Partial(content) => content,
+            };
             assert_eq!(spooled.try_collect::<Vec<_>>().await.unwrap().concat(), b"abcdef");
         }
     }

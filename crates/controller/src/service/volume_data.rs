@@ -8,7 +8,7 @@ use stack_api::operation::Binary;
 use stack_api::routes::operations;
 use stack_api::views::Written;
 use stack_api::volumes::{
-    BackupQuery, HostVolumeView, MoveVolumeRequest, RestoreQuery, RestoredVolumeView, VolumeUserView,
+    BackupQuery, HostVolumeView, MoveVolumeRequest, RestoreQuery, RestoredVolumeView, VolumeUserState, VolumeUserView,
 };
 use stack_api::{ErrorCode, routes};
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
@@ -71,6 +71,7 @@ pub async fn restore(
         return replace_data(context, &name, node, upload).await;
     }
     plan.check_restart(&services)?;
+    check_standalone_users(context, plan.node, &name).await?;
     let required = MinProtocol { version: PROTOCOL_0_3, feature: "stopping services for a restore" };
     admission::require_on_controllers(&state, required)?;
     let (context, temporary) = (context.clone(), state.controllers_support(PROTOCOL_0_4));
@@ -104,6 +105,17 @@ pub async fn restore(
         Ok(RestoredVolumeView { restarted: services.into_iter().collect(), ..restored? })
     });
     restored.await.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?
+}
+
+/// The host would reject the restore only after the services have stopped.
+async fn check_standalone_users(context: &Context, node: &Node, name: &str) -> Result<(), Failure> {
+    let found = ask_host(context, node, Some(name)).await?;
+    let mut users = found.iter().flat_map(|volume| &volume.containers);
+    let Some(user) = users.find(|user| user.task.is_none() && user.state == VolumeUserState::Running) else {
+        return Ok(());
+    };
+    let message = format!("volume `{name}` is in use by container {}: stop it first", user.container);
+    Err(Failure::new(ErrorCode::Conflict, message))
 }
 
 /// Fails as soon as a service of the volume is started. A restore that kept waiting would replace its newer data at any later stop.
