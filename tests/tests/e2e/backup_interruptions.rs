@@ -65,6 +65,9 @@ fn a_service_that_is_stopped_during_a_restore_stays_stopped() {
     let cluster = cluster(2, 1, &[]);
     let (restore, data) = restore_with_slow_stop(&cluster);
     assert!(text(&cluster.stack(&["status"])).contains("shop/db is stopped for the restore"));
+    for verb in ["pause", "drain"] {
+        assert!(text(&cluster.stack(&["node", verb, "node2"])).contains("a restore has stopped shop/db"));
+    }
     must(&cluster, &["stop", "shop/db", "--detach"]);
     fs::write(data.join("go"), "").unwrap();
     let output = restore.wait_with_output().unwrap();

@@ -96,7 +96,7 @@ pub fn newest<'a>(backups: &'a [StoredBackupView], of: &str, now: Timestamp) -> 
                 ExitCode::Usage,
                 format!("the backups of {of} belong to {} different series", several.len()),
             );
-            Err(failure.with_hint(format!("specify a series; the latest backups are: {newest}")))
+            Err(failure.with_hint(format!("name a backup; the latest of each series are: {newest}")))
         }
     }
 }
@@ -125,6 +125,9 @@ async fn open(session: &Session, choice: &BackupChoice) -> Result<(Backup, ByteS
         Failure::new(ExitCode::Usage, format!("`{name}` is not the name of a volume backup"))
             .with_hint("`stack backup ls` lists the backups; use `stack volume restore` for other archives")
     })?;
+    if !parts.is_of(volume) {
+        output::warning(&format!("{name} is a backup of another volume than `{volume}`"));
+    }
     let read_key = |path| key(path, |text| Key::identities(text).map(|_| text.to_owned()));
     let identity = choice.identity_file.as_deref().map(read_key).transpose()?.filter(|_| parts.is_encrypted);
     if parts.is_encrypted && identity.is_none() {

@@ -7,7 +7,7 @@ use stack_api::ingress::RouteView;
 use stack_api::views::StackDetail;
 use stack_api::{Client, routes};
 use stack_model::Timestamp;
-use stack_model::ingress::{IngressRoute, serving_route};
+use stack_model::ingress::{ANY_HOST, IngressRoute, serving_route, wildcard_of};
 
 use super::ingress::{APPLY_TIMEOUT, closed_addresses, fetch, require_proxies, target, wait, warn_about_proxies};
 use crate::failure::{ExitCode, Failure};
@@ -137,10 +137,22 @@ fn shadowed(host: &str, all: &[RouteView]) -> Option<String> {
     Some(format!("`{wider}` no longer serves {host}, so its other paths get 404; add a route for its `/`"))
 }
 
+/// A new route also takes addresses from a shorter path or a wildcard, without their rules.
 fn lost_rules(before: &[RouteView], after: &[RouteView]) -> impl Iterator<Item = String> {
-    before.iter().filter_map(|old| {
-        Some(format!("{} no longer has `{}`", old.url, successor(old, after)?.lost_rule(&old.route)?))
-    })
+    let all = || before.iter().chain(after).map(|view| &view.route);
+    let mut lost = BTreeSet::new();
+    for host in all().map(|route| &route.host).collect::<BTreeSet<_>>() {
+        let names = [host.as_str(), &wildcard_of(host), ANY_HOST];
+        for path in all().filter(|route| names.contains(&route.host.as_str())).map(|route| &route.path) {
+            let [old, new] =
+                [before, after].map(|views| serving_route(views.iter().map(|view| &view.route), host, path));
+            if let Some((old, rule)) = old.zip(new).and_then(|(old, new)| Some((old, new.lost_rule(old)?))) {
+                let url = IngressRoute { host: host.clone(), path: path.clone(), ..old.clone() }.url();
+                lost.insert(format!("{url} no longer has `{rule}`"));
+            }
+        }
+    }
+    lost.into_iter()
 }
 
 /// Pure. Lost routes, and hosts that visitors cannot use.
@@ -196,6 +208,18 @@ mod tests {
         assert_eq!(new_hosts_without_root(&all[2..], &all), ["x.a.test"].into());
         assert!(shadowed("x.a.test", &all).unwrap().starts_with("`*.a.test` no longer serves x.a.test"));
         assert_eq!(shadowed("b.test", &all), None);
+    }
+
+    #[test]
+    fn a_new_route_that_opens_a_protected_address_is_named() {
+        for (host, path, url) in [("x.a.test", "/", "x.a.test/admin"), ("*.a.test", "/admin/up", "*.a.test/admin/up")] {
+            let all = [view("*.a.test", "/admin", Some("staff")), view(host, path, None)];
+            assert_eq!(
+                Vec::from_iter(lost_rules(&all[..1], &all)),
+                [format!("https://{url} no longer has `basic_auth`")]
+            );
+            assert_eq!(lost_rules(&all, &all).next(), None);
+        }
     }
 
     #[test]

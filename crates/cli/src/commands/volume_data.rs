@@ -174,7 +174,7 @@ fn print_restored(name: &str, restored: &RestoredVolumeView) {
         let node = &restored.node;
         output::warning(&format!(
             "its services also need volume {other}, and start only when that is on {node}: restore it there too, or run \
-             `stack volume move {other} --to {node}`. If its host is down and it has a standby copy, promote that first"
+             `stack volume move {other} --to {node}`. If its host is down and it has a standby copy, promote that before the move"
         ));
     }
 }

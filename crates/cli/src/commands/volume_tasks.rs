@@ -79,7 +79,7 @@ impl Snapshot {
     }
 
     /// Waits until the services run with the data that is now on `node`. A host that is not active gets only a note, because
-    /// the operator has asked for that.
+    /// the operator has asked for that, unless the command is about a service that was working.
     pub async fn wait_for_tasks(
         &self,
         client: &Client,
@@ -93,7 +93,8 @@ impl Snapshot {
             return Ok(());
         }
         let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], QUICK).await?;
-        if nodes.iter().any(|host| host.name == node && host.availability != Availability::Active) {
+        let was_working = self.tasks.values().flatten().any(|task| affected.contains(&task.service) && serves(task));
+        if !was_working && nodes.iter().any(|host| host.name == node && host.availability != Availability::Active) {
             output::progress(&format!("its tasks stay pending until `stack node activate {node}`"));
             return Ok(());
         }

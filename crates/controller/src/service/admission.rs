@@ -6,11 +6,13 @@ use std::cell::LazyCell;
 use stack_api::ErrorCode;
 use stack_model::access::ObjectKind;
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
+use stack_model::release::ReleaseKind;
 use stack_model::spec::Protocol;
 use stack_model::{Availability, Contents, NodeRole, ServiceKey, Slot, StackSpec, Task};
 use stack_planner::access::{AccessChange, owners};
 use stack_planner::protocol::{self, MinProtocol};
 use stack_planner::release::ReleaseOptions;
+use stack_planner::renames::stood_in_for;
 use stack_planner::rollout::transfers;
 use stack_planner::volumes::reconciliation;
 use stack_planner::volumes::writers::{self, BlockedHandover};
@@ -22,6 +24,8 @@ pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
     check_handovers(state, command)?;
     check_working_replicas_stay(state, command)?;
     check_atomic(state, command)?;
+    check_restores_can_end(state, command)?;
+    check_stand_ins_stay(state, command)?;
     if let Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. } = command {
         ingress_checks::check_change_of_kind(state, spec, || applied(state, command))?;
     }
@@ -165,6 +169,36 @@ fn check_atomic(state: &State, command: &Command) -> Result<(), Failure> {
         format!("an atomic release could not roll back `{}`, which is newer than the restored backup", task.service);
     let hint = "deploy the files of the running version first, or omit `--atomic`";
     Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
+}
+
+/// A pause or a drain leaves tasks with their data, but those that a restore has stopped would not start again.
+fn check_restores_can_end(state: &State, command: &Command) -> Result<(), Failure> {
+    let Command::UpdateNode { id, availability: Some(Availability::Pause | Availability::Drain), .. } = command else {
+        return Ok(());
+    };
+    let is_active = state.nodes.get(id).is_some_and(|node| node.availability == Availability::Active);
+    let is_interrupted = |task: &&Task| {
+        state.services.get(&task.service).is_some_and(|service| service.stopped && service.stop_is_temporary)
+            && state.tasks_in(&task.service, task.slot).all(|other| other.revision <= task.revision)
+    };
+    let Some(Task { service, .. }) = state.tasks_on(*id).find(is_interrupted).filter(|_| is_active) else {
+        return Ok(());
+    };
+    let message = format!("a restore has stopped {service} on that host, and could not start it again");
+    let hint = format!("wait for the restore, or keep the service stopped: `stack stop {service}`");
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
+}
+
+/// After a failed merge, a removed service serves for the one that was to take its routes or ports. Only a rollback of both restores those.
+fn check_stand_ins_stay(state: &State, command: &Command) -> Result<(), Failure> {
+    let Command::Release { spec, services: Some(services), options, .. } = command else { return Ok(()) };
+    let stands_in = |state: &State, task: &Task| stood_in_for(state, task).any(|new| services.contains(&new.service));
+    let would_end =
+        |task: &&Task| stands_in(state, task) && applied(state, command).is_some_and(|after| !stands_in(&after, task));
+    let own = state.services_of(&spec.name).filter(|_| options.kind == ReleaseKind::Rollback);
+    let Some(task) = own.flat_map(|(key, _)| state.tasks_of(key)).find(would_end) else { return Ok(()) };
+    let message = format!("this would stop {}, which the release has removed and which still serves", task.service);
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!("`stack rollback {}` restores it too", spec.name)))
 }
 
 /// A rename would stop a service although its successor cannot reach the data.

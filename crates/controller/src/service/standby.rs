@@ -25,7 +25,7 @@ pub(super) fn view(
         problem: match status.get(name) {
             _ if promoting => home.standby_problem.clone(),
             Some(problem) => problem.clone(),
-            None => Some("no deployed stack keeps it in sync anymore".to_owned()),
+            None => Some("it is no longer kept in sync".to_owned()),
         },
         promoting,
     })

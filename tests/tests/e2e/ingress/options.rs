@@ -103,3 +103,23 @@ fn old_tasks_keep_their_login_protocol_and_paths_until_they_are_replaced() {
     });
     cluster.down();
 }
+
+#[test]
+fn a_failed_merge_is_rolled_back_only_as_a_whole() {
+    let cluster = cluster(1, 1, &[]);
+    let update = "{update_config: {order: start-first, monitor: 1s}}";
+    let routes = ["{host: shop.test, port: 8080, tls: none}", "{host: api.test, port: 8080, tls: none}"];
+    let api = format!(
+        "  api: {{image: 'busybox:test', command: [httpd, -f, -p, '8080'], stop_grace_period: 0s, x-stack-ingress: [{}]}}",
+        routes[1]
+    );
+    deploy_ok(&cluster, &shop("1", update, &routes[..1], &api));
+    let task = cluster.wait_ready("shop/api", 1)[0]["id"].clone();
+    let unhealthy = "    healthcheck: {test: 'false', interval: 200ms, retries: 1}";
+    assert_eq!(deploy(&cluster, &shop("2", update, &routes, unhealthy)).0, 4);
+    let output = text(&cluster.stack(&["rollback", "shop/web"]));
+    assert!(output.contains("this would stop shop/api"), "{output}");
+    cluster.stack_ok(&["rollback", "shop"]);
+    assert_eq!(cluster.wait_ready("shop/api", 1)[0]["id"], task);
+    cluster.down();
+}
