@@ -243,3 +243,33 @@ fn volumes_with_placeholders_are_guarded_and_named_by_their_real_names() {
     });
     cluster.down();
 }
+
+#[test]
+fn a_standby_copy_resumes_after_a_scale_down_and_its_promotion_keeps_the_other_copy() {
+    let cluster = failover_cluster(3, 1, &[]);
+    let deploy_on = |placement: &str, volume: &str| {
+        let keys = format!("volumes: ['rows:/data'], deploy: {{placement: {{max_replicas_per_node: 1, {placement}}}}}");
+        let file = project(&cluster, &[("db", &keys)]);
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", volume)).unwrap();
+        must(&cluster, &["deploy", &file, "--stable", "0s"])
+    };
+    for placement in [ON_WORKERS, ""] {
+        deploy_on(placement, "rows: {x-stack-standby: {every: 1s}}");
+    }
+    let home = host_of(&cluster, "shop/db");
+    let others = ["node1", other_worker(&home)];
+    must(&cluster, &["scale", "shop/db=3"]);
+    others.iter().for_each(|host| fs::write(rows_file(&cluster, host), host).unwrap());
+    must(&cluster, &["scale", "shop/db=1"]);
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    let standby = wait_for_standby(&cluster, "shop_rows", now());
+    cluster.dev(&["kill", &home]);
+    wait_for_readiness(&cluster, &home, "down");
+    must(&cluster, &["volume", "promote", "shop_rows"]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
+    let third = others.into_iter().find(|host| *host != standby).unwrap();
+    assert_eq!(wait_for_standby(&cluster, "shop_rows", now()), third);
+    assert_eq!(fs::read_to_string(rows_file(&cluster, third)).unwrap(), third);
+    assert!(deploy_on("", "rows: {}").contains("loses its `x-stack-standby`"));
+    cluster.down();
+}

@@ -45,7 +45,7 @@ pub async fn promote(
     }
     let change = VolumeChange::Promote { node: found.node };
     context.propose(Command::ChangeVolume { name: name.clone(), change }).await?;
-    let previous = state.volumes.get(&name).and_then(|home| state.nodes.get(&home.last()));
+    let previous = standby::source(&state, &name).and_then(|node| state.nodes.get(&node));
     Ok(PromotedView {
         volumes: promoted.into_iter().map(str::to_owned).collect(),
         node: find_node(&state, &found.node.to_string())?.name.clone(),

@@ -37,7 +37,7 @@ pub(super) fn holders(state: &State, name: &str, is_shipped: bool) -> BTreeSet<N
 }
 
 /// The nodes whose copies the services use or return to.
-fn in_use(state: &State, volume: Option<&Volume>, users: &[User<'_>]) -> BTreeSet<NodeId> {
+pub(super) fn in_use(state: &State, volume: Option<&Volume>, users: &[User<'_>]) -> BTreeSet<NodeId> {
     let mut nodes = BTreeSet::new();
     for (key, service, slot) in users {
         let is_shared = *slot == Slot::Replica(1) && volume.is_none_or(|volume| volume.anonymous().is_none());

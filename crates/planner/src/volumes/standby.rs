@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::{StandbyCopy, VolumeIdentity};
-use stack_model::node::PROTOCOL_0_3;
+use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::{StandbySpec, VolumeSpec};
 use stack_model::{Availability, Digest, Milliseconds, Node, NodeId, Readiness, Timestamp};
 
@@ -15,6 +15,7 @@ use crate::names::node_name;
 use crate::rejected::Rejected;
 use crate::schedule;
 use crate::state::{RETURN, State};
+use crate::volumes::copies::{deployed_users, in_use};
 use crate::volumes::protection::{Declared, declared};
 use crate::volumes::{self, SUPERSEDED, Volume, inventory, moves, reconciliation};
 
@@ -91,10 +92,27 @@ fn wanted(state: &State) -> BTreeMap<&str, StandbySpec> {
     desired
 }
 
+/// The nodes with the current data. The record also has the copies of replicas that were scaled away.
+fn homes(state: &State, name: &str) -> BTreeSet<NodeId> {
+    let mut nodes = state.volumes.get(name).map(Volume::nodes).unwrap_or_default();
+    if nodes.len() > 1 && state.controllers_support(PROTOCOL_0_4) {
+        let used = in_use(state, state.volumes.get(name), &deployed_users(state, name));
+        nodes.retain(|node| used.is_empty() || used.contains(node));
+    }
+    nodes.retain(|node| state.nodes.contains_key(node));
+    nodes
+}
+
 fn only_node(state: &State, name: &str) -> Option<NodeId> {
-    let nodes: Vec<NodeId> =
-        state.volumes.get(name)?.nodes().into_iter().filter(|node| state.nodes.contains_key(node)).collect();
+    let nodes = homes(state, name);
     nodes.first().copied().filter(|_| nodes.len() == 1)
+}
+
+/// The node whose data a standby copy stands for.
+#[must_use]
+pub fn source(state: &State, name: &str) -> Option<NodeId> {
+    let only = only_node(state, name).filter(|_| state.controllers_support(PROTOCOL_0_4));
+    only.or_else(|| state.volumes.get(name).map(Volume::last))
 }
 
 /// A volume and those used alongside it. This does not depend on the number of replicas, so scaling to 0 keeps the copy.
@@ -133,8 +151,8 @@ pub fn groups(state: &State) -> Vec<Group> {
 
 /// Whether a copy belongs to the recorded volume. A volume with the same name but a different id holds different data.
 fn is_of_record(state: &State, name: &str, copied: &VolumeIdentity) -> bool {
-    state.volumes.get(name).is_some_and(|home| {
-        let expected = home.expected(home.last());
+    source(state, name).is_some_and(|node| {
+        let expected = inventory::expected(state, name, node);
         expected.id.is_none() || expected.id == copied.id
     })
 }
@@ -210,12 +228,9 @@ impl Group {
 /// Each volume that should have a standby copy, with its problem, if any.
 #[must_use]
 pub fn status(state: &State, now: Timestamp) -> BTreeMap<String, Option<String>> {
-    let unusable = |name: &str| match state.volumes.get(name).map_or(0, |home| home.nodes().len()) {
-        1 => "its host has left the cluster",
-        _ => {
-            "its replicas have different data on several hosts: use `x-stack-per-replica`, or remove the \
-              copies of former replicas"
-        }
+    let unusable = |name: &str| match homes(state, name).len() {
+        0 => "its host has left the cluster",
+        _ => "its replicas have different data on several hosts: use `x-stack-per-replica`, or a single replica",
     };
     let mut status: BTreeMap<_, _> =
         wanted(state).into_keys().map(|name| (name.to_owned(), Some(unusable(name).to_owned()))).collect();
@@ -228,8 +243,8 @@ pub fn status(state: &State, now: Timestamp) -> BTreeMap<String, Option<String>>
 
 /// Whether a host that is up has the data of a volume.
 fn is_available(state: &State, name: &str) -> bool {
-    state.volumes.get(name).is_some_and(|home| {
-        state.is_up(home.last()) && home.promotion().is_none() && !inventory::is_missing(state, name, home.last())
+    state.volumes.get(name).zip(source(state, name)).is_some_and(|(home, node)| {
+        state.is_up(node) && home.promotion().is_none() && !inventory::is_missing(state, name, node)
     })
 }
 
@@ -293,13 +308,15 @@ pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
 /// Fails if the volume needs no promotion, or has no usable copy.
 pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> Result<Found<'a>, Rejected> {
     let rejected = |reason: String| Err(Rejected::NoPromotion { volume: name.to_owned(), reason });
-    let Some(home) = state.volumes.get(name) else {
+    if !state.volumes.contains_key(name) {
         return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });
-    };
+    }
     if let Some(hosts) = reconciliation::awaited_hosts(state) {
         return rejected(format!("newer data may be on {hosts}"));
     }
-    if let Some(up) = home.nodes().into_iter().find(|up| state.is_up(*up) && !inventory::is_missing(state, name, *up)) {
+    if let Some(up) =
+        homes(state, name).into_iter().find(|up| state.is_up(*up) && !inventory::is_missing(state, name, *up))
+    {
         let (up, target) = (node_name(state, up), newest(state, name).map(|found| node_name(state, found.node)));
         let remedy = target
             .map(|target| format!(" `stack volume move {name} --to {target}` moves it without data loss."))
@@ -331,7 +348,7 @@ pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> 
 /// The volumes of a copy that are promoted together with the named volume.
 #[must_use]
 pub fn promoted<'a>(state: &State, name: &str, found: &Found<'a>) -> Vec<&'a str> {
-    let node = |name: &str| state.volumes.get(name).map(Volume::last);
+    let node = |name: &str| source(state, name);
     let is_lost_too =
         |(other, id): &(&String, &VolumeIdentity)| node(other) == node(name) && is_of_record(state, other, id);
     found.copy.volumes.iter().filter(is_lost_too).map(|(name, _)| name.as_str()).collect()
@@ -352,8 +369,9 @@ pub(crate) fn promote(state: &mut State, name: &str, node: NodeId) -> Result<(),
         }
     }
     for name in &names {
+        let lost = homes(state, name);
         let Some(home) = state.volumes.get_mut(name) else { continue };
-        for previous in home.nodes().into_iter().filter(|previous| state.nodes.contains_key(previous)) {
+        for previous in lost {
             home.mark(previous, generation.saturating_sub(1), SUPERSEDED);
         }
         home.settle(node);

@@ -37,6 +37,7 @@ pub(super) fn of_stack(
         unshared::separated(state, spec, contents),
         schedules::competing(state, spec, &sees),
         schedules::shorter_retention(deployed, spec),
+        schedules::lost_standbys(deployed, spec),
         canaries::of_renames(deployed, spec),
     ]
     .concat()

@@ -1,4 +1,4 @@
-//! Pure. Backup schedules of two stacks for one volume, of which only one runs.
+//! Pure. Backups and standby copies that a version of a stack reduces, or that another stack overrides.
 
 use std::collections::BTreeSet;
 
@@ -35,4 +35,10 @@ pub(super) fn shorter_retention(deployed: Option<&StackSpec>, spec: &StackSpec) 
         }
     };
     spec.volumes.keys().filter_map(warning).collect()
+}
+
+pub(super) fn lost_standbys(deployed: Option<&StackSpec>, spec: &StackSpec) -> Vec<String> {
+    let had_one = |key: &String| deployed.and_then(|old| old.volumes.get(key)).is_some_and(|old| old.standby.is_some());
+    let lost = spec.volumes.iter().filter(|(key, volume)| volume.standby.is_none() && had_one(key));
+    lost.map(|(key, _)| format!("volume `{key}` loses its `x-stack-standby`")).collect()
 }
