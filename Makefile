@@ -84,12 +84,14 @@ test: preflight
 	@scripts/install-packages $(TEST_PACKAGES)
 	@scripts/test test $(TESTS)
 
+# The soak tests use the optimised programs of `dist`. Other tests need the crash points of a debug build.
 test-full: test-packages
 	@scripts/test-images guest services
 	@scripts/install-packages libseccomp-dev pkg-config
 	@scripts/build-releases
-	@scripts/test full $(TESTS)
-	@$(if $(TESTS),,$(MAKE) --no-print-directory dist test-release)
+	@$(if $(TESTS),,$(MAKE) --no-print-directory dist)
+	@$(if $(TESTS),,SOAK_PROGRAMS="$(abspath $(TARGET))/$$(rustc --print host-tuple)/release") scripts/test full $(TESTS)
+	@$(if $(TESTS),,$(MAKE) --no-print-directory test-release)
 
 # Generated cases for stackd and a real dockerd: `make differential KIND=builds SEEDS=500 COUNT=1000`.
 KIND ?= all
