@@ -136,6 +136,11 @@ impl Daemon {
     /// Writes backups while this host is a controller.
     pub async fn back_up(self: Arc<Self>) {
         let Some(backups) = self.configuration.backups.clone() else { return };
+        if backups.schedule.next(Timestamp(0)).is_none() {
+            tracing::error!(
+                "`backup_schedule` is never due, so no backup is written: choose a day that exists in the month"
+            );
+        }
         let mut last = None;
         loop {
             let now = stack_api::clock::now();

@@ -235,7 +235,7 @@ codes! {
          started.";
     /// A schedule that never runs.
     NoBackups = "E0911", Warning, "A schedule (`x-stack-backup`) backs up only a volume that is on a host's disk and is mounted by a \
-         replicated service of the same stack. This volume does not qualify, so no backup is written. A volume \
+         replicated service of the same stack. This volume does not qualify, or its day does not exist, so no backup is written. A volume \
          that no service mounts gets no standby copy either.";
 }
 

@@ -180,7 +180,7 @@ fn a_restore_stops_no_service_that_could_not_start_again() {
 }
 
 #[test]
-fn the_restore_of_a_lost_replica_leaves_the_others_running() {
+fn the_restore_of_a_lost_or_former_replica_leaves_the_others_running() {
     let cluster = failover_cluster(3, 1, &[]);
     let keys = "volumes: ['rows:/data'], deploy: {replicas: 2, placement: {constraints: [node.role == worker]}}";
     let (file, to) = (project(&cluster, &[("db", keys)]), cluster.scratch().join("backups").display().to_string());
@@ -199,6 +199,13 @@ fn the_restore_of_a_lost_replica_leaves_the_others_running() {
     cluster.wait_ready("shop/db", 2);
     assert!(cluster.tasks("shop/db").iter().any(|task| task["id"] == survivor["id"] && task["ready"] == true));
     assert_eq!(fs::read_to_string(data("node2", lost).join("rows")).unwrap(), "precious");
+
+    must(&cluster, &["backup", "run", "shop_rows.2"]);
+    let listed = cluster.json(&["backup", "ls", "shop_rows.2"]);
+    must(&cluster, &["scale", "shop/db=1"]);
+    let task = cluster.wait_ready("shop/db", 1)[0]["id"].clone();
+    must(&cluster, &["backup", "restore", "shop_rows.2", listed[0]["name"].as_str().unwrap()]);
+    assert_eq!(cluster.wait_ready("shop/db", 1)[0]["id"], task);
     cluster.down();
 }
 
@@ -222,5 +229,22 @@ fn a_restore_that_cannot_succeed_stops_nothing() {
     let output = crate::standalone::docker(&cluster, "node2", &run);
     assert!(output.status.success(), "{}", text(&output));
     fails_with("in use by container side");
+    cluster.down();
+}
+
+#[test]
+fn a_removed_volume_returns_from_a_manual_backup() {
+    let cluster = cluster(2, 1, &[]);
+    let file = project(&cluster, &[("db", "volumes: ['rows:/data']")]);
+    deploy_file_with_backups(&cluster, &file, "");
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("0 3 1 1 *", "0 3 30 2 *")).unwrap();
+    assert!(must(&cluster, &["check", &file]).contains("the schedule is never due"));
+    shell(&cluster, "shop/db", "echo precious >/data/rows");
+    must(&cluster, &["backup", "run", "shop_rows"]);
+    must(&cluster, &["stop", "shop"]);
+    must(&cluster, &["volume", "rm", "shop_rows"]);
+    must(&cluster, &["backup", "restore", "shop_rows", "--node", "node2"]);
+    must(&cluster, &["start", "shop"]);
+    assert_eq!(shell(&cluster, "shop/db", "cat /data/rows"), "precious");
     cluster.down();
 }

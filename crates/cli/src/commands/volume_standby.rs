@@ -63,7 +63,7 @@ pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Resul
     loop {
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
         let Some(volume) =
-            volumes.into_iter().find(|volume| volume.name == name && volume.nodes == [promoted.node.as_str()])
+            volumes.into_iter().find(|volume| volume.name == name && volume.nodes.contains(&promoted.node))
         else {
             return Err(Failure::new(ExitCode::NotConverged, format!("another command has changed volume `{name}`")));
         };

@@ -45,26 +45,66 @@ fn host<'a>(context: &Context, state: &'a stack_planner::State, name: &str, spec
 async fn target(context: &Context, name: &str, node: Option<&str>) -> Result<(Node, BackupTargetRequest), Failure> {
     let state = context.read().await?;
     let (stack, spec) = schedule_of(&state, name).ok_or_else(|| no_schedule(&state, name))?;
-    let node = match node {
-        Some(node) => find_node(&state, node)?,
-        None => host(context, &state, name, spec).ok_or_else(|| {
+    let body =
+        BackupTargetRequest { spec: spec.clone(), key: credentials(&state, &stack.spec, spec, &Contents::new()) };
+    let unreachable = |message: String| {
+        Failure::new(ErrorCode::Conflict, message).with_hint("specify a copy of that directory with `--from`")
+    };
+    let node = match (node, host(context, &state, name, spec)) {
+        (Some(node), _) => find_node(&state, node)?,
+        (None, Some(host)) => host,
+        (None, None) if current_nodes(&state, name).is_empty() => {
+            let found = host_of_newest(context, &state, name, &body).await;
+            found.ok_or_else(|| {
+                unreachable(format!("no host has a backup of `{name}` in {}, or not all of them answer", spec.to))
+            })?
+        }
+        (None, None) => {
             let message =
                 format!("the backups of `{name}` are stored in {} on the volume's host, which is not up", spec.to);
-            Failure::new(ErrorCode::Conflict, message).with_hint("specify a copy of that directory with `--from`")
-        })?,
+            return Err(unreachable(message));
+        }
     };
     if node.description.protocol < PROTOCOL_0_3 {
         let message = format!("{} runs an older release, and cannot read backups", node.name);
         return Err(Failure::new(ErrorCode::Conflict, message).with_hint("upgrade `stackd` there, or use `--from`"));
     }
-    let key = credentials(&state, &stack.spec, spec, &Contents::new());
-    Ok((node.clone(), BackupTargetRequest { spec: spec.clone(), key }))
+    Ok((node.clone(), body))
 }
 
 pub async fn list(context: &Context, name: String, query: VolumeNodeQuery) -> Result<Vec<StoredBackupView>, Failure> {
     let (node, body) = target(context, &name, query.node.as_deref()).await?;
-    let path = routes::fill(routes::HOST_BACKUPS.path, &[&name]);
-    hosts::call_with(context, &node, (Method::POST, &path), Some(&body), LIST_TIMEOUT).await
+    list_on(context, &node, &name, &body).await
+}
+
+async fn list_on(
+    context: &Context,
+    node: &Node,
+    name: &str,
+    body: &BackupTargetRequest,
+) -> Result<Vec<StoredBackupView>, Failure> {
+    let path = routes::fill(routes::HOST_BACKUPS.path, &[name]);
+    hosts::call_with(context, node, (Method::POST, &path), Some(body), LIST_TIMEOUT).await
+}
+
+/// For a volume that was removed: the host whose directory has its last backup. `None` if a host does not answer, because
+/// that may have a later one.
+async fn host_of_newest<'a>(
+    context: &Context,
+    state: &'a stack_planner::State,
+    name: &str,
+    body: &BackupTargetRequest,
+) -> Option<&'a Node> {
+    if state.nodes.keys().any(|node| !state.is_up(*node)) {
+        return None;
+    }
+    let listings =
+        join_all(state.nodes.values().map(|node| list_on(context, node, name, body)).collect::<Vec<_>>()).await;
+    let mut found = Vec::new();
+    for (node, listing) in state.nodes.values().zip(listings) {
+        found.extend(listing.ok()?.into_iter().map(|backup| (backup.name, node.id)));
+    }
+    state.nodes.get(&found.into_iter().max()?.1)
 }
 
 pub async fn read(

@@ -67,7 +67,7 @@ pub async fn restore(
     let running =
         volumes::services(&state, &name).filter(|(_, service, _)| query.stop && !service.stopped && !service.removing);
     let services: BTreeSet<ServiceKey> = running.map(|(key, ..)| key.clone()).collect();
-    if services.is_empty() || plan.is_for_lost_replica() {
+    if services.is_empty() || plan.is_for_idle_replica() {
         return replace_data(context, &name, node, upload).await;
     }
     plan.check_restart(&services)?;

@@ -8,7 +8,7 @@ use stack_model::{Availability, Node, NodeId, ServiceKey};
 use stack_planner::names::node_name;
 use stack_planner::volumes::moves::VolumeChange;
 use stack_planner::volumes::{self, Volume, copies, inventory, location, templates};
-use stack_planner::{State, is_full, matches_constraints};
+use stack_planner::{State, desired_slots, is_full, matches_constraints};
 
 use super::Failure;
 use super::nodes::find_node;
@@ -68,12 +68,15 @@ impl<'a> RestorePlan<'a> {
         self.left.iter().filter(|_| !keeps_others).map(|node| node.name.clone()).collect()
     }
 
-    /// Whether only one replica has the volume, and waits for it. A stop would only interrupt the others.
-    pub(super) fn is_for_lost_replica(&self) -> bool {
+    /// Whether only one replica has the volume, and waits for it or is scaled away. A stop would only interrupt the others.
+    pub(super) fn is_for_idle_replica(&self) -> bool {
         let Self { state, name, .. } = *self;
         let is_lost = |home: &&Node| !state.is_up(home.id) || inventory::is_missing(state, name, home.id);
+        let is_scaled_away = volumes::services(state, name).all(|(key, service, slot)| {
+            !desired_slots(state, key, service).contains(&slot) && !service.spec.mode.is_job()
+        });
         volumes::spec(state, name).is_some_and(|volume| volume.per_replica)
-            && homes(state, name).iter().map(is_lost).min() == Some(true)
+            && (is_scaled_away || homes(state, name).iter().map(is_lost).min() == Some(true))
             && volumes::users(state, name).all(|task| !state.is_up(task.node))
     }
 

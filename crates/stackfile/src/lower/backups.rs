@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use stack_model::StackSpec;
 use stack_model::files::SharedFile;
 use stack_model::schedule::Schedule;
 use stack_model::spec::{BackupSpec, MountSource, ServiceSpec, VolumeSpec};
+use stack_model::{StackSpec, Timestamp};
 
 use super::lifecycle::hooks;
 use super::read::Fields;
@@ -113,8 +113,13 @@ pub(super) fn backup(volume: &Fields<'_>, journal: &mut Journal) -> Option<Backu
     let mut reject = |key: &str, code: Code, problem: String, hint: &str| {
         journal.push(Problem::new(code, fields.key_place(key), &fields.path.key(key), problem).hint(hint));
     };
-    if let Err(error) = spec.schedule.parse::<Schedule>() {
-        reject("schedule", Code::BadValue, error.to_string(), "times are in UTC");
+    match spec.schedule.parse::<Schedule>().map(|schedule| schedule.next(Timestamp(0))) {
+        Ok(Some(_)) => {}
+        Ok(None) => {
+            let problem = "the schedule is never due, so only `stack backup run` writes backups".to_owned();
+            reject("schedule", Code::NoBackups, problem, "choose a day that exists in the month");
+        }
+        Err(error) => reject("schedule", Code::BadValue, error.to_string(), "times are in UTC"),
     }
     let is_public_key = |key: &String| key.len() == AGE_KEY_LENGTH && key.starts_with("age1");
     if !spec.recipients.iter().all(is_public_key) || (spec.recipients.is_empty() && fields.node("recipients").is_some())
