@@ -39,6 +39,7 @@ pub(super) fn find(state: &State, now: Timestamp) -> Vec<Finding> {
             let failure = subject.crash_loop().or_else(|| subject.missing_replicas());
             let failure = failure.or_else(|| subject.without_host()).or_else(|| subject.refused_route());
             let failure = failure.or_else(|| subject.closed_route()).or_else(|| subject.missing_authenticator());
+            let failure = failure.or_else(|| subject.withheld_port());
             let failure = failure.or_else(|| subject.out_of_memory()).or_else(|| subject.blocked_update());
             failure.or_else(|| subject.forgotten_update()).or_else(|| subject.newer_than_backup())
         }?;
@@ -354,6 +355,13 @@ impl Subject<'_> {
         };
         let finding = self.finding(AlertKind::MissingReplicas, summary, hint);
         Some(finding.details(rollout.failure().map(str::to_owned)))
+    }
+
+    fn withheld_port(&self) -> Option<Finding> {
+        let summary = format!("does not publish port {}", self.service.withheld_ports().next()?.published?);
+        let hint = format!("deploy the current files of {}, or remove it", self.key.stack);
+        let finding = self.finding(AlertKind::MissingReplicas, &summary, hint);
+        Some(finding.details(["another service had that port when the cluster was restored".to_owned()]))
     }
 
     fn newer_than_backup(&self) -> Option<Finding> {

@@ -12,6 +12,7 @@ use stack_model::{
 
 use super::tasks::{lose, take_report};
 use crate::networks::{self, ports};
+use crate::renames;
 use crate::rollout::desired_slots;
 use crate::state::{Service, Stack, State};
 use crate::volumes::anonymous::Attached;
@@ -48,6 +49,9 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     overtaken(state, node).into_iter().for_each(|task| lose(state, task));
     take_report(state, &host.report);
     volumes::unverified::record(state, node, &known_copies);
+    if state.controllers_support(PROTOCOL_0_4) {
+        networks::restored_ports::settle(state, node);
+    }
     reconciliation::dismiss(state, node);
     behind_standbys(state).into_iter().for_each(|task| lose(state, task));
     true
@@ -65,6 +69,32 @@ fn stop_predecessors(state: &mut State, node: NodeId, were_active: &[TaskId]) {
     for (key, successor) in pairs {
         stop_service(state, &key, &format!("{successor} has taken over its storage"));
     }
+    for (key, successor) in renamed_with_alias(state) {
+        stop_service(state, &key, &format!("{successor} has taken over its name or alias"));
+    }
+}
+
+/// The services of the backup that would share a DNS name with their renamed successors, each with that successor.
+fn renamed_with_alias(state: &State) -> Vec<(ServiceKey, ServiceKey)> {
+    let is_undecided = |key| state.reconciliation.as_ref().is_some_and(|found| !found.is_decided(key));
+    let mut pairs = Vec::new();
+    for (successor, new) in state.services.iter().filter(|(key, _)| state.is_placeholder(key)) {
+        let shares_name = |old: &Service| {
+            old.task_spec.networks.iter().any(|(network, own)| {
+                let mut taken = new.task_spec.networks.get(network).into_iter().flat_map(|theirs| &theirs.aliases);
+                taken.any(|alias| own.aliases.contains(alias))
+            })
+        };
+        let renamed = state.services_of(&successor.stack).filter(|(key, old)| {
+            is_undecided(*key)
+                && !(state.is_placeholder(key) || old.stopped || old.is_sidecar() || old.spec.mode.is_job())
+                && shares_name(old)
+                && renames::is_alike(&old.spec, &new.spec)
+                && state.tasks_of(successor).any(Task::is_active)
+        });
+        pairs.extend(renamed.map(|(key, _)| (key.clone(), successor.clone())));
+    }
+    pairs
 }
 
 /// Stops a service of the backup that cannot run as it did. A newer task of it, if one is adopted later, starts it again.

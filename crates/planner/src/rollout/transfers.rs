@@ -55,6 +55,7 @@ pub(super) fn is_last_stand_in(state: &State, service: &Service, task: &Task) ->
 }
 
 /// A port that a stack would take from the old tasks of another, whose release is stuck. That one could not even roll back.
+/// Or from tasks that are newer than a restored backup.
 #[must_use]
 pub fn port_in_use(state: &State, spec: &StackSpec) -> Option<u16> {
     let is_new = |port: &&PublishedPort| {
@@ -75,6 +76,7 @@ pub fn port_in_use(state: &State, spec: &StackSpec) -> Option<u16> {
     });
     let mut served = stuck
         .flat_map(|(key, _)| state.tasks_of(key))
+        .chain(state.newer_tasks().filter(|task| task.service.stack != spec.name))
         .filter(|task| task.is_active())
         .flat_map(|task| &task.spec.ports);
     served.find(|theirs| wanted.iter().any(|port| ports::exclude(port, theirs)))?.published

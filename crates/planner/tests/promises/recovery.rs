@@ -1,9 +1,16 @@
 //! A state that continues without its previous controllers.
 
-use stack_model::{NodeId, Timestamp};
+use std::collections::{BTreeMap, BTreeSet};
+
+use stack_model::spec::NetworkAttachment;
+use stack_model::{EndpointState, HostState, NodeId, Report, StackSpec, Timestamp};
 use stack_planner::apply::recovery::recover_without_controllers;
-use stack_planner::{Command, Entry, apply};
-use stack_testkit::cluster::Cluster;
+use stack_planner::rollout::transfers::port_in_use;
+use stack_planner::{Command, Entry, apply, assignment, network_document};
+use stack_testkit::cluster::{Cluster, node};
+use stack_testkit::specs::{service, stack};
+
+use crate::releases::deployed;
 
 #[test]
 fn documents_are_newer_than_those_of_the_previous_controllers() {
@@ -34,4 +41,74 @@ fn documents_are_newer_than_those_of_the_previous_controllers() {
     recover_without_controllers(&mut again, Timestamp(now.0 + 86_400_000), None);
     assert!(again.revision > state.revision + 1_000_000_000);
     assert!(again.controllers.is_empty());
+}
+
+/// Restores a backup with `old` on hosts that run `new` instead. They report in the given order.
+fn restored(old: &StackSpec, new: &StackSpec, order: [u64; 2]) -> Cluster {
+    let mut cluster = deployed(2, old.clone());
+    let backup = cluster.state.clone();
+    if old.name != new.name {
+        cluster.must(Command::RemoveStack { stack: old.name.clone() });
+        cluster.settle_over_time();
+    }
+    cluster.deploy(new.clone());
+    cluster.settle_over_time();
+    let lost = std::mem::replace(&mut cluster.state, backup);
+    recover_without_controllers(&mut cluster.state, cluster.now, None);
+    for node in order.map(node) {
+        let assignment = assignment(&lost, node);
+        let tasks = lost.tasks_on(node).map(|task| (task.id, task.status.clone())).collect();
+        let report = Report { node, generation: assignment.generation, tasks, inventory: None };
+        let host = Box::new(HostState { assignment, services: BTreeMap::new(), report });
+        cluster.must(Command::Reconcile { host });
+    }
+    cluster.settle_over_time();
+    cluster
+}
+
+/// The services that have a serving task behind a published port.
+fn publishers(cluster: &Cluster) -> Vec<String> {
+    let mut found = BTreeSet::new();
+    for document in cluster.state.networks.keys().filter_map(|name| network_document(&cluster.state, name)) {
+        for task in document.endpoints.values().filter(|task| task.state == EndpointState::Serving) {
+            let ports = task.published.as_ref().unwrap_or_else(|| &document.services[&task.service].published);
+            found.extend(ports.first().map(|_| task.service.to_string()));
+        }
+    }
+    Vec::from_iter(found)
+}
+
+#[test]
+fn a_port_stays_with_the_service_that_took_it_after_the_backup() {
+    let public = |image| service(image).replicas(2).publish(80, Some(8080));
+    let old = stack("app", [("web", public("web:1")), ("edge", service("edge:1"))]);
+    for (new, owner) in [
+        (stack("app", [("site", public("web:2"))]), "app/site"),
+        (stack("app", [("edge", public("edge:2"))]), "app/edge"),
+        (stack("app", [("web", service("web:2")), ("front", public("front"))]), "app/front"),
+        (stack("app", [("web", public("web:2"))]), "app/web"),
+        (stack("blog", [("web", public("blog"))]), "blog/web"),
+    ] {
+        for order in [[1, 2], [2, 1]] {
+            let mut cluster = restored(&old, &new, order);
+            assert_eq!(publishers(&cluster), [owner]);
+            assert_eq!(cluster.service("app/web").withheld_ports().count(), usize::from(owner != "app/web"));
+            assert_eq!(port_in_use(&cluster.state, &stack("third", [("web", public("third"))])), Some(8080));
+            cluster.deploy(new.clone());
+            assert_eq!(publishers(&cluster), [owner]);
+            cluster.settle_over_time();
+            assert_eq!(publishers(&cluster), [owner]);
+        }
+    }
+}
+
+#[test]
+fn a_service_whose_name_is_an_alias_of_its_successor_comes_back_stopped() {
+    let attachment = NetworkAttachment { aliases: vec!["web".to_owned()], ..NetworkAttachment::default() };
+    let site = service("web:2").with(|spec| spec.networks = [("default".to_owned(), attachment)].into());
+    let old = stack("app", [("web", service("web:1").replicas(2)), ("other", service("web:1"))]);
+    for order in [[1, 2], [2, 1]] {
+        let cluster = restored(&old, &stack("app", [("site", site.clone())]), order);
+        assert_eq!(["app/web", "app/other", "app/site"].map(|key| cluster.active(key).len()), [0, 1, 1]);
+    }
 }
