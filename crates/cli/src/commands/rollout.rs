@@ -32,6 +32,7 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
     };
     let (client, stack, timeouts) = (session.client()?, target.stack.as_str(), Timeouts::new(timeout));
     let request = RolloutRequest { action, release: target.release };
+    let report = if detach { RouteReport::default() } else { RouteReport::begin(&client, stack).await };
     let known_volumes = AnonymousVolumes::of(&client, stack).await;
     let unconfirmed = Unconfirmed::among(known_volumes.tasks());
     let written: WrittenWithWarnings =
@@ -64,7 +65,7 @@ pub async fn run(session: &Session, command: RolloutCommand) -> Result<ExitCode,
     wait_for(&client, stack, goal, timeouts).await?;
     unconfirmed.warn_after_change(&client, stack, |_| true).await;
     known_volumes.report_changes(&client, stack).await;
-    RouteReport::default().finish_if_routed(&client, stack, timeouts.left()).await?;
+    report.finish_if_routed(&client, stack, timeouts.left()).await?;
     Ok(ExitCode::Done)
 }
 

@@ -7,7 +7,7 @@ use stack_api::ingress::RouteView;
 use stack_api::views::StackDetail;
 use stack_api::{Client, routes};
 use stack_model::Timestamp;
-use stack_model::ingress::{ANY_HOST, IngressRoute, serving_route, wildcard_of};
+use stack_model::ingress::{ANY_HOST, IngressRoute, Tls, serving_route, wildcard_of};
 
 use super::ingress::{APPLY_TIMEOUT, closed_addresses, fetch, require_proxies, target, wait, warn_about_proxies};
 use crate::failure::{ExitCode, Failure};
@@ -119,8 +119,9 @@ impl RouteReport {
     }
 }
 
-fn successor<'a>(old: &RouteView, after: &'a [RouteView]) -> Option<&'a IngressRoute> {
-    serving_route(after.iter().map(|new| &new.route), &old.route.host, &old.route.path)
+fn successor<'a>(old: &RouteView, after: &'a [RouteView]) -> Option<&'a RouteView> {
+    let route = serving_route(after.iter().map(|new| &new.route), &old.route.host, &old.route.path)?;
+    after.iter().find(|new| new.route == *route)
 }
 
 fn new_hosts_without_root<'a>(before: &[RouteView], after: &'a [RouteView]) -> BTreeSet<&'a str> {
@@ -157,10 +158,16 @@ fn lost_rules(before: &[RouteView], after: &[RouteView]) -> impl Iterator<Item =
 
 /// Pure. Lost routes, and hosts that visitors cannot use.
 fn warnings(before: &[RouteView], after: &[RouteView], now: Timestamp) -> BTreeSet<String> {
-    let lost = before
-        .iter()
-        .filter(|old| successor(old, after).is_none())
-        .map(|old| format!("{} no longer has a route", old.url));
+    let lost = before.iter().filter_map(|old| match successor(old, after) {
+        None => Some(format!("{} no longer has a route", old.url)),
+        Some(new) if old.maintenance && !new.maintenance => {
+            Some(format!("{} is no longer in maintenance", old.route.host))
+        }
+        Some(new) => {
+            let has_tls = after.iter().any(|one| one.route.host == new.route.host && one.route.tls != Tls::None);
+            (old.route.tls != Tls::None && !has_tls).then(|| format!("{} no longer has TLS", old.route.host))
+        }
+    });
     let unusable = after.iter().filter_map(|view| {
         let host = &view.route.host;
         if view.maintenance {
@@ -220,6 +227,17 @@ mod tests {
             );
             assert_eq!(lost_rules(&all, &all).next(), None);
         }
+    }
+
+    #[test]
+    fn the_loss_of_tls_or_of_a_maintenance_is_named() {
+        let before = [view("a.test", "/", None), RouteView { maintenance: true, ..view("b.test", "/", None) }];
+        let mut after = [view("a.test", "/", None), view("*.test", "/", None)];
+        after[0].route.tls = Tls::None;
+        assert_eq!(
+            Vec::from_iter(warnings(&before, &after, Timestamp(0))),
+            ["a.test no longer has TLS", "b.test is no longer in maintenance"]
+        );
     }
 
     #[test]

@@ -120,6 +120,9 @@ pub async fn update_service<E>(
             Ok(force) => force,
             Err(error) => return Ok(Err(error)),
         };
+        if let Some(stack) = stored.filter(|_| update.is_rollback) {
+            super::restored_routes::keep_valid_certificates(&state, &stack.spec, &mut spec, context.store.time());
+        }
         let deployed = update.service.and_then(|name| Some(&stored?.spec.services.get(name)?.container.image));
         let service = update.service.and_then(|name| spec.services.get_mut(name));
         if let Some(service) = service.filter(|service| force && deployed == Some(&service.container.image)) {
@@ -136,6 +139,9 @@ pub async fn update_service<E>(
         }
         let mut warnings = data_warnings::of_stack(context, &state, (&edit.spec, &Contents::new()), None);
         warnings.extend(data_warnings::dropped_anonymous_mounts(&state, &edit.spec));
+        if update.is_rollback {
+            warnings.extend(super::restored_routes::warnings_for_docker(&state, &edit.spec));
+        }
         let outcome = commit(context, &state, edit, update.deadline).await;
         let is_conflict = outcome.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Conflict);
         let revision = |state: &State| preview::revision(state, update.stack);

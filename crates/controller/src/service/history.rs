@@ -15,7 +15,7 @@ use stack_planner::release::history::resource_differences;
 use stack_planner::release::rollback::{Choice, Scope, choose, restored};
 use stack_planner::volumes::reconciliation::check_replaceable;
 
-use super::{Context, Failure, partial_deploy, preview, releases, signed};
+use super::{Context, Failure, partial_deploy, preview, releases, restored_routes, signed};
 
 fn find<'state>(state: &'state stack_planner::State, name: &StackName) -> Result<&'state Stack, Failure> {
     let found = state.stacks.get(name).filter(|stack| !stack.removing);
@@ -184,6 +184,7 @@ pub async fn rollback(
     let kept = kept.transpose()?.unwrap_or_default();
     // A repetition still starts stopped services, and a lock still rejects it.
     let mut spec = spec.unwrap_or_else(|| with_replicas(stack, asked.service.as_ref()));
+    restored_routes::keep_valid_certificates(&state, &stack.spec, &mut spec, context.store.time());
     // The signing rules may have changed since that version was deployed.
     let images = spec.services.values().flat_map(|service| service.container.images()).filter_map(|image| {
         let digest = image.digest.clone()?;
@@ -213,6 +214,7 @@ pub async fn rollback(
     let after = (merged.as_ref().unwrap_or(&spec), &Contents::new());
     let mut data_warnings = super::data_warnings::of_stack(context, &state, after, None);
     data_warnings.extend(kept);
+    data_warnings.extend(restored_routes::warnings(&state, after.0));
     let revision = stack.revision;
     let command = releases::command(&state, (spec, Contents::new()), Some(revision), services, options);
     let applied = context.propose(command).await?;

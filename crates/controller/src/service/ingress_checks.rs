@@ -27,7 +27,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_LOOKUPS: usize = 48;
 const CONCURRENT_LOOKUPS: usize = 16;
 
-fn routes_of(spec: &StackSpec) -> impl Iterator<Item = &IngressRoute> + Clone {
+pub(super) fn routes_of(spec: &StackSpec) -> impl Iterator<Item = &IngressRoute> + Clone {
     spec.services.values().flat_map(|service| &service.ingress)
 }
 

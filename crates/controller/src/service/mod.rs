@@ -48,6 +48,7 @@ mod read_ahead;
 pub mod rebalance;
 pub mod registry;
 pub mod releases;
+mod restored_routes;
 pub mod roles;
 mod second_writers;
 pub mod secrets;

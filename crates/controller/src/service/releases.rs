@@ -13,7 +13,7 @@ use stack_planner::release::rollback::{effective_target, rollout_command};
 use stack_planner::rollout::verdict::{Evaluation, evaluate, is_stalled};
 use stack_planner::{Command, Service, Stack, State, is_current};
 
-use super::{Context, Failure, data_warnings};
+use super::{Context, Failure, data_warnings, restored_routes};
 
 /// The command for a release. While a controller runs an older version, it is the closest command that this controller can read.
 pub(super) fn command(
@@ -82,8 +82,9 @@ pub async fn control_rollout(
         );
     }
     let restored = command.as_ref().and_then(|command| restored_by_abort(&state, command));
-    let warnings = |spec: StackSpec| data_warnings::of_stack(context, &state, (&spec, &Contents::new()), None);
-    let mut data_warnings = restored.map(warnings).unwrap_or_default();
+    let warnings = |spec: &StackSpec| data_warnings::of_stack(context, &state, (spec, &Contents::new()), None);
+    let mut data_warnings = restored.as_ref().map(warnings).unwrap_or_default();
+    data_warnings.extend(restored.iter().flat_map(|spec| restored_routes::warnings(&state, spec)));
     let Written { revision, changed } = match command {
         Some(command) => context.write(command).await?,
         None => Written { revision: state.revision, changed: false },

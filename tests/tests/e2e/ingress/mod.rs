@@ -296,3 +296,50 @@ fn a_restore_names_the_site_that_its_backup_lacks() {
     assert!(!status().contains("closed at"));
     cluster.down();
 }
+
+#[test]
+fn a_restore_leaves_a_published_port_with_a_renamed_service() {
+    let cluster = cluster(2, 1, &[]);
+    let file = |version| shop(version, ON_NODE2, &[], "    ports: ['8080:8080']");
+    deploy_ok(&cluster, &file("1"));
+    let (backup, passphrase) = (cluster.file("backup.age", ""), cluster.file("passphrase", "correct horse"));
+    cluster.stack_ok(&["cluster", "backup", &backup, "--passphrase-file", &passphrase, "--images"]);
+    deploy_ok(&cluster, &file("2").replace("  web:", "  site:"));
+    crate::inventory::rebuild(&cluster, "node1");
+    crate::commands::on_ok(&cluster, "node1", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]);
+    cluster.wait("the new version on both hosts, and a problem about the old one", || {
+        let status = text(&cluster.stack(&["status"]));
+        let pages = ["node1", "node2"].map(|node| curl(&cluster, node, &["-m", "2", "http://shop.test:8080/"]));
+        assert!(pages.iter().all(|page| page != "1"), "{status}");
+        (pages == ["2", "2"] && status.contains("shop/web does not publish port 8080")).then_some(()).ok_or(status)
+    });
+    cluster.down();
+}
+
+#[test]
+fn an_abort_and_a_rollback_name_the_passwords_and_certificates_that_they_restore() {
+    let cluster = cluster(1, 1, &[]);
+    let release = |password: &str, allow: &str, extra: &str| {
+        self_signed(&cluster, "site", "DNS:shop.test");
+        let users = stack_testenv::command("htpasswd").args(["-nbB", "ann", password]).output().unwrap().stdout;
+        let _ = cluster.file("users", &String::from_utf8(users).unwrap());
+        let rules = format!("basic_auth: users, allow: [{allow}], tls: {{certificate: crt, key: key}}");
+        let secrets = "secrets: {users: {file: users}, crt: {file: site.crt}, key: {file: site.key}}";
+        let route = format!("{{host: shop.test, port: 8080, {rules}}}");
+        deploy(&cluster, &shop("1", "{}", &[&route], &format!("{extra}\n{secrets}"))).0
+    };
+    assert_eq!(release("leaked", "192.0.2.0/24", ""), 0);
+    let failing = "    pre_start: [{command: ['false']}]";
+    for (undo, extra, code) in [(&["rollout", "abort", "shop"][..], failing, 4), (&["rollback", "shop"], "", 0)] {
+        assert_eq!(release("fresh", "192.0.2.1", extra), code);
+        let output = text(&cluster.stack(undo));
+        for warning in ["accepts passwords again", "admits networks again", "gets its earlier certificate back"] {
+            assert!(output.contains(warning), "{undo:?}: {output}");
+        }
+    }
+    deploy_ok(&cluster, &shop("1", "{}", &["{host: shop.test, port: 8080, tls: none}"], ""));
+    assert_eq!(release("fresh", "192.0.2.1", ""), 0);
+    let output = text(&crate::standalone::docker(&cluster, "node1", &["service", "rollback", "-d", "shop_web"]));
+    assert!(output.contains("no longer has `basic_auth`"), "{output}");
+    cluster.down();
+}
