@@ -19,6 +19,18 @@ pub(super) fn translate(services: &[Service<'_>], import: &mut Import) {
         if routes.iter().any(|other| other.may_deny() && other.get("host") == route.get("host") && *other != route) {
             route.gaps.push(format!("the login that other labels set for {}", route.get("host")));
         }
+        for key in ["response_headers", "max_body_size", "compress"] {
+            let is_missed = |other: &Draft| {
+                other.get("host") == route.get("host")
+                    && other.keys.get(key).is_some_and(|set| route.keys.get(key) != Some(set))
+            };
+            if routes.iter().any(is_missed) {
+                route.notes.push(format!(
+                    "`{key}` applies to single routes of {}; copy it if it is for the whole site",
+                    route.get("host")
+                ));
+            }
+        }
         import.routes.push(route);
     }
 }
@@ -82,7 +94,11 @@ fn apply(route: &mut Draft, label: &str, value: &str) -> Option<()> {
                 route.set("protocol", protocol);
             }
         }
-        ["redir"] => route.set("redirect", value.trim_end_matches(" permanent").strip_suffix("{uri}")?),
+        // Without a status it is temporary, but browsers cache ours.
+        ["redir"] => {
+            let (url, _) = value.split_once("{uri} ").filter(|(_, code)| ["permanent", "301", "308"].contains(code))?;
+            route.set("redirect", url);
+        }
         ["tls"] if value == "internal" => route.set("tls", "internal"),
         ["tls"] if value.contains('@') => {}
         ["encode"] => route.set("compress", true),

@@ -23,6 +23,9 @@ pub(super) fn translate(service: &Service<'_>, import: &mut Import) {
             port.is_none().then(|| format!("`{}` gets port 80; nginx-proxy asks the image first", service.name)),
         );
         route.set_port(port.or(Some("80".to_owned())));
+        route.notes.extend(
+            host.starts_with("*.").then(|| format!("`{host}` matches one label; nginx also matches deeper names")),
+        );
         let is_certified =
             ["LETSENCRYPT_HOST", "ACME_HOST"].iter().any(|name| comma_separated(get(name)).contains(&host));
         let has_tls = is_certified && get("HTTPS_METHOD") != "nohttps";

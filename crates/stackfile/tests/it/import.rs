@@ -67,6 +67,27 @@ fn a_login_of_caddy_is_not_lost_for_the_path_of_another_service() {
     assert!(output.starts_with("services: {}") && output.contains("b: the login"), "{output}");
 }
 
+#[test]
+fn a_difference_in_meaning_is_named() {
+    for (keys, expected) in [
+        ("labels: {caddy: b.test, caddy.redir: 'https://a.test{uri}'}", "untranslated: b: the label caddy.redir"),
+        ("labels: {caddy: b.test, caddy.redir: 'https://a.test{uri} permanent'}", "https://a.test"),
+        ("labels: {caddy: a.test, caddy.reverse_proxy: '/b/* {{upstreams}}'}", "note: `compress` applies to single"),
+        ("environment: {VIRTUAL_HOST: '*.b.test'}", "note: `*.b.test` matches one label"),
+        (
+            "labels: {traefik.http.routers.b.rule: Host(`b.test`), traefik.http.routers.b.middlewares: cut, \
+             traefik.http.middlewares.cut.stripprefix.prefixes: '/x,/y'}",
+            "note: `b` gets no `X-Forwarded-Prefix`",
+        ),
+    ] {
+        let site = "{caddy: a.test, caddy.reverse_proxy: '{{upstreams}}', caddy.encode: gzip}";
+        let output = import(&format!(
+            "services: {{a: {{image: 'a:1', labels: {site}}}, b: {{image: 'a:1', expose: [80], {keys}}}}}"
+        ));
+        assert!(output.contains(expected), "{output}");
+    }
+}
+
 proptest! {
     #[test]
     fn no_rule_gives_an_open_route_beside_an_unknown_middleware(rule in r"(Host\(`a\.test`\)|PathPrefix\(`/[aä]`\)|[()!,` ä]|&&|\|\|){0,9}") {

@@ -92,6 +92,9 @@ fn apply(configuration: &Configuration<'_>, name: &str, unread: &mut Unread, rou
                 route.set("strip_path", true);
             } else {
                 route.set_rewrite(&format!("^(?:{})", prefixes.join("|").replace('.', "\\.").replace('+', "\\+")), "");
+                route
+                    .notes
+                    .push(format!("`{}` gets no `X-Forwarded-Prefix` without a route for each prefix", route.service));
             }
             unread.skip(&["forceslash"]);
         }
