@@ -5,7 +5,9 @@ pub mod earlier;
 pub mod handover;
 mod maintenance;
 pub mod protection;
+mod redirects;
 pub(crate) mod restore;
+mod retained;
 pub mod substitutes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -293,7 +295,9 @@ pub(crate) fn check(
     });
     let hosts: BTreeMap<&str, &ServiceKey> =
         own().flat_map(|(key, spec)| spec.ingress.iter().map(move |route| (route.host.as_str(), key))).collect();
-    for (other, route) in others.clone().flat_map(|(key, spec)| spec.ingress.iter().map(move |route| (key, route))) {
+    let declared = others.clone().flat_map(|(key, spec)| spec.ingress.iter().map(move |route| (key, route)));
+    let moving = state.ingress.routes().filter(|(key, routed, _)| key.stack != *stack && !routed.handovers.is_empty());
+    for (other, route) in declared.chain(moving.map(|(key, _, route)| (key, route))) {
         if let Some(service) = hosts.get(route.host.as_str()) {
             let reason = format!("the host name belongs to stack `{}`; remove its routes there first", other.stack);
             return Err(Rejected::NotPossible { action: format!("route `{}` to `{service}`", route.host), reason });

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use stack_model::ingress::{IngressDocument, IngressRoute, OlderTasks, serving_route};
 use stack_model::{ContentId, ServiceKey, Task, TaskId};
 
+use super::redirects::{final_route, redirect_target};
 use super::{Ingress, RoutedService};
 use crate::rollout::is_current;
 use crate::state::{Service, State};
@@ -14,6 +15,7 @@ use crate::state::{Service, State};
 /// The routes that a service had before a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlierRoutes {
+    /// With the redirects of the whole stack.
     pub routes: Vec<IngressRoute>,
     /// The contents of their `backend_ca`.
     pub roots: BTreeMap<String, ContentId>,
@@ -52,7 +54,9 @@ pub(super) fn all(
         all.extend(given.iter().flat_map(|predecessor| predecessor.earlier.clone()));
         let routes =
             old.into_iter().flat_map(|old| &old.routes).chain(given.iter().map(|predecessor| &predecessor.route));
-        let (routes, roots) = (routes.cloned().collect(), old.map(roots).unwrap_or_default());
+        let others = before.of_stack(&key.stack).filter(|(other, _)| *other != key && old.is_some());
+        let redirects = others.flat_map(|(_, other)| &other.routes).filter(|route| route.port.is_none());
+        let (routes, roots) = (redirects.chain(routes).cloned().collect(), old.map(roots).unwrap_or_default());
         all.push(EarlierRoutes { routes, roots, versions: versions.clone(), tasks: BTreeSet::new() });
     }
     for earlier in &mut all {
@@ -72,7 +76,15 @@ impl EarlierRoutes {
     /// How its tasks get the requests of a present route.
     fn for_route(&self, state: &State, new: &IngressRoute) -> Option<OlderTasks> {
         let routes = self.routes.iter().filter(|old| old.port.is_some() && old.is_tcp() == new.is_tcp());
-        let route = serving_route(routes.clone(), &new.host, &new.path).cloned().or_else(|| {
+        let serving = |host: &str| {
+            let with_redirects = self.routes.iter().filter(|old| old.is_tcp() == new.is_tcp());
+            final_route(with_redirects, host, &new.path).or_else(|| serving_route(routes.clone(), host, &new.path))
+        };
+        let redirected = || {
+            let redirects = state.ingress.routes().map(|(.., route)| route);
+            redirects.filter(|route| redirect_target(route) == Some(&new.host)).find_map(|route| serving(&route.host))
+        };
+        let route = serving(&new.host).or_else(redirected).cloned().or_else(|| {
             // The address is new, but the protocol of the port is known.
             let known = routes.clone().find(|old| old.port == new.port)?;
             Some(new.clone().with_transport_of(known))
@@ -87,15 +99,36 @@ pub(super) fn older_tasks(state: &State, earlier: &[EarlierRoutes], route: &Ingr
     earlier.iter().filter_map(|earlier| earlier.for_route(state, route)).collect()
 }
 
-/// A removed path falls to a shorter one. If that has the same service, its older tasks get the path as they did.
+/// The addresses that the earlier routes of a service may have told apart, while its present ones do not.
+fn merged_addresses(routed: &RoutedService) -> Vec<(&String, &String)> {
+    let is_kept = |old: &IngressRoute| {
+        let is_same = |new: &IngressRoute| new.has_same_address(old) && new.port.is_some() == old.port.is_some();
+        !old.host.starts_with('*') && routed.routes.iter().any(is_same)
+    };
+    let old = routed.earlier.iter().flat_map(|earlier| &earlier.routes);
+    if old.clone().all(is_kept) {
+        return Vec::new();
+    }
+    let (hosts, paths): (BTreeSet<_>, BTreeSet<_>) =
+        old.chain(&routed.routes).map(|route| (&route.host, &route.path)).unzip();
+    hosts.into_iter().flat_map(|host| paths.iter().map(move |path| (host, *path))).collect()
+}
+
+/// A removed path falls to a shorter one, and a name to or from a wildcard. If that has the same service, its older tasks get the
+/// address as they did.
 pub(super) fn keep_removed_paths(state: &State, document: &mut IngressDocument) {
     for (key, routed) in &state.ingress.services {
-        for old in routed.earlier.iter().flat_map(|earlier| &earlier.routes) {
-            if routed.routes.iter().all(|new| !new.has_same_address(old))
-                && document.serving(&old.host, &old.path).is_some_and(|served| served.service == *key)
-                && let Some(served) = document.split_off(&old.host, &old.path)
+        for (host, path) in merged_addresses(routed) {
+            let Some(wider) = document.serving(host, path).filter(|served| served.service == *key) else { continue };
+            let address = IngressRoute { host: host.clone(), path: path.clone(), ..wider.route.clone() };
+            let older = older_tasks(state, &routed.earlier, &address);
+            let is_known = |one: &OlderTasks| routed.earlier.iter().any(|earlier| earlier.routes.contains(&one.route));
+            if address.port.is_some()
+                && older != wider.older
+                && older.iter().any(is_known)
+                && let Some(served) = document.split_off(host, path)
             {
-                served.older = older_tasks(state, &routed.earlier, &served.route);
+                served.older = older;
             }
         }
     }

@@ -11,8 +11,9 @@ use stack_model::spec::FailureAction;
 use stack_model::{ServiceKey, ServiceSpec, StackSpec, Task, TaskId};
 
 use super::earlier::EarlierRoutes;
-use super::{Ingress, RoutedService, protection, proxied_networks};
-use crate::rollout::is_current;
+use super::redirects::{final_route, redirect_target};
+use super::{Ingress, RoutedService, protection, proxied_networks, retained};
+use crate::rollout::{is_current, stable};
 use crate::state::{Service, State};
 use crate::volumes::reconciliation::is_same_spec;
 
@@ -38,6 +39,9 @@ pub struct Predecessor {
     pub previous: Option<PreviousPort>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<EarlierRoutes>,
+    /// The revision at which it lost the route, if that has moved again since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until: Option<u64>,
     /// Its later versions that differ from one with the route only by a restart.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub restarts: BTreeSet<u64>,
@@ -52,7 +56,7 @@ fn kind(route: &IngressRoute) -> [bool; 3] {
 
 impl Predecessor {
     fn had_route(&self, version: u64, since: u64) -> bool {
-        version < since || self.restarts.contains(&version)
+        version < self.until.unwrap_or(since) || self.restarts.contains(&version)
     }
 
     /// Returns its tasks that had the route before the revision `since`, and its others.
@@ -97,33 +101,18 @@ pub(super) fn all(
     let can_move = |(_, route): &(usize, &IngressRoute)| route.port.is_some() || !service.spec.mode.is_job();
     let declared = routes.iter().enumerate().filter(can_move);
     let mut handovers: Vec<_> = declared.filter_map(|route| handover(before, state, (key, service), route)).collect();
-    for route in merged_paths(before, state, key, service) {
-        if let Some(unfinished) = handover(before, state, (key, service), (routes.len(), &route)) {
-            handovers.push(unfinished);
-            routes.push(route);
+    for site in retained::sites(before, state, key) {
+        let is_moving = site.retained.iter().chain(&site.wider).any(|(owner, route)| {
+            let service = state.services.get(*owner);
+            service.is_some_and(|one| handover(before, state, (owner, one), (0, route)).is_some())
+        });
+        for (_, route) in site.retained.iter().filter(|(owner, _)| *owner == key && is_moving) {
+            let finished = Handover { route: routes.len(), since: 0, predecessor: None, excluded: BTreeSet::new() };
+            handovers.push(handover(before, state, (key, service), (routes.len(), route)).unwrap_or(finished));
+            routes.push(route.clone());
         }
     }
     (routes, handovers)
-}
-
-/// Removed paths of other services that fall to a shorter path of this one. Each has a route of its own until it has moved.
-fn merged_paths(before: &Ingress, state: &State, key: &ServiceKey, service: &Service) -> Vec<IngressRoute> {
-    let of_stack = || before.of_stack(&key.stack);
-    let is_unchanged = |(other, routed): (&ServiceKey, &RoutedService)| {
-        state.services.get(other).is_some_and(|other| !other.removing && other.spec.ingress == routed.routes)
-    };
-    let removed: Vec<_> = of_stack().filter(|one| !is_unchanged(*one)).flat_map(|(_, routed)| &routed.routes).collect();
-    let services = state.services_of(&key.stack).filter(|(_, other)| !other.removing && !removed.is_empty());
-    let declared: Vec<_> = services.flat_map(|(_, other)| &other.spec.ingress).collect();
-    let merged = removed.into_iter().filter_map(|old| {
-        let wider = serving_route(declared.iter().copied(), &old.host, &old.path)?;
-        let is_own = service.spec.ingress.iter().any(|own| std::ptr::eq(own, wider));
-        // A route of its own would strip more.
-        let is_equivalent = wider.host == old.host && !wider.is_tcp() && !wider.strip_path;
-        (is_own && is_equivalent && wider.path != old.path)
-            .then(|| IngressRoute { path: old.path.clone(), ..wider.clone() })
-    });
-    merged.collect()
 }
 
 fn handover(
@@ -135,14 +124,14 @@ fn handover(
     let (since, predecessor) = origin(before, state, key, route)?;
     let is_unfit = |task: &&Task| task.spec_version < since && !is_current(service, task);
     let is_ready = state.tasks_of(key).any(|task| task.is_active() && task.status.ready && !is_unfit(&task));
-    let release = state.stacks.get(&key.stack).and_then(|stack| stack.latest_release());
-    // To stop a service that has failed is no reason to give it the route.
+    // To stop a service that has not worked yet is no reason to give it the route.
     let is_idle = (service.stopped || service.spec.mode.slots() == Some(0))
-        && release.is_none_or(|(_, release)| !release.unproven.contains(&key.service));
+        && (since == state.revision || stable::is_unproven(state, key) != Some(true));
     let kept = predecessor.and_then(|mut predecessor| {
         let old = state.services.get(&predecessor.service)?;
         let (had_route, later) = predecessor.follow(state, old, since);
-        let is_ready = is_ready && (index < service.spec.ingress.len() || is_updated(state, &predecessor.service, old));
+        let is_ready =
+            is_ready && (service.spec.ingress.contains(route) || is_updated(state, &predecessor.service, old));
         // The leader decides how long a removed service serves. See `crate::renames`.
         let is_needed = old.removing || !(is_idle || (is_ready && !service.rollout.has_canaries()));
         let mut versions = old.rollout.stable().map(|stable| stable.version).into_iter().chain([old.version]);
@@ -170,15 +159,38 @@ fn is_updated(state: &State, key: &ServiceKey, service: &Service) -> bool {
 
 type OwnedRoute<'a> = (&'a ServiceKey, &'a RoutedService, &'a IngressRoute);
 
-/// If `new` takes the place of a redirect within the stack: the route that its visitors ended at.
-fn behind_redirect<'a>(
+/// The route to tasks that the visitors of an address ended at.
+fn visited<'a>(before: &'a Ingress, key: &ServiceKey, host: &str, path: &str) -> Option<OwnedRoute<'a>> {
+    let routes: Vec<_> = before.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes).collect();
+    before.same_address(key, final_route(routes.into_iter(), host, path)?).next()
+}
+
+/// For a new address that other routes now depend on, as the target of a redirect or as their login: the route of the other service
+/// that has had those requests.
+fn replaced_dependency<'a>(
     before: &'a Ingress,
-    (owner, routed, old): OwnedRoute<'a>,
+    state: &State,
+    key: &ServiceKey,
     new: &IngressRoute,
 ) -> Option<OwnedRoute<'a>> {
-    let url = old.redirect.as_ref().filter(|_| new.port.is_some() && routed.predecessor(old).is_none())?;
-    let target = IngressRoute { host: url.split_once("://")?.1.trim_end_matches('/').to_owned(), ..old.clone() };
-    before.same_address(owner, &target).find(|(.., route)| route.port.is_some() && kind(route) == kind(new))
+    let redirected = |user: &IngressRoute| {
+        redirect_target(user).filter(|host| *host == new.host)?;
+        visited(before, key, &user.host, &new.path)
+    };
+    let login = |user: &IngressRoute| {
+        let auth = user.options.forward_auth.as_ref().filter(|auth| auth.key(&key.stack).as_ref() == Some(key))?;
+        let (.., was) = before.same_address(key, user).next()?;
+        let (owner, index) = before.authenticator(&key.stack, was)?;
+        let (routed, own) = (before.services.get(owner)?, &state.services.get(key)?.spec.ingress);
+        let is_rename = state.services.get(owner)?.removing
+            && was.options.forward_auth.as_ref()?.path == auth.path
+            && own.iter().find(|route| route.can_authenticate(auth)) == Some(new);
+        is_rename.then_some((owner, routed, routed.routes.get(index)?))
+    };
+    let services = state.services_of(&key.stack).filter(|(_, service)| !service.removing && new.port.is_some());
+    let users = services.flat_map(|(_, service)| &service.spec.ingress);
+    let mut found = users.filter_map(|user| redirected(user).or_else(|| login(user)));
+    found.find(|(owner, _, old)| *owner != key && old.port.is_some() && kind(old) == kind(new))
 }
 
 /// Whether a service with `failure_action: rollback` gets an address while another one gives up a route. Its rollback alone could
@@ -213,12 +225,19 @@ fn origin(
     let of_wider_route = std::iter::once_with(|| {
         let routes: Vec<_> = before.of_stack(&key.stack).flat_map(|(_, routed)| &routed.routes).collect();
         let old = serving_route(routes.iter().copied(), &route.host, &route.path)?;
-        before.same_address(key, old).next().filter(|_| old.port.is_some() && kind(old) == kind(route))
+        before.same_address(key, old).next().filter(|_| kind(old) == kind(route))
     });
     let found = before.same_address(key, route).chain(of_other_kind).chain(of_wider_route.flatten()).next();
-    let found = match found.and_then(|found| behind_redirect(before, found, route).filter(|_| found.0 != key)) {
-        Some(target) => Some(target).filter(|(owner, ..)| *owner != key),
-        None => found,
+    let is_redirect = |(_, routed, old): OwnedRoute<'_>| old.port.is_none() && routed.predecessor(old).is_none();
+    let found = match found {
+        Some(found) if route.port.is_some() && is_redirect(found) => {
+            match visited(before, key, &route.host, &route.path).filter(|(.., old)| kind(old) == kind(route)) {
+                Some(target) => Some(target).filter(|(owner, ..)| *owner != key),
+                None => Some(found).filter(|(.., old)| (&old.host, &old.path) == (&route.host, &route.path)),
+            }
+        }
+        Some(found) => Some(found),
+        None => replaced_dependency(before, state, key, route),
     };
     let Some((owner, routed, former)) = found else {
         // A new address waits for the tasks of its kind, and for those that need no access rule.
@@ -236,8 +255,9 @@ fn origin(
     };
     let has_stayed = owner == key && kind(former) == kind(route);
     let (since, predecessor) = match routed.handover(former) {
-        Some(Handover { since, predecessor, .. }) if has_stayed || predecessor.is_some() => {
-            (*since, predecessor.clone())
+        Some(Handover { since, predecessor, .. }) if has_stayed => (*since, predecessor.clone()),
+        Some(Handover { since, predecessor: Some(first), .. }) => {
+            (state.revision, Some(Predecessor { until: first.until.or(Some(*since)), ..first.clone() }))
         }
         None if has_stayed => return None,
         // That service has tasks that never had the route.
@@ -249,6 +269,7 @@ fn origin(
                 route: former.clone(),
                 previous: routed.previous_ports.get(&port).cloned(),
                 earlier: routed.earlier.clone(),
+                until: None,
                 restarts: BTreeSet::new(),
                 networks: BTreeSet::new(),
             };

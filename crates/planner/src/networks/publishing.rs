@@ -18,7 +18,11 @@ pub(crate) fn published(state: &State, name: &str, key: &ServiceKey) -> Vec<Publ
 /// ports that its own version declares, because another one may lead to a server that is not meant to be public.
 pub(crate) fn former_ports(state: &State, name: &str, task: &Task) -> Option<Vec<PublishedPort>> {
     let service = state.services.get(&task.service).filter(|service| !Arc::ptr_eq(&service.task_spec, &task.spec))?;
-    let ports = if task.spec.ports == service.task_spec.ports { &service.spec.ports } else { &task.spec.ports };
+    // A restore may have withheld some.
+    let stable = service.rollout.stable().map(|stable| (&stable.task_spec, &stable.spec));
+    let mut versions = [(&service.task_spec, &service.spec)].into_iter().chain(stable);
+    let version = versions.find(|(declared, _)| declared.ports == task.spec.ports);
+    let ports = version.map_or(&task.spec.ports, |(_, spec)| &spec.ports);
     Some(through(state, name, &task.spec, ports)).filter(|ports| *ports != published(state, name, &task.service))
 }
 

@@ -146,20 +146,22 @@ pub(crate) fn fits_nowhere(state: &State, key: &ServiceKey, service: &Service) -
 
 /// Whether a frozen rollout has no slots for now. It must not end, or all slots would return with the unproven version.
 pub(crate) fn is_suspended(state: &State, key: &ServiceKey, service: &Service) -> bool {
-    let is_unproven = || {
-        let stack = state.stacks.get(&key.stack)?;
-        let (version, release) = stack.latest_release()?;
-        let released = version.spec.as_deref().unwrap_or(&stack.spec).services.get(&key.service)?;
-        let is_undecided = release.ended_at.is_none() && released.mode.slots() != Some(0);
-        Some(is_undecided || release.unproven.contains(&key.service))
-    };
     // Scaling forgets the tasks, which show whether the new version has written to the data.
     let may_restart_stable = || service.rollout.has_canaries() || !volumes::has_local_data(state, &service.task_spec);
     (service.stopped || (service.spec.mode.slots() == Some(0) && may_restart_stable()))
         && (service.rollout.is_frozen()
             || fits_nowhere(state, key, service)
             || rollout::transfers::awaited(state, key, service).is_some())
-        && is_unproven() == Some(true)
+        && is_unproven(state, key) == Some(true)
+}
+
+/// Whether the latest release was to run a service, and has not shown that it works.
+pub(crate) fn is_unproven(state: &State, key: &ServiceKey) -> Option<bool> {
+    let stack = state.stacks.get(&key.stack)?;
+    let (version, release) = stack.latest_release()?;
+    let released = version.spec.as_deref().unwrap_or(&stack.spec).services.get(&key.service)?;
+    let is_undecided = release.ended_at.is_none() && released.mode.slots() != Some(0);
+    Some(is_undecided || release.unproven.contains(&key.service))
 }
 
 /// Plans the slots of a service that has a stable version.

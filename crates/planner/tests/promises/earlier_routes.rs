@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use stack_model::ingress::{IngressRoute, RouteProtocol};
+use stack_model::ingress::{ForwardAuth, IngressRoute, RouteProtocol};
 use stack_model::release::RolloutAction;
 use stack_model::spec::{FailureAction, RestartCondition};
 use stack_model::{Availability, Phase};
@@ -230,4 +230,106 @@ fn a_name_that_was_a_redirect_leads_to_the_tasks_of_its_target_until_new_ones_wo
         cluster.settle_over_time();
         assert_eq!(backends(&cluster, "b.test", "/"), ["good 80 http /"], "{name}");
     }
+}
+
+#[test]
+fn a_service_that_is_stopped_before_its_first_ready_task_takes_no_route() {
+    let routes = [route("/", 80, RouteProtocol::Http)];
+    let stop = Command::SetStopped { services: [key("app/b")].into(), stopped: true, temporary: false };
+    for command in [stop, Command::Scale { replicas: [(key("app/b"), 0)].into() }] {
+        for tag in ["old", "next"] {
+            let mut cluster = deployed(2, stack("app", [("a", version("old", &routes))]));
+            cluster.deploy(stack("app", [("a", version(tag, &[])), ("b", version("slow", &routes))]));
+            cluster.decide();
+            cluster.must(command.clone());
+            cluster.settle_over_time();
+            assert_eq!(backends(&cluster, "a.test", "/"), ["old 80 http /"], "{tag}: {command:?}");
+        }
+    }
+}
+
+#[test]
+fn a_name_keeps_the_maintenance_of_the_wildcard_that_it_leaves() {
+    let routes = ["*.a.test", "x.a.test", "b.test"].map(|host| IngressRoute::new(host, 80));
+    let mut cluster = deployed(1, stack("app", [("web", version("web", &routes[..1]))]));
+    let set = |host: &str, page: Option<&str>| Command::ChangeIngress {
+        change: IngressChange::Maintenance { host: host.to_owned(), page: page.map(str::to_owned) },
+    };
+    let closed = |cluster: &Cluster| Vec::from_iter(document(&cluster.state).maintenance.into_keys());
+    cluster.must(set("*.a.test", Some("closed")));
+    cluster.deploy(stack("app", [("web", version("web", &routes))]));
+    cluster.deploy(stack("other", [("web", version("web", &[IngressRoute::new("y.a.test", 80)]))]));
+    assert_eq!(closed(&cluster), ["*.a.test", "x.a.test"]);
+    cluster.must(set("x.a.test", None));
+    assert_eq!(closed(&cluster), ["*.a.test"]);
+}
+
+#[test]
+fn a_name_that_falls_to_a_wildcard_keeps_each_path_until_its_new_service_works() {
+    let at = |host, path: &str| IngressRoute { path: path.to_owned(), ..IngressRoute::new(host, 80) };
+    let side = |tag, host, path| version(tag, &[at(host, path)]).replicas(1);
+    let reached = |cluster: &Cluster| ["/", "/api"].map(|path| backends(cluster, "a.test", path).join(", "));
+    for is_renamed in [true, false] {
+        let old = stack("app", [("web", side("old", "a.test", "/")), ("api", side("api", "a.test", "/api"))]);
+        let release = |tag| {
+            let mut spec = stack("app", [("site", side(tag, "*.test", "/")), ("api", side("api", "*.test", "/api"))]);
+            let stays = stack("app", [("web", version("old", &[]).replicas(1))]).services.into_iter();
+            spec.services.extend(stays.filter(|_| !is_renamed));
+            spec
+        };
+        let mut cluster = deployed(2, old);
+        cluster.deploy(release("bad"));
+        end_newest(&mut cluster, "app/site", Phase::Failed);
+        assert_eq!(reached(&cluster), ["old 80 http /", "api 80 http /api"]);
+        cluster.refused(stack("other", [("web", side("other", "a.test", "/"))]));
+        cluster.deploy(release("good"));
+        cluster.settle_over_time();
+        assert_eq!(reached(&cluster), ["good 80 http /", "api 80 http /api"]);
+        assert!(document(&cluster.state).routes.iter().all(|served| served.route.host == "*.test"));
+    }
+}
+
+#[test]
+fn the_new_target_of_a_redirect_leads_to_the_old_tasks_on_their_port() {
+    let routes = [redirect("a.test", "b.test"), IngressRoute::new("b.test", 81)];
+    for name in ["web", "site"] {
+        let release = |tag| match name {
+            "web" => stack("app", [("web", version(tag, &routes))]),
+            _ => {
+                stack("app", [("web", version("old", &routes[..1])), ("site", version(tag, &routes[1..]).replicas(1))])
+            }
+        };
+        let mut cluster = deployed(2, stack("app", [("web", version("old", &[IngressRoute::new("a.test", 80)]))]));
+        cluster.deploy(release("bad"));
+        end_newest(&mut cluster, &format!("app/{name}"), Phase::Failed);
+        assert_eq!(backends(&cluster, "b.test", "/"), ["old 80 http /"], "{name}");
+        cluster.deploy(release("good"));
+        cluster.settle_over_time();
+        assert_eq!(backends(&cluster, "b.test", "/"), ["good 81 http /"], "{name}");
+    }
+}
+
+#[test]
+fn a_renamed_authentication_service_answers_until_its_successor_works() {
+    let with_login = |name: &str, tag| {
+        let mut protected = IngressRoute::new("a.test", 80);
+        protected.options.forward_auth = Some(ForwardAuth { service: name.to_owned(), ..ForwardAuth::default() });
+        let login = version(tag, &[IngressRoute::new(&format!("{name}.test"), 80)]).replicas(1);
+        stack("app", [("web", version("web", &[protected])), (name, login)])
+    };
+    let asked = |cluster: &Cluster| {
+        let document = document(&cluster.state);
+        let login = &document.routes[document.serving("a.test", "/").unwrap().authenticator.unwrap()];
+        backends(cluster, &login.route.host, "/")
+    };
+    let mut cluster = deployed(2, with_login("login", "old"));
+    cluster.deploy(with_login("sso", "bad"));
+    end_newest(&mut cluster, "app/sso", Phase::Failed);
+    assert_eq!(asked(&cluster), ["old 80 http /"]);
+    let mut aborted = cluster.clone();
+    control(&mut aborted, RolloutAction::Abort).unwrap();
+    assert_eq!(asked(&aborted), ["old 80 http /"]);
+    cluster.deploy(with_login("sso", "good"));
+    cluster.settle_over_time();
+    assert_eq!(asked(&cluster), ["good 80 http /"]);
 }

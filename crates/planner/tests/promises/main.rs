@@ -41,6 +41,7 @@ mod relative;
 mod releases;
 mod renames;
 mod rollbacks;
+mod route_changes;
 mod schedules;
 mod services;
 mod sidecars;

@@ -1,0 +1,85 @@
+//! Pure. A new route may cover addresses that had different services: the longer paths that it replaces, or the names that fall to a
+//! wildcard. Each of them has a route of its own until the [`super::handover`]s of its host name have ended.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stack_model::ServiceKey;
+use stack_model::ingress::{ANY_HOST, IngressRoute, serving_route, wildcard_of};
+
+use super::Ingress;
+use super::redirects::redirect_target;
+use crate::state::State;
+
+type Owned<'a> = (&'a ServiceKey, &'a IngressRoute);
+
+/// The routes of one host name, with their services.
+pub(super) struct Site<'a> {
+    pub(super) retained: Vec<(&'a ServiceKey, IngressRoute)>,
+    /// Those that would get the requests otherwise.
+    pub(super) wider: Vec<(&'a ServiceKey, IngressRoute)>,
+}
+
+struct Hosts<'a>(BTreeMap<&'a str, Vec<Owned<'a>>>);
+
+impl<'a> Hosts<'a> {
+    fn new(routes: impl Iterator<Item = Owned<'a>>) -> Self {
+        let mut hosts = BTreeMap::<_, Vec<_>>::new();
+        routes.for_each(|(key, route)| hosts.entry(route.host.as_str()).or_default().push((key, route)));
+        Self(hosts)
+    }
+
+    /// A name with any route gets nothing from a wildcard.
+    fn serving(&self, host: &str) -> &[Owned<'a>] {
+        [host, &wildcard_of(host), ANY_HOST].into_iter().find_map(|name| self.0.get(name)).map_or(&[], Vec::as_slice)
+    }
+
+    /// A route for exactly this address that does the same.
+    fn equivalent(&self, host: &str, path: &str) -> Option<(&'a ServiceKey, IngressRoute)> {
+        let routes = self.serving(host);
+        let wider = serving_route(routes.iter().map(|(_, route)| *route), host, path)?;
+        let (key, _) = routes.iter().find(|(_, route)| std::ptr::eq(*route, wider))?;
+        let would_strip_more = wider.strip_path && wider.path != path;
+        (!wider.is_tcp() && !would_strip_more)
+            .then(|| (*key, IngressRoute { host: host.to_owned(), path: path.to_owned(), ..wider.clone() }))
+    }
+}
+
+/// The sites in which such addresses may fall to a service. `before` is the ingress before the entry.
+pub(super) fn sites<'a>(before: &'a Ingress, state: &'a State, key: &'a ServiceKey) -> Vec<Site<'a>> {
+    let stack = &key.stack;
+    let old = before.of_stack(stack).flat_map(|(key, routed)| routed.routes.iter().map(move |route| (key, route)));
+    let services = state.services_of(stack).filter(|(_, service)| !service.removing);
+    let new = services.flat_map(|(key, service)| service.spec.ingress.iter().map(move |route| (key, route)));
+    let (old, new) = (Hosts::new(old), Hosts::new(new));
+    let hosts: BTreeSet<&str> = old.0.keys().chain(new.0.keys()).copied().collect();
+    let changed = hosts.into_iter().filter(|host| old.0.get(host) != new.0.get(host));
+    let site = |host: &str| {
+        let declared = new.serving(host);
+        let (_, own) = declared.iter().find(|(owner, _)| *owner == key)?;
+        let retained = Some(routes(&old, &new, host)).filter(|routes| !routes.is_empty())?;
+        let mut wider = if own.host == host { Vec::new() } else { routes(&old, &new, &own.host) };
+        wider.extend(declared.iter().map(|(owner, route)| (*owner, (*route).clone())));
+        Some(Site { retained, wider })
+    };
+    changed.filter_map(site).collect()
+}
+
+fn routes<'a>(old: &Hosts<'a>, new: &Hosts<'a>, host: &str) -> Vec<(&'a ServiceKey, IngressRoute)> {
+    let declared = new.0.get(host).cloned().unwrap_or_default();
+    let own = || old.serving(host).iter().chain(new.serving(host));
+    if declared.is_empty() && own().any(|(_, route)| route.is_tcp()) {
+        return Vec::new();
+    }
+    let former_targets = old.serving(host).iter().filter_map(|(_, route)| redirect_target(route));
+    let redirected = new.0.values().flatten().filter(|(_, route)| redirect_target(route) == Some(host));
+    let related =
+        former_targets.chain(redirected.map(|(_, route)| route.host.as_str())).flat_map(|name| old.serving(name));
+    let mut paths: BTreeSet<&String> = own().chain(related).map(|(_, route)| &route.path).collect();
+    paths.retain(|path| declared.iter().all(|(_, route)| route.path != **path));
+    let mut retained: Vec<_> = paths.into_iter().filter_map(|path| new.equivalent(host, path)).collect();
+    // A removed name keeps its certificate.
+    if let Some((_, former)) = old.serving(host).first().filter(|_| declared.is_empty()) {
+        retained.iter_mut().for_each(|(_, route)| route.tls = former.tls.clone());
+    }
+    retained
+}

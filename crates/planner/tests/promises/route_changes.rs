@@ -1,0 +1,162 @@
+//! Generated changes of routes: a URL that works before and after a release also works while its new tasks do not.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::prelude::*;
+use proptest::sample::select;
+use stack_model::ingress::IngressRoute;
+use stack_model::release::RolloutAction;
+use stack_model::spec::RestartCondition;
+use stack_model::{Phase, StackSpec};
+use stack_planner::Command;
+use stack_planner::ingress::document;
+use stack_testkit::cluster::{Cluster, node};
+use stack_testkit::specs::{service, stack};
+
+use crate::releases::{control, deployed};
+
+const SERVICES: [&str; 3] = ["a", "b", "c"];
+const HOSTS: [&str; 3] = ["x.test", "y.test", "*.test"];
+const PATHS: [&str; 2] = ["/", "/api"];
+
+#[derive(Debug, Clone, Copy)]
+enum Target {
+    Port(u16),
+    /// Port 80, with an access rule.
+    Protected,
+    /// To the other exact name.
+    Redirect,
+}
+
+/// The service and the target of each address.
+type Routes = BTreeMap<(&'static str, &'static str), (&'static str, Target)>;
+
+fn other_name(host: &str) -> &'static str {
+    HOSTS[usize::from(host == HOSTS[0])]
+}
+
+/// Redirects from and to wildcards are left out: they apply at once.
+fn routes() -> impl Strategy<Value = Routes> {
+    let targets = vec![Target::Port(80), Target::Port(80), Target::Port(81), Target::Protected, Target::Redirect];
+    let (address, target) = ((select(&HOSTS[..]), select(&PATHS[..])), (select(&SERVICES[..]), select(targets)));
+    prop::collection::btree_map(address, target, 1..5).prop_map(|mut routes| {
+        let hosts: BTreeSet<&str> = routes.keys().map(|(host, _)| *host).collect();
+        for ((host, _), (_, target)) in &mut routes {
+            if matches!(target, Target::Redirect) && (host.starts_with('*') || !hosts.contains(other_name(host))) {
+                *target = Target::Port(80);
+            }
+        }
+        routes
+    })
+}
+
+/// `versions` has 0 for a service that exists only if it has routes.
+fn spec(routes: &Routes, versions: [u8; 3]) -> StackSpec {
+    let mut spec = stack("app", []);
+    for (name, version) in SERVICES.into_iter().zip(versions) {
+        let own = routes.iter().filter(|(_, (owner, _))| *owner == name).map(|((host, path), (_, target))| {
+            let (port, redirect) = match target {
+                Target::Port(port) => (Some(*port), None),
+                Target::Protected => (Some(80), None),
+                Target::Redirect => (None, Some(format!("https://{}", other_name(host)))),
+            };
+            let allow = Vec::from_iter(matches!(target, Target::Protected).then(|| "192.0.2.0/24".parse().unwrap()));
+            IngressRoute { path: (*path).to_owned(), port, redirect, allow, ..IngressRoute::new(host, 80) }
+        });
+        let own: Vec<_> = own.collect();
+        if version > 0 || !own.is_empty() {
+            let one = service(&format!("{name}:{}", version.max(1)))
+                .start_first()
+                .with(|spec| (spec.ingress, spec.restart.condition) = (own, RestartCondition::None));
+            spec.services.extend(stack("app", [(name, one)]).services);
+        }
+    }
+    spec
+}
+
+/// Where a visitor ends.
+#[derive(Debug, Default, PartialEq)]
+struct Visit {
+    /// Images with their ports.
+    backends: BTreeSet<(String, u16)>,
+    is_protected: bool,
+}
+
+fn visit(cluster: &Cluster, (host, path): (&str, &str)) -> Visit {
+    let document = document(&cluster.state);
+    let hops = std::iter::successors(document.serving(host, path), |served| {
+        document.serving(served.route.redirect.as_ref()?.trim_start_matches("https://"), path)
+    });
+    let Some(served) = hops.take(4).find(|served| served.route.port.is_some()) else { return Visit::default() };
+    let tasks = cluster.state.tasks_of(&served.service);
+    let tasks = tasks.filter(|task| task.is_active() && task.status.ready && !served.excluded.contains(&task.id));
+    let backends = tasks.map(|task| (task.spec.container.image.reference.clone(), served.port_of(task.id).unwrap()));
+    Visit { backends: backends.collect(), is_protected: !served.route.allow.is_empty() }
+}
+
+/// All new tasks become ready, except those of one service.
+fn settle_with_broken(cluster: &mut Cluster, broken: &str) {
+    for _ in 0..10 {
+        cluster.decide();
+        cluster.must(Command::AcknowledgeNetworks { node: node(1), revision: cluster.state.revision });
+        cluster.decide();
+        for task in cluster.active(&format!("app/{broken}")).iter().filter(|task| !task.status.ready) {
+            cluster.report_phase(task.id, Phase::Failed, "broken");
+        }
+        cluster.follow_assignments();
+        cluster.pass(6_000);
+    }
+}
+
+fn check(old: &Routes, new: &Routes, versions: [u8; 3]) -> Result<(), String> {
+    let (before, after) = (deployed(1, spec(old, [0; 3])), deployed(1, spec(new, versions)));
+    let mut starting = before.clone();
+    starting.deploy(spec(new, versions));
+    starting.decide();
+    let [mut failed, mut finished] = [starting.clone(), starting.clone()];
+    settle_with_broken(&mut failed, SERVICES[0]);
+    let mut aborting = failed.clone();
+    let is_aborted = control(&mut aborting, RolloutAction::Abort).is_ok();
+    aborting.decide();
+    let mut aborted = aborting.clone();
+    [&mut aborted, &mut finished].into_iter().for_each(Cluster::settle_over_time);
+    // A new name without the rule of an old one waits for the new tasks.
+    let may_wait = old.values().chain(new.values()).any(|(_, target)| matches!(target, Target::Protected));
+    for url in ["x.test", "y.test", "z.test"].into_iter().flat_map(|host| PATHS.map(|path| (host, path))) {
+        let ends = [&before, &after].map(|cluster| visit(cluster, url));
+        if visit(&finished, url) != ends[1] || (is_aborted && visit(&aborted, url) != ends[0]) {
+            return Err(format!("{url:?} does not end at {ends:?}"));
+        }
+        // A redirect may apply at once, and lead to the tasks that its target has.
+        let is_redirected = [&before, &after].iter().any(|cluster| {
+            document(&cluster.state).serving(url.0, url.1).is_some_and(|served| served.route.port.is_none())
+        });
+        let targets = [&before, &after].map(|cluster| visit(cluster, (other_name(url.0), url.1)));
+        let right = || ends.iter().chain(targets.iter().filter(|_| is_redirected));
+        for (moment, cluster) in [("starting", &starting), ("failed", &failed), ("aborting", &aborting)] {
+            let seen = visit(cluster, url);
+            let is_right =
+                |backend| right().any(|one| one.backends.contains(backend) && seen.is_protected >= one.is_protected);
+            let works =
+                seen.backends.iter().all(is_right) && (!seen.backends.is_empty() || (may_wait && is_redirected));
+            if !works && ends.iter().all(|end| !end.backends.is_empty()) {
+                return Err(format!("{moment}, {url:?} gives {seen:?} between {ends:?}"));
+            }
+        }
+    }
+    Ok(())
+}
+
+proptest! {
+    #[test]
+    fn a_url_reaches_its_old_or_its_new_tasks_throughout(old in routes(), new in routes(), versions in [0..3_u8, 0..3, 0..3]) {
+        prop_assert_eq!(check(&old, &new, versions), Ok(()));
+    }
+}
+
+#[test]
+fn a_route_that_moves_twice_skips_the_version_in_between() {
+    let old = [(("*.test", "/"), ("b", Target::Port(81))), (("x.test", "/api"), ("c", Target::Protected))];
+    let new = [(("x.test", "/api"), ("c", Target::Redirect)), (("y.test", "/api"), ("a", Target::Port(80)))];
+    assert_eq!(check(&old.into(), &new.into(), [0, 1, 2]), Ok(()));
+}
