@@ -299,13 +299,30 @@ impl Subject<'_> {
     }
 
     fn missing_authenticator(&self) -> Option<Finding> {
-        let routes = self.service.spec.ingress.iter();
-        let mut lacking = routes.filter(|route| self.state.ingress.authenticator(&self.key.stack, route).is_none());
-        let (route, auth) = lacking.find_map(|route| Some((route, route.options.forward_auth.as_ref()?)))?;
-        let summary =
-            format!("is closed at {}: its authentication service `{}` has no route", route.url(), auth.service);
-        let hint = "deploy that service with its route, or change `forward_auth`".to_owned();
-        Some(self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true))
+        let ingress = &self.state.ingress;
+        self.service.spec.ingress.iter().find_map(|route| {
+            let auth = route.options.forward_auth.as_ref()?;
+            let closed = |lack: &str, hint: String| {
+                let summary = format!(
+                    "is closed at {}: its authentication service `{}` has no {lack}",
+                    route.url(),
+                    auth.service
+                );
+                self.finding(AlertKind::MissingReplicas, &summary, hint).critical_if(true)
+            };
+            let Some((key, index)) = ingress.authenticator(&self.key.stack, route) else {
+                return Some(closed(
+                    "route",
+                    "deploy that service with its route, or change `forward_auth`".to_owned(),
+                ));
+            };
+            let routed = ingress.services.get(key)?;
+            let server = routed.predecessor(routed.routes.get(index)?).map_or(key, |old| &old.service);
+            let is_down = self.status.ready > 0 && !self.state.tasks_of(server).any(|task| self.serves(task));
+            is_down.then(|| {
+                closed("ready task", format!("`stack ps {key}` shows its tasks")).caused_by([service_key(key)])
+            })
+        })
     }
 
     fn stopped_by_restore(&self) -> Finding {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use stack_alerts::message::Message;
 use stack_alerts::{Evaluator, rules};
 use stack_model::alert::{AlertReceiver, DiskUsage, Problem, ReceiverSecret, WebhookFormat};
+use stack_model::ingress::IngressRoute;
 use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::job::JobSchedule;
 use stack_model::spec::{BackupSpec, RestartCondition, RestartPolicy, StandbySpec};
@@ -418,10 +419,19 @@ fn a_route_without_its_authentication_service_is_reported() {
     let options = serde_json::json!({"forward_auth": {"service": "sso/login", "path": "/"}});
     let route = serde_json::json!({"host": "shop.test", "path": "/", "port": 80, "tls": "none", "options": options});
     let web = service("web:1").with(|spec| spec.ingress.push(serde_json::from_value(route).unwrap()));
+    let mut watched = Watched::with(1, stack("shop", [("web", web)]));
     assert_eq!(
-        Watched::with(1, stack("shop", [("web", web)])).wait(200),
+        watched.wait(200),
         ["critical: shop/web is closed at http://shop.test/: its authentication service `sso/login` has no route"]
     );
+    let login = service("login").with(|spec| spec.ingress.push(IngressRoute::new("login.test", 80)));
+    watched.cluster.deploy(stack("sso", [("login", login)]));
+    watched.cluster.settle_over_time();
+    let is_reported = |watched: &Watched| watched.problems().iter().any(|one| one.summary.ends_with("no ready task"));
+    assert!(!is_reported(&watched));
+    watched.cluster.scale("sso/login", 0);
+    watched.cluster.settle_over_time();
+    assert!(is_reported(&watched));
 }
 
 #[test]
