@@ -198,7 +198,7 @@ pub fn failing_task<'a>(tasks: &'a [TaskView], service: &ServiceView) -> Option<
 /// A short summary of a service's state.
 fn summary(service: &ServiceView, tasks: &[TaskView], shows_steps: bool) -> String {
     let mut text = if service.removing {
-        format!("{} left", service.ready)
+        format!("{} left", tasks.iter().filter(|task| task.service == service.key && task.ready).count())
     } else if service.skipped {
         "not run again".to_owned()
     } else if let Some(cron) = &service.schedule {
