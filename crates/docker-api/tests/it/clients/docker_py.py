@@ -138,6 +138,8 @@ web.unpause()
 image = web.commit("kept", "1", message="why", conf={"Cmd": ["sh", "-c", "echo kept"], "Labels": {"c": "d"}})
 assert image.labels["c"] == "d" and client.containers.run("kept:1", remove=True) == b"kept\n"
 web.restart(timeout=1)
+# As PID 1, the shell ignores SIGTERM until it has set its trap.
+until(lambda: web.logs().count(b"ready\n") == 2)
 web.stop(timeout=5)
 assert web.wait()["StatusCode"] == 0
 web.start()
