@@ -56,6 +56,22 @@ fn links<'a>(state: &'a State, one: &'a Service, other: &'a Service) -> impl Ite
     })
 }
 
+/// Whether a named volume holds two services on its node, although both may only read it. Their other data must begin there too.
+fn are_held_together(state: &State, one: Member<'_>, other: Member<'_>) -> bool {
+    let is_common = |own: Access<'_>| {
+        own.volume.is_some_and(|volume| !(volume.start_empty || volume.external))
+            && !one.1.task_spec.with_sidecars().any(|spec| is_shipped(spec, &own.name))
+            && shared(state, other.1).any(|theirs| theirs.name == own.name)
+    };
+    let is_held = |(key, service): Member<'_>| {
+        let mut others = state.services_of(&key.stack).filter(|(third, found)| *third != key && is_deployed(found));
+        is_alone(service)
+            || others
+                .any(|third| links(state, service, third.1).next().is_some() && may_meet(state, (key, service), third))
+    };
+    shared(state, one.1).any(is_common) && is_held(one) && is_held(other)
+}
+
 fn is_deployed(service: &Service) -> bool {
     !service.removing && !service.is_sidecar() && service.spec.mode.slots().is_some()
 }
@@ -91,7 +107,8 @@ pub(crate) fn peers<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Serv
     let (mut members, mut visited) = (vec![(key, service)], 0);
     while let Some(member) = members.get(visited).copied() {
         let is_linked = |other: &mut Member<'a>| {
-            links(state, member.1, other.1).next().is_some() && may_meet(state, member, *other)
+            (links(state, member.1, other.1).next().is_some() || are_held_together(state, member, *other))
+                && may_meet(state, member, *other)
         };
         members.extend(rest.extract_if(.., is_linked).collect::<Vec<_>>());
         visited += 1;

@@ -357,3 +357,13 @@ fn services_that_a_docker_client_creates_one_by_one_are_placed_as_a_group() {
     cluster.settle_over_time();
     assert_eq!((nodes(&cluster).len(), cluster.ready("shop/backup")), (1, 1));
 }
+
+#[test]
+fn readers_of_a_named_volume_begin_on_one_node_with_their_other_data() {
+    for replicas in [1, 2] {
+        let both = mounting("web", &["x", "y:ro"]).replicas(replicas);
+        let (writer, reader) = (mounting("ledger", &["x"]), mounting("mailer", &["y:ro"]));
+        let cluster = deployed(shop([("ledger", writer), ("mailer", reader), ("web", both)]));
+        assert_eq!((nodes(&cluster).len(), cluster.ready("shop/web")), (1, replicas));
+    }
+}
