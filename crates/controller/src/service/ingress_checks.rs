@@ -108,7 +108,7 @@ pub(super) fn check_stack(state: &State, spec: &StackSpec, sent: &Contents) -> R
 }
 
 /// Pure. While a release changes a name between HTTP and TCP, the old tasks keep only the route for `/`, and a TCP route has no
-/// logins. So further paths and logins must wait for a release that changes only routes.
+/// logins. So further paths, logins and a route for port 80 must wait for a release that changes only routes.
 pub(super) fn check_change_of_kind(
     state: &State,
     spec: &StackSpec,
@@ -117,8 +117,13 @@ pub(super) fn check_change_of_kind(
     let Some(stack) = state.stacks.get(&spec.name) else { return Ok(()) };
     let kept = state.ingress.routes().filter_map(|(_, routed, route)| Some(&routed.predecessor(route)?.route));
     let all = routes_of(&stack.spec).chain(kept).chain(routes_of(spec)).filter(|route| route.tls != Tls::None);
-    let needs_http =
-        |route: &&IngressRoute| route.path != "/" || route.basic_auth.is_some() || route.options.forward_auth.is_some();
+    let has_plain = |host: &str| {
+        routes_of(&stack.spec).chain(routes_of(spec)).any(|route| route.host == host && route.tls == Tls::None)
+    };
+    let needs_http = |route: &&IngressRoute| {
+        let has_login = route.basic_auth.is_some() || route.options.forward_auth.is_some();
+        route.path != "/" || has_login || (!route.is_tcp() && has_plain(&route.host))
+    };
     let after = LazyCell::new(apply);
     let keeps_tasks = |name: &ServiceName| {
         let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
@@ -139,7 +144,7 @@ pub(super) fn check_change_of_kind(
         all.clone().filter(|tcp| tcp.is_tcp() && all.clone().filter(needs_http).any(|http| http.host == tcp.host));
     let Some(tcp) = changing.find(|tcp| loses_tasks(&tcp.host)) else { return Ok(()) };
     let message = format!(
-        "{} has paths or logins, and cannot change between HTTP and TCP while its tasks are replaced",
+        "{} has paths or logins, or a route for plain HTTP, and cannot change between HTTP and TCP while its tasks are replaced",
         tcp.host
     );
     Err(Failure::new(ErrorCode::Conflict, message)

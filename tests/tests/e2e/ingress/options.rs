@@ -123,3 +123,15 @@ fn a_failed_merge_is_rolled_back_only_as_a_whole() {
     assert_eq!(cluster.wait_ready("shop/api", 1)[0]["id"], task);
     cluster.down();
 }
+
+#[test]
+fn passthrough_beside_plain_http_is_switched_only_with_unchanged_tasks() {
+    let cluster = cluster(1, 1, &[]);
+    let terminated = ["{host: shop.test, port: 8080, tls: internal}"];
+    let passed = ["{host: shop.test, port: 8080, tls: passthrough}", "{host: shop.test, port: 8080, tls: none}"];
+    for (old, new) in [(&terminated[..], &passed[..]), (&passed, &terminated)] {
+        deploy_ok(&cluster, &shop("1", "{}", old, ""));
+        assert!(deploy(&cluster, &shop("2", "{}", new, "")).1.contains("cannot change between HTTP and TCP"));
+    }
+    cluster.down();
+}
