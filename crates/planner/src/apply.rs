@@ -6,6 +6,7 @@ mod nodes;
 pub mod recovery;
 mod releases;
 pub mod restart;
+mod restored_ports;
 pub mod secrets;
 pub(crate) mod sidecar_tracking;
 mod stacks;

@@ -12,7 +12,6 @@ pub(crate) mod network_document;
 pub(crate) mod ports;
 pub(crate) mod publishing;
 mod quarantine;
-pub(crate) mod restored_ports;
 pub(crate) mod standalone;
 pub(crate) mod subnets;
 

@@ -4,7 +4,7 @@ use stack_model::{Reference, ServiceKey, ServiceSpec, Task};
 
 use crate::state::{Service, State};
 
-/// The services that take the place of a removed one: those that get its ports or routes, or else the new ones with its image.
+/// The services that take the place of a removed one: those that get its ports or routes, or else the new ones with its image or alias.
 pub(crate) fn successors<'a>(
     state: &'a State,
     key: &'a ServiceKey,
@@ -23,7 +23,7 @@ pub(crate) fn successors<'a>(
     };
     let succeeds = |(other, new): &(&ServiceKey, &Service)| {
         let is_successor = match before.services.get(&other.service) {
-            None => is_alike(&old.spec, &new.spec),
+            None => is_alike(&old.spec, &new.spec) || shares_name(old, new),
             Some(was) => takes_traffic(&old.spec, &new.spec) && !takes_traffic(&old.spec, was),
         };
         (is_successor || is_merged(other, new)) && !new.removing && !stack.spec.runs_once(&other.service)
@@ -51,6 +51,14 @@ fn is_server(service: &Service) -> bool {
 pub fn is_alike(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     let image = |spec: &ServiceSpec| spec.container.image.reference.parse().ok().map(|image: Reference| image.name());
     takes_traffic(old, new) || image(old) == image(new)
+}
+
+/// Whether two services answer to the same DNS name on a network.
+pub(crate) fn shares_name(old: &Service, new: &Service) -> bool {
+    old.task_spec.networks.iter().any(|(network, own)| {
+        let mut taken = new.task_spec.networks.get(network).into_iter().flat_map(|theirs| &theirs.aliases);
+        taken.any(|alias| own.aliases.contains(alias))
+    })
 }
 
 pub(crate) fn takes_traffic(old: &ServiceSpec, new: &ServiceSpec) -> bool {

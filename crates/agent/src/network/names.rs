@@ -21,16 +21,23 @@ pub fn names(node: NodeId, networks: &HostNetworks) -> Vec<NetworkNames> {
     let one = |name: &String| {
         let (assigned, document) = networks.whole(name)?;
         let serving = Serving { node, ready: &networks.ready, document };
+        let services = services(&serving, &served);
+        let endpoint = |(id, endpoint): (&TaskId, &NetworkEndpoint)| {
+            let names = endpoint_names(*id, endpoint, &serving);
+            // Its tasks would claim the name that the service yields, with an empty answer.
+            let yields = document.services.contains_key(&endpoint.service) && !services.contains_key(&endpoint.service);
+            EndpointNames { member: names.member.filter(|_| !yields), ..names }
+        };
         Some(NetworkNames {
             network: name.clone(),
             subnets: assigned.all_subnets().collect(),
             endpoints: document
                 .endpoints
                 .iter()
-                .map(|(id, endpoint)| endpoint_names(*id, endpoint, &serving))
+                .map(endpoint)
                 .chain(document.guests.values().map(standalone_names))
                 .collect(),
-            services: services(&serving, &served),
+            services: services.into_values().collect(),
         })
     };
     networks.assigned.keys().filter_map(one).collect()
@@ -56,20 +63,20 @@ fn standalone_names(member: &NetworkGuest) -> EndpointNames {
 
 /// A service without a serving task yields a name to one of its stack that has some, as in a rename. It also yields to itself on
 /// another network, for clients that are on both while a release moves it. `served` has the services that serve on any network.
-fn services(serving: &Serving<'_>, served: &BTreeSet<&ServiceKey>) -> Vec<ServiceNames> {
+fn services<'a>(serving: &Serving<'a>, served: &BTreeSet<&ServiceKey>) -> BTreeMap<&'a ServiceKey, ServiceNames> {
     let served_here = serving.served();
     let mut owners: BTreeMap<(&StackName, &str), Vec<&ServiceKey>> = BTreeMap::new();
     for (key, service) in &serving.document.services {
         service.names.iter().for_each(|name| owners.entry((&key.stack, name)).or_default().push(key));
     }
-    let one = |(key, service): (&ServiceKey, &NetworkService)| {
+    let one = |(key, service): (&'a ServiceKey, &NetworkService)| {
         let yields = |name: &str| {
             let mut others = owners.get(&(&key.stack, name)).into_iter().flatten().filter(|other| **other != key);
             !served_here.contains(key) && (served.contains(key) || others.any(|other| served_here.contains(other)))
         };
         let mut names = service_names(key, service);
         names.aliases.retain(|alias| !yields(alias));
-        (!yields(key.service.as_str())).then_some(names)
+        (!yields(key.service.as_str())).then_some((key, names))
     };
     serving.document.services.iter().filter_map(one).collect()
 }

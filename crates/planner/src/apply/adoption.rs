@@ -50,7 +50,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     take_report(state, &host.report);
     volumes::unverified::record(state, node, &known_copies);
     if state.controllers_support(PROTOCOL_0_4) {
-        networks::restored_ports::settle(state, node);
+        super::restored_ports::settle(state, node);
     }
     reconciliation::dismiss(state, node);
     behind_standbys(state).into_iter().for_each(|task| lose(state, task));
@@ -79,17 +79,10 @@ fn renamed_with_alias(state: &State) -> Vec<(ServiceKey, ServiceKey)> {
     let is_undecided = |key| state.reconciliation.as_ref().is_some_and(|found| !found.is_decided(key));
     let mut pairs = Vec::new();
     for (successor, new) in state.services.iter().filter(|(key, _)| state.is_placeholder(key)) {
-        let shares_name = |old: &Service| {
-            old.task_spec.networks.iter().any(|(network, own)| {
-                let mut taken = new.task_spec.networks.get(network).into_iter().flat_map(|theirs| &theirs.aliases);
-                taken.any(|alias| own.aliases.contains(alias))
-            })
-        };
         let renamed = state.services_of(&successor.stack).filter(|(key, old)| {
             is_undecided(*key)
                 && !(state.is_placeholder(key) || old.stopped || old.is_sidecar() || old.spec.mode.is_job())
-                && shares_name(old)
-                && renames::is_alike(&old.spec, &new.spec)
+                && renames::shares_name(old, new)
                 && state.tasks_of(successor).any(Task::is_active)
         });
         pairs.extend(renamed.map(|(key, _)| (key.clone(), successor.clone())));

@@ -4,7 +4,7 @@ use stack_model::ingress::IngressRoute;
 use stack_model::lifecycle::{Dependency, DependencyCondition};
 use stack_model::release::ReleaseOutcome::{Failed, Succeeded};
 use stack_model::release::RolloutAction;
-use stack_model::spec::VolumeSpec;
+use stack_model::spec::{NetworkAttachment, VolumeSpec};
 use stack_model::{Availability, Phase, Readiness, StackSpec};
 use stack_planner::Command;
 use stack_planner::ingress::document;
@@ -239,4 +239,19 @@ fn the_rename_of_a_stopped_service_starts_nothing_on_a_drained_host() {
     cluster.deploy(with_volume(stack("app", [("site", mounting("shop:2", &["x"]))])));
     cluster.settle_over_time();
     assert_eq!(cluster.active("app/site"), []);
+}
+
+#[test]
+fn an_alias_alone_makes_a_rename() {
+    let attachment = NetworkAttachment { aliases: vec!["api".to_owned()], ..NetworkAttachment::default() };
+    let named = |name| {
+        let server = service(name).start_first();
+        stack("app", [(name, server.with(|spec| spec.networks = [("default".to_owned(), attachment.clone())].into()))])
+    };
+    let mut cluster = deployed(2, named("web"));
+    cluster.deploy(named("site"));
+    cluster.decide();
+    assert_eq!(cluster.active("app/web").len(), 1);
+    cluster.settle_over_time();
+    assert_eq!((cluster.active("app/web").len(), cluster.ready("app/site")), (0, 1));
 }

@@ -343,3 +343,16 @@ fn an_abort_and_a_rollback_name_the_passwords_and_certificates_that_they_restore
     assert!(output.contains("no longer has `basic_auth`"), "{output}");
     cluster.down();
 }
+
+#[test]
+fn an_alias_answers_while_a_broken_service_of_that_name_replaces_it() {
+    let cluster = cluster(1, 1, &[]);
+    let client = "  client: {image: 'busybox:test', command: [sleep, '9999'], stop_grace_period: 0s}";
+    let file =
+        |version, keys: &str| shop(version, "{update_config: {order: start-first}}", &[], &format!("{keys}\n{client}"));
+    deploy_ok(&cluster, &file("1", "    networks: {default: {aliases: [site]}}"));
+    let broken = file("2", "    entrypoint: ['false']\n    healthcheck: {test: 'false'}").replace("  web:", "  site:");
+    assert_eq!(deploy(&cluster, &broken).0, 4);
+    assert_eq!(cluster.stack_ok(&["exec", "shop/client", "--", "wget", "-qO-", "http://site:8080/"]).trim(), "1");
+    cluster.down();
+}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use stack_model::spec::PublishedPort;
 use stack_model::{NodeId, ServiceKey, Task};
 
-use super::ports::exclude;
+use crate::networks::ports::exclude;
 use crate::state::{Service, State};
 use crate::volumes::reconciliation::Reconciliation;
 
@@ -17,7 +17,7 @@ impl Service {
 }
 
 /// Runs after the report of each host. It starts from the declared ports, so the order of the reports does not matter.
-pub(crate) fn settle(state: &mut State, reporter: NodeId) {
+pub(super) fn settle(state: &mut State, reporter: NodeId) {
     let Some(mut found) = state.reconciliation.clone() else { return };
     found.pending.remove(&reporter);
     let undecided = state.services.iter().filter(|(key, service)| {
