@@ -516,7 +516,12 @@ pub fn document(state: &State) -> IngressDocument {
             },
             excluded: routed.handover(route).map(|one| one.excluded.clone()).unwrap_or_default(),
             prefix: predecessor.map(|old| old.route.path.clone()),
-            older: earlier::older_tasks(state, predecessor.map_or(&routed.earlier, |old| &old.earlier), &served),
+            older: earlier::older_tasks(
+                state,
+                &key.stack,
+                predecessor.map_or(&routed.earlier, |old| &old.earlier),
+                &served,
+            ),
             route: served,
         });
     }

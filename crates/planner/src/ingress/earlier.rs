@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::ingress::{IngressDocument, IngressRoute, OlderTasks, serving_route};
-use stack_model::{ContentId, ServiceKey, Task, TaskId};
+use stack_model::{ContentId, ServiceKey, StackName, Task, TaskId};
 
 use super::redirects::{final_route, redirect_target};
 use super::{Ingress, RoutedService};
@@ -74,14 +74,14 @@ impl EarlierRoutes {
     }
 
     /// How its tasks get the requests of a present route.
-    fn for_route(&self, state: &State, new: &IngressRoute) -> Option<OlderTasks> {
+    fn for_route(&self, state: &State, stack: &StackName, new: &IngressRoute) -> Option<OlderTasks> {
         let routes = self.routes.iter().filter(|old| old.port.is_some() && old.is_tcp() == new.is_tcp());
         let serving = |host: &str| {
             let with_redirects = self.routes.iter().filter(|old| old.is_tcp() == new.is_tcp());
             final_route(with_redirects, host, &new.path).or_else(|| serving_route(routes.clone(), host, &new.path))
         };
         let redirected = || {
-            let redirects = state.ingress.routes().map(|(.., route)| route);
+            let redirects = state.ingress.of_stack(stack).flat_map(|(_, routed)| &routed.routes);
             redirects.filter(|route| redirect_target(route) == Some(&new.host)).find_map(|route| serving(&route.host))
         };
         let route = serving(&new.host).or_else(redirected).cloned().or_else(|| {
@@ -95,8 +95,13 @@ impl EarlierRoutes {
     }
 }
 
-pub(super) fn older_tasks(state: &State, earlier: &[EarlierRoutes], route: &IngressRoute) -> Vec<OlderTasks> {
-    earlier.iter().filter_map(|earlier| earlier.for_route(state, route)).collect()
+pub(super) fn older_tasks(
+    state: &State,
+    stack: &StackName,
+    earlier: &[EarlierRoutes],
+    route: &IngressRoute,
+) -> Vec<OlderTasks> {
+    earlier.iter().filter_map(|earlier| earlier.for_route(state, stack, route)).collect()
 }
 
 /// The addresses that the earlier routes of a service may have told apart, while its present ones do not.
@@ -121,7 +126,7 @@ pub(super) fn keep_removed_paths(state: &State, document: &mut IngressDocument) 
         for (host, path) in merged_addresses(routed) {
             let Some(wider) = document.serving(host, path).filter(|served| served.service == *key) else { continue };
             let address = IngressRoute { host: host.clone(), path: path.clone(), ..wider.route.clone() };
-            let older = older_tasks(state, &routed.earlier, &address);
+            let older = older_tasks(state, &key.stack, &routed.earlier, &address);
             let is_known = |one: &OlderTasks| routed.earlier.iter().any(|earlier| earlier.routes.contains(&one.route));
             if address.port.is_some()
                 && older != wider.older

@@ -333,3 +333,14 @@ fn a_renamed_authentication_service_answers_until_its_successor_works() {
     cluster.settle_over_time();
     assert_eq!(asked(&cluster), ["good 80 http /"]);
 }
+
+#[test]
+fn the_redirect_of_another_stack_selects_no_port_of_old_tasks() {
+    let routes =
+        [("*.admin.test", 90), ("a.test", 80), ("b.test", 80)].map(|(host, port)| IngressRoute::new(host, port));
+    let mut cluster = deployed(2, stack("other", [("web", version("other", &[redirect("x.admin.test", "b.test")]))]));
+    cluster.deploy(stack("app", [("web", version("old", &routes[..2]))]));
+    cluster.settle_over_time();
+    cluster.deploy(stack("app", [("web", version("new", &routes))]));
+    assert_eq!(backends(&cluster, "b.test", "/"), ["old 80 http /"]);
+}
