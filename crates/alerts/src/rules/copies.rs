@@ -17,6 +17,7 @@ use super::hosts::lost_key;
 
 pub(super) fn find(state: &State) -> Vec<Finding> {
     let mut findings: Vec<Finding> = copies::stranded(state).map(|found| stranded(state, &found)).collect();
+    findings.extend(copies::unreachable(state).map(|found| unreachable(state, &found)));
     findings.extend(copies::former_standbys(state).map(|found| former_standby(state, found)));
     findings.extend(copies::possibly_moved(state).iter().map(|(key, name)| possibly_moved(state, key, name)));
     findings.extend(departures::detached(state).map(|found| detached(state, found)));
@@ -134,6 +135,16 @@ fn former_standby(state: &State, FormerStandby { name, original, node }: FormerS
     );
     Finding::new(format!("{DATA_KEY}standby:{name}:{node}"), AlertKind::MissingReplicas, name, summary, hint)
         .of_stack(users.first().map(|(key, ..)| &key.stack))
+}
+
+fn unreachable(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> Finding {
+    let all = nodes.iter().map(|node| node_name(state, *node)).collect::<Vec<_>>().join(" and ");
+    let kind = if is_host_path(name) { "" } else { "volume " };
+    let summary = format!("no running replica of {service} has the data of {kind}{name} on {all}");
+    let hint = format!("start {all}: the replicas on other hosts have their own copies");
+    Finding::new(format!("{DATA_KEY}unreachable:{name}"), AlertKind::MissingReplicas, name, summary, hint)
+        .of_stack(Some(&service.stack))
+        .caused_by(nodes.iter().filter_map(|node| lost_key(state, *node)))
 }
 
 fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> Finding {

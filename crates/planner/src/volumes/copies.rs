@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use stack_model::{NodeId, Phase, ServiceKey, ServiceName, Slot, StackName, Task};
+use stack_model::{NodeId, Phase, Readiness, ServiceKey, ServiceName, Slot, StackName, Task};
 
 use super::mounts::{accesses, host_paths, is_host_path, is_shipped, is_unwritten, services, spec, versions};
 use super::record::{CopyState, KeptReason, Usage, Volume, VolumeCopy, VolumeKind};
@@ -418,9 +418,41 @@ pub fn stranded(state: &State) -> impl Iterator<Item = Stranded<'_>> {
         let service = match state.volumes.get(name).and_then(Volume::anonymous) {
             Some(mount) => state.services.get_key_value(&mount.service).filter(|(_, service)| !service.removing)?.0,
             None => {
-                deployed_users(state, name).into_iter().find(|(_, service, _)| service.spec.mode.slots().is_some())?.0
+                let replicated = deployed_users(state, name).into_iter().filter_map(|(key, service, slot)| {
+                    let slots = service.spec.mode.slots()?;
+                    Some((key, matches!(slot, Slot::Replica(replica) if replica > slots)))
+                });
+                replicated.min_by_key(|(_, lacks_slot)| *lacks_slot)?.0
             }
         };
         Some(Stranded { name, nodes, service })
+    })
+}
+
+/// The current copies on nodes that are down, while replicas of their service run with other copies. They are not [`stranded`],
+/// because a replica that cannot start elsewhere returns to them.
+pub fn unreachable(state: &State) -> impl Iterator<Item = Stranded<'_>> {
+    let is_down = |node: NodeId| state.nodes.get(&node).is_some_and(|node| node.readiness == Readiness::Down);
+    state.volumes.iter().filter_map(move |(name, volume)| {
+        let is_missed = |copy: &&VolumeCopy| {
+            is_precious(state, name, &VolumeCopy::new(copy.node, 0, CopyState::Kept(KeptReason::Stranded)))
+        };
+        let down = volume.copies().filter(|copy| copy.is_current() && is_down(copy.node));
+        let down: BTreeSet<NodeId> = down.filter(is_missed).map(|copy| copy.node).collect();
+        down.first()?;
+        deployed_users(state, name).into_iter().find_map(|user @ (service, ..)| {
+            let has_other_copy = |task: &Task| {
+                task.is_active()
+                    && matches!(task.slot, Slot::Replica(_))
+                    && volume.is_on(task.node)
+                    && !is_down(task.node)
+            };
+            let nodes = &in_use(state, Some(volume), &[user]) & &down;
+            (!nodes.is_empty() && state.tasks_of(service).any(has_other_copy)).then_some(Stranded {
+                name,
+                nodes,
+                service,
+            })
+        })
     })
 }

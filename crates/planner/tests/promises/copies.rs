@@ -821,3 +821,39 @@ fn a_scale_up_with_a_constraint_to_another_host_waits_for_the_move_of_the_data()
     assert!(cluster.active("shop/db").iter().all(|task| task.node == node(home)));
     assert!(carrying::plan_move(&cluster.state, "shop_x", None).is_ok());
 }
+
+/// Two replicas of `shop/db` share `x`, and each has its own `y`.
+fn with_shared_and_own() -> StackSpec {
+    let mut spec = shop([("db", mounting("db", &["x", "y"]).replicas(2))]);
+    spec.volumes.insert("y".to_owned(), VolumeSpec { per_replica: true, ..VolumeSpec::default() });
+    spec
+}
+
+#[test]
+fn a_shared_copy_that_a_replica_waits_for_is_reported_while_another_replica_runs() {
+    let mut cluster = deployed(with_shared_and_own());
+    let unreachable = |cluster: &Cluster| {
+        Vec::from_iter(copies::unreachable(&cluster.state).map(|found| (found.name.to_owned(), found.nodes)))
+    };
+    let first = number_of(&cluster, "shop/db");
+    assert_eq!(unreachable(&cluster), []);
+    cluster.set_readiness(first, Readiness::Down);
+    cluster.settle_over_time();
+    assert_eq!(
+        (unreachable(&cluster), stranded(&cluster)),
+        (vec![("shop_x".to_owned(), [node(first)].into())], vec![])
+    );
+    cluster.set_readiness(first, Readiness::Ready);
+    cluster.settle_over_time();
+    assert_eq!((unreachable(&cluster), stranded(&cluster)), (vec![], vec![]));
+}
+
+#[test]
+fn a_stranded_volume_of_a_replica_names_a_service_with_that_replica() {
+    let mut spec = with_shared_and_own();
+    spec.services.extend(shop([("archiver", mounting("archiver", &["y"]))]).services);
+    let mut cluster = deployed(spec);
+    let other = (1..).find(|number| !cluster.state.volumes["shop_y.2"].is_on(node(*number))).expect("a node");
+    report(&mut cluster, other, holding(other, "shop_y.2", 1));
+    assert_eq!(Vec::from_iter(copies::stranded(&cluster.state).map(|found| found.service)), [&key("shop/db")]);
+}
