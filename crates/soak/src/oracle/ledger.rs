@@ -96,6 +96,11 @@ pub(super) fn readers<'a>(seen: &'a Observation, store: &Store) -> Vec<(&'a Prob
     contents.filter(|(_, content)| content.store == *store).collect()
 }
 
+/// The hosts of `stack dev` share a file system, so the rows of a host path prove nothing. Nor is it in `stack volume ls`.
+const fn has_copies(store: &Store) -> bool {
+    !matches!(store, Store::HostPath(_))
+}
+
 impl Ledger {
     pub fn note_fault(&mut self, time: u64) {
         self.last_fault = time;
@@ -128,7 +133,7 @@ impl Ledger {
         }
         // Not the task that a host which has just returned is about to stop.
         self.writers.extend(rows.iter().filter(|row| row.number == 1).map(|row| row.writer.clone()));
-        for row in rows.into_iter().filter(|row| self.writers.contains(&row.writer)) {
+        for row in rows.into_iter().filter(|row| has_copies(&row.store) && self.writers.contains(&row.writer)) {
             let Some(account) = self.accounts.get_mut(&row.store) else { continue };
             let is_untouched = account.consent.is_none() && !account.is_replaced;
             // A `pre_start` step has anonymous volumes of its own.
@@ -152,9 +157,8 @@ impl Ledger {
     /// Acknowledges the rows of an observation that has been judged. `is_calm`: no fault is active, and no command can
     /// still take effect.
     pub fn record(&mut self, seen: &Observation, is_calm: bool) {
-        // The hosts of `stack dev` share a file system, so the rows of a host path prove nothing.
         let stores = seen.probes.iter().flat_map(|probe| &probe.contents).map(|content| &content.store);
-        for store in stores.filter(|store| !matches!(store, Store::HostPath(_))).collect::<BTreeSet<_>>() {
+        for store in stores.filter(|store| has_copies(store)).collect::<BTreeSet<_>>() {
             self.accounts.entry(store.clone()).or_default().record(seen, store, is_calm);
         }
         for copy in &seen.copies {

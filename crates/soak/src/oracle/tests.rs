@@ -166,3 +166,13 @@ fn a_service_that_does_not_write_needs_a_problem() {
     later.status.problems.push(json!({"summary": "shop/db is paused"}));
     assert_eq!(health::unexplained(&defects, &later), None);
 }
+
+#[test]
+fn logged_rows_need_a_listed_copy_unless_they_are_in_a_host_path() {
+    for (store, expected) in [(Store::volume("shop_files"), &[Breach::Lost][..]), (Store::host_path("/srv"), &[])] {
+        let (mut ledger, seen) = (ledger(), db(30, "node1", rows("a", 0..10)));
+        ledger.accounts.entry(store.clone()).or_default().per_host = true;
+        ledger.record_logged(&seen, vec![Row { store, ..rows("b", 1..2).remove(0) }]);
+        assert_eq!(breaches(&ledger, &seen), expected);
+    }
+}
