@@ -101,11 +101,14 @@ fn redirect(stack: &StackSpec, route: &IngressRoute, url: &str) -> Checked {
 fn is_loop(stack: &StackSpec, start: &IngressRoute) -> bool {
     let routes = stack.services.values().flat_map(|service| &service.ingress);
     let next = |(route, path): &(&IngressRoute, String)| {
-        let (_, target) = route.redirect.as_ref()?.split_once("://")?;
+        let (scheme, target) = route.redirect.as_ref()?.split_once("://")?;
         let (host, base) = target.split_at(target.find('/').unwrap_or(target.len()));
         let rest = path.strip_prefix(route.path.trim_end_matches('/')).filter(|_| route.strip_path).unwrap_or(path);
         let path = format!("{base}{}", if rest.is_empty() { "/" } else { rest });
-        Some((serving_route(routes.clone(), &host.to_ascii_lowercase(), &path)?, path))
+        // A TCP route takes port 443 of its name, and leaves port 80 to the HTTP routes.
+        let mut on_port = routes.clone().filter(|other| scheme == "https" || !other.is_tcp());
+        let found = serving_route(on_port.clone(), &host.to_ascii_lowercase(), &path)?;
+        (!on_port.any(|other| other.is_tcp() && other.host == found.host)).then_some((found, path))
     };
     std::iter::successors(Some((start, start.path.clone())), next).nth(MAX_REDIRECTS).is_some()
 }

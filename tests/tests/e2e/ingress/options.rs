@@ -135,3 +135,17 @@ fn passthrough_beside_plain_http_is_switched_only_with_unchanged_tasks() {
     }
     cluster.down();
 }
+
+#[test]
+fn passthrough_beside_a_redirect_to_https_is_no_loop() {
+    let cluster = cluster(1, 1, &[]);
+    let file = |scheme: &str| {
+        let redirect = format!("{{host: shop.test, redirect: '{scheme}://shop.test', tls: none}}");
+        shop("1", "{}", &["{host: shop.test, port: 8080, tls: passthrough}", &redirect], "")
+    };
+    assert!(deploy(&cluster, &file("http")).1.contains("causes a redirect loop"));
+    deploy_ok(&cluster, &file("https"));
+    let location = curl(&cluster, "node1", &["-o", "/dev/null", "-w", "%{redirect_url}", "http://shop.test/cart"]);
+    assert_eq!(location, "https://shop.test/cart");
+    cluster.down();
+}
