@@ -2,6 +2,9 @@
 
 tools=$PWD/target/clients
 mkdir -p "$tools"
+# Of two runs of a recipe, the later one would fail and remove the result of the other.
+exec {lock}<"$tools"
+flock --nonblock "$lock" || { echo "waiting for another set-up of ${tools#"$PWD/"}" && flock "$lock"; }
 distribution=$(. /etc/os-release && echo "$ID ${ID_LIKE:-}")
 suite=$(. /etc/os-release && echo "${UBUNTU_CODENAME:-${VERSION_CODENAME:-}}")
 sudo=()
