@@ -14,7 +14,7 @@ pub(crate) mod stamps;
 pub(crate) mod tasks;
 
 use serde::{Deserialize, Serialize};
-use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
+use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::release::ReleaseKind;
 use stack_model::{Contents, Slot, Task, TaskId};
 
@@ -261,6 +261,13 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
         Command::ChangeVolume { name, change } => {
             let is_restored = matches!(change, VolumeChange::Settle { .. });
             let is_promoted = matches!(change, VolumeChange::Promote { .. });
+            if let (VolumeChange::Remove { node }, true) = (&change, state.controllers_support(PROTOCOL_0_4)) {
+                let would_resume =
+                    |task: &&Task| task.node == *node && (!state.is_up(*node) || volumes::is_waiting(state, task));
+                let tasks: Vec<TaskId> =
+                    volumes::tasks(state, &name).filter(would_resume).map(|task| task.id).collect();
+                tasks.into_iter().for_each(|task| lose(state, task));
+            }
             let is_changed = moves::change(state, &name, change)?;
             if is_restored {
                 lose_tasks_with(state, &name);

@@ -273,3 +273,37 @@ fn a_standby_copy_resumes_after_a_scale_down_and_its_promotion_keeps_the_other_c
     assert!(deploy_on("", "rows: {}").contains("loses its `x-stack-standby`"));
     cluster.down();
 }
+
+#[test]
+fn services_that_are_pinned_apart_keep_their_copies_when_the_other_one_is_restored_or_forgotten() {
+    let cluster = failover_cluster(3, 1, &[]);
+    let on = |host: &str| {
+        format!("volumes: ['rows:/data'], deploy: {{placement: {{constraints: [node.hostname == {host}]}}}}")
+    };
+    let rows = || ["shop/a", "shop/b"].map(|service| shell(&cluster, service, "cat /data/rows"));
+    deploy(&cluster, &[("a", &on("node2")), ("b", &on("node3"))]);
+    WORKERS.into_iter().for_each(|host| fs::write(rows_file(&cluster, host), host).unwrap());
+    let archive = cluster.scratch().join("rows.tar").display().to_string();
+    must(&cluster, &["volume", "backup", "shop_rows", &archive, "--node", "node2"]);
+    fs::write(rows_file(&cluster, "node2"), "damaged").unwrap();
+    must(&cluster, &["stop", "shop"]);
+    must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", "node2"]);
+    must(&cluster, &["start", "shop"]);
+    assert_eq!(rows(), WORKERS);
+
+    cluster.dev(&["kill", "node2"]);
+    wait_for_readiness(&cluster, "node2", "down");
+    let output = must(&cluster, &["volume", "forget", "shop_rows"]);
+    assert!(output.contains("continues with its data on node3"), "{output}");
+    must(&cluster, &["stop", "shop"]);
+    cluster.dev(&["restart", "node2"]);
+    wait_for_readiness(&cluster, "node2", "ready");
+    cluster.wait("the restore of the lost copy", || {
+        let output = cluster.stack(&["volume", "restore", "shop_rows", &archive, "--node", "node2"]);
+        output.status.success().then_some(()).ok_or_else(|| text(&output))
+    });
+    must(&cluster, &["start", "shop"]);
+    must(&cluster, &["volume", "prune", "--yes"]);
+    assert_eq!(rows(), WORKERS);
+    cluster.down();
+}

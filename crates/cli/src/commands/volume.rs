@@ -86,20 +86,34 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
             let _: Written = session.client()?.invoke(routes::ACCEPT_VOLUME_LOSS, &[&name, &node], QUICK).await?;
             output::progress(&format!("volume {name} continues with the data that {node} has now"));
         }
-        VolumeCommand::Forget { name, node: None } => {
-            let client = session.client()?;
-            let before: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
-            let _: Written = client.invoke(routes::FORGET_VOLUME, &[&name], QUICK).await?;
-            if let Some(volume) = before.iter().find(|volume| volume.name == name && !volume.nodes.is_empty()) {
-                volume_standby::warn_of_displaced(volume, |_| true);
-            }
-            output::progress(&match name.starts_with('/') {
-                true => format!("forgot a host of {name}; its files stay there"),
-                false => format!("discarded the data of volume {name}: its tasks can now start on other hosts"),
-            });
-        }
+        VolumeCommand::Forget { name, node: None } => forget(&session.client()?, &name).await?,
     }
     Ok(ExitCode::Done)
+}
+
+async fn forget(client: &Client, name: &str) -> Result<(), Failure> {
+    let find = |volumes: Vec<VolumeView>| volumes.into_iter().find(|volume| volume.name == name);
+    let before = find(client.invoke(routes::VOLUMES, &[], QUICK).await?);
+    let _: Written = client.invoke(routes::FORGET_VOLUME, &[name], QUICK).await?;
+    if name.starts_with('/') {
+        output::progress(&format!("forgot a host of {name}; its files stay there"));
+        return Ok(());
+    }
+    let after = find(client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default());
+    let stays = |node: &str| after.iter().flat_map(|volume| &volume.nodes).any(|other| other == node);
+    let nodes = before.iter().flat_map(|volume| &volume.nodes).map(String::as_str);
+    let (kept, discarded): (Vec<_>, Vec<_>) = nodes.partition(|node| stays(node));
+    if !kept.is_empty() {
+        let kept = kept.join(" and ");
+        output::progress(&format!("discarded the lost data of volume {name}; it continues with its data on {kept}"));
+        return Ok(());
+    }
+    if let Some(volume) = before.as_ref().filter(|_| !discarded.is_empty()) {
+        volume_standby::warn_of_displaced(volume, |_| true);
+    }
+    let hosts = if discarded.is_empty() { String::new() } else { format!(" on {}", discarded.join(" and ")) };
+    output::progress(&format!("discarded the data of volume {name}{hosts}: its tasks can now start on other hosts"));
+    Ok(())
 }
 
 /// Pure. The copies that the other columns do not show.

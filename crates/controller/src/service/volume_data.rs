@@ -15,7 +15,7 @@ use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::{Node, NodeId, Readiness, ServiceKey};
 use stack_planner::protocol::MinProtocol;
 use stack_planner::volumes::moves::{Transfer, VolumeChange};
-use stack_planner::volumes::{self, Volume, carrying, copies, location};
+use stack_planner::volumes::{self, Volume, carrying, copies};
 use stack_planner::{Command, Rejected};
 use tokio_util::sync::CancellationToken;
 
@@ -165,7 +165,7 @@ async fn replace_data(
     if let Some(settle) = settle {
         context.propose(settle).await?;
     }
-    let (outdated, apart) = (plan.outdated(), location::elsewhere(&after, name, node.id).into_iter().collect());
+    let (outdated, apart) = (plan.outdated(), plan.apart(&after));
     Ok(RestoredVolumeView { node: node.name.clone(), outdated, replaced, restarted: Vec::new(), apart })
 }
 

@@ -47,13 +47,18 @@ impl<'a> RestorePlan<'a> {
         }
         let (has_copy, slots) = (left.len() < homes.len(), replica_counts(state, name));
         let is_only_global = !slots.is_empty() && slots.iter().all(Option::is_none) && record.is_none();
-        let is_per_host = homes.len() > 1 && slots.iter().any(|count| count.is_none_or(|count| count > 1));
+        let is_home = |node: &NodeId| homes.iter().any(|home| home.id == *node);
+        let is_per_host = (homes.len() > 1 && slots.iter().any(|count| count.is_none_or(|count| count > 1)))
+            || record.is_some_and(|record| record.nodes_of_services().filter(is_home).count() > 1);
         let is_only_copy = left.is_empty() && record.is_some_and(|record| record.is_on(node.id));
-        if is_only_global || (has_copy && (is_per_host || is_only_copy)) {
+        if is_only_global || (has_copy && (is_per_host || is_only_copy)) || is_pinned_apart(state, name, node, &homes) {
             return Ok(in_place);
         }
         if is_per_host && homes.iter().any(|home| state.is_up(home.id)) {
-            let hint = format!("no replica uses a copy on {}; specify one of them with `--node`", node.name);
+            let mut hint = format!("no replica uses a copy on {}; specify one of them with `--node`", node.name);
+            if let Some(lost) = homes.iter().find(|home| !state.is_up(home.id)) {
+                hint += &format!(", or first discard the copy on {}: `stack volume forget {name}`", lost.name);
+            }
             return Err(several(name, &homes).with_hint(hint));
         }
         // Replicas may return to their copies. Until then those are kept and reported.
@@ -66,6 +71,12 @@ impl<'a> RestorePlan<'a> {
     pub(super) fn outdated(&self) -> Vec<String> {
         let keeps_others = matches!(self.change, Some(VolumeChange::Settle { keeps_others: true, .. }));
         self.left.iter().filter(|_| !keeps_others).map(|node| node.name.clone()).collect()
+    }
+
+    /// The other volumes that the users of the restored copy need, and that are not on its node.
+    pub(super) fn apart(&self, after: &State) -> Vec<String> {
+        let is_for_all = self.change.is_some() || homes(after, self.name).iter().all(|home| home.id == self.node.id);
+        location::elsewhere(after, self.name, self.node.id).into_iter().filter(|_| is_for_all).collect()
     }
 
     /// Whether only one replica has the volume, and waits for it or is scaled away. A stop would only interrupt the others.
@@ -130,6 +141,20 @@ impl<'a> RestorePlan<'a> {
         );
         Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
     }
+}
+
+/// Whether constraints give a service a new copy on a node, and keep the users of the present copies from there.
+fn is_pinned_apart(state: &State, name: &str, node: &Node, homes: &[&Node]) -> bool {
+    let mut users = copies::deployed_users(state, name);
+    users.retain(|(_, user, _)| !user.is_sidecar());
+    let has_user_only_on = |here: &Node, others: &[&Node]| {
+        users.iter().any(|(_, user, _)| {
+            matches_constraints(here, &user.spec) && !others.iter().any(|other| matches_constraints(other, &user.spec))
+        })
+    };
+    homes.iter().all(|home| state.is_up(home.id))
+        && has_user_only_on(node, homes)
+        && homes.iter().any(|home| has_user_only_on(home, &[node]))
 }
 
 /// Of each service that mounts a volume. `None` for a global one.

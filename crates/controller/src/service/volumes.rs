@@ -142,10 +142,8 @@ fn copy_view(state: &stack_planner::State, copy: &VolumeCopy) -> CopyView {
 
 pub async fn forget(context: &Context, name: String) -> Result<Written, Failure> {
     let state = context.read().await?;
-    // Of a host path, the files that a service has left are forgotten first. Its present ones keep holding it.
-    let left = copies::of(&state, &name).into_iter().filter(|copy| is_host_path(&name) && copy.state == STRANDED);
     let mut written = None;
-    for VolumeCopy { node, .. } in left.collect::<Vec<_>>() {
+    for node in copies::to_forget(&state, &name) {
         written = Some(
             context.write(Command::ChangeVolume { name: name.clone(), change: VolumeChange::Remove { node } }).await?,
         );

@@ -272,6 +272,24 @@ pub fn irreplaceable(state: &State, name: &str) -> BTreeSet<NodeId> {
     of(state, name).iter().filter(|copy| is_precious(state, name, copy)).map(|copy| copy.node).collect()
 }
 
+/// The copies that `stack volume forget` means, if those are not all: the lost ones, as long as another host has current data. Of a host
+/// path, the files that a service has left are forgotten first.
+#[must_use]
+pub fn to_forget(state: &State, name: &str) -> BTreeSet<NodeId> {
+    let copies = of(state, name);
+    if is_host_path(name) {
+        let left = copies.iter().filter(|copy| copy.state == CopyState::Kept(KeptReason::Stranded));
+        return left.map(|copy| copy.node).collect();
+    }
+    let is_lost = |node: &NodeId| !state.is_up(*node) || inventory::is_missing(state, name, *node);
+    if current_nodes(state, name).iter().all(is_lost) || super::device(state, name).is_some() {
+        return BTreeSet::new();
+    }
+    let lasting = copies.iter().filter(|copy| matches!(copy.state, CopyState::Current(_) | CopyState::Kept(_)));
+    let recorded = state.volumes.get(name).into_iter().flat_map(Volume::nodes);
+    lasting.map(|copy| copy.node).chain(recorded).filter(is_lost).collect()
+}
+
 /// The volumes that the removal of a node would lose data of.
 pub fn only_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
     let is_there = move |name: &&str| {

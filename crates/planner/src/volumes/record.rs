@@ -200,6 +200,11 @@ impl Volume {
         self.node_of_replica(1).unwrap_or_else(|| self.last())
     }
 
+    /// The nodes that the first replica of some service returns to.
+    pub fn nodes_of_services(&self) -> impl Iterator<Item = NodeId> {
+        self.usages().filter(|(_, usage)| !usage.services.is_empty()).map(|(node, _)| node)
+    }
+
     /// The services that have run with the volume.
     pub(crate) fn services(&self) -> impl Iterator<Item = &ServiceKey> {
         self.usages().flat_map(|(_, usage)| &usage.services)
