@@ -76,11 +76,15 @@ fn is_deployed(service: &Service) -> bool {
     !service.removing && !service.is_sidecar() && service.spec.mode.slots().is_some()
 }
 
+pub(super) fn avoid_each_other(one: Member<'_>, other: Member<'_>) -> bool {
+    let avoids = |service: &Service, key: &ServiceKey| service.spec.placement.anti_affinity.contains(&key.service);
+    one.0.stack == other.0.stack && (avoids(one.1, other.0) || avoids(other.1, one.0))
+}
+
 /// Whether the stack file lets all tasks of two services run on one node.
 fn may_meet(state: &State, (key, one): Member<'_>, (other_key, other): Member<'_>) -> bool {
-    let avoids = |service: &Service, key: &ServiceKey| service.spec.placement.anti_affinity.contains(&key.service);
     let suits_both = |node| matches_constraints(node, &one.spec) && matches_constraints(node, &other.spec);
-    !(one.spec.is_spread() || other.spec.is_spread() || avoids(one, other_key) || avoids(other, key))
+    !(one.spec.is_spread() || other.spec.is_spread() || avoid_each_other((key, one), (other_key, other)))
         && state.nodes.values().any(suits_both)
 }
 

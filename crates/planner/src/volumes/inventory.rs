@@ -354,8 +354,11 @@ fn exclusive_claim(
 pub(crate) fn is_misplaced(state: &State, task: &Task) -> bool {
     let Some(service) = state.services.get(&task.service) else { return false };
     tracking::exclusive(service, &task.spec, task.slot).any(|(volume, name)| {
-        let holders =
+        let mut holders =
             if volumes::is_unwritten(state, &task.spec, &name) { BTreeSet::new() } else { holders(state, &name) };
+        holders.retain(|node| {
+            volume.per_replica || !tracking::has_own_copy(state, (&task.service, service), &name, *node)
+        });
         tracking::recorded_node(state, &task.service, service, volume, &name).is_some_and(|node| node != task.node)
             || !(holders.is_empty() || holders.contains(&task.node))
     })

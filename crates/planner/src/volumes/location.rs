@@ -237,7 +237,7 @@ pub(crate) fn is_displaced(state: &State, service: &Service, task: &Task) -> boo
 }
 
 /// Explains why no single node has all the data that a slot needs on the node of its anchor.
-pub(crate) fn apart(state: &State, member: Member<'_>, slot: Slot, anchor: &Anchor<'_>) -> Option<String> {
+pub(crate) fn apart<'a>(state: &'a State, member: Member<'a>, slot: Slot, anchor: &Anchor<'_>) -> Option<String> {
     let peers = groups::peers(state, member.0, member.1);
     let mut own = anchors(state, member, slot, !peers.is_empty());
     // The first task to create a new volume of the group would leave the others apart, after their old tasks have stopped.
@@ -247,9 +247,11 @@ pub(crate) fn apart(state: &State, member: Member<'_>, slot: Slot, anchor: &Anch
             && !is_unwritten(state, &member.1.task_spec, &access.name)
             && peers.iter().any(|(_, peer)| accesses(&peer.task_spec, FIRST).any(|other| other.name == access.name))
     };
-    if anchor.is_own && anchor.hold == Hold::HostPath && accesses(&member.1.task_spec, slot).any(is_new) {
-        let theirs = peers.iter().flat_map(|peer| anchors(state, *peer, FIRST, true));
-        own.extend(theirs.filter(|other| other.hold == Hold::HostPath && other.name != anchor.name));
+    if anchor.hold <= Hold::HostPath && accesses(&member.1.task_spec, slot).any(is_new) {
+        let slots = |one: Member<'a>| (1..=one.1.spec.mode.slots().unwrap_or(0)).map(move |n| (one, Slot::Replica(n)));
+        let group = peers.iter().copied().chain([member]).flat_map(slots);
+        let theirs = group.flat_map(|(one, slot)| anchors(state, one, slot, true));
+        own.extend(theirs.filter(|other| other.hold <= Hold::HostPath && other.name != anchor.name));
     }
     let other =
         own.iter().filter(|other| other.node != anchor.node).min_by_key(|other| other.hold == Hold::HostPath)?;

@@ -10,6 +10,7 @@ use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::{MountSource, VolumeSpec};
 use stack_model::{NodeId, Phase, Readiness, ServiceKey, Slot, Task, TaskId, TaskSpec, TaskStatus};
 
+use super::groups::{Member, avoid_each_other};
 use super::mounts::{has, is_alone, is_shipped, is_unwritten, local_volumes, tasks};
 use super::record::{Volume, VolumeKind};
 use crate::rejected::Rejected;
@@ -148,12 +149,33 @@ pub(crate) fn recorded_node(
             && volume.services().any(|other| state.services.get(other).is_some_and(|other| !other.removing))
     };
     let follows = || {
-        spec.per_replica
-            || volume.services().next().is_none()
-            || (state.controllers_support(PROTOCOL_0_3) && !is_pinned_apart())
+        let is_shared =
+            volume.services().next().is_none() || (state.controllers_support(PROTOCOL_0_3) && !is_pinned_apart());
+        spec.per_replica || (is_shared && !has_own_copy(state, (key, service), name, shared))
     };
     let own = volume.node_of_service(key).filter(|_| !spec.per_replica);
     own.or_else(|| follows().then_some(shared)).filter(|node| state.nodes.contains_key(node))
+}
+
+/// Whether a single replica begins its own copy of a volume, although `node` has one. Either an anti-affinity keeps it from the users
+/// of that copy, or it was placed before they began it, and they have a copy on each of their nodes or are pinned apart from it.
+pub(crate) fn has_own_copy(state: &State, (key, service): Member<'_>, name: &str, node: NodeId) -> bool {
+    let leader = partners::partner(state, key, &service.spec.container).unwrap_or((key, service));
+    let mounts = |task: &&Task| task.is_active() && has(&task.spec, name, task.slot);
+    let users = || state.tasks_on(node).filter(mounts).filter_map(|task| state.services.get_key_value(&task.service));
+    let is_avoided = |other: Member<'_>| other.0 != leader.0 && !other.1.removing && avoid_each_other(leader, other);
+    let is_placed_apart = |task: &Task| {
+        let could_share = |(_, user): Member<'_>| {
+            is_alone(user)
+                && state.nodes.get(&task.node).is_some_and(|own| schedule::matches_constraints(own, &user.spec))
+        };
+        task.claim.as_ref().is_some_and(|claim| !claim.confirmed)
+            && task.node != node
+            && state.is_up(task.node)
+            && users().map(could_share).max() == Some(false)
+    };
+    state.controllers_support(PROTOCOL_0_4)
+        && (users().any(is_avoided) || state.tasks_of(key).filter(mounts).any(is_placed_apart))
 }
 
 /// The node of the first task that uses a volume, since that task may write before the leader learns that it started. A

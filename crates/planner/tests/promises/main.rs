@@ -44,6 +44,7 @@ mod rollbacks;
 mod route_changes;
 mod schedules;
 mod services;
+mod shared_volumes;
 mod sidecars;
 mod standalone;
 mod standby;

@@ -1,0 +1,119 @@
+//! Services that mount one volume, while their own data or their placement rules may put them on different nodes.
+
+use proptest::prelude::*;
+use proptest::sample::select;
+use stack_model::spec::VolumeSpec;
+use stack_model::{Readiness, StackSpec};
+use stack_planner::Command;
+use stack_planner::volumes::moves::VolumeChange;
+use stack_planner::volumes::{copies, inventory};
+use stack_testkit::cluster::{Cluster, node};
+
+use crate::copies::{holding, report};
+use crate::groups::{deployed, mounting, number_of, shop};
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Shape {
+    Single,
+    Pinned(u64),
+    Replicas,
+    Spread,
+    Global,
+}
+
+/// Its shape, whether it has a volume of its own, and its mounts of the shared volumes.
+type User = (Shape, bool, &'static [&'static str]);
+
+fn users() -> impl Strategy<Value = Vec<User>> {
+    use Shape::{Global, Pinned, Replicas, Single, Spread};
+    let shapes = vec![Single, Single, Pinned(1), Pinned(2), Replicas, Spread, Global];
+    let mounts: Vec<&[&str]> = vec![&["x"], &["x:ro"], &["y"], &["y:ro"], &["x", "y:ro"], &["x:ro", "y:ro"]];
+    prop::collection::vec((select(shapes), any::<bool>(), select(mounts)), 2..=NAMES.len())
+}
+
+fn spec(users: &[User]) -> StackSpec {
+    let mut spec = shop([]);
+    for (name, (shape, has_own, shared)) in NAMES.into_iter().zip(users) {
+        let one = mounting(name, &Vec::from_iter(shared.iter().copied().chain(has_own.then_some(name))));
+        let one = match shape {
+            Shape::Single => one,
+            Shape::Pinned(number) => one.only_where("node.hostname", &format!("node-{number}")),
+            Shape::Replicas => one.replicas(2),
+            Shape::Spread => one.replicas(2).at_most_per_node(1),
+            Shape::Global => one.global(),
+        };
+        let per_replica = matches!(shape, Shape::Replicas | Shape::Spread);
+        spec.volumes.insert(name.to_owned(), VolumeSpec { per_replica, ..VolumeSpec::default() });
+        spec.services.insert(name.parse().unwrap(), one.spec());
+    }
+    spec
+}
+
+/// The services that lack a ready task in some slot, with the reason.
+fn incomplete(cluster: &Cluster) -> Vec<String> {
+    let keys = cluster.state.services.keys().map(ToString::to_string);
+    let lacking = keys.filter(|key| cluster.ready(key) < cluster.status(key).desired);
+    lacking.map(|key| format!("{key}: {}", cluster.unplaced(&key))).collect()
+}
+
+fn check_first_deploy(users: &[User]) -> Vec<String> {
+    let cluster = deployed(spec(users));
+    let stopped = cluster.state.tasks.values().filter(|task| !task.is_active());
+    stopped.map(|task| format!("{} began on a wrong node", task.service)).chain(incomplete(&cluster)).collect()
+}
+
+fn check_update(users: &[User]) -> Vec<String> {
+    let mut cluster =
+        deployed(spec(&Vec::from_iter(users.iter().map(|(shape, has_own, _)| (*shape, *has_own, &[][..])))));
+    cluster.deploy(spec(users));
+    cluster.settle_over_time();
+    incomplete(&cluster)
+}
+
+proptest! {
+    #[test]
+    fn a_new_stack_starts_whole(users in users()) {
+        prop_assert_eq!(check_first_deploy(&users), [""; 0]);
+    }
+
+    #[test]
+    fn a_new_shared_volume_stops_no_service(users in users()) {
+        prop_assert_eq!(check_update(&users), [""; 0]);
+    }
+}
+
+#[test]
+fn a_reader_between_services_that_are_pinned_apart_keeps_running() {
+    let (reader, writer) =
+        ((Shape::Single, false, &["x:ro", "y:ro"][..]), (Shape::Pinned(1), false, &["x", "y:ro"][..]));
+    assert_eq!(check_update(&[(Shape::Pinned(2), false, &["x:ro"]), reader, writer]), [""; 0]);
+}
+
+#[test]
+fn services_that_avoid_each_other_have_their_own_copies() {
+    let avoiding = mounting("b", &["x"]).with(|spec| spec.placement.anti_affinity.extend("a".parse().ok()));
+    let cluster = deployed(shop([("a", mounting("a", &["x"])), ("b", avoiding)]));
+    assert_eq!((incomplete(&cluster), cluster.state.volumes["shop_x"].nodes().len()), (vec![], 2));
+}
+
+#[test]
+fn only_the_lost_one_of_two_copies_is_forgotten() {
+    let mut cluster = deployed(spec(&[(Shape::Pinned(2), false, &["x"]), (Shape::Pinned(3), false, &["x"])]));
+    let [lost, healthy] = ["shop/a", "shop/b"].map(|key| cluster.active(key)[0].id);
+    [2, 3].into_iter().for_each(|number| report(&mut cluster, number, holding(number, "shop_x", 5)));
+    cluster.set_readiness(2, Readiness::Down);
+    for _repeated in [false, true] {
+        cluster.settle_over_time();
+        assert_eq!(copies::to_forget(&cluster.state, "shop_x"), [node(2)].into());
+        cluster
+            .must(Command::ChangeVolume { name: "shop_x".to_owned(), change: VolumeChange::Remove { node: node(2) } });
+    }
+    let is_outdated = |number| inventory::reported(&cluster.state, "shop_x", node(number)).unwrap().outdated;
+    assert_eq!([2, 3].map(is_outdated), [true, false]);
+    assert_eq!([lost, healthy].map(|task| cluster.state.tasks[&task].is_active()), [false, true]);
+    cluster.set_readiness(2, Readiness::Ready);
+    cluster.settle_over_time();
+    assert_eq!((incomplete(&cluster), number_of(&cluster, "shop/a")), (vec![], 2));
+}
