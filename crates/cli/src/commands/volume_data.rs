@@ -203,6 +203,10 @@ pub async fn move_to(
     for node in wait_for_move(client, name, begun.revision, &mut unlimited).await? {
         before.wait_for_tasks(client, &node, task_timeouts).await?;
     }
+    // A replica that follows its own volume leaves the copy that it has shared with others.
+    for stack in before.stacks() {
+        super::status::warn_about_data(client, Some(stack.as_str())).await;
+    }
     Ok(ExitCode::Done)
 }
 

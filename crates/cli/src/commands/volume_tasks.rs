@@ -63,6 +63,10 @@ impl Snapshot {
         Ok(Self { name: name.to_owned(), volumes, tasks })
     }
 
+    pub fn stacks(&self) -> impl Iterator<Item = &StackName> {
+        self.tasks.keys()
+    }
+
     /// Pure. The services whose data is now on another host, and those that the command has interrupted.
     fn affected<'a>(&self, volumes: &'a [VolumeView], node: &str) -> BTreeSet<&'a ServiceKey> {
         let has_arrived = |volume: &VolumeView| {
