@@ -3,18 +3,19 @@
 //! The only record of a copy in the state is its host's report. A complete copy is deleted only while its volumes are
 //! on a host that is up.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::{StandbyCopy, VolumeIdentity};
 use stack_model::node::{PROTOCOL_0_3, PROTOCOL_0_4};
 use stack_model::spec::{StandbySpec, VolumeSpec};
-use stack_model::{Availability, Digest, Milliseconds, Node, NodeId, Readiness, Timestamp};
+use stack_model::{Availability, Digest, Milliseconds, Node, NodeId, Readiness, Slot, Timestamp};
 
 use crate::names::node_name;
 use crate::rejected::Rejected;
 use crate::schedule;
-use crate::state::{RETURN, State};
+use crate::state::{RETURN, Service, State};
 use crate::volumes::copies::{deployed_users, in_use};
 use crate::volumes::protection::{Declared, declared};
 use crate::volumes::{self, SUPERSEDED, Volume, inventory, moves, reconciliation};
@@ -115,15 +116,23 @@ pub fn source(state: &State, name: &str) -> Option<NodeId> {
     only.or_else(|| state.volumes.get(name).map(Volume::last))
 }
 
+/// The volumes of a slot that belong into its standby copy.
+fn copied<'a>(state: &State, service: &'a Service, slot: Slot) -> impl Iterator<Item = Cow<'a, str>> + use<'a> {
+    let all = volumes::versions(state, service).flat_map(|spec| spec.volumes.values());
+    all.filter(|volume| is_copied(volume)).filter_map(move |volume| volume.name_for(slot))
+}
+
+/// Whether several nodes have their own data of a volume, so that no standby copy can stand for it.
+fn is_per_host(state: &State, name: &str) -> bool {
+    homes(state, name).len() > 1
+}
+
 /// A volume and those used alongside it. This does not depend on the number of replicas, so scaling to 0 keeps the copy.
 fn with_siblings(state: &State, name: &str, source: NodeId) -> BTreeSet<String> {
     let (mut all, mut new) = (BTreeSet::from([name.to_owned()]), vec![name.to_owned()]);
     while let Some(next) = new.pop() {
         for (_, service, slot) in volumes::services(state, &next) {
-            let copied = volumes::versions(state, service)
-                .flat_map(|spec| spec.volumes.values())
-                .filter(|volume| is_copied(volume));
-            for sibling in copied.filter_map(|volume| volume.name_for(slot)) {
+            for sibling in copied(state, service, slot) {
                 if only_node(state, &sibling) == Some(source) && all.insert(sibling.to_string()) {
                     new.push(sibling.into_owned());
                 }
@@ -230,12 +239,21 @@ impl Group {
 pub fn status(state: &State, now: Timestamp) -> BTreeMap<String, Option<String>> {
     let unusable = |name: &str| match homes(state, name).len() {
         0 => "its host has left the cluster",
+        _ if volumes::services(state, name).all(|(_, service, _)| volumes::is_alone(service)) => {
+            "its services have different data on several hosts: run them on one, or give each its own volume"
+        }
         _ => "its replicas have different data on several hosts: use `x-stack-per-replica`, or a single replica",
     };
     let mut status: BTreeMap<_, _> =
         wanted(state).into_keys().map(|name| (name.to_owned(), Some(unusable(name).to_owned()))).collect();
     for group in groups(state) {
         let problem = group.problem(state, now);
+        // A single replica could not start after a promotion without them.
+        let users = group.volumes.iter().flat_map(|name| volumes::services(state, name));
+        let singles = users.filter(|(_, service, _)| volumes::is_alone(service) && !service.removing);
+        let left_out = singles.flat_map(|(_, service, slot)| copied(state, service, slot));
+        let left_out = left_out.filter(|name| is_per_host(state, name));
+        status.extend(left_out.map(|name| (name.to_string(), Some(unusable(&name).to_owned()))));
         status.extend(group.volumes.into_iter().map(|name| (name, problem.clone())));
     }
     status
@@ -271,7 +289,14 @@ pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
     for (group, target) in &groups {
         let is_ready = group.volumes.iter().all(|name| is_available(state, name) && !is_moving(name));
         if let Some(target) = target.filter(|target| is_ready && state.is_up(*target)) {
-            steps.push(StandbyStep::Update { group: group.clone(), target });
+            // The next round would delete such a volume from the copy.
+            let would_shrink = |copy: &&StandbyCopy| {
+                copy.taken_at.is_some() && copy.volumes.keys().any(|name| is_per_host(state, name))
+            };
+            steps.push(match group.copy_on(state, target).filter(would_shrink).cloned() {
+                Some(copy) => StandbyStep::Release { node: target, name: group.name.clone(), copy, keep_data: true },
+                None => StandbyStep::Update { group: group.clone(), target },
+            });
         }
     }
     let is_replaced = |volume: &String| {
@@ -290,11 +315,9 @@ pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
             let complete = copy.volumes.iter().filter(|_| copy.taken_at.is_some());
             let (recorded, orphans): (Vec<_>, Vec<_>) = complete.partition(|(name, id)| is_of_record(state, name, id));
             if recorded.iter().all(|(name, _)| is_available(state, name) && is_replaced(name)) {
-                // After a scale-up, the volume should have a copy but cannot.
-                let is_left = |name: &str| groups.iter().all(|(group, _)| !group.volumes.contains(name));
                 let keep_data = !orphans.is_empty()
                     || recorded.iter().any(|(name, copied)| is_original_lost(state, name, copied))
-                    || recorded.iter().any(|(name, _)| is_left(name) && wanted(state).contains_key(name.as_str()));
+                    || recorded.iter().any(|(name, _)| is_per_host(state, name));
                 steps.push(StandbyStep::Release { node: *node, name: name.clone(), copy: copy.clone(), keep_data });
             }
         }

@@ -13,6 +13,7 @@ use stack_planner::volumes::standby::{StandbyStep, of_promotion, status, steps};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::service;
 
+use crate::groups::mounting;
 use crate::moves::{number_of, with_volumes};
 
 const VOLUMES: [&str; 2] = ["shop_log", "shop_rows"];
@@ -194,4 +195,23 @@ fn a_host_keeps_a_former_standby_copy_from_a_prune() {
     let assignment = stack_planner::assignment(&cluster.state, node(standby));
     assert_eq!(assignment.kept_volumes, Some([name].into()));
     assert!(assignment.generation > before);
+}
+
+#[test]
+fn a_volume_that_a_reader_splits_off_keeps_its_last_copy_and_is_reported() {
+    let (mut cluster, home, standby) = protected();
+    [home, standby].into_iter().for_each(|number| cluster.label(number, "disk", "ssd"));
+    let db = service("db").only_where("node.labels.disk", "ssd");
+    let mut spec = with_volumes(db, &["log", "rows"], &VolumeSpec::default());
+    let deployed = &cluster.state.stacks.values().next().expect("a stack").spec;
+    spec.volumes.get_mut("log").expect("it").standby = deployed.volumes["rows"].standby;
+    let reader = mounting("reader", &["rows:ro"]).only_where("node.hostname", &format!("node-{}", 6 - home - standby));
+    spec.services.insert("reader".parse().unwrap(), reader.spec());
+    cluster.deploy(spec);
+    cluster.settle_over_time();
+    assert_eq!((target(&cluster), released(&cluster)), (None, vec![(node(standby), true)]));
+    let problem = status(&cluster.state, cluster.state.time).remove("shop_rows").flatten();
+    assert!(problem.is_some_and(|text| text.starts_with("its services have different data")));
+    report(&mut cluster, node(standby), Inventory::default());
+    assert!(matches!(steps(&cluster.state, cluster.state.time)[..], [StandbyStep::Update { .. }]));
 }

@@ -17,10 +17,12 @@ pub(super) fn separated(state: &State, spec: &StackSpec, contents: &Contents) ->
     if state.nodes.len() < 2 || with_mounts().count() < 2 || !with_mounts().any(is_placed) {
         return Vec::new();
     }
+    let has_standby = spec.volumes.values().any(|volume| volume.standby.is_some());
+    let unprotected = if has_standby { ", which is in no standby copy" } else { "" };
     let warning = |(one, other, storage): (&ServiceKey, &ServiceKey, String)| {
         format!(
             "`{}` and `{}` both mount {storage}, but their placement rules or host ports put them on different hosts, and each host \
-             has its own data",
+             has its own data{unprotected}",
             one.service, other.service
         )
     };
