@@ -294,7 +294,7 @@ fn services_that_are_pinned_apart_keep_their_copies_when_the_other_one_is_restor
     cluster.dev(&["kill", "node2"]);
     wait_for_readiness(&cluster, "node2", "down");
     let output = must(&cluster, &["volume", "forget", "shop_rows"]);
-    assert!(output.contains("continues with its data on node3"), "{output}");
+    assert!(output.contains("the data on node3 stays"), "{output}");
     must(&cluster, &["stop", "shop"]);
     cluster.dev(&["restart", "node2"]);
     wait_for_readiness(&cluster, "node2", "ready");

@@ -105,7 +105,9 @@ async fn forget(client: &Client, name: &str) -> Result<(), Failure> {
     let (kept, discarded): (Vec<_>, Vec<_>) = nodes.partition(|node| stays(node));
     if !kept.is_empty() {
         let kept = kept.join(" and ");
-        output::progress(&format!("discarded the lost data of volume {name}; it continues with its data on {kept}"));
+        output::progress(&format!(
+            "discarded the lost data of volume {name}, and its tasks start without that; the data on {kept} stays"
+        ));
         return Ok(());
     }
     if let Some(volume) = before.as_ref().filter(|_| !discarded.is_empty()) {

@@ -120,8 +120,17 @@ fn obstacle(state: &State, load: &Load<'_>, from: NodeId, to: NodeId) -> Option<
         if state.nodes.get(&to).is_some_and(|node| !schedule::matches_constraints(node, &service.spec)) {
             return Some(format!("the placement constraints of `{key}` exclude {}", node_name(state, to)));
         }
-        let mut own = location::anchors(state, (key, service), slot, false).into_iter();
-        let path = own.find(|own| own.node == from && own.hold == Hold::HostPath)?.name;
+        let mut own = location::anchors(state, (key, service), slot, false);
+        own.retain(|own| own.node == from);
+        let is_per_host = |own: &&Anchor<'_>| own.hold == Hold::Volume && copies::current_nodes(state, &own.name).len() > 1;
+        if let Some(Anchor { name, .. }) = own.iter().find(is_per_host) {
+            return Some(format!(
+                "`{key}` also needs volume `{name}`, which cannot move while other hosts have copies of their own. Stop its services, \
+                 save what you need (`stack volume backup {name} FILE --node NODE`), and remove all but one copy (`stack volume rm \
+                 {name} --node NODE`)"
+            ));
+        }
+        let path = &own.iter().find(|own| own.hold == Hold::HostPath)?.name;
         Some(format!(
             "`{key}` also writes to the host path {path}, which no move carries: copy the files to the other host, then release \
              it with `stack volume forget {path}`"

@@ -251,6 +251,7 @@ pub(crate) fn apart<'a>(state: &'a State, member: Member<'a>, slot: Slot, anchor
         let slots = |one: Member<'a>| (1..=one.1.spec.mode.slots().unwrap_or(0)).map(move |n| (one, Slot::Replica(n)));
         let group = peers.iter().copied().chain([member]).flat_map(slots);
         let theirs = group.flat_map(|(one, slot)| anchors(state, one, slot, true));
+        let theirs = theirs.map(|other| Anchor { is_own: false, ..other });
         own.extend(theirs.filter(|other| other.hold <= Hold::HostPath && other.name != anchor.name));
     }
     let other =
@@ -269,7 +270,10 @@ pub(crate) fn apart<'a>(state: &'a State, member: Member<'a>, slot: Slot, anchor
     // A node that has a copy of its own cannot receive a volume, and a host path keeps the others of its group.
     let is_taken = inventory::reported(state, &other.name, anchor.node).is_some_and(|copy| !copy.outdated);
     let can_join = |one: &Anchor<'_>, to: &Anchor<'_>| carrying::plan_move(state, &one.name, Some(to.node)).is_ok();
-    let is_reversed = other.hold == Hold::Volume && (is_taken || (!can_join(other, anchor) && can_join(anchor, other)));
+    // All members of a group must suggest the same node.
+    let yields =
+        || (!other.is_own && anchor.hold == Hold::Volume && other.node < anchor.node) || !can_join(other, anchor);
+    let is_reversed = other.hold == Hold::Volume && (is_taken || (yields() && can_join(anchor, other)));
     let (anchor, other) = if is_reversed { (other, anchor) } else { (anchor, other) };
     let (first, second) = (node_name(state, anchor.node), node_name(state, other.node));
     let remedy = format!(". To put them on one host: stack volume move {} --to {first}", other.name);

@@ -5,12 +5,12 @@ use proptest::sample::select;
 use stack_model::spec::VolumeSpec;
 use stack_model::{Readiness, StackSpec};
 use stack_planner::Command;
-use stack_planner::volumes::moves::VolumeChange;
-use stack_planner::volumes::{copies, inventory};
+use stack_planner::volumes::moves::{Transfer, VolumeChange};
+use stack_planner::volumes::{carrying, copies, inventory};
 use stack_testkit::cluster::{Cluster, node};
 
 use crate::copies::{holding, report};
-use crate::groups::{deployed, mounting, number_of, shop};
+use crate::groups::{deployed, finish_moves, mounting, number_of, shop};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
@@ -72,7 +72,35 @@ fn check_update(users: &[User]) -> Vec<String> {
     incomplete(&cluster)
 }
 
+/// Tries each move that is not rejected.
+fn check_moves(users: &[User]) -> Vec<String> {
+    let before = deployed(spec(users));
+    let moves = before.state.volumes.keys().flat_map(|name| (1..=3).map(move |to| (name, node(to))));
+    let check = |(name, to): (&String, _)| {
+        let (group, mut cluster) = (carrying::plan_move(&before.state, name, Some(to)).ok()?, before.clone());
+        let change = VolumeChange::MoveGroup { group, transfer: Transfer::PreCopy };
+        cluster.must(Command::ChangeVolume { name: name.clone(), change });
+        finish_moves(&mut cluster);
+        incomplete(&cluster).pop().map(|problem| format!("after the move of {name}, {problem}"))
+    };
+    moves.filter_map(check).collect()
+}
+
+#[test]
+fn members_of_a_group_that_wait_for_a_new_volume_suggest_the_same_move() {
+    let mut cluster = deployed(spec(&[(Shape::Single, true, &[][..]); 2]));
+    cluster.deploy(spec(&[(Shape::Single, true, &["x"][..]); 2]));
+    cluster.settle_over_time();
+    assert!(cluster.unplaced("shop/a").contains("stack volume move"));
+    assert_eq!(cluster.unplaced("shop/a"), cluster.unplaced("shop/b"));
+}
+
 proptest! {
+    #[test]
+    fn a_move_stops_no_service_for_good(users in users()) {
+        prop_assert_eq!(check_moves(&users), [""; 0]);
+    }
+
     #[test]
     fn a_new_stack_starts_whole(users in users()) {
         prop_assert_eq!(check_first_deploy(&users), [""; 0]);
