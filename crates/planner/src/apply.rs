@@ -259,7 +259,7 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             Ok(changed(state))
         }
         Command::ChangeVolume { name, change } => {
-            let is_restored = matches!(change, VolumeChange::Settle { .. });
+            let is_restored = matches!(change, VolumeChange::Settle { .. } | VolumeChange::Attach { .. });
             let is_promoted = matches!(change, VolumeChange::Promote { .. });
             if let (VolumeChange::Remove { node }, true) = (&change, state.controllers_support(PROTOCOL_0_4)) {
                 let would_resume =

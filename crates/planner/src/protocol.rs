@@ -164,7 +164,7 @@ impl VolumeChange {
                 needs(PROTOCOL_0_3, "recording the last successful backup")
             }
             Self::BackUp(_) => needs(PROTOCOL_0_2, "volume backups"),
-            Self::Settle { keeps_others: true, .. } | Self::AcceptLoss { .. } => COPIES,
+            Self::Settle { keeps_others: true, .. } | Self::Attach { .. } | Self::AcceptLoss { .. } => COPIES,
             Self::Settle { .. }
             | Self::Remove { .. }
             | Self::Move { .. }

@@ -277,9 +277,7 @@ fn a_standby_copy_resumes_after_a_scale_down_and_its_promotion_keeps_the_other_c
 #[test]
 fn services_that_are_pinned_apart_keep_their_copies_when_the_other_one_is_restored_or_forgotten() {
     let cluster = failover_cluster(3, 1, &[]);
-    let on = |host: &str| {
-        format!("volumes: ['rows:/data'], deploy: {{placement: {{constraints: [node.hostname == {host}]}}}}")
-    };
+    let on = |host: &str| placed("", &format!("node.hostname == {host}"));
     let rows = || ["shop/a", "shop/b"].map(|service| shell(&cluster, service, "cat /data/rows"));
     deploy(&cluster, &[("a", &on("node2")), ("b", &on("node3"))]);
     WORKERS.into_iter().for_each(|host| fs::write(rows_file(&cluster, host), host).unwrap());
@@ -306,4 +304,50 @@ fn services_that_are_pinned_apart_keep_their_copies_when_the_other_one_is_restor
     must(&cluster, &["volume", "prune", "--yes"]);
     assert_eq!(rows(), WORKERS);
     cluster.down();
+}
+
+fn placed(policy: &str, constraint: &str) -> String {
+    format!("volumes: ['rows:/data'], deploy: {{{policy} placement: {{constraints: [{constraint}]}}}}")
+}
+
+#[test]
+fn a_restore_replaces_the_lost_one_of_two_copies_only_on_a_host_without_one() {
+    let cluster = failover_cluster(3, 1, &[]);
+    let other = placed("", "node.hostname == node2");
+    for constraint in ["node.hostname == node3", "node.hostname != node2"] {
+        deploy(&cluster, &[("a", &other), ("b", &placed("", constraint))]);
+    }
+    let [second, third] = WORKERS.map(|host| {
+        let archive = cluster.scratch().join(format!("{host}.tar")).display().to_string();
+        fs::write(rows_file(&cluster, host), host).unwrap();
+        must(&cluster, &["volume", "backup", "shop_rows", &archive, "--node", host]);
+        archive
+    });
+    cluster.dev(&["kill", "node3"]);
+    wait_for_readiness(&cluster, "node3", "down");
+    must(&cluster, &["stop", "shop/a"]);
+    let output = must(&cluster, &["volume", "restore", "shop_rows", &second, "--node", "node2"]);
+    assert!(output.contains("shop/b still waits for its own copy of shop_rows on node3"), "{output}");
+    let output = must(&cluster, &["volume", "restore", "shop_rows", &third, "--node", "node1"]);
+    assert!(!output.contains("still waits"), "{output}");
+    must(&cluster, &["start", "shop/a"]);
+    assert_eq!(["shop/a", "shop/b"].map(|service| shell(&cluster, service, "cat /data/rows")), WORKERS);
+    cluster.down();
+}
+
+#[test]
+fn a_restore_does_not_take_the_only_copy_from_a_service_that_cannot_follow() {
+    for policy in ["replicas: 2,", "mode: global,"] {
+        let cluster = cluster(2, 1, &[]);
+        let bound = placed(policy, "node.hostname == node2");
+        for constraint in ["node.hostname == node2", ""] {
+            deploy(&cluster, &[("a", &placed("", constraint)), ("b", &bound)]);
+        }
+        let archive = cluster.scratch().join("rows.tar").display().to_string();
+        must(&cluster, &["volume", "backup", "shop_rows", &archive]);
+        must(&cluster, &["stop", "shop"]);
+        let output = text(&cluster.stack(&["volume", "restore", "shop_rows", &archive, "--node", "node1"]));
+        assert!(output.contains("`shop/b` cannot follow volume `shop_rows` from node2 to node1"), "{output}");
+        cluster.down();
+    }
 }

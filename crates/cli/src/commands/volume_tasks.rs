@@ -77,7 +77,13 @@ impl Snapshot {
             |key: &ServiceKey| self.tasks.values().flatten().any(|task| task.service == *key && serves(task));
         let of_volume = |volume: &'a VolumeView| {
             let (is_named, has_arrived) = (volume.name == self.name, has_arrived(volume));
-            volume.services.iter().filter(move |key| has_arrived || (is_named && was_running(key)))
+            let is_attached = move |key: &ServiceKey| {
+                volume.nodes.len() > 1 && volume.bound.get(node).is_some_and(|bound| bound.contains(key))
+            };
+            volume
+                .services
+                .iter()
+                .filter(move |key| has_arrived || (is_named && (was_running(key) || is_attached(key))))
         };
         volumes.iter().flat_map(of_volume).collect()
     }
@@ -137,6 +143,25 @@ impl Snapshot {
         Failure::new(ExitCode::NotConverged, format!("{name} is on {node}, but {reason}"))
             .with_hint(format!("`stack ps {key}` shows its state{}", back.unwrap_or_default()))
     }
+}
+
+/// After the restore of one of several copies: names the services that still wait for a lost one.
+pub async fn warn_of_waiting(client: &Client, name: &str) -> Result<(), Failure> {
+    let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
+    let Some(volume) = volumes.iter().find(|volume| volume.name == name && volume.nodes.len() > 1) else {
+        return Ok(());
+    };
+    let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], QUICK).await?;
+    for host in nodes.iter().filter(|host| host.readiness != Readiness::Ready) {
+        for key in volume.bound.get(&host.name).into_iter().flatten() {
+            output::data_warning(&format!(
+                "{key} still waits for its own copy of {name} on {}. To replace that, restore it with `--node` on a host that \
+                 can run the service and has no copy",
+                host.name
+            ));
+        }
+    }
+    Ok(())
 }
 
 pub async fn tasks_of(client: &Client, stack: &StackName) -> Result<Vec<TaskView>, Failure> {

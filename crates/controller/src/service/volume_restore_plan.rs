@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use stack_api::ErrorCode;
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{Availability, Node, NodeId, ServiceKey};
+use stack_model::{Availability, Node, NodeId, ServiceKey, ServiceSpec, Slot};
 use stack_planner::names::node_name;
 use stack_planner::volumes::moves::VolumeChange;
 use stack_planner::volumes::{self, Volume, copies, inventory, location, templates};
-use stack_planner::{State, desired_slots, is_full, matches_constraints};
+use stack_planner::{State, desired_slots, is_full, matches_constraints, partners};
 
 use super::Failure;
 use super::nodes::find_node;
@@ -46,7 +46,9 @@ impl<'a> RestorePlan<'a> {
             );
         }
         let (has_copy, slots) = (left.len() < homes.len(), replica_counts(state, name));
-        let is_only_global = !slots.is_empty() && slots.iter().all(Option::is_none) && record.is_none();
+        let working_home = left.iter().find(|home| !is_lost(state, name, home.id));
+        let is_only_global =
+            !slots.is_empty() && slots.iter().all(Option::is_none) && (record.is_none() || working_home.is_some());
         let is_home = |node: &NodeId| homes.iter().any(|home| home.id == *node);
         let is_per_host = (homes.len() > 1 && slots.iter().any(|count| count.is_none_or(|count| count > 1)))
             || record.is_some_and(|record| record.nodes_of_services().filter(is_home).count() > 1);
@@ -54,12 +56,18 @@ impl<'a> RestorePlan<'a> {
         if is_only_global || (has_copy && (is_per_host || is_only_copy)) || is_pinned_apart(state, name, node, &homes) {
             return Ok(in_place);
         }
+        let services = waiting_for(state, name, node);
+        if is_per_host && !services.is_empty() && state.controllers_support(PROTOCOL_0_4) {
+            return Ok(Self { change: Some(VolumeChange::Attach { node: node.id, services }), ..in_place });
+        }
         if is_per_host && homes.iter().any(|home| state.is_up(home.id)) {
-            let mut hint = format!("no replica uses a copy on {}; specify one of them with `--node`", node.name);
-            if let Some(lost) = homes.iter().find(|home| !state.is_up(home.id)) {
-                hint += &format!(", or first discard the copy on {}: `stack volume forget {name}`", lost.name);
-            }
+            let hint = format!("no replica uses a copy on {}; specify one of them with `--node`", node.name);
             return Err(several(name, &homes).with_hint(hint));
+        }
+        if let Some((home, key)) = working_home.zip(staying(state, name, node)) {
+            let message = format!("`{key}` cannot follow volume `{name}` from {} to {}", home.name, node.name);
+            let hint = format!("restore it with `--node {}`, or change the placement of that service", home.name);
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
         }
         // Replicas may return to their copies. Until then those are kept and reported.
         let count = record.map_or(0, |record| record.nodes().len()).max(copies::irreplaceable(state, name).len());
@@ -75,6 +83,13 @@ impl<'a> RestorePlan<'a> {
 
     /// The other volumes that the users of the restored copy need, and that are not on its node.
     pub(super) fn apart(&self, after: &State) -> Vec<String> {
+        if let Some(VolumeChange::Attach { node, services }) = &self.change {
+            let services = services.iter().filter_map(|key| after.services.get_key_value(key));
+            let needed =
+                services.flat_map(|(key, service)| location::volumes_of(after, key, service, Slot::Replica(1)));
+            let others = needed.filter(|anchor| anchor.node != *node && anchor.name != self.name);
+            return others.map(|anchor| anchor.name.into_owned()).collect::<BTreeSet<_>>().into_iter().collect();
+        }
         let is_for_all = self.change.is_some() || homes(after, self.name).iter().all(|home| home.id == self.node.id);
         location::elsewhere(after, self.name, self.node.id).into_iter().filter(|_| is_for_all).collect()
     }
@@ -82,12 +97,12 @@ impl<'a> RestorePlan<'a> {
     /// Whether only one replica has the volume, and waits for it or is scaled away. A stop would only interrupt the others.
     pub(super) fn is_for_idle_replica(&self) -> bool {
         let Self { state, name, .. } = *self;
-        let is_lost = |home: &&Node| !state.is_up(home.id) || inventory::is_missing(state, name, home.id);
         let is_scaled_away = volumes::services(state, name).all(|(key, service, slot)| {
             !desired_slots(state, key, service).contains(&slot) && !service.spec.mode.is_job()
         });
         volumes::spec(state, name).is_some_and(|volume| volume.per_replica)
-            && (is_scaled_away || homes(state, name).iter().map(is_lost).min() == Some(true))
+            && (is_scaled_away
+                || homes(state, name).iter().map(|home| is_lost(state, name, home.id)).min() == Some(true))
             && volumes::users(state, name).all(|task| !state.is_up(task.node))
     }
 
@@ -109,7 +124,7 @@ impl<'a> RestorePlan<'a> {
         let mut own = services.iter().filter_map(|key| state.services.get(key)).filter(|service| !service.is_sidecar());
         let cause = if !own.any(|service| matches_constraints(node, &service.spec)) {
             format!("the placement constraints of `{key}` exclude {}", node.name)
-        } else if self.change.is_none() {
+        } else if !matches!(self.change, Some(VolumeChange::Settle { .. })) {
             return Ok(());
         } else if let Some(other) = location::elsewhere(state, name, node.id).first() {
             format!("`{key}` also needs volume `{other}`, which is not on {}", node.name)
@@ -141,6 +156,36 @@ impl<'a> RestorePlan<'a> {
         );
         Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint))
     }
+}
+
+fn is_lost(state: &State, name: &str, node: NodeId) -> bool {
+    !state.is_up(node) || inventory::is_missing(state, name, node)
+}
+
+/// The single replicas whose copy is lost, and that could run on a node.
+fn waiting_for(state: &State, name: &str, node: &Node) -> BTreeSet<ServiceKey> {
+    let users = copies::deployed_users(state, name).into_iter().filter(|(key, user, _)| {
+        let leader = partners::partner(state, key, &user.spec.container).map_or(*user, |(_, partner)| partner);
+        let home = state.volumes.get(name).and_then(|record| record.node_of_service(key));
+        matches!(leader.spec.mode.slots(), Some(0 | 1))
+            && matches_constraints(node, &leader.spec)
+            && home.is_some_and(|home| is_lost(state, name, home))
+    });
+    users.map(|(key, ..)| key.clone()).collect()
+}
+
+/// A service that would wait, or start empty, if the only copy went to a node. If constraints keep all of them from there, the user
+/// may be about to change those.
+fn staying<'a>(state: &'a State, name: &'a str, node: &Node) -> Option<&'a ServiceKey> {
+    let mut users = copies::deployed_users(state, name);
+    users.retain(|(_, user, _)| !user.is_sidecar());
+    let is_shared = volumes::spec(state, name).is_some_and(|volume| !volume.per_replica);
+    let suits_any = users.iter().any(|(_, user, _)| matches_constraints(node, &user.spec));
+    let stays = |spec: &ServiceSpec| {
+        (is_shared && (spec.is_spread() || spec.mode.slots().is_none()))
+            || (suits_any && !matches_constraints(node, spec))
+    };
+    users.iter().find(|(_, user, _)| stays(&user.spec)).map(|(key, ..)| *key)
 }
 
 /// Whether constraints give a service a new copy on a node, and keep the users of the present copies from there.

@@ -115,6 +115,8 @@ pub enum VolumeChange {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         keeps_others: bool,
     },
+    /// A backup was restored on a node for the single replicas of a lost copy. The other services keep their copies.
+    Attach { node: NodeId, services: BTreeSet<ServiceKey> },
     /// A node's data was removed.
     Remove { node: NodeId },
     /// A user accepts that a node has lost its copy. See [`losses`].
@@ -234,6 +236,7 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
             }
             Ok(true)
         }
+        VolumeChange::Attach { node, services } => attach(state, name, node, &services).map(|()| true),
         VolumeChange::Remove { node } => Ok(remove(state, name, node)),
         VolumeChange::AcceptLoss { node } => Ok(losses::accept(state, name, node)),
         VolumeChange::MoveGroup { group, transfer } => begin_group(state, &group, transfer).map(|()| true),
@@ -303,6 +306,18 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
             Ok(is_cleaned)
         }
     }
+}
+
+fn attach(state: &mut State, name: &str, node: NodeId, services: &BTreeSet<ServiceKey>) -> Result<(), Rejected> {
+    check_settled(state, name, node)?;
+    let unknown = || Rejected::UnknownClusterVolume { volume: name.to_owned() };
+    let home = state.volumes.get_mut(name).ok_or_else(unknown)?;
+    services.iter().for_each(|key| home.mount(node, key, 1));
+    home.unmark(node, &SUPERSEDED);
+    // The restore has replaced any copy that the node had.
+    home.identify(node, Default::default());
+    inventory::refresh(state, name, node);
+    Ok(())
 }
 
 /// Records that a user has removed one copy. The data of other nodes stays valid, unless a move or a promotion has replaced it.
