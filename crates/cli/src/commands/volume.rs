@@ -111,7 +111,7 @@ async fn forget(client: &Client, name: &str) -> Result<(), Failure> {
         return Ok(());
     }
     if let Some(volume) = before.as_ref().filter(|_| !discarded.is_empty()) {
-        volume_standby::warn_of_displaced(volume, |_| true);
+        volume_standby::warn_of_displaced(volume, |node| !stays(node));
     }
     let hosts = if discarded.is_empty() { String::new() } else { format!(" on {}", discarded.join(" and ")) };
     output::progress(&format!("discarded the data of volume {name}{hosts}: its tasks can now start on other hosts"));

@@ -156,7 +156,7 @@ pub async fn warn_of_waiting(client: &Client, name: &str) -> Result<(), Failure>
         for key in volume.bound.get(&host.name).into_iter().flatten() {
             output::data_warning(&format!(
                 "{key} still waits for its own copy of {name} on {}. To replace that, restore it with `--node` on a host that \
-                 can run the service and has no copy",
+                 can run the service and has no copy. After `stack volume forget {name}`, it uses a copy that is left",
                 host.name
             ));
         }

@@ -64,7 +64,8 @@ pub(crate) fn choose(state: &State, (key, service): Member<'_>, slot: Slot, node
                 && !volume.start_empty
                 && !(is_shipped(spec, name) && copy.identity.generation == 0)
                 && !inventory::has_record(state, name)
-                && !inventory::holders(state, name).contains(&node);
+                && !inventory::holders(state, name).contains(&node)
+                && !super::copies::is_of_global(state, name, node);
             if copy.outdated || is_replaced || is_discarded {
                 chosen.stale.insert(name.clone(), copy.identity.clone());
             }

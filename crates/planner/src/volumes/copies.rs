@@ -9,6 +9,7 @@ use stack_model::{NodeId, Phase, Readiness, ServiceKey, ServiceName, Slot, Stack
 use super::mounts::{accesses, host_paths, is_host_path, is_shipped, is_unwritten, services, spec, versions};
 use super::record::{CopyState, KeptReason, Usage, Volume, VolumeCopy, VolumeKind};
 use super::{anonymous, is_alone, templates};
+use crate::schedule::matches_constraints;
 use crate::state::{Service, State};
 use crate::volumes::{inventory, standby};
 
@@ -25,6 +26,14 @@ pub fn deployed_users<'a>(state: &'a State, name: &'a str) -> Vec<User<'a>> {
     };
     users.retain(|(_, service, _)| !service.removing);
     users
+}
+
+/// Whether a global service mounts a volume on a node. No record has its copies.
+pub(super) fn is_of_global(state: &State, name: &str, node: NodeId) -> bool {
+    deployed_users(state, name).iter().any(|(_, user, _)| {
+        user.spec.mode.slots().is_none()
+            && state.nodes.get(&node).is_some_and(|node| matches_constraints(node, &user.spec))
+    })
 }
 
 /// The nodes with the newest data of a volume that has no record. Shipped files that no container has changed have generation 0.
@@ -282,7 +291,9 @@ pub fn to_forget(state: &State, name: &str) -> BTreeSet<NodeId> {
         return left.map(|copy| copy.node).collect();
     }
     let is_lost = |node: &NodeId| !state.is_up(*node) || inventory::is_missing(state, name, *node);
-    if current_nodes(state, name).iter().all(is_lost) || super::device(state, name).is_some() {
+    let mut used = current_nodes(state, name);
+    used.extend(inventory::copies(state, name).map(|(node, _)| node).filter(|node| is_of_global(state, name, *node)));
+    if used.iter().all(is_lost) || super::device(state, name).is_some() {
         return BTreeSet::new();
     }
     let lasting = copies.iter().filter(|copy| matches!(copy.state, CopyState::Current(_) | CopyState::Kept(_)));

@@ -311,11 +311,24 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
 fn attach(state: &mut State, name: &str, node: NodeId, services: &BTreeSet<ServiceKey>) -> Result<(), Rejected> {
     check_settled(state, name, node)?;
     let unknown = || Rejected::UnknownClusterVolume { volume: name.to_owned() };
+    let record = state.volumes.get(name).ok_or_else(unknown)?;
+    let is_needed = |former: NodeId| {
+        let mut others = volumes::services(state, name).filter(|(key, ..)| !services.contains(key));
+        others.any(|(key, other, _)| {
+            !matches!(other.spec.mode.slots(), Some(0 | 1)) || record.node_of_service(key) == Some(former)
+        })
+    };
+    let former = services.iter().filter_map(|key| record.node_of_service(key));
+    let replaced: Vec<NodeId> = former.filter(|former| *former != node && !is_needed(*former)).collect();
     let home = state.volumes.get_mut(name).ok_or_else(unknown)?;
     services.iter().for_each(|key| home.mount(node, key, 1));
     home.unmark(node, &SUPERSEDED);
     // The restore has replaced any copy that the node had.
     home.identify(node, Default::default());
+    for former in &replaced {
+        home.leave(*former);
+    }
+    inventory::mark_outdated(state, name, replaced);
     inventory::refresh(state, name, node);
     Ok(())
 }

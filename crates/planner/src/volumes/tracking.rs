@@ -141,11 +141,19 @@ pub(crate) fn recorded_node(
     name: &str,
 ) -> Option<NodeId> {
     let volume = state.volumes.get(name)?;
-    let shared = if state.controllers_support(PROTOCOL_0_4) { volume.first_node() } else { volume.last() };
+    let leader = partners::partner(state, key, &service.spec.container).map_or(service, |(_, partner)| partner);
+    let suits = |node: NodeId| state.nodes.get(&node).map(|node| schedule::matches_constraints(node, &leader.spec));
+    let shared = if state.controllers_support(PROTOCOL_0_4) {
+        // A renamed service that is pinned apart from others continues with the copy of its former name.
+        let is_excluded = suits(volume.first_node()) == Some(false) && !spec.per_replica;
+        let other = volume.nodes_of_services().find(|node| is_excluded && suits(*node) == Some(true));
+        other.unwrap_or_else(|| volume.first_node())
+    } else {
+        volume.last()
+    };
     // Services that are pinned to different nodes each have their own volume, as in Swarm.
     let is_pinned_apart = || {
-        let service = partners::partner(state, key, &service.spec.container).map_or(service, |(_, partner)| partner);
-        state.nodes.get(&shared).is_some_and(|node| !schedule::matches_constraints(node, &service.spec))
+        suits(shared) == Some(false)
             && volume.services().any(|other| state.services.get(other).is_some_and(|other| !other.removing))
     };
     let follows = || {

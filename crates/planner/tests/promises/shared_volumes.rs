@@ -8,6 +8,7 @@ use stack_planner::Command;
 use stack_planner::volumes::moves::{Transfer, VolumeChange};
 use stack_planner::volumes::{carrying, copies, inventory};
 use stack_testkit::cluster::{Cluster, node};
+use stack_testkit::specs::key;
 
 use crate::copies::{holding, report};
 use crate::groups::{deployed, finish_moves, mounting, number_of, shop};
@@ -144,4 +145,47 @@ fn only_the_lost_one_of_two_copies_is_forgotten() {
     cluster.set_readiness(2, Readiness::Ready);
     cluster.settle_over_time();
     assert_eq!((incomplete(&cluster), number_of(&cluster, "shop/a")), (vec![], 2));
+}
+
+#[test]
+fn a_service_that_is_pinned_apart_keeps_its_restored_copy_through_a_rename() {
+    let version = |name: &str, image: &str| {
+        let on = |image: &str, disk: &str| mounting(image, &["x"]).only_where("node.labels.disk", disk);
+        shop([("a", on(image, "hdd")), (name, on("b", "ssd"))])
+    };
+    let mut cluster = Cluster::of_nodes(3);
+    [(1, "hdd"), (2, "ssd"), (3, "ssd")].into_iter().for_each(|(number, disk)| cluster.label(number, "disk", disk));
+    cluster.deploy(version("b", "a:1"));
+    cluster.settle_over_time();
+    let lost = number_of(&cluster, "shop/b");
+    report(&mut cluster, lost, holding(lost, "shop_x", 5));
+    cluster.set_readiness(lost, Readiness::Down);
+    cluster.scale("shop/a", 0);
+    cluster.settle_over_time();
+    let change = VolumeChange::Attach { node: node(5 - lost), services: [key("shop/b")].into() };
+    cluster.must(Command::ChangeVolume { name: "shop_x".to_owned(), change });
+    cluster.settle_over_time();
+    cluster.set_readiness(lost, Readiness::Ready);
+    cluster.scale("shop/a", 1);
+    for name in ["b", "c"] {
+        cluster.deploy(version(name, "a:2"));
+        cluster.settle_over_time();
+    }
+    assert_eq!((number_of(&cluster, "shop/a"), number_of(&cluster, "shop/c")), (1, 5 - lost));
+    assert!(inventory::reported(&cluster.state, "shop_x", node(lost)).unwrap().outdated);
+}
+
+#[test]
+fn the_copies_of_a_global_service_outlive_that_of_a_single_replica() {
+    let mut cluster = deployed(spec(&[(Shape::Pinned(2), false, &["x"]), (Shape::Global, false, &["x"])]));
+    cluster.deploy(spec(&[(Shape::Single, false, &["x"]), (Shape::Global, false, &["x"])]));
+    cluster.settle_over_time();
+    for (number, generation) in [(1, 0), (2, 5), (3, 0)] {
+        report(&mut cluster, number, holding(number, "shop_x", generation));
+    }
+    cluster.set_readiness(2, Readiness::Down);
+    assert_eq!(copies::to_forget(&cluster.state, "shop_x"), [node(2)].into());
+    cluster.must(Command::RemoveNode { id: node(2), force: true });
+    cluster.settle_over_time();
+    assert!(cluster.active("shop/a")[0].claim.as_ref().unwrap().stale.is_empty());
 }
