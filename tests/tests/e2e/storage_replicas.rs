@@ -329,7 +329,7 @@ fn a_restore_replaces_the_lost_one_of_two_copies_only_on_a_host_without_one() {
     let output = must(&cluster, &["volume", "restore", "shop_rows", &second, "--node", "node2"]);
     assert!(output.contains("shop/b still waits for its own copy of shop_rows on node3"), "{output}");
     let output = must(&cluster, &["volume", "restore", "shop_rows", &third, "--node", "node1"]);
-    assert!(!output.contains("still waits"), "{output}");
+    assert!(!output.contains("still waits") && output.contains("node3 still has the previous data"), "{output}");
     must(&cluster, &["start", "shop/a"]);
     assert_eq!(["shop/a", "shop/b"].map(|service| shell(&cluster, service, "cat /data/rows")), WORKERS);
     cluster.down();
@@ -350,4 +350,23 @@ fn a_restore_does_not_take_the_only_copy_from_a_service_that_cannot_follow() {
         assert!(output.contains("`shop/b` cannot follow volume `shop_rows` from node2 to node1"), "{output}");
         cluster.down();
     }
+}
+
+#[test]
+fn one_backup_does_not_replace_two_lost_copies() {
+    let cluster = failover_cluster(3, 1, &[]);
+    for rules in [["== node2", "== node3"], ["!= node3", "!= node2"]] {
+        let [a, b] = rules.map(|rule| placed("", &format!("node.hostname {rule}")));
+        deploy(&cluster, &[("a", &a), ("b", &b)]);
+    }
+    let archive = cluster.scratch().join("rows.tar").display().to_string();
+    WORKERS.into_iter().for_each(|host| fs::write(rows_file(&cluster, host), host).unwrap());
+    must(&cluster, &["volume", "backup", "shop_rows", &archive, "--node", "node2"]);
+    for host in WORKERS {
+        cluster.dev(&["kill", host]);
+        wait_for_readiness(&cluster, host, "down");
+    }
+    must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", "node1"]);
+    wait_for_volume(&cluster, |volume| volume["only_on"].as_array().is_some_and(|hosts| hosts.len() == 3));
+    cluster.down();
 }

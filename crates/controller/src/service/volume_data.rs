@@ -160,12 +160,13 @@ async fn replace_data(
     let response = proxy::send(context, node, (routes::HOST_VOLUME_RESTORE, &[name]), upload).await?;
     // The data is replaced even if the rest of the response is lost.
     let replaced = hosts::successful(node, response).await?.json().await.unwrap_or_default();
-    let after = context.read().await?;
+    let mut after = context.read().await?;
     plan.check_not_overtaken(&after)?;
     if let Some(settle) = settle {
         context.propose(settle).await?;
+        after = context.read().await?;
     }
-    let (outdated, apart) = (plan.outdated(), plan.apart(&after));
+    let (outdated, apart) = (plan.outdated(&after), plan.apart(&after));
     Ok(RestoredVolumeView { node: node.name.clone(), outdated, replaced, restarted: Vec::new(), apart })
 }
 

@@ -57,7 +57,9 @@ impl<'a> RestorePlan<'a> {
             return Ok(in_place);
         }
         let services = waiting_for(state, name, node);
-        if is_per_host && !services.is_empty() && state.controllers_support(PROTOCOL_0_4) {
+        // A backup stands for one copy, so it must not replace several.
+        let lost: BTreeSet<NodeId> = services.iter().filter_map(|key| record?.node_of_service(key)).collect();
+        if is_per_host && lost.len() == 1 && state.controllers_support(PROTOCOL_0_4) {
             return Ok(Self { change: Some(VolumeChange::Attach { node: node.id, services }), ..in_place });
         }
         if is_per_host && homes.iter().any(|home| state.is_up(home.id)) {
@@ -76,7 +78,16 @@ impl<'a> RestorePlan<'a> {
     }
 
     /// The nodes whose data the restore replaces.
-    pub(super) fn outdated(&self) -> Vec<String> {
+    pub(super) fn outdated(&self, after: &State) -> Vec<String> {
+        if matches!(self.change, Some(VolumeChange::Attach { .. })) {
+            let is_replaced =
+                |home: &&Node| inventory::reported(after, self.name, home.id).is_some_and(|copy| copy.outdated);
+            return homes(self.state, self.name)
+                .into_iter()
+                .filter(is_replaced)
+                .map(|home| home.name.clone())
+                .collect();
+        }
         let keeps_others = matches!(self.change, Some(VolumeChange::Settle { keeps_others: true, .. }));
         self.left.iter().filter(|_| !keeps_others).map(|node| node.name.clone()).collect()
     }
