@@ -114,6 +114,14 @@ impl Tuple {
 }
 
 impl Connection {
+    fn request(&self, kind: u16) -> Message {
+        let [asked, zone, id] = &self.name;
+        Message::new(kind, 0, header(self.family))
+            .nest(TUPLE_ORIG, |tuple| tuple.raw(asked.as_deref().unwrap_or_default()))
+            .with_some(ZONE, zone.as_deref())
+            .with_some(ID, id.as_deref())
+    }
+
     fn read(body: &[u8]) -> Option<Self> {
         let [family, ..]: [u8; HEADER] = at(body, 0)?;
         let rest = body.get(HEADER..)?;
@@ -204,13 +212,14 @@ impl Conntrack {
         Ok(found)
     }
 
+    /// Whether a listed entry still exists, and has had no reply until now.
+    pub fn is_unreplied(&self, connection: &Connection) -> Result<bool, Error> {
+        let now = self.0.get(&connection.request(GET), Connection::read)?;
+        Ok(now.is_some_and(|now| now.name == connection.name && !now.has_reply))
+    }
+
     /// Deletes a conntrack entry. Returns whether it existed.
     pub fn forget(&self, connection: &Connection) -> Result<bool, Error> {
-        let [asked, zone, id] = &connection.name;
-        let request = Message::new(DELETE, 0, header(connection.family))
-            .nest(TUPLE_ORIG, |tuple| tuple.raw(asked.as_deref().unwrap_or_default()))
-            .with_some(ZONE, zone.as_deref())
-            .with_some(ID, id.as_deref());
-        ignore_absent(self.0.request(&request))
+        ignore_absent(self.0.request(&connection.request(DELETE)))
     }
 }

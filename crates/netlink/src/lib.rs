@@ -1,5 +1,5 @@
 //! Netlink: links, addresses, routes and neighbours ([`Rtnetlink`]), nftables ([`nftables`]), connection tracking
-//! ([`Conntrack`]) and WireGuard ([`wireguard`]).
+//! ([`Conntrack`]), TCP sockets ([`SockDiag`]) and WireGuard ([`wireguard`]).
 //!
 //! The kernel executes a request before the system call returns, so nothing here is asynchronous. A socket stays in the
 //! network namespace in which it was opened, regardless of the calling thread's.
@@ -10,6 +10,7 @@ mod message;
 mod namespace;
 pub mod nftables;
 mod rtnetlink;
+mod sock_diag;
 mod socket;
 pub mod wireguard;
 
@@ -20,3 +21,4 @@ pub use rtnetlink::{
     IpvlanMode, IpvlanReach, Link, LinkChange, LinkKind, MacAddress, MacvlanMode, Neighbour, NewLink, PortFlag, Route,
     RouteKind, Rtnetlink, Vxlan,
 };
+pub use sock_diag::{Orphan, SockDiag};

@@ -1,7 +1,7 @@
 //! Overlay networks: DNS, VIPs, published ports, and updates without lost requests.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -561,16 +561,16 @@ fn dying_task_only_breaks_its_own_connections() {
     let clients = cluster.wait_ready("net/client", 3);
     let address = within_thread(&clients[0], || ask_name("web")).expect("a name")[0];
     let (stop, asked) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let failed: Mutex<Vec<(Instant, String)>> = Mutex::default();
+    let failed = Mutex::new(Vec::new());
     let (killed, settled) = std::thread::scope(|scope| {
         let (stop, asked, failed) = (&stop, &asked, &failed);
         for client in &clients {
             scope.spawn(move || {
                 within(client, || {
                     while !stop.load(Ordering::Relaxed) {
+                        let began = Instant::now();
                         if let Err(error) = get((address, 8080), "/") {
-                            let failure = (Instant::now(), error.to_string());
-                            failed.lock().expect("no panic").push(failure);
+                            failed.lock().expect("no panic").push((began..Instant::now(), error));
                         }
                         asked.fetch_add(1, Ordering::Relaxed);
                     }
@@ -597,11 +597,12 @@ fn dying_task_only_breaks_its_own_connections() {
         (killed, settled)
     });
     let failed = failed.into_inner().expect("no panic");
-    let stray: Vec<_> = failed.iter().filter(|(at, _)| *at < killed || *at > settled).collect();
+    let stray: Vec<_> = failed.iter().filter(|(at, _)| at.end < killed || at.start > settled).collect();
     assert!(stray.is_empty(), "failed while nothing was wrong: {stray:#?}");
     // Neither its open connections nor those made before its host removed it may hang.
-    let hung: Vec<_> = failed.iter().filter(|(_, error)| error.contains("timed out")).collect();
-    assert!(hung.is_empty(), "{hung:#?}");
+    let timeouts = [ErrorKind::TimedOut, ErrorKind::WouldBlock];
+    let hung: Vec<_> = failed.iter().filter(|(_, error)| timeouts.contains(&error.kind())).collect();
+    assert!(hung.is_empty(), "killed at {killed:?}, ready at {settled:?}: {hung:#?}");
     assert!(failed.len() * 5 < asked.into_inner(), "{} requests failed: {failed:#?}", failed.len());
     cluster.down();
 }

@@ -91,15 +91,12 @@ pub fn flush_unreplied_flows(netns: &File, backends: &BTreeSet<IpAddr>) -> Resul
     if attempts.is_empty() {
         return Ok(());
     }
-    let key = |attempt: &Connection| {
-        (attempt.protocol, flow(attempt).map(|flow| flow.answering), attempt.asked.source, attempt.asked.source_port)
-    };
-    let attempts: BTreeSet<_> = attempts.iter().map(key).collect();
     let flush = move || {
         std::thread::sleep(REPLY_TIMEOUT);
-        let unreplied = tracking.connections(Filter::TranslatedUnreplied).map_err(refused(what));
-        let deleted = unreplied
-            .and_then(|all| delete_flows(&tracking, all.iter().filter(|one| attempts.contains(&key(one))), what));
+        // A dump takes long enough for a restarted backend to answer a retransmission, so each entry is read on its own.
+        let deleted = attempts.iter().try_for_each(|attempt| {
+            if tracking.is_unreplied(attempt)? { tracking.forget(attempt).map(drop) } else { Ok(()) }
+        });
         if let Err(error) = deleted {
             tracing::warn!(
                 error = stack_faults::full_text(&error),

@@ -371,11 +371,16 @@ impl Overlay {
     /// # Errors
     /// Failed steps are retried on each reconciliation.
     pub async fn detach_all(&self, id: &str) -> Result<(), OverlayFailures> {
-        let networks: Vec<String> = {
+        let (netns, networks): (_, Vec<String>) = {
             let state = self.lock();
-            let container = state.containers.all.get(id);
-            container.map(|container| container.endpoints.keys().cloned().collect()).unwrap_or_default()
+            let Some(container) = state.containers.all.get(id) else { return Ok(()) };
+            (Arc::clone(&container.netns), container.endpoints.keys().cloned().collect())
         };
+        // Not every kernel has `sock_diag`.
+        if let Err(error) = kernel::drain_orphans(&netns).await {
+            tracing::debug!(error = stack_faults::full_text(&error), id, "could not close a container's connections");
+        }
+        drop(netns);
         let mut failures = Vec::new();
         for network in networks {
             if let Err(more) = self.detach_endpoint(id, &network).await {

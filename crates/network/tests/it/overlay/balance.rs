@@ -1,12 +1,12 @@
 //! Service VIPs.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::io::{ErrorKind, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use stack_netlink::{Conntrack, Filter};
+use stack_netlink::{Conntrack, Filter, SockDiag};
 use stack_network::overlay::{Reconciled, VirtualService};
 
 use crate::overlay::cluster::Cluster;
@@ -134,6 +134,32 @@ fn a_connection_to_a_task_that_is_gone_is_reset_and_new_ones_never_reach_it() {
     assert!(kept.iter_mut().all(|(_, stream)| still_echoes(stream)));
     for _ in 0..30 {
         assert_ne!(one.ask(service, 80).unwrap().0, "task2");
+    }
+    cluster.remove();
+}
+
+#[test]
+fn a_reader_learns_of_the_end_of_a_task_that_had_unsent_data() {
+    if !SockDiag::open_in(Machine::new().netns).is_ok_and(|sockets| sockets.can_destroy()) {
+        stack_testenv::skip("this kernel cannot destroy orphaned sockets");
+    }
+    let (mut cluster, [one, two, _three]) = three();
+    cluster.serve("app", SERVICE, &[2]);
+    cluster.tell();
+    let net = &cluster.networks["app"];
+    let readers = [(net.ipv4(SERVICE), net.ipv4(2)), (net.ipv6(SERVICE), net.ipv6(2))].map(|(service, task)| {
+        let listener = two.run(|| TcpListener::bind((task, 81))).unwrap();
+        let reader = one.run(|| TcpStream::connect((service, 81))).unwrap();
+        let (mut writer, _) = listener.accept().unwrap();
+        writer.set_nonblocking(true).unwrap();
+        while writer.write(&[0; 8192]).is_ok() {}
+        reader
+    });
+    cluster.stop(2, 2, two);
+    for mut reader in readers {
+        reader.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        let end = std::io::copy(&mut reader, &mut std::io::sink()).map_err(|error| error.kind());
+        assert_eq!(end, Err(ErrorKind::ConnectionReset));
     }
     cluster.remove();
 }
