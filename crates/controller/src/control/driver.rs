@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use stack_faults::Backoff;
+use stack_leader::{Decision, Now, PureStep};
 use stack_model::node::PROTOCOL_0_4;
 use stack_model::{Milliseconds, Timestamp};
 use stack_planner::alerts::AlertChange;
-use stack_planner::leader::{Decision, Now, PureStep};
 use stack_planner::{Command, State};
 use tokio::task::JoinSet;
 

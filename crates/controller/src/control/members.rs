@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use stack_planner::leader::liveness::Liveness;
+use stack_leader::liveness::Liveness;
 use stack_planner::{Command, State};
 
 use super::driver::{Next, Pass, Step};

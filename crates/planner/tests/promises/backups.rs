@@ -1,8 +1,8 @@
 //! A scheduled backup stays due until it has succeeded.
 
+use stack_leader::Now;
+use stack_leader::backups::{Backups, Outcome, record};
 use stack_model::{Milliseconds, Readiness, Timestamp};
-use stack_planner::leader::Now;
-use stack_planner::leader::backups::{Backups, Outcome, record};
 use stack_planner::volumes::moves::LastBackup;
 use stack_testkit::cluster::Cluster;
 

@@ -1,9 +1,9 @@
 //! Simulated controllers: one replicated state and a leader. Raft is modelled by its guarantees: entries are totally
 //! ordered, and a previous leader's proposal may be lost or committed late.
 
+use stack_leader::liveness::Liveness;
+use stack_leader::{CaRotation, Decision, Now, PureStep, backups, images};
 use stack_model::{Draining, Milliseconds, NodeId, Report, Timestamp};
-use stack_planner::leader::liveness::Liveness;
-use stack_planner::leader::{CaRotation, Decision, Now, PureStep, backups, images};
 use stack_planner::{Applied, Command, Entry, Planner, Rejected, State, apply, assignment, is_acknowledgement_awaited};
 
 use super::world::{EPOCH, Event, World};

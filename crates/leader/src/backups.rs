@@ -6,12 +6,12 @@ use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3};
 use stack_model::schedule::Schedule;
 use stack_model::{Milliseconds, Timestamp};
 
-use super::Now;
-use crate::command::Command;
-use crate::state::State;
-use crate::volumes::backups::{Scheduled, scheduled};
-use crate::volumes::copies::current_nodes;
-use crate::volumes::moves::{LastBackup, VolumeChange};
+use crate::Now;
+use stack_planner::command::Command;
+use stack_planner::state::State;
+use stack_planner::volumes::backups::{Scheduled, scheduled};
+use stack_planner::volumes::copies::current_nodes;
+use stack_planner::volumes::moves::{LastBackup, VolumeChange};
 
 const RETRY_DELAY: Milliseconds = Milliseconds::from_seconds(60);
 /// The number of attempts before a failure is recorded, and so reported.

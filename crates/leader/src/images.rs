@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use stack_model::node::PROTOCOL_0_2;
 use stack_model::{Availability, Digest, Milliseconds, NodeId, Readiness, Timestamp};
 
-use super::{Decision, Now, PureStep};
-use crate::command::Command;
-use crate::images::{self, Images};
-use crate::state::State;
-use crate::volumes::reconciliation::Reconciliation;
+use crate::{Decision, Now, PureStep};
+use stack_planner::command::Command;
+use stack_planner::images::{self, Images};
+use stack_planner::state::State;
+use stack_planner::volumes::reconciliation::Reconciliation;
 
 /// The interval for checking image copies while a host is down or a copy is incomplete.
 const COPY_CHECK_INTERVAL: Milliseconds = Milliseconds::from_seconds(2);

@@ -8,9 +8,9 @@ pub mod liveness;
 
 use stack_model::{Milliseconds, Timestamp};
 
-use crate::access::{AccessChange, ca};
-use crate::command::Command;
-use crate::state::State;
+use stack_planner::access::{AccessChange, ca};
+use stack_planner::command::Command;
+use stack_planner::state::State;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Now {

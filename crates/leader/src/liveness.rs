@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use stack_model::node::PROTOCOL_0_3;
 use stack_model::{Milliseconds, NodeId, Readiness, Timestamp};
 
-use crate::state::State;
+use stack_planner::state::State;
 
 /// How long a rejoining host may be silent after a restore.
 const REJOIN_TIMEOUT: Milliseconds = Milliseconds::from_seconds(30);
@@ -87,7 +87,7 @@ fn may_be_rejoining(state: &State, node: NodeId, now: Timestamp) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apply::recovery::recover_without_controllers;
+    use stack_planner::apply::recovery::recover_without_controllers;
 
     const NODE: NodeId = NodeId::from_bits(1);
 
