@@ -50,6 +50,9 @@ struct Arguments {
     /// Generates releases and failures of hosts while requests flow through every host.
     #[arg(long, conflicts_with = "incidents")]
     traffic: bool,
+    /// Generates work on storage that is shared by pinned, spread or global services.
+    #[arg(long, conflicts_with_all = ["incidents", "traffic"])]
+    apart: bool,
     /// Number of clusters at once.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
@@ -130,6 +133,8 @@ fn cases(arguments: &Arguments) -> io::Result<Box<dyn Iterator<Item = (String, S
             (format!("traffic-{seed}"), Scenario::Incidents(case::traffic::generate(seed)))
         } else if arguments.incidents {
             (format!("incidents-{seed}"), Scenario::Incidents(case::incidents::generate(seed)))
+        } else if arguments.apart {
+            (format!("apart-{seed}"), Scenario::Storage(Case::generate_apart(seed)))
         } else {
             (format!("seed-{seed}"), Scenario::Storage(Case::generate(seed)))
         }

@@ -36,6 +36,11 @@ fn twenty_minutes_of_cases_keep_their_data() {
 }
 
 #[test]
+fn services_that_are_kept_apart_keep_their_copies() {
+    soak(1, 8, &["--apart"]);
+}
+
+#[test]
 fn incidents_end_with_the_last_good_release_and_the_right_alerts() {
     soak(1, 8, &["--incidents"]);
 }

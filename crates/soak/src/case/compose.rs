@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::project::{Kind, Mount, Project, Service, Source};
+use super::project::{Kind, Mount, Placement, Project, Service, Source};
 
 const SLOT: &str = "{{.Task.Slot}}";
 
@@ -50,8 +50,16 @@ impl Project {
             Kind::Job => keys["deploy"]["mode"] = json!("replicated-job"),
             Kind::Sidecar { .. } => keys["network_mode"] = json!(format!("service:{}", self.leader_of(service).name)),
         }
-        if self.spares_first_host {
-            keys["deploy"]["placement"]["constraints"] = json!(["node.hostname != node1"]);
+        let mut constraints = Vec::from_iter(self.spares_first_host.then_some("node.hostname != node1"));
+        match service.placement {
+            Some(Placement::Pinned) => constraints.push("node.hostname == node2"),
+            Some(Placement::Excluded) => constraints.push("node.hostname != node2"),
+            Some(Placement::Spread) => keys["deploy"]["placement"]["max_replicas_per_node"] = json!(1),
+            Some(Placement::Global) => keys["deploy"]["mode"] = json!("global"),
+            None => {}
+        }
+        if !constraints.is_empty() {
+            keys["deploy"]["placement"]["constraints"] = json!(constraints);
         }
         if let Some(dependency) = service.depends_on.and_then(|role| self.with_role(role)) {
             let is_job = dependency.kind == Kind::Job;

@@ -5,7 +5,7 @@
 
 use super::Case;
 use super::edit::Edit;
-use super::project::{Kind, Mount, NESTED, OUTER, Project, Service, Source, Volume};
+use super::project::{Kind, Mount, NESTED, OUTER, Placement, Project, Service, Source, Volume};
 use super::random::Random;
 use super::step::{Action, Chore, DeployFlag, Fault, Host, Pace, Recovery, RolloutVerb, Step};
 
@@ -161,6 +161,32 @@ impl Case {
         }
         Self { hosts, controllers, project, steps }
     }
+
+    /// A case in which placement rules keep services apart, so that their volumes have current copies on several hosts.
+    pub fn generate_apart(seed: u64) -> Self {
+        use Placement::{Excluded, Global, Pinned, Spread};
+        let mut random = Random(seed);
+        loop {
+            let mut case = Self::generate(random.below(usize::MAX) as u64);
+            let mut servers = case.project.services.iter_mut().filter(|service| service.kind == Kind::Server);
+            let (Some(one), Some(other)) = (servers.next(), servers.next()) else { continue };
+            let Some(shared) = one.mounts.iter().find(|mount| mount.source != Source::Anonymous) else { continue };
+            other.mounts.push(shared.clone());
+            (one.placement, other.placement) = random.pick(&[
+                (Some(Pinned), Some(Excluded)),
+                (Some(Excluded), Some(Pinned)),
+                (None, Some(Spread)),
+                (None, Some(Global)),
+            ]);
+            if other.placement == Some(Spread) {
+                other.replicas = 2;
+            }
+            // Such a volume has one copy, so one of the services would wait for it.
+            case.project.volumes.iter_mut().for_each(|volume| volume.per_replica = false);
+            case.project.normalize();
+            return case;
+        }
+    }
 }
 
 fn sources(storage: Storage, volumes: usize) -> Vec<Source> {
@@ -224,6 +250,7 @@ impl Generator {
             canary: self.uses(Feature::Canary, 60),
             crashes: false,
             depends_on: None,
+            placement: None,
         }
     }
 

@@ -40,6 +40,21 @@ pub struct Service {
     /// The role of an older service, so that there is no cycle.
     #[serde(default)]
     pub depends_on: Option<u32>,
+    #[serde(default)]
+    pub placement: Option<Placement>,
+}
+
+/// A rule that may keep a service from those that it shares storage with.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub enum Placement {
+    /// On `node2`.
+    Pinned,
+    /// Anywhere but on `node2`.
+    Excluded,
+    /// At most one replica on each host.
+    Spread,
+    /// It only reads, as a log shipper does: `stack volume ls` would not list the copies with its rows.
+    Global,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -137,14 +152,15 @@ impl Project {
 
     /// Drops what `stack check` would reject, so that generators and edits need not know the rules.
     pub fn normalize(&mut self) {
-        let servers: Vec<u32> =
-            self.services.iter().filter(|service| service.kind == Kind::Server).map(|service| service.role).collect();
+        let servers = self.services.iter().filter(|service| service.kind == Kind::Server && !service.is_global());
+        let servers: Vec<u32> = servers.map(|service| service.role).collect();
         for service in &mut self.services {
             if matches!(service.kind, Kind::Sidecar { partner_role } if !servers.contains(&partner_role)) {
                 service.kind = Kind::Server;
             }
             if service.kind != Kind::Server {
                 (service.replicas, service.pre_start, service.starts_first) = (1, false, false);
+                service.placement = None;
             }
             let is_job = service.kind == Kind::Job;
             let mut seen = Vec::new();
@@ -160,6 +176,12 @@ impl Project {
                 Source::Anonymous => true,
                 Source::Relative(_) | Source::Absolute(_) => false,
             };
+            if service.is_global() {
+                service.replicas = 1;
+                service.mounts.retain(|mount| !has_one_writer(mount));
+                service.mounts.iter_mut().for_each(|mount| mount.read_only = true);
+            }
+            service.canary &= service.placement != Some(Placement::Spread);
             service.canary &= service.replicas > 1 && !service.mounts.iter().any(has_one_writer);
         }
     }
@@ -167,11 +189,16 @@ impl Project {
     /// Whether the volume can have a standby copy: replicas need a volume each for that.
     pub fn can_have_standby(&self, index: usize) -> bool {
         let mut users = self.services.iter().filter(|service| service.mounts_volume(index));
-        self.volumes[index].per_replica || users.all(|service| self.leader_of(service).replicas == 1)
+        self.volumes[index].per_replica
+            || users.all(|service| self.leader_of(service).replicas == 1 && !service.is_global())
     }
 }
 
 impl Service {
+    pub fn is_global(&self) -> bool {
+        self.placement == Some(Placement::Global)
+    }
+
     pub fn mounts_volume(&self, index: usize) -> bool {
         self.mounts.iter().any(|mount| mount.source == Source::Named(index))
     }

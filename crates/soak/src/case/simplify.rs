@@ -39,6 +39,7 @@ impl Case {
                 add(&|case| drop(case.project.services[index].mounts.remove(mount)));
             }
             add(&|case| case.project.services[index].replicas = 1);
+            add(&|case| case.project.services[index].placement = None);
             add(&|case| case.project.services[index].kind = Kind::Server);
         }
         add(&|case| case.controllers = 1);

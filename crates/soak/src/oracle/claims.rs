@@ -120,7 +120,8 @@ fn wrong_count(seen: &Observation, service: &str, count: u32) -> Option<String> 
 fn not_deployed(project: &Project, seen: &Observation) -> Option<String> {
     for service in project.services.iter().filter(|service| service.kind != Kind::Job) {
         let key = project.key(service);
-        if let Some(objection) = wrong_count(seen, &key, project.leader_of(service).replicas) {
+        let hosts = seen.service(&key).filter(|_| service.is_global()).map(|listed| listed.desired);
+        if let Some(objection) = wrong_count(seen, &key, hosts.unwrap_or(project.leader_of(service).replicas)) {
             return Some(objection);
         }
         if let Some(old) = seen.probes.iter().find(|probe| probe.service == key && probe.revision != service.revision) {

@@ -13,7 +13,7 @@ pub(super) fn violations(ledger: &Ledger, seen: &Observation, scope: Scope) -> V
     for (store, account) in &ledger.accounts {
         let readers = readers(seen, store).into_iter().map(|(probe, content)| (probe, content.rows.iter().collect()));
         let last_outage = ledger.last_fault.max(seen.last_outage());
-        let audit = Audit { store, account, seen, readers: readers.collect(), last_outage };
+        let audit = Audit { ledger, store, account, seen, readers: readers.collect(), last_outage };
         if scope == Scope::All || !audit.readers.is_empty() {
             violations.extend(audit.outdated().or_else(|| audit.missing()));
         }
@@ -22,6 +22,7 @@ pub(super) fn violations(ledger: &Ledger, seen: &Observation, scope: Scope) -> V
 }
 
 struct Audit<'a> {
+    ledger: &'a Ledger,
     store: &'a Store,
     account: &'a Account,
     seen: &'a Observation,
@@ -59,6 +60,13 @@ impl Audit<'_> {
         let holder = self.readers.iter().find(|(_, rows)| rows.contains(row)).map(|(probe, _)| *probe);
         let mut lacking = self.readers.iter().filter(|(_, rows)| !rows.contains(row)).map(|(probe, _)| *probe);
         if let Some(holder) = holder {
+            let has_left = |probe: &&Probe| {
+                probe.seat == row.seat && sighting.seats.contains(&row.seat) && self.ledger.is_single(&row.seat)
+            };
+            let is_planned = self.account.is_apart && !self.account.warned && self.last_outage < sighting.time;
+            if let Some(author) = lacking.clone().find(has_left).filter(|_| is_planned) {
+                return Some((Breach::LeftBehind, format!("{} has another copy on {}", author.service, author.host)));
+            }
             // Tasks on different hosts are the subject of `sharing`.
             let neighbour = lacking.find(|probe| probe.host == holder.host).filter(|_| !self.account.warned)?;
             let reason = format!("{} reads them, {} on the same host does not", holder.service, neighbour.service);

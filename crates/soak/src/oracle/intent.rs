@@ -209,6 +209,17 @@ impl Ledger {
                 self.accounts.entry(store).or_default().per_host = true;
             }
         }
+        if project.services.iter().any(|service| service.placement.is_some()) {
+            let mut mounted = BTreeSet::new();
+            for service in &project.services {
+                for store in BTreeSet::from_iter(project.stores(service, 1)) {
+                    if !mounted.insert(store.clone()) {
+                        let account = self.accounts.entry(store).or_default();
+                        (account.per_host, account.is_apart) = (true, true);
+                    }
+                }
+            }
+        }
         self.release_anonymous(outcome);
     }
 

@@ -29,8 +29,10 @@ pub(super) struct Account {
     /// Rows that a restore has replaced, or that the user gave up.
     pub discarded: BTreeSet<Row>,
     pub consent: Option<Consent>,
-    /// Replicas have mounted it, so each host may have a copy of its own.
+    /// Replicas have mounted it, or it `is_apart`, so each host may have a copy of its own.
     pub per_host: bool,
+    /// Placement rules may keep its services from each other.
+    pub is_apart: bool,
     /// A task has started without some of its rows, so it has copies with different rows.
     pub forked: bool,
     /// A deploy has warned that it detaches the data.
@@ -109,6 +111,12 @@ impl Ledger {
     /// The time of the last observation that was recorded.
     pub fn last_look(&self) -> u64 {
         self.last_look
+    }
+
+    /// Whether the service of a seat has had one replica in every version.
+    pub(super) fn is_single(&self, seat: &str) -> bool {
+        let Some(role) = seat.strip_suffix(".1").and_then(|role| role.parse().ok()) else { return false };
+        self.versions.iter().all(|all| all.with_role(role).is_none_or(|service| all.leader_of(service).replicas <= 1))
     }
 
     pub(super) fn is_broken(&self, store: &Store) -> bool {

@@ -18,7 +18,7 @@ pub(super) fn violations(ledger: &Ledger, seen: &Observation) -> Vec<Violation> 
             let overlap = readers.iter().find_map(|(_, content)| overlap(&content.rows));
             violations.extend(overlap.map(|details| Violation::of_store(Breach::TwoWriters, store, details)));
         }
-        violations.extend(split(seen, store, account, &readers));
+        violations.extend(split(seen, store, account, &readers).filter(|_| !account.is_apart));
     }
     violations
 }

@@ -53,6 +53,17 @@ fn rows_may_move_and_may_not_vanish() {
 }
 
 #[test]
+fn a_service_that_is_pinned_apart_keeps_its_own_copy() {
+    let mut ledger = ledger();
+    ledger.accounts.values_mut().for_each(|account| (account.per_host, account.is_apart) = (true, true));
+    let other = |host, rows| Probe { seat: "1.1".to_owned(), ..probe("shop/web", host, rows) };
+    let stayed = vec![probe("shop/db", "node1", rows("a", 0..10)), other("node2", Vec::new())];
+    let swapped = vec![probe("shop/db", "node2", Vec::new()), other("node1", rows("a", 0..10))];
+    assert_eq!(breaches(&ledger, &seen(30, stayed)), []);
+    assert_eq!(breaches(&ledger, &seen(30, swapped)), [Breach::LeftBehind]);
+}
+
+#[test]
 fn a_loss_needs_a_command_that_named_the_volume() {
     for (code, output, expected) in [
         (0, "DATA WARNING: the only copy of volume shop_rows was on that node", vec![]),
