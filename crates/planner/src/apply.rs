@@ -259,7 +259,11 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
             Ok(changed(state))
         }
         Command::ChangeVolume { name, change } => {
-            let is_restored = matches!(change, VolumeChange::Settle { .. } | VolumeChange::Attach { .. });
+            let restored_on = if let VolumeChange::Settle { node, .. } | VolumeChange::Attach { node, .. } = change {
+                Some(node)
+            } else {
+                None
+            };
             let is_promoted = matches!(change, VolumeChange::Promote { .. });
             if let (VolumeChange::Remove { node }, true) = (&change, state.controllers_support(PROTOCOL_0_4)) {
                 let would_resume =
@@ -269,8 +273,9 @@ fn execute(state: &mut State, entry: Entry, command: Command) -> Result<Applied,
                 tasks.into_iter().for_each(|task| lose(state, task));
             }
             let is_changed = moves::change(state, &name, change)?;
-            if is_restored {
-                lose_tasks_with(state, &name);
+            if let Some(node) = restored_on {
+                let tasks: Vec<TaskId> = volumes::apart::tasks_with(state, &name, node).map(|task| task.id).collect();
+                tasks.into_iter().for_each(|task| lose(state, task));
             } else if is_promoted {
                 crate::volumes::standby::of_promotion(state, state.revision)
                     .iter()

@@ -42,6 +42,39 @@ pub fn stood_in_for<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item 
     old.into_iter().flat_map(|old| successors(state, &task.service, old)).map(|(key, _)| key)
 }
 
+pub(crate) struct Likeness {
+    /// In the image, the command, the environment and the mounts.
+    pub(crate) differences: usize,
+    /// The number of versions that had neither service. Docker's client removes the old one first.
+    pub(crate) age: usize,
+}
+
+/// `None` unless a deployed service may be a removed one under a new name.
+pub(crate) fn likeness(state: &State, old: &ServiceKey, new: &ServiceKey) -> Option<Likeness> {
+    let stack = state.stacks.get(&new.stack).filter(|_| old.stack == new.stack)?;
+    let specs = stack.versions.iter().rev().filter_map(|version| version.spec.as_deref());
+    let (mut age, now) = (0, stack.spec.services.get(&new.service)?);
+    for spec in std::iter::once(&*stack.spec).chain(specs) {
+        let has_new = spec.services.contains_key(&new.service);
+        if let Some(was) = spec.services.get(&old.service) {
+            let (one, other) = (&was.container, &now.container);
+            // The image of a build is named after its service.
+            let is_alike = is_alike(was, now) || (one.image.digest.is_some() && one.image.digest == other.image.digest);
+            let same = [
+                is_alike,
+                one.command == other.command,
+                one.environment == other.environment,
+                one.mounts == other.mounts,
+            ];
+            let differences = same.iter().filter(|same| !**same).count();
+            let is_same = !has_new && (is_alike || one.mounts == other.mounts) && (age == 0 || differences == 0);
+            return is_same.then_some(Likeness { differences, age });
+        }
+        age += usize::from(!has_new);
+    }
+    None
+}
+
 fn is_server(service: &Service) -> bool {
     !service.stopped && !service.is_sidecar() && !service.spec.mode.is_job()
 }

@@ -15,6 +15,7 @@
 //! | `protection` | which volumes have standby copies and backups |
 
 pub(crate) mod anonymous;
+pub mod apart;
 pub mod backups;
 pub mod carrying;
 pub mod claims;

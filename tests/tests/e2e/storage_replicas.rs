@@ -328,9 +328,9 @@ fn a_restore_replaces_the_lost_one_of_two_copies_only_on_a_host_without_one() {
     must(&cluster, &["stop", "shop/a"]);
     let output = must(&cluster, &["volume", "restore", "shop_rows", &second, "--node", "node2"]);
     assert!(output.contains("shop/b still waits for its own copy of shop_rows on node3"), "{output}");
+    must(&cluster, &["start", "shop/a"]);
     let output = must(&cluster, &["volume", "restore", "shop_rows", &third, "--node", "node1"]);
     assert!(!output.contains("still waits") && output.contains("node3 still has the previous data"), "{output}");
-    must(&cluster, &["start", "shop/a"]);
     assert_eq!(["shop/a", "shop/b"].map(|service| shell(&cluster, service, "cat /data/rows")), WORKERS);
     cluster.down();
 }
@@ -355,18 +355,99 @@ fn a_restore_does_not_take_the_only_copy_from_a_service_that_cannot_follow() {
 #[test]
 fn one_backup_does_not_replace_two_lost_copies() {
     let cluster = failover_cluster(3, 1, &[]);
-    for rules in [["== node2", "== node3"], ["!= node3", "!= node2"]] {
-        let [a, b] = rules.map(|rule| placed("", &format!("node.hostname {rule}")));
-        deploy(&cluster, &[("a", &a), ("b", &b)]);
-    }
+    let [a, b] = WORKERS.map(|host| placed("", &format!("node.hostname == {host}")));
+    deploy(&cluster, &[("a", &a), ("b", &b)]);
+    deploy(&cluster, &[("a", &placed("", "node.hostname != node3")), ("b", &placed("", "node.hostname != node2"))]);
+    fs::write(rows_file(&cluster, "node2"), "of a").unwrap();
     let archive = cluster.scratch().join("rows.tar").display().to_string();
-    WORKERS.into_iter().for_each(|host| fs::write(rows_file(&cluster, host), host).unwrap());
     must(&cluster, &["volume", "backup", "shop_rows", &archive, "--node", "node2"]);
     for host in WORKERS {
         cluster.dev(&["kill", host]);
-        wait_for_readiness(&cluster, host, "down");
     }
+    WORKERS.into_iter().for_each(|host| wait_for_readiness(&cluster, host, "down"));
+    let restore = ["volume", "restore", "shop_rows", &archive, "--node", "node1"];
+    let output = text(&cluster.stack(&restore));
+    assert!(output.contains("a backup replaces one copy"), "{output}");
+    must(&cluster, &["deploy", "--detach", &project(&cluster, &[("a", &placed("", "")), ("b", &b)])]);
+    must(&cluster, &restore);
+    cluster.wait_ready("shop/a", 1);
+    assert_eq!(shell(&cluster, "shop/a", "cat /data/rows"), "of a");
+    cluster.down();
+}
+
+/// Deploys a project whose volume has a backup schedule, writes the name of each worker into its copy, and backs those up.
+/// Returns the name of the backup of `node2`.
+fn deploy_and_back_up(cluster: &NamespacedCluster, services: &[(&str, &str)]) -> String {
+    let (path, to) = (project(cluster, services), cluster.scratch().join("backups"));
+    let volume = format!("rows: {{x-stack-backup: {{schedule: '0 3 29 2 *', to: {}}}}}", to.display());
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("rows: {}", &volume)).unwrap();
+    must(cluster, &["deploy", &path, "--stable", "0s"]);
+    WORKERS.into_iter().for_each(|host| fs::write(rows_file(cluster, host), host).unwrap());
+    must(cluster, &["backup", "run", "shop_rows"]);
+    let mut names = fs::read_dir(to).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    names.find(|name| name.starts_with("shop_rows.node2-")).unwrap()
+}
+
+#[test]
+fn one_copy_is_restored_and_moved_while_the_service_of_the_other_keeps_running() {
+    let cluster = cluster(3, 1, &[]);
+    let on = |host: &str| placed("", &format!("node.hostname == {host}"));
+    let rows = || ["shop/a", "shop/b"].map(|service| shell(&cluster, service, "cat /data/rows"));
+    let pin =
+        |host| must(&cluster, &["deploy", "--detach", &project(&cluster, &[("a", &on(host)), ("b", &on("node3"))])]);
+    let backup = deploy_and_back_up(&cluster, &[("a", &on("node2")), ("b", &on("node3"))]);
+    // A task that ended there would not start again.
+    must(&cluster, &["node", "pause", "node3"]);
+    fs::write(rows_file(&cluster, "node2"), "damaged").unwrap();
+    must(&cluster, &["backup", "restore", "shop_rows", &backup, "--node", "node2"]);
+    assert_eq!(rows(), WORKERS);
+
+    pin("node1");
+    must(&cluster, &["volume", "move", "shop_rows", "--to", "node1"]);
+    assert_eq!((host_of(&cluster, "shop/a").as_str(), rows()), ("node1", WORKERS.map(String::from)));
+
+    let archive = cluster.scratch().join("rows.tar").display().to_string();
+    must(&cluster, &["volume", "backup", "shop_rows", &archive, "--node", "node1"]);
+    pin("node2");
+    must(&cluster, &["stop", "shop/a"]);
+    must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", "node2"]);
+    must(&cluster, &["start", "shop/a"]);
+    assert_eq!((host_of(&cluster, "shop/a").as_str(), rows()), ("node2", WORKERS.map(String::from)));
+    cluster.down();
+}
+
+#[test]
+fn a_restore_stops_no_replica_that_could_not_return_to_its_own_host() {
+    let cluster = cluster(3, 1, &[]);
+    let backup = deploy_and_back_up(&cluster, &[("db", &placed("replicas: 2,", "node.role == worker"))]);
+    must(&cluster, &["node", "pause", "node3"]);
+    let output = text(&cluster.stack(&["backup", "restore", "shop_rows", &backup, "--node", "node2"]));
+    assert!(output.contains("node3 accepts no tasks, so `shop/db` would not start again"), "{output}");
+    cluster.down();
+}
+
+#[test]
+fn a_service_that_was_renamed_while_its_host_is_down_gets_the_restored_copy() {
+    let cluster = failover_cluster(3, 1, &[]);
+    let [a, b] = WORKERS.map(|host| placed("", &format!("node.hostname == {host}")));
+    let backup = deploy_and_back_up(&cluster, &[("a", &a), ("b", &b)]);
+    cluster.dev(&["kill", "node2"]);
+    wait_for_readiness(&cluster, "node2", "down");
+    let renamed = project(&cluster, &[("c", &placed("", "node.hostname != node3")), ("b", &b)]);
+    must(&cluster, &["deploy", "--detach", &renamed]);
+    let archive = cluster.scratch().join("backups").join(backup).display().to_string();
     must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", "node1"]);
-    wait_for_volume(&cluster, |volume| volume["only_on"].as_array().is_some_and(|hosts| hosts.len() == 3));
+    assert_eq!(["shop/c", "shop/b"].map(|service| shell(&cluster, service, "cat /data/rows")), WORKERS);
+    cluster.down();
+}
+
+#[test]
+fn a_restore_does_not_stop_replicas_that_are_pinned_apart() {
+    let cluster = cluster(3, 1, &[]);
+    let (a, b) = (placed("", "node.hostname == node2"), placed("replicas: 2,", "node.hostname == node3"));
+    let backup = deploy_and_back_up(&cluster, &[("a", &a), ("b", &b)]);
+    must(&cluster, &["node", "pause", "node3"]);
+    must(&cluster, &["backup", "restore", "shop_rows", &backup, "--node", "node2"]);
+    cluster.wait_ready("shop/b", 2);
     cluster.down();
 }

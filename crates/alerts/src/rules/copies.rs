@@ -185,7 +185,14 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
         (format!("the data of volume {name}{place}"), hint)
     };
     let summary = format!("{service} runs without {what} on {all}");
+    let former = state.volumes.get(*name).into_iter().flat_map(|volume| {
+        volume.services().filter_map(|key| {
+            let node = volume.node_of_service(key).filter(|node| nodes.contains(node))?;
+            Some(format!("{key} has used the copy on {}", node_name(state, node)))
+        })
+    });
     Finding::new(format!("{DATA_KEY}{name}"), AlertKind::MissingReplicas, name, summary, hint)
+        .details(former)
         .of_stack(Some(&service.stack))
         .caused_by(nodes.iter().filter_map(|node| lost_key(state, *node)))
 }

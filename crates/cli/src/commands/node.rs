@@ -97,8 +97,8 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
             output::progress(&format!("{node} is no longer a member"));
             for volume in removed.lost_volumes {
                 output::data_warning(&format!(
-                    "the only copy of volume {volume} was on that node: its tasks start with an empty volume. If it \
-                     has a standby copy, that stays as {volume}.standby-TIME"
+                    "the only copy of volume {volume} was on that node: its tasks start with an empty volume, or with \
+                     the different data that their next host has. If it has a standby copy, that stays as {volume}.standby-TIME"
                 ));
             }
             for volume in removed.unverified_volumes {

@@ -201,8 +201,9 @@ pub async fn move_to(
     };
     output::progress(&format!("moving {name}. The move continues if this command exits"));
     let mut unlimited = Duration::MAX;
-    for node in wait_for_move(client, name, begun.revision, &mut unlimited).await? {
-        before.wait_for_tasks(client, &node, task_timeouts).await?;
+    let nodes = wait_for_move(client, name, begun.revision, &mut unlimited).await?;
+    for node in nodes.iter().filter(|node| nodes.len() == 1 || !before.nodes().contains(node)) {
+        before.wait_for_tasks(client, node, task_timeouts).await?;
     }
     // A replica that follows its own volume leaves the copy that it has shared with others.
     for stack in before.stacks() {

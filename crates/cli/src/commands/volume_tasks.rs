@@ -67,11 +67,23 @@ impl Snapshot {
         self.tasks.keys()
     }
 
+    /// The hosts that had the volume.
+    pub fn nodes(&self) -> &[String] {
+        self.volumes.iter().find(|volume| volume.name == self.name).map_or(&[], |volume| &volume.nodes)
+    }
+
     /// Pure. The services whose data is now on another host, and those that the command has interrupted.
     fn affected<'a>(&self, volumes: &'a [VolumeView], node: &str) -> BTreeSet<&'a ServiceKey> {
         let has_arrived = |volume: &VolumeView| {
             let before = self.volumes.iter().find(|before| before.name == volume.name);
-            volume.nodes == [node] && before.is_some_and(|before| !before.nodes.is_empty() && before.nodes != [node])
+            let is_there = |volume: &VolumeView| volume.nodes.iter().any(|other| other == node);
+            before.filter(|before| !before.nodes.is_empty()).is_some_and(|before| {
+                if volume.nodes == [node] {
+                    before.nodes != [node]
+                } else {
+                    volume.bound.contains_key(node) && !is_there(before)
+                }
+            })
         };
         let was_running =
             |key: &ServiceKey| self.tasks.values().flatten().any(|task| task.service == *key && serves(task));
@@ -80,10 +92,11 @@ impl Snapshot {
             let is_attached = move |key: &ServiceKey| {
                 volume.nodes.len() > 1 && volume.bound.get(node).is_some_and(|bound| bound.contains(key))
             };
-            volume
-                .services
-                .iter()
-                .filter(move |key| has_arrived || (is_named && (was_running(key) || is_attached(key))))
+            let has_other_copy = move |key: &ServiceKey| {
+                volume.nodes.len() > 1 && volume.bound.iter().any(|(other, bound)| other != node && bound.contains(key))
+            };
+            let users = volume.services.iter().filter(move |key| !has_other_copy(key));
+            users.filter(move |key| has_arrived || (is_named && (was_running(key) || is_attached(key))))
         };
         volumes.iter().flat_map(of_volume).collect()
     }
@@ -127,8 +140,9 @@ impl Snapshot {
                     output::warning(&format!("{reason}. It may need volume {name}, whose host is down"));
                 }
                 (Ending::Unready(reason) | Ending::NotStarted(reason), _) => {
-                    let source = self.volumes.iter().find(|volume| volume.name == self.name);
-                    let source = source.and_then(|volume| volume.nodes.first()).filter(|source| is_up(source));
+                    let now = volumes.iter().find(|volume| volume.name == self.name);
+                    let is_left = |source: &&String| is_up(source) && now.is_none_or(|now| !now.nodes.contains(source));
+                    let source = self.nodes().iter().find(is_left);
                     return Err(self.failure(key, (source, node), &reason));
                 }
             }

@@ -12,7 +12,7 @@ use stack_api::volumes::{
 };
 use stack_api::{ErrorCode, routes};
 use stack_model::node::{PROTOCOL_0_2, PROTOCOL_0_3, PROTOCOL_0_4};
-use stack_model::{Node, NodeId, Readiness, ServiceKey};
+use stack_model::{Node, NodeId, Readiness, ServiceKey, Task};
 use stack_planner::protocol::MinProtocol;
 use stack_planner::volumes::moves::{Transfer, VolumeChange};
 use stack_planner::volumes::{self, Volume, carrying, copies};
@@ -63,12 +63,13 @@ pub async fn restore(
 ) -> Result<RestoredVolumeView, Failure> {
     let state = context.read().await?;
     let plan = RestorePlan::new(&state, &name, query.node.as_deref())?;
-    let node = plan.node.id;
+    let (node, unaffected) = (plan.node.id, plan.unaffected());
     let running =
         volumes::services(&state, &name).filter(|(_, service, _)| query.stop && !service.stopped && !service.removing);
-    let services: BTreeSet<ServiceKey> = running.map(|(key, ..)| key.clone()).collect();
+    let services: BTreeSet<ServiceKey> =
+        running.map(|(key, ..)| key.clone()).filter(|key| !unaffected.contains(key)).collect();
     if services.is_empty() || plan.is_for_idle_replica() {
-        return replace_data(context, &name, node, upload).await;
+        return replace_data(context, &name, node, &unaffected, upload).await;
     }
     plan.check_restart(&services)?;
     check_standalone_users(context, plan.node, &name).await?;
@@ -81,8 +82,8 @@ pub async fn restore(
     let restored = tokio::spawn(async move {
         context.propose(Command::SetStopped { services: services.clone(), stopped: true, temporary }).await?;
         let replace = async {
-            let upload = read_ahead::during(upload, wait_until_stopped(&context, &name)).await?;
-            replace_data(&context, &name, node, upload).await
+            let upload = read_ahead::during(upload, wait_until_stopped(&context, &name, &unaffected)).await?;
+            replace_data(&context, &name, node, &unaffected, upload).await
         };
         let restored = disconnected.run_until_cancelled(replace).await;
         let restored = restored.unwrap_or_else(|| Err(Failure::new(ErrorCode::Conflict, "the restore was cancelled")));
@@ -119,14 +120,16 @@ async fn check_standalone_users(context: &Context, node: &Node, name: &str) -> R
 }
 
 /// Fails as soon as a service of the volume is started. A restore that kept waiting would replace its newer data at any later stop.
-async fn wait_until_stopped(context: &Context, name: &str) -> Result<(), Failure> {
+async fn wait_until_stopped(context: &Context, name: &str, unaffected: &BTreeSet<ServiceKey>) -> Result<(), Failure> {
     let started = |state: &stack_planner::State| {
-        let mut services = volumes::services(state, name);
+        let mut services = volumes::services(state, name).filter(|(key, ..)| !unaffected.contains(key));
         services.find(|(_, service, _)| !service.stopped && !service.removing).map(|(key, ..)| key.clone())
     };
     let mut states = context.store.watch();
-    let is_over = states
-        .wait_for(|state| started(state).is_some() || volumes::tasks(state, name).all(|task| !state.is_up(task.node)));
+    let is_over = states.wait_for(|state| {
+        started(state).is_some()
+            || volumes::tasks(state, name).all(|task| !state.is_up(task.node) || unaffected.contains(&task.service))
+    });
     // The next check reports any task that is still running.
     let _ = tokio::time::timeout(STOP_TIMEOUT, is_over).await;
     let Some(service) = started(&context.store.state()) else { return Ok(()) };
@@ -138,10 +141,12 @@ async fn replace_data(
     context: &Context,
     name: &str,
     node: NodeId,
+    unaffected: &BTreeSet<ServiceKey>,
     upload: Forwarded,
 ) -> Result<RestoredVolumeView, Failure> {
     let before = context.store.state();
-    let upload = read_ahead::during(upload, wait_for_ends(context, name, |node| before.is_up(node))).await?;
+    let is_meant = |task: &Task| before.is_up(task.node) && !unaffected.contains(&task.service);
+    let upload = read_ahead::during(upload, wait_for_ends(context, name, is_meant)).await?;
     // The command's revision becomes the data's generation, which must exceed that of every task that used the volume.
     let state = context.store.state();
     let plan = RestorePlan::new(&state, name, Some(&node.to_string()))?;
@@ -198,7 +203,7 @@ pub async fn begin_move(
     let command = Command::ChangeVolume { name, change };
     context.check(&state, &command)?;
     for name in &volumes {
-        for task in volumes::tasks(&state, name) {
+        for task in volumes::apart::tasks_with(&state, name, source.id) {
             stack_planner::volumes::reconciliation::check_replaceable(&state, &task.service)?;
             if let Some(new) = stack_planner::renames::stood_in_for(&state, task).next() {
                 let message =

@@ -4,15 +4,20 @@ use std::collections::BTreeSet;
 
 use stack_api::ErrorCode;
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{Availability, Node, NodeId, ServiceKey, ServiceSpec, Slot};
+use stack_model::{Availability, Node, NodeId, ServiceKey, ServiceSpec, Slot, Task};
 use stack_planner::names::node_name;
+use stack_planner::volumes::inventory::is_lost;
 use stack_planner::volumes::moves::VolumeChange;
-use stack_planner::volumes::{self, Volume, copies, inventory, location, templates};
-use stack_planner::{State, desired_slots, is_full, matches_constraints, partners};
+use stack_planner::volumes::{self, Volume, apart, copies, inventory, location, templates};
+use stack_planner::{Service, State, desired_slots, is_full, matches_constraints, partners};
 
 use super::Failure;
 use super::nodes::find_node;
 use super::volumes::unknown;
+
+const MOVE_INSTEAD: &str = "omit `--node`; `stack volume move` changes the host of a service's volumes";
+const ONE_COPY: &str = "a backup replaces one copy: name its host with `--node`. For a single replica whose host is lost, first let \
+                        the placement constraints admit only that service to the new host";
 
 /// The effect of a restore on the copies of its volume.
 pub(super) struct RestorePlan<'a> {
@@ -53,20 +58,24 @@ impl<'a> RestorePlan<'a> {
         let is_per_host = (homes.len() > 1 && slots.iter().any(|count| count.is_none_or(|count| count > 1)))
             || record.is_some_and(|record| record.nodes_of_services().filter(is_home).count() > 1);
         let is_only_copy = left.is_empty() && record.is_some_and(|record| record.is_on(node.id));
-        if is_only_global || (has_copy && (is_per_host || is_only_copy)) || is_pinned_apart(state, name, node, &homes) {
+        if is_only_global || (has_copy && (is_per_host || is_only_copy)) {
             return Ok(in_place);
         }
         let services = waiting_for(state, name, node);
         // A backup stands for one copy, so it must not replace several.
-        let lost: BTreeSet<NodeId> = services.iter().filter_map(|key| record?.node_of_service(key)).collect();
-        if is_per_host && lost.len() == 1 && state.controllers_support(PROTOCOL_0_4) {
-            return Ok(Self { change: Some(VolumeChange::Attach { node: node.id, services }), ..in_place });
+        let former: BTreeSet<NodeId> = services.iter().filter_map(|key| apart::own_copy(state, name, key)).collect();
+        if is_per_host && former.len() == 1 {
+            let left = left.into_iter().filter(|home| former.contains(&home.id)).collect();
+            return Ok(Self { left, change: Some(VolumeChange::Attach { node: node.id, services }), ..in_place });
         }
-        if is_per_host && homes.iter().any(|home| state.is_up(home.id)) {
-            let hint = format!("no replica uses a copy on {}; specify one of them with `--node`", node.name);
+        if is_pinned_apart(state, name, node, &homes) && (services.is_empty() || !is_per_host) {
+            return Ok(in_place);
+        }
+        if is_per_host && (homes.iter().any(|home| state.is_up(home.id)) || own_copies(state, name).len() > 1) {
+            let hint = format!("no replica uses a copy on {}; {ONE_COPY}", node.name);
             return Err(several(name, &homes).with_hint(hint));
         }
-        if let Some((home, key)) = working_home.zip(staying(state, name, node)) {
+        if let Some((home, key)) = working_home.and_then(|home| Some((home, staying(state, name, home, node)?))) {
             let message = format!("`{key}` cannot follow volume `{name}` from {} to {}", home.name, node.name);
             let hint = format!("restore it with `--node {}`, or change the placement of that service", home.name);
             return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
@@ -79,17 +88,31 @@ impl<'a> RestorePlan<'a> {
 
     /// The nodes whose data the restore replaces.
     pub(super) fn outdated(&self, after: &State) -> Vec<String> {
-        if matches!(self.change, Some(VolumeChange::Attach { .. })) {
-            let is_replaced =
-                |home: &&Node| inventory::reported(after, self.name, home.id).is_some_and(|copy| copy.outdated);
-            return homes(self.state, self.name)
-                .into_iter()
-                .filter(is_replaced)
-                .map(|home| home.name.clone())
-                .collect();
+        let is_replaced = |home: &&&Node| match self.change {
+            Some(VolumeChange::Settle { keeps_others, .. }) => !keeps_others,
+            _ => inventory::reported(after, self.name, home.id).is_some_and(|copy| copy.outdated),
+        };
+        self.left.iter().filter(is_replaced).map(|node| node.name.clone()).collect()
+    }
+
+    /// Whether a service changes to the restored copy.
+    fn redirects(&self, key: &ServiceKey) -> bool {
+        match &self.change {
+            Some(VolumeChange::Attach { services, .. }) => services.contains(key),
+            change => change.is_some(),
         }
-        let keeps_others = matches!(self.change, Some(VolumeChange::Settle { keeps_others: true, .. }));
-        self.left.iter().filter(|_| !keeps_others).map(|node| node.name.clone()).collect()
+    }
+
+    /// The services that keep running, because they continue with other copies.
+    pub(super) fn unaffected(&self) -> BTreeSet<ServiceKey> {
+        let Self { state, name, node, .. } = *self;
+        let users = volumes::services(state, name).filter(|(key, service, _)| {
+            let is_elsewhere = self.change.is_none()
+                && !admits(state, key, service, node)
+                && state.tasks_of(key).all(|task| task.node != node.id);
+            is_elsewhere || (!self.redirects(key) && apart::has_other_copy(state, name, key, node.id))
+        });
+        users.map(|(key, ..)| key.clone()).collect()
     }
 
     /// The other volumes that the users of the restored copy need, and that are not on its node.
@@ -120,30 +143,17 @@ impl<'a> RestorePlan<'a> {
     /// Rejects a restore that would stop working services, and leave their data where they cannot start.
     pub(super) fn check_restart(&self, services: &BTreeSet<ServiceKey>) -> Result<(), Failure> {
         let Self { state, name, node, .. } = *self;
-        let working = volumes::users(state, name).find(|task| task.status.ready && state.is_up(task.node));
-        let Some(key) = working.map(|task| &task.service) else { return Ok(()) };
-        if node.availability != Availability::Active {
-            let message = format!("{} accepts no tasks, so `{key}` would not start again", node.name);
-            let hint = format!("run `stack node activate {}` first, or stop the service", node.name);
-            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+        let is_working = |task: &&Task| task.status.ready && state.is_up(task.node) && services.contains(&task.service);
+        let working: Vec<&Task> = volumes::users(state, name).filter(is_working).collect();
+        for task in &working {
+            let follows = self.redirects(&task.service) && matches!(task.slot, Slot::Replica(_));
+            check_accepts(state, state.nodes.get(&task.node).filter(|_| !follows).unwrap_or(node), &task.service)?;
         }
-        if is_full(state, node.id) {
-            let message = format!("{} has a full disk, so `{key}` might not start again", node.name);
-            return Err(Failure::new(ErrorCode::Conflict, message)
-                .with_hint("free space there first; `stack status` names what uses it"));
-        }
-        let mut own = services.iter().filter_map(|key| state.services.get(key)).filter(|service| !service.is_sidecar());
-        let cause = if !own.any(|service| matches_constraints(node, &service.spec)) {
-            format!("the placement constraints of `{key}` exclude {}", node.name)
-        } else if !matches!(self.change, Some(VolumeChange::Settle { .. })) {
-            return Ok(());
-        } else if let Some(other) = location::elsewhere(state, name, node.id).first() {
-            format!("`{key}` also needs volume `{other}`, which is not on {}", node.name)
-        } else {
-            return Ok(());
-        };
-        Err(Failure::new(ErrorCode::Conflict, format!("{cause}, so it would not start again"))
-            .with_hint("omit `--node`; `stack volume move` changes the host of a service's volumes"))
+        let redirected = working.iter().map(|task| &task.service).find(|key| self.redirects(key));
+        let Some((key, other)) = redirected.zip(self.apart(state).into_iter().next()) else { return Ok(()) };
+        let message =
+            format!("`{key}` also needs volume `{other}`, which is not on {}, so it would not start again", node.name);
+        Err(Failure::new(ErrorCode::Conflict, message).with_hint(MOVE_INSTEAD))
     }
 
     /// Fails if a move or a task has overtaken the restore while its data was sent.
@@ -169,27 +179,55 @@ impl<'a> RestorePlan<'a> {
     }
 }
 
-fn is_lost(state: &State, name: &str, node: NodeId) -> bool {
-    !state.is_up(node) || inventory::is_missing(state, name, node)
+/// Whether the placement constraints of a service, or those of a sidecar's partner, match a node.
+fn admits(state: &State, key: &ServiceKey, service: &Service, node: &Node) -> bool {
+    let leader = partners::partner(state, key, &service.spec.container).map_or(service, |(_, partner)| partner);
+    matches_constraints(node, &leader.spec)
 }
 
-/// The single replicas whose copy is lost, and that could run on a node.
+/// Rejects the stop of a task that has to start again on a node.
+fn check_accepts(state: &State, node: &Node, key: &ServiceKey) -> Result<(), Failure> {
+    if node.availability != Availability::Active {
+        let message = format!("{} accepts no tasks, so `{key}` would not start again", node.name);
+        let hint = format!("run `stack node activate {}` first, or stop the service", node.name);
+        return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+    }
+    if is_full(state, node.id) {
+        let message = format!("{} has a full disk, so `{key}` might not start again", node.name);
+        return Err(Failure::new(ErrorCode::Conflict, message)
+            .with_hint("free space there first; `stack status` names what uses it"));
+    }
+    if state.services.get(key).is_some_and(|service| !admits(state, key, service, node)) {
+        let message =
+            format!("the placement constraints of `{key}` exclude {}, so it would not start again", node.name);
+        return Err(Failure::new(ErrorCode::Conflict, message).with_hint(MOVE_INSTEAD));
+    }
+    Ok(())
+}
+
+/// The nodes with the copies of single replicas.
+fn own_copies(state: &State, name: &str) -> BTreeSet<NodeId> {
+    copies::deployed_users(state, name).iter().filter_map(|(key, ..)| apart::own_copy(state, name, key)).collect()
+}
+
+/// The single replicas that could run on a node, and whose copy is lost or on a node that their constraints exclude.
 fn waiting_for(state: &State, name: &str, node: &Node) -> BTreeSet<ServiceKey> {
     let users = copies::deployed_users(state, name).into_iter().filter(|(key, user, _)| {
-        let leader = partners::partner(state, key, &user.spec.container).map_or(*user, |(_, partner)| partner);
-        let home = state.volumes.get(name).and_then(|record| record.node_of_service(key));
-        matches!(leader.spec.mode.slots(), Some(0 | 1))
-            && matches_constraints(node, &leader.spec)
-            && home.is_some_and(|home| is_lost(state, name, home))
+        let home = apart::own_copy(state, name, key).and_then(|home| state.nodes.get(&home));
+        admits(state, key, user, node)
+            && home.is_some_and(|home| is_lost(state, name, home.id) || !admits(state, key, user, home))
     });
     users.map(|(key, ..)| key.clone()).collect()
 }
 
 /// A service that would wait, or start empty, if the only copy went to a node. If constraints keep all of them from there, the user
 /// may be about to change those.
-fn staying<'a>(state: &'a State, name: &'a str, node: &Node) -> Option<&'a ServiceKey> {
+fn staying<'a>(state: &'a State, name: &'a str, home: &Node, node: &Node) -> Option<&'a ServiceKey> {
     let mut users = copies::deployed_users(state, name);
-    users.retain(|(_, user, _)| !user.is_sidecar());
+    let is_concerned = |spec: &ServiceSpec| {
+        spec.mode.slots().is_some() || [home, node].iter().any(|one| matches_constraints(one, spec))
+    };
+    users.retain(|(_, user, _)| !user.is_sidecar() && is_concerned(&user.spec));
     let is_shared = volumes::spec(state, name).is_some_and(|volume| !volume.per_replica);
     let suits_any = users.iter().any(|(_, user, _)| matches_constraints(node, &user.spec));
     let stays = |spec: &ServiceSpec| {

@@ -196,10 +196,10 @@ async fn ask_all<'a>(
 pub(super) async fn wait_for_ends(
     context: &Context,
     name: &str,
-    is_meant: impl Fn(NodeId) -> bool,
+    is_meant: impl Fn(&Task) -> bool,
 ) -> Result<(), Failure> {
     let using = |state: &stack_planner::State| -> Option<Task> {
-        let mut found = users(state, name).filter(|task| is_meant(task.node)).peekable();
+        let mut found = users(state, name).filter(|task| is_meant(task)).peekable();
         let first = found.peek().copied().cloned();
         found.find(|task| task.is_active()).cloned().or(first)
     };
@@ -367,7 +367,7 @@ pub async fn remove(
     context.require_volume_users(&state, &name)?;
     let only = query.node.as_deref().map(|node| find_node(&state, node)).transpose()?;
     let is_meant = |node: NodeId| only.is_none_or(|only| only.id == node);
-    wait_for_ends(context, &name, is_meant).await?;
+    wait_for_ends(context, &name, |task| is_meant(task.node)).await?;
     if state.volumes.get(&name).is_some_and(|home| home.moving().is_some()) {
         return Err(Failure::new(ErrorCode::Conflict, format!("volume `{name}` is currently moving to another host")));
     }

@@ -7,7 +7,7 @@ use crate::state::{Service, State};
 use crate::volumes::location::{Anchor, Hold};
 use crate::volumes::moves::{Transfer, VolumeMove, is_copied, move_of_group, moving, of_generation};
 use crate::volumes::standby::{self, Promotion};
-use crate::volumes::{self, CopyState, SUPERSEDED, Volume, carrying, inventory};
+use crate::volumes::{self, CopyState, SUPERSEDED, Volume, apart, carrying, inventory};
 use stack_model::{Availability, NodeId, ServiceKey, Slot, TaskId};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -76,7 +76,7 @@ fn can_copy(state: &State, name: &str, moving: &VolumeMove) -> bool {
     let is_free = |name: &str| {
         state.volumes.get(name).is_some_and(|home| home.outdated_on(moving.to).is_none())
             && replaced_on_target(state, name, moving).is_none()
-            && (moving.transfer == Transfer::PreCopy || volumes::tasks(state, name).next().is_none())
+            && (moving.transfer == Transfer::PreCopy || apart::tasks_with(state, name, moving.from).next().is_none())
     };
     // Only its final report shows whether such a task has written to a relative mount.
     let may_write = |task: &stack_model::Task| {

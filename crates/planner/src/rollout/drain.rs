@@ -89,7 +89,7 @@ pub(crate) fn move_of(state: &State, task: &Task) -> Option<VolumeMove> {
     let named = task.spec.with_sidecars().flat_map(|spec| volumes::local_volumes(spec, task.slot));
     let anonymous = anonymous::of_slot(state, &task.service, &task.spec, task.slot);
     let mut names = named.chain(anonymous.iter().map(|volume| volume.name.into()));
-    names.find_map(|name| state.volumes.get(name.as_ref())?.moving())
+    names.find_map(|name| state.volumes.get(name.as_ref())?.moving().filter(|moving| moving.from == task.node))
 }
 
 /// How far the move of one replica has come.
@@ -159,7 +159,7 @@ fn leaving(state: &State, service: &Service, task: &Task) -> (Stage, String) {
 fn held_by_data(state: &State, service: &Service, task: &Task) -> Option<(Stage, String)> {
     let key = &task.service;
     let anchor = location::bound(state, key, service, task.slot).filter(|anchor| anchor.node == task.node)?;
-    let is_moving = state.volumes.get(anchor.name.as_ref()).is_some_and(|volume| volume.moving().is_some());
+    let is_moving = state.volumes.get(anchor.name.as_ref()).and_then(|one| Some(one.moving()?.from)) == Some(task.node);
     let carriage =
         || carrying::carriage(state, &mut Scheduler::exhaustive(state), (key, service), task.slot, state.time);
     let will_move = match anchor.hold {

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use stack_model::node::PROTOCOL_0_4;
-use stack_model::{Availability, Milliseconds, NodeId, Slot, Task, Timestamp};
+use stack_model::{Availability, Milliseconds, Node, NodeId, Slot, Task, Timestamp};
 
 use super::groups::{self, Member};
 use super::location::{self, Anchor, Hold};
 use super::mounts::{accesses, services, versions};
-use super::{anonymous, copies};
+use super::{anonymous, apart, copies};
 use crate::names::node_name;
 use crate::partners;
 use crate::rejected::Rejected;
@@ -41,11 +41,13 @@ fn load<'a>(state: &'a State, name: &str, from: NodeId, scope: Scope) -> Load<'a
     let (mut new, mut seen) = (vec![name.to_owned()], BTreeSet::new());
     while let Some(next) = new.pop() {
         let is_for_all = super::spec(state, &next).is_some_and(|volume| !volume.per_replica);
-        for (key, service, slot) in services(state, &next).filter(|(_, service, _)| !service.is_sidecar()) {
+        let users = services(state, &next).filter(|(key, ..)| !apart::has_other_copy(state, &next, key, from));
+        for (key, service, slot) in users.filter(|(_, service, _)| !service.is_sidecar()) {
             let member = (key, service);
             let peers = groups::peers(state, member.0, member.1);
             let is_whole = is_for_all || !peers.is_empty();
-            for (key, service) in peers.into_iter().chain([member]) {
+            let peers = peers.into_iter().filter(|peer| !apart::stays_away(state, *peer, from));
+            for (key, service) in peers.chain([member]) {
                 let count = service.spec.mode.slots().unwrap_or(1).max(1);
                 let slots = if is_whole { (1..=count).map(Slot::Replica).collect() } else { vec![slot] };
                 for slot in slots.into_iter().filter(|slot| seen.insert((key, *slot))) {
@@ -62,7 +64,8 @@ fn load<'a>(state: &'a State, name: &str, from: NodeId, scope: Scope) -> Load<'a
                         let has_data =
                             state.volumes.contains_key(other.as_ref()) || !copies::of(state, &other).is_empty();
                         if has_data
-                            && copies::current_nodes(state, &other) == [from].into()
+                            && !apart::has_other_copy(state, &other, key, from)
+                            && movable(state, &other).contains(&from)
                             && load.volumes.insert(other.to_string())
                         {
                             new.push(other.into_owned());
@@ -75,19 +78,65 @@ fn load<'a>(state: &'a State, name: &str, from: NodeId, scope: Scope) -> Load<'a
     load
 }
 
+/// The nodes whose copy can move: the only one, or each of those that single replicas have.
+fn movable(state: &State, name: &str) -> BTreeSet<NodeId> {
+    let nodes = copies::current_nodes(state, name);
+    let are_apart = || {
+        state.controllers_support(PROTOCOL_0_4)
+            && state.volumes.get(name).is_some_and(|volume| nodes.is_subset(&volume.nodes_of_services().collect()))
+            && copies::deployed_users(state, name).iter().all(|(_, service, _)| apart::is_single(service))
+    };
+    if nodes.len() == 1 || are_apart() { nodes } else { BTreeSet::new() }
+}
+
+/// The copy that a move means. Of several, it is the one whose services may run on the target, or else have to leave their node.
+fn source(state: &State, name: &str, to: Option<NodeId>) -> Result<NodeId, Rejected> {
+    let (mut nodes, users) = (movable(state, name), copies::deployed_users(state, name));
+    if nodes.len() < 2 {
+        return only_node(state, name, &copies::current_nodes(state, name));
+    }
+    if let Some(taken) = to.filter(|to| nodes.contains(to)).map(|to| node_name(state, to)) {
+        return stays(
+            name,
+            format!("{taken} has one of its copies: choose another host. To join the copies, {}", joining(name)),
+        );
+    }
+    let is_target = |node: &&Node| !nodes.contains(&node.id) && to.is_none_or(|to| to == node.id);
+    let targets: Vec<&Node> = state.nodes.values().filter(is_target).collect();
+    let admits = |copy: NodeId, node: &Node| {
+        let mut own = users.iter().filter(|(key, ..)| apart::own_copy(state, name, key) == Some(copy));
+        own.all(|(_, service, _)| schedule::matches_constraints(node, &service.spec))
+    };
+    let is_leaving = |node: &Node| node.availability == Availability::Drain || !admits(node.id, node);
+    nodes.retain(|copy| targets.iter().any(|to| admits(*copy, to)));
+    if nodes.len() > 1 {
+        nodes.retain(|copy| state.nodes.get(copy).is_some_and(is_leaving));
+    }
+    let hint =
+        "its services have different copies: let the constraints admit those of one to the target, or drain its host";
+    nodes.first().filter(|_| nodes.len() == 1).map_or_else(|| stays(name, hint.to_owned()), |node| Ok(*node))
+}
+
 /// The node that a volume can move from, of those with its data.
 pub(crate) fn only_node(state: &State, name: &str, nodes: &BTreeSet<NodeId>) -> Result<NodeId, Rejected> {
     match nodes.first() {
         Some(from) if nodes.len() == 1 => Ok(*from),
         Some(_) => {
             let names = nodes.iter().map(|node| node_name(state, *node)).collect::<Vec<_>>().join(" and ");
-            stays(name, format!("{names} have different data: remove one with `stack volume rm {name} --node NODE`"))
+            stays(name, format!("{names} have different data: {}", joining(name)))
         }
         None if state.volumes.contains_key(name) => {
             stays(name, "its host is no longer a member: restore a backup".to_owned())
         }
         None => Err(Rejected::UnknownClusterVolume { volume: name.to_owned() }),
     }
+}
+
+fn joining(name: &str) -> String {
+    format!(
+        "stop its services, save what you need (`stack volume backup {name} FILE --node NODE`), and remove all but one copy \
+         (`stack volume rm {name} --node NODE`)"
+    )
 }
 
 /// Why a move must be abandoned: a deploy, a label or the first write to a relative mount has changed what it was planned for.
@@ -122,13 +171,12 @@ fn obstacle(state: &State, load: &Load<'_>, from: NodeId, to: NodeId) -> Option<
         }
         let mut own = location::anchors(state, (key, service), slot, false);
         own.retain(|own| own.node == from);
-        let is_per_host = |own: &&Anchor<'_>| own.hold == Hold::Volume && copies::current_nodes(state, &own.name).len() > 1;
+        let is_per_host = |own: &&Anchor<'_>| {
+            let nodes = copies::current_nodes(state, &own.name);
+            own.hold == Hold::Volume && nodes.len() > 1 && (nodes.contains(&to) || movable(state, &own.name).is_empty())
+        };
         if let Some(Anchor { name, .. }) = own.iter().find(is_per_host) {
-            return Some(format!(
-                "`{key}` also needs volume `{name}`, which cannot move while other hosts have copies of their own. Stop its services, \
-                 save what you need (`stack volume backup {name} FILE --node NODE`), and remove all but one copy (`stack volume rm \
-                 {name} --node NODE`)"
-            ));
+            return Some(format!("`{key}` also needs volume `{name}`, of which other hosts have their own copies: {}", joining(name)));
         }
         let path = &own.iter().find(|own| own.hold == Hold::HostPath)?.name;
         Some(format!(
@@ -212,7 +260,7 @@ pub fn plan_move(state: &State, name: &str, to: Option<NodeId>) -> Result<GroupM
     if let Some(moving) = state.volumes.get(name).and_then(super::Volume::moving) {
         return stays(name, format!("it is already moving to {}", node_name(state, moving.to)));
     }
-    let from = only_node(state, name, &copies::current_nodes(state, name))?;
+    let from = source(state, name, to)?;
     let load = load(state, name, from, Scope::All);
     if let Some(reason) = super::templates::obstacle(state, name, from) {
         return stays(name, reason);

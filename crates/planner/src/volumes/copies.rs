@@ -2,13 +2,14 @@
 //! nodes read this, and no other source.
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use stack_model::{NodeId, Phase, Readiness, ServiceKey, ServiceName, Slot, StackName, Task};
 
 use super::mounts::{accesses, host_paths, is_host_path, is_shipped, is_unwritten, services, spec, versions};
 use super::record::{CopyState, KeptReason, Usage, Volume, VolumeCopy, VolumeKind};
-use super::{anonymous, is_alone, templates};
+use super::{anonymous, apart, is_alone, templates};
 use crate::schedule::matches_constraints;
 use crate::state::{Service, State};
 use crate::volumes::{inventory, standby};
@@ -46,8 +47,8 @@ pub(super) fn holders(state: &State, name: &str, is_shipped: bool) -> BTreeSet<N
 }
 
 /// The nodes whose copies the services use or return to.
-pub(super) fn in_use(state: &State, volume: Option<&Volume>, users: &[User<'_>]) -> BTreeSet<NodeId> {
-    let mut nodes = BTreeSet::new();
+pub(super) fn in_use(state: &State, name: &str, users: &[User<'_>]) -> BTreeSet<NodeId> {
+    let (mut nodes, volume) = (BTreeSet::new(), state.volumes.get(name));
     for (key, service, slot) in users {
         let is_shared = *slot == Slot::Replica(1) && volume.is_none_or(|volume| volume.anonymous().is_none());
         let has_started = |task: &&Task| task.is_active() && task.status.container.is_some();
@@ -55,7 +56,7 @@ pub(super) fn in_use(state: &State, volume: Option<&Volume>, users: &[User<'_>])
             nodes.extend(state.tasks_of(key).filter(has_started).map(|task| task.node));
         }
         let Some(volume) = volume else { continue };
-        let first = volume.node_of_service(key).filter(|_| is_shared);
+        let first = volume.node_of_service(key).or_else(|| apart::own_copy(state, name, key)).filter(|_| is_shared);
         nodes.insert(first.unwrap_or_else(|| if is_shared { volume.first_node() } else { volume.last() }));
         let replicas = service.spec.mode.slots().filter(|_| is_shared).unwrap_or(0);
         nodes.extend((2..=replicas).filter_map(|replica| volume.node_of_replica(replica)));
@@ -149,7 +150,7 @@ pub fn of(state: &State, name: &str) -> Vec<VolumeCopy> {
     let has_files = users.iter().any(|(_, service, _)| versions(state, service).any(|spec| is_shipped(spec, name)));
     let mut authoritative = volume.map(Volume::nodes).unwrap_or_default();
     authoritative.extend(holders(state, name, has_files));
-    let mut used = in_use(state, volume, &users);
+    let mut used = in_use(state, name, &users);
     if !users.is_empty()
         && !inventory::has_record(state, name)
         && used.iter().all(|node| !state.nodes.contains_key(node))
@@ -290,7 +291,7 @@ pub fn to_forget(state: &State, name: &str) -> BTreeSet<NodeId> {
         let left = copies.iter().filter(|copy| copy.state == CopyState::Kept(KeptReason::Stranded));
         return left.map(|copy| copy.node).collect();
     }
-    let is_lost = |node: &NodeId| !state.is_up(*node) || inventory::is_missing(state, name, *node);
+    let is_lost = |node: &NodeId| inventory::is_lost(state, name, *node);
     let mut used = current_nodes(state, name);
     used.extend(inventory::copies(state, name).map(|(node, _)| node).filter(|node| is_of_global(state, name, *node)));
     if used.iter().all(is_lost) || super::device(state, name).is_some() {
@@ -313,7 +314,7 @@ pub fn only_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
 /// The volumes whose own host is down or has lost them, and whose newest standby copy is on a node.
 pub fn last_standbys_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
     let is_last = move |name: &&str| {
-        let has_it = |home: &NodeId| state.is_up(*home) && !inventory::is_missing(state, name, *home);
+        let has_it = |home: &NodeId| !inventory::is_lost(state, name, *home);
         standby::newest(state, name).is_some_and(|found| found.node == node)
             && !current_nodes(state, name).iter().any(has_it)
     };
@@ -440,8 +441,16 @@ pub fn stranded(state: &State) -> impl Iterator<Item = Stranded<'_>> {
     let suspects: BTreeSet<&String> =
         all.filter(|(name, node)| !is_ordinary(name, *node)).map(|(name, _)| name).collect();
     suspects.into_iter().filter_map(move |name| {
-        let is_stranded =
-            |copy: &VolumeCopy| copy.state == CopyState::Kept(KeptReason::Stranded) && is_precious(state, name, copy);
+        let stranded = CopyState::Kept(KeptReason::Stranded);
+        // The task of a global service keeps a copy current that all replicas have left.
+        let is_left = |node: NodeId| {
+            let mut recorded = state.volumes.get(name).into_iter().flat_map(Volume::copies);
+            recorded.any(|copy| copy.node == node && copy.state == stranded) && is_of_global(state, name, node)
+        };
+        let is_stranded = |copy: &VolumeCopy| {
+            (copy.state == stranded || (copy.is_current() && is_left(copy.node)))
+                && is_precious(state, name, &VolumeCopy::new(copy.node, 0, stranded.clone()))
+        };
         let nodes: BTreeSet<NodeId> = of(state, name).into_iter().filter(is_stranded).map(|copy| copy.node).collect();
         nodes.first()?;
         let service = match state.volumes.get(name).and_then(Volume::anonymous) {
@@ -449,9 +458,11 @@ pub fn stranded(state: &State) -> impl Iterator<Item = Stranded<'_>> {
             None => {
                 let replicated = deployed_users(state, name).into_iter().filter_map(|(key, service, slot)| {
                     let slots = service.spec.mode.slots()?;
-                    Some((key, matches!(slot, Slot::Replica(replica) if replica > slots)))
+                    // A single replica leaves its copy only in a rename.
+                    let created = Reverse(service.record.as_ref().map(|record| record.created_at));
+                    Some((key, (matches!(slot, Slot::Replica(replica) if replica > slots), slots < 2, created)))
                 });
-                replicated.min_by_key(|(_, lacks_slot)| *lacks_slot)?.0
+                replicated.min_by_key(|(_, rank)| *rank)?.0
             }
         };
         Some(Stranded { name, nodes, service })
@@ -476,7 +487,7 @@ pub fn unreachable(state: &State) -> impl Iterator<Item = Stranded<'_>> {
                     && volume.is_on(task.node)
                     && !is_down(task.node)
             };
-            let nodes = &in_use(state, Some(volume), &[user]) & &down;
+            let nodes = &in_use(state, name, &[user]) & &down;
             (!nodes.is_empty() && state.tasks_of(service).any(has_other_copy)).then_some(Stranded {
                 name,
                 nodes,

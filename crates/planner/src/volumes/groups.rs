@@ -88,36 +88,75 @@ fn may_meet(state: &State, (key, one): Member<'_>, (other_key, other): Member<'_
         && state.nodes.values().any(suits_both)
 }
 
-/// Whether a service with several replicas already has data on several nodes. It stays there.
-fn is_scattered(state: &State, service: &Service) -> bool {
+/// Whether a service with several replicas has data on several nodes, or shares it with a single replica that it never meets.
+fn is_scattered(state: &State, (key, service): Member<'_>) -> bool {
     let is_on_several = |access: Access<'_>| {
         let nodes = state.volumes.get(access.name.as_ref()).map(super::Volume::nodes).unwrap_or_default();
         access.volume.is_some_and(|volume| !volume.start_empty)
             && nodes.iter().filter(|node| state.nodes.contains_key(*node)).count() > 1
     };
-    !is_alone(service) && shared(state, service).any(is_on_several)
+    let is_apart = |other: Member<'_>| {
+        is_deployed(other.1)
+            && is_alone(other.1)
+            && links(state, service, other.1).next().is_some()
+            && !may_meet(state, (key, service), other)
+            && can_run(state, service)
+            && can_run(state, other.1)
+    };
+    !is_alone(service) && (shared(state, service).any(is_on_several) || state.services_of(&key.stack).any(is_apart))
+}
+
+fn can_run(state: &State, service: &Service) -> bool {
+    state.nodes.values().any(|node| matches_constraints(node, &service.spec))
 }
 
 /// The other members of a service's group, the directly connected ones first. Empty if it is in none.
 pub(crate) fn peers<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Service) -> Vec<Member<'a>> {
-    let is_eligible = |service: &Service| {
-        is_deployed(service) && shared(state, service).next().is_some() && !is_scattered(state, service)
+    let is_eligible = |member @ (_, service): Member<'_>| {
+        is_deployed(service) && shared(state, service).next().is_some() && !is_scattered(state, member)
     };
-    if !is_eligible(service) {
+    if !is_eligible((key, service)) {
         return Vec::new();
     }
     let mut rest: Vec<Member<'a>> =
-        state.services_of(&key.stack).filter(|(other, service)| *other != key && is_eligible(service)).collect();
-    let (mut members, mut visited) = (vec![(key, service)], 0);
+        state.services_of(&key.stack).filter(|other| other.0 != key && is_eligible(*other)).collect();
+    let mut members = connected(state, (key, service), &mut rest, |_, _| true);
+    let has_rules = |(_, one): &&Member<'_>| {
+        !(one.spec.placement.constraints.is_empty() && one.spec.placement.anti_affinity.is_empty())
+    };
+    let fits =
+        |part: &[Member<'_>], new: Member<'_>| part.iter().all(|one| one.0 == new.0 || may_meet(state, *one, new));
+    if !members.iter().filter(has_rules).all(|one| fits(&members, *one)) {
+        // A chain between services that never meet is cut, at the same links for each of them.
+        members.sort_by_key(|(key, _)| *key);
+        rest = std::mem::take(&mut members);
+        while members.iter().all(|(other, _)| *other != key) {
+            members = connected(state, rest.remove(0), &mut rest, fits);
+        }
+    }
+    members.retain(|(other, _)| *other != key);
+    members
+}
+
+/// A service, and those of `rest` that storage connects to it and that fit to the ones before them.
+fn connected<'a>(
+    state: &'a State,
+    first: Member<'a>,
+    rest: &mut Vec<Member<'a>>,
+    fits: impl Fn(&[Member<'_>], Member<'_>) -> bool,
+) -> Vec<Member<'a>> {
+    let (mut members, mut visited) = (vec![first], 0);
     while let Some(member) = members.get(visited).copied() {
-        let is_linked = |other: &mut Member<'a>| {
-            (links(state, member.1, other.1).next().is_some() || are_held_together(state, member, *other))
-                && may_meet(state, member, *other)
-        };
-        members.extend(rest.extract_if(.., is_linked).collect::<Vec<_>>());
+        rest.retain(|other| {
+            let is_linked =
+                links(state, member.1, other.1).next().is_some() || are_held_together(state, member, *other);
+            let joins = is_linked && may_meet(state, member, *other) && fits(&members, *other);
+            members.extend(joins.then_some(*other));
+            !joins
+        });
         visited += 1;
     }
-    members.split_off(1)
+    members
 }
 
 /// The other slots that a slot must share its node with because of volumes for each replica: those that mount the same ones, with
@@ -206,9 +245,8 @@ fn sharing_with_others<'a>(state: &'a State, stack: &'a StackName) -> Vec<(Membe
 /// The services that share storage, although their placement rules let them, or some of their replicas, never meet.
 #[must_use]
 pub fn separated<'a>(state: &'a State, stack: &'a StackName) -> Vec<(&'a ServiceKey, &'a ServiceKey, String)> {
-    let can_run = |service: &Service| state.nodes.values().any(|node| matches_constraints(node, &service.spec));
     let mut found = sharing(state, stack);
-    found.retain(|(one, other, _)| can_run(one.1) && can_run(other.1) && !may_meet(state, *one, *other));
+    found.retain(|(one, other, _)| can_run(state, one.1) && can_run(state, other.1) && !may_meet(state, *one, *other));
     found.dedup_by_key(|(one, other, _)| (one.0, other.0));
     found.into_iter().map(|(one, other, storage)| (one.0, other.0, storage.name.into_owned())).collect()
 }

@@ -91,6 +91,12 @@ pub fn is_missing(state: &State, name: &str, node: NodeId) -> bool {
         && copies.get(name).is_none_or(|copy| !copy.identity.satisfies(&expected(state, name, node)))
 }
 
+/// Whether a node's copy is out of reach, or gone.
+#[must_use]
+pub fn is_lost(state: &State, name: &str, node: NodeId) -> bool {
+    !state.is_up(node) || is_missing(state, name, node)
+}
+
 /// Whether a member of the cluster has a current copy.
 pub(crate) fn has_record(state: &State, name: &str) -> bool {
     state.volumes.get(name).is_some_and(|home| home.nodes().iter().any(|node| state.nodes.contains_key(node)))

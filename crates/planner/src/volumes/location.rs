@@ -202,7 +202,20 @@ pub fn bound<'a>(state: &'a State, key: &'a ServiceKey, service: &'a Service, sl
     let peers = groups::peers(state, key, service);
     let own = anchors(state, (key, service), slot, !peers.is_empty());
     let first = (slot != FIRST && !peers.is_empty()).then_some((key, service));
-    let theirs = first.into_iter().chain(peers).flat_map(|member| anchors(state, member, FIRST, true));
+    let theirs = first.into_iter().chain(peers).flat_map(|member| {
+        // A peer that has not used a copy yet does not tie the service to one that it is pinned apart from.
+        let is_apart = move |anchor: &Anchor<'_>| {
+            anchor.hold == Hold::Volume
+                && is_alone(service)
+                && state.volumes.get(anchor.name.as_ref()).is_some_and(|volume| {
+                    partners::members(member.0, &member.1.task_spec)
+                        .all(|(peer, _)| volume.node_of_service(&peer).is_none())
+                })
+                && accesses(&service.task_spec, slot).any(|own| own.name == anchor.name)
+                && state.nodes.get(&anchor.node).is_some_and(|node| !schedule::matches_constraints(node, &service.spec))
+        };
+        anchors(state, member, FIRST, true).into_iter().filter(move |anchor| !is_apart(anchor))
+    });
     // A group that is split stays so, rather than leave data behind. Anonymous volumes can follow the group.
     let rank = |anchor: &Anchor<'_>| {
         let is_lost = state.nodes.get(&anchor.node).is_none_or(|node| node.readiness != Readiness::Ready);

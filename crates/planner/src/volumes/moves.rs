@@ -20,7 +20,9 @@ use crate::schedule;
 use crate::state::{Service, State};
 use crate::volumes::location::{Anchor, Hold};
 use crate::volumes::standby::{self};
-use crate::volumes::{self, CopyState, SUPERSEDED, Volume, anonymous, carrying, groups, inventory, losses, tracking};
+use crate::volumes::{
+    self, CopyState, SUPERSEDED, Volume, anonymous, apart, carrying, groups, inventory, losses, tracking,
+};
 
 /// A move in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,7 +186,8 @@ pub(crate) fn moving<'a>(
         anonymous::of_slot(state, key, &service.task_spec, slot).into_iter().map(|volume| volume.name.into());
     volumes.filter_map(|volume| volume.name_for(slot)).chain(anonymous).find_map(|name| {
         let moving = state.volumes.get(name.as_ref())?.moving()?;
-        (moving.transfer != Transfer::PreCopy).then_some((name, moving))
+        (moving.transfer != Transfer::PreCopy && !apart::has_other_copy(state, &name, key, moving.from))
+            .then_some((name, moving))
     })
 }
 
@@ -194,7 +197,9 @@ pub(crate) fn move_of_group<'a>(
     key: &'a ServiceKey,
     service: &'a Service,
 ) -> Option<(Cow<'a, str>, VolumeMove)> {
-    groups::peers(state, key, service).into_iter().find_map(|(key, peer)| moving(state, key, peer, Slot::Replica(1)))
+    let peers = groups::peers(state, key, service).into_iter();
+    let mut moves = peers.filter_map(|(key, peer)| moving(state, key, peer, Slot::Replica(1)));
+    moves.find(|(_, moving)| !apart::stays_away(state, (key, service), moving.from))
 }
 
 /// Whether a slot has no task because a move of its volume has stopped that, and has then failed or been cancelled.
@@ -218,7 +223,7 @@ pub(crate) fn has_interrupted(state: &State, (key, slot): (&ServiceKey, Slot), a
 pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Result<bool, Rejected> {
     match change {
         VolumeChange::Settle { node, keeps_others } => {
-            check_settled(state, name, node)?;
+            check_settled(state, name, node, |_| true)?;
             if let Some(moving) = state.volumes.get(name).and_then(Volume::moving) {
                 // Otherwise the task's other volumes would wait for this one.
                 abandon(state, name, moving.generation, "a backup was restored");
@@ -271,14 +276,24 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
             }
             Ok(!promoted.is_empty())
         }
-        VolumeChange::SetAside { node, generation } => Ok(unmark(state, name, (node, generation), &SUPERSEDED)),
+        VolumeChange::SetAside { node, generation } => {
+            let is_done = unmark(state, name, (node, generation), &SUPERSEDED);
+            // Otherwise the host's next report would look like a loss.
+            let old = inventory::reported(state, name, node)
+                .filter(|copy| (1..=generation).contains(&copy.identity.generation));
+            if is_done && old.is_some() && state.controllers_support(PROTOCOL_0_4) {
+                inventory::mark_outdated(state, name, vec![node]);
+            }
+            Ok(is_done)
+        }
         VolumeChange::Standby { problem } => {
             let home = state.volumes.get_mut(name).filter(|home| home.standby_problem != problem);
             Ok(home.map(|home| home.standby_problem = problem).is_some())
         }
         VolumeChange::Arrive { generation } => {
             // Nothing writes to the source any more.
-            let is_used = volumes::tasks(state, name).next().is_some();
+            let source = state.volumes.get(name).and_then(Volume::moving).map(|moving| moving.from);
+            let is_used = source.is_some_and(|from| apart::tasks_with(state, name, from).next().is_some());
             let Some(home) = state.volumes.get_mut(name) else { return Ok(false) };
             let fits = |moving: &VolumeMove| {
                 moving.generation == generation && moving.transfer != Transfer::PreCopy && !moving.copied && !is_used
@@ -309,16 +324,14 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
 }
 
 fn attach(state: &mut State, name: &str, node: NodeId, services: &BTreeSet<ServiceKey>) -> Result<(), Rejected> {
-    check_settled(state, name, node)?;
+    check_settled(state, name, node, |key| services.contains(key) || !apart::has_other_copy(state, name, key, node))?;
     let unknown = || Rejected::UnknownClusterVolume { volume: name.to_owned() };
-    let record = state.volumes.get(name).ok_or_else(unknown)?;
     let is_needed = |former: NodeId| {
-        let mut others = volumes::services(state, name).filter(|(key, ..)| !services.contains(key));
-        others.any(|(key, other, _)| {
-            !matches!(other.spec.mode.slots(), Some(0 | 1)) || record.node_of_service(key) == Some(former)
-        })
+        let mut others =
+            volumes::services(state, name).filter(|(key, other, _)| !services.contains(key) && !other.removing);
+        others.any(|(key, other, _)| !apart::is_single(other) || apart::own_copy(state, name, key) == Some(former))
     };
-    let former = services.iter().filter_map(|key| record.node_of_service(key));
+    let former = services.iter().filter_map(|key| apart::own_copy(state, name, key));
     let replaced: Vec<NodeId> = former.filter(|former| *former != node && !is_needed(*former)).collect();
     let home = state.volumes.get_mut(name).ok_or_else(unknown)?;
     services.iter().for_each(|key| home.mount(node, key, 1));
@@ -403,9 +416,16 @@ fn complete(state: &mut State, generation: u64) {
     }
     for name in together {
         let has_identities = state.controllers_support(PROTOCOL_0_3);
+        let moves_copies = state.controllers_support(PROTOCOL_0_4);
         let Some(home) = state.volumes.get_mut(&name) else { continue };
         let Some(moving) = home.set_moving(None) else { continue };
         home.mark(moving.from, generation.saturating_sub(1), CopyState::Outdated);
+        let is_other = |node| ![moving.from, moving.to].contains(&node) && state.nodes.contains_key(&node);
+        if moves_copies && home.nodes_of_services().any(is_other) {
+            home.relocate(moving.from, moving.to, generation);
+            inventory::refresh(state, &name, moving.to);
+            continue;
+        }
         home.settle(moving.to);
         if has_identities {
             home.expect_new(generation);
@@ -415,7 +435,12 @@ fn complete(state: &mut State, generation: u64) {
 }
 
 /// Checks that a restored backup does not conflict with a running task.
-fn check_settled(state: &State, name: &str, node: NodeId) -> Result<(), Rejected> {
+fn check_settled(
+    state: &State,
+    name: &str,
+    node: NodeId,
+    gets_it: impl Fn(&ServiceKey) -> bool,
+) -> Result<(), Rejected> {
     if !state.nodes.contains_key(&node) {
         return Err(Rejected::UnknownNode { node });
     }
@@ -424,7 +449,7 @@ fn check_settled(state: &State, name: &str, node: NodeId) -> Result<(), Rejected
         let reason = format!("it is currently moving to {}", node_name(state, moving.to));
         return Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
     }
-    match volumes::users(state, name).find(|task| is_up(task.node)) {
+    match volumes::users(state, name).find(|task| is_up(task.node) && gets_it(&task.service)) {
         Some(task) => Err(Rejected::volume_in_use(name, task)),
         None => Ok(()),
     }

@@ -206,7 +206,7 @@ impl Volume {
     }
 
     /// The services that have run with the volume.
-    pub(crate) fn services(&self) -> impl Iterator<Item = &ServiceKey> {
+    pub fn services(&self) -> impl Iterator<Item = &ServiceKey> {
         self.usages().flat_map(|(_, usage)| &usage.services)
     }
 
@@ -255,6 +255,19 @@ impl Volume {
         self.latest.state = CopyState::Current(all);
         self.unmark(node, &CopyState::Outdated);
         self.unmark(node, &SUPERSEDED);
+        self.tidy();
+    }
+
+    /// Records that the slots of one copy continue with a new one of this generation. The other copies stay current.
+    pub(crate) fn relocate(&mut self, from: NodeId, to: NodeId, generation: u64) {
+        self.make_latest(to);
+        self.latest.identity = VolumeIdentity { id: None, generation };
+        let left = self.others.extract_if(.., |copy| copy.node == from && copy.is_mountable()).next();
+        if let (Some(old), Some(new)) = (left.as_ref().and_then(VolumeCopy::usage), self.latest.usage_mut()) {
+            new.replicas.extend(&old.replicas);
+            new.services.extend(old.services.iter().cloned());
+        }
+        self.unmark(to, &SUPERSEDED);
         self.tidy();
     }
 

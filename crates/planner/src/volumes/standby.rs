@@ -97,7 +97,7 @@ fn wanted(state: &State) -> BTreeMap<&str, StandbySpec> {
 fn homes(state: &State, name: &str) -> BTreeSet<NodeId> {
     let mut nodes = state.volumes.get(name).map(Volume::nodes).unwrap_or_default();
     if nodes.len() > 1 && state.controllers_support(PROTOCOL_0_4) {
-        let used = in_use(state, state.volumes.get(name), &deployed_users(state, name));
+        let used = in_use(state, name, &deployed_users(state, name));
         nodes.retain(|node| used.is_empty() || used.contains(node));
     }
     nodes.retain(|node| state.nodes.contains_key(node));
@@ -261,9 +261,11 @@ pub fn status(state: &State, now: Timestamp) -> BTreeMap<String, Option<String>>
 
 /// Whether a host that is up has the data of a volume.
 fn is_available(state: &State, name: &str) -> bool {
-    state.volumes.get(name).zip(source(state, name)).is_some_and(|(home, node)| {
-        state.is_up(node) && home.promotion().is_none() && !inventory::is_missing(state, name, node)
-    })
+    state
+        .volumes
+        .get(name)
+        .zip(source(state, name))
+        .is_some_and(|(home, node)| home.promotion().is_none() && !inventory::is_lost(state, name, node))
 }
 
 /// Whether the host of the volume that was copied is down. Replicas may have continued on another, empty one.
@@ -337,9 +339,7 @@ pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> 
     if let Some(hosts) = reconciliation::awaited_hosts(state) {
         return rejected(format!("newer data may be on {hosts}"));
     }
-    if let Some(up) =
-        homes(state, name).into_iter().find(|up| state.is_up(*up) && !inventory::is_missing(state, name, *up))
-    {
+    if let Some(up) = homes(state, name).into_iter().find(|up| !inventory::is_lost(state, name, *up)) {
         let (up, target) = (node_name(state, up), newest(state, name).map(|found| node_name(state, found.node)));
         let remedy = target
             .map(|target| format!(" `stack volume move {name} --to {target}` moves it without data loss."))

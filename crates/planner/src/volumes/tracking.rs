@@ -16,7 +16,7 @@ use super::record::{Volume, VolumeKind};
 use crate::rejected::Rejected;
 use crate::state::{Service, State};
 use crate::volumes::{inventory, moves};
-use crate::{partners, schedule};
+use crate::{partners, renames, schedule};
 
 /// Records a newly running task's volumes on its node. `with_paths` is true if all controllers support host paths.
 pub(crate) fn note(state: &mut State, task: &Task, with_paths: bool) {
@@ -141,10 +141,15 @@ pub(crate) fn recorded_node(
     name: &str,
 ) -> Option<NodeId> {
     let volume = state.volumes.get(name)?;
+    if let Some(own) = volume.node_of_service(key).filter(|_| !spec.per_replica) {
+        return state.nodes.contains_key(&own).then_some(own);
+    }
     let leader = partners::partner(state, key, &service.spec.container).map_or(service, |(_, partner)| partner);
     let suits = |node: NodeId| state.nodes.get(&node).map(|node| schedule::matches_constraints(node, &leader.spec));
     let shared = if state.controllers_support(PROTOCOL_0_4) {
-        // A renamed service that is pinned apart from others continues with the copy of its former name.
+        if let Some(node) = inherited(state, volume, key, suits).filter(|_| !spec.per_replica) {
+            return Some(node);
+        }
         let is_excluded = suits(volume.first_node()) == Some(false) && !spec.per_replica;
         let other = volume.nodes_of_services().find(|node| is_excluded && suits(*node) == Some(true));
         other.unwrap_or_else(|| volume.first_node())
@@ -161,8 +166,25 @@ pub(crate) fn recorded_node(
             volume.services().next().is_none() || (state.controllers_support(PROTOCOL_0_3) && !is_pinned_apart());
         spec.per_replica || (is_shared && !has_own_copy(state, (key, service), name, shared))
     };
-    let own = volume.node_of_service(key).filter(|_| !spec.per_replica);
-    own.or_else(|| follows().then_some(shared)).filter(|node| state.nodes.contains_key(node))
+    follows().then_some(shared).filter(|node| state.nodes.contains_key(node))
+}
+
+/// The node of the copy that a service had under its former name. `suits` has its placement constraints.
+fn inherited(
+    state: &State,
+    volume: &Volume,
+    key: &ServiceKey,
+    suits: impl Fn(NodeId) -> Option<bool>,
+) -> Option<NodeId> {
+    let ranked = volume.services().filter_map(|old| {
+        let (node, likeness) = (volume.node_of_service(old)?, renames::likeness(state, old, key)?);
+        let is_heir =
+            |other| volume.node_of_service(other) == Some(node) && renames::likeness(state, old, other).is_some();
+        let is_excluded = !suits(node)?;
+        let is_new = is_excluded && (likeness.age > 0 || volume.services().any(is_heir));
+        (!is_new).then_some((likeness.differences, is_excluded, likeness.age, node))
+    });
+    ranked.min().map(|(.., node)| node)
 }
 
 /// Whether a single replica begins its own copy of a volume, although `node` has one. Either an anti-affinity keeps it from the users

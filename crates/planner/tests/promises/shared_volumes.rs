@@ -2,11 +2,12 @@
 
 use proptest::prelude::*;
 use proptest::sample::select;
+use stack_model::lifecycle::Dependency;
 use stack_model::spec::VolumeSpec;
 use stack_model::{Readiness, StackSpec};
 use stack_planner::Command;
-use stack_planner::volumes::moves::{Transfer, VolumeChange};
-use stack_planner::volumes::{carrying, copies, inventory};
+use stack_planner::volumes::moves::{GroupMove, Transfer, VolumeChange};
+use stack_planner::volumes::{carrying, copies, inventory, writers};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::key;
 
@@ -73,18 +74,45 @@ fn check_update(users: &[User]) -> Vec<String> {
     incomplete(&cluster)
 }
 
-/// Tries each move that is not rejected.
-fn check_moves(users: &[User]) -> Vec<String> {
-    let before = deployed(spec(users));
+fn carry_out(cluster: &mut Cluster, name: &str, group: GroupMove) {
+    let change = VolumeChange::MoveGroup { group, transfer: Transfer::PreCopy };
+    cluster.must(Command::ChangeVolume { name: name.to_owned(), change });
+    finish_moves(cluster);
+}
+
+/// Tries each move that is not rejected, also after the constraint of the first service was lifted.
+fn check_moves(users: &[User], lifts: bool) -> Vec<String> {
+    let (mut before, mut spec) = (deployed(spec(users)), spec(users));
+    spec.services.values_mut().take(lifts.into()).for_each(|service| service.placement.constraints.clear());
+    before.deploy(spec);
+    before.settle_over_time();
     let moves = before.state.volumes.keys().flat_map(|name| (1..=3).map(move |to| (name, node(to))));
     let check = |(name, to): (&String, _)| {
         let (group, mut cluster) = (carrying::plan_move(&before.state, name, Some(to)).ok()?, before.clone());
-        let change = VolumeChange::MoveGroup { group, transfer: Transfer::PreCopy };
-        cluster.must(Command::ChangeVolume { name: name.clone(), change });
-        finish_moves(&mut cluster);
+        carry_out(&mut cluster, name, group);
         incomplete(&cluster).pop().map(|problem| format!("after the move of {name}, {problem}"))
     };
     moves.filter_map(check).collect()
+}
+
+/// Renames each single replica, also after its constraint was lifted.
+fn check_renames(users: &[User], lifts: bool) -> Vec<String> {
+    let (mut cluster, mut spec) = (deployed(spec(users)), spec(users));
+    spec.services.values_mut().filter(|_| lifts).for_each(|service| service.placement.constraints.clear());
+    cluster.deploy(spec.clone());
+    cluster.settle_over_time();
+    let singles = NAMES.into_iter().zip(users).filter(|(_, user)| matches!(user.0, Shape::Single | Shape::Pinned(_)));
+    let check = |(name, _): (&str, _)| {
+        let before = cluster.active(&format!("shop/{name}")).first().map(|task| task.node);
+        let mut service = spec.services.remove(&key(&format!("shop/{name}")).service).unwrap();
+        service.container.image = mounting(&format!("shop-new{name}"), &[]).spec().container.image;
+        spec.services.insert(format!("new{name}").parse().unwrap(), service);
+        cluster.deploy(spec.clone());
+        cluster.settle_over_time();
+        let after = cluster.active(&format!("shop/new{name}")).first().map(|task| task.node);
+        (before != after).then(|| format!("{name} went from {before:?} to {after:?}: {:?}", incomplete(&cluster)))
+    };
+    singles.filter_map(check).collect()
 }
 
 #[test]
@@ -98,8 +126,13 @@ fn members_of_a_group_that_wait_for_a_new_volume_suggest_the_same_move() {
 
 proptest! {
     #[test]
-    fn a_move_stops_no_service_for_good(users in users()) {
-        prop_assert_eq!(check_moves(&users), [""; 0]);
+    fn a_renamed_service_keeps_its_copies(users in users(), lifts: bool) {
+        prop_assert_eq!(check_renames(&users, lifts), [""; 0]);
+    }
+
+    #[test]
+    fn a_move_stops_no_service_for_good(users in users(), lifts: bool) {
+        prop_assert_eq!(check_moves(&users, lifts), [""; 0]);
     }
 
     #[test]
@@ -188,4 +221,60 @@ fn the_copies_of_a_global_service_outlive_that_of_a_single_replica() {
     cluster.must(Command::RemoveNode { id: node(2), force: true });
     cluster.settle_over_time();
     assert!(cluster.active("shop/a")[0].claim.as_ref().unwrap().stale.is_empty());
+}
+
+#[test]
+fn one_of_two_copies_moves_while_the_other_is_in_use() {
+    let version = |host| spec(&[(Shape::Pinned(host), true, &["x"]), (Shape::Pinned(2), false, &["x"])]);
+    for (name, to) in [("shop_x", None), ("shop_x", Some(node(3))), ("shop_a", None)] {
+        let mut cluster = deployed(version(1));
+        let other = cluster.active("shop/b")[0].id;
+        assert!(carrying::plan_move(&cluster.state, name, to).is_err());
+        cluster.deploy(version(3));
+        cluster.settle_over_time();
+        let group = carrying::plan_move(&cluster.state, name, to).unwrap();
+        assert!(group.from == node(1) && group.volumes.iter().eq(["shop_a", "shop_x"]));
+        carry_out(&mut cluster, name, group);
+        assert_eq!((number_of(&cluster, "shop/a"), cluster.active("shop/b")[0].id), (3, other));
+        assert_eq!(cluster.state.volumes["shop_x"].nodes(), [node(2), node(3)].into());
+    }
+}
+
+#[test]
+fn a_rename_does_not_take_a_service_from_its_copy_to_another_host() {
+    let on = |image: &str, host: &str| mounting(image, &["x"]).only_where("node.hostname", host);
+    for (image, host) in [("a", "node-2"), ("a", "node-3"), ("shop-c", "node-3")] {
+        let mut cluster = deployed(shop([("a", on("a", "node-1")), ("b", on("b", "node-2"))]));
+        cluster.deploy(shop([("c", on(image, host)), ("b", on("b", "node-2"))]));
+        assert!(writers::blocked_handover(&cluster.state, &key("shop/a").stack).is_some());
+        cluster.settle_over_time();
+        assert!(cluster.active("shop/c").is_empty());
+    }
+}
+
+#[test]
+fn a_chain_between_services_that_are_pinned_apart_starts_in_any_order() {
+    for (replicas, [first, middle, last]) in [1, 2].into_iter().flat_map(|n| [(n, NAMES), (n, ["c", "b", "a"])]) {
+        let on = |name: &str, host: &str| mounting(name, &["x"]).only_where("node.hostname", host);
+        let after = |name: &str| (name.parse().unwrap(), Dependency::default());
+        let cluster = deployed(shop([
+            (first, on(first, "node-1")),
+            (last, on(last, "node-2").replicas(replicas).with(|spec| spec.depends_on.extend([after(first)]))),
+            (middle, mounting(middle, &["x"]).with(|spec| spec.depends_on.extend([after(last)]))),
+        ]));
+        assert_eq!(incomplete(&cluster), [""; 0], "{replicas} of {last}");
+    }
+}
+
+#[test]
+fn a_copy_that_replicas_have_left_is_reported_beside_a_global_service() {
+    let mut cluster = deployed(spec(&[(Shape::Replicas, false, &["x"]), (Shape::Global, false, &["x:ro"])]));
+    (1..=3).for_each(|number| report(&mut cluster, number, holding(number, "shop_x", 0)));
+    let lost = (1..=3).rfind(|number| cluster.state.volumes["shop_x"].is_on(node(*number))).unwrap();
+    for readiness in [Readiness::Down, Readiness::Ready] {
+        cluster.set_readiness(lost, readiness);
+        cluster.settle_over_time();
+        let stranded = copies::stranded(&cluster.state).map(|found| (found.service.clone(), found.nodes));
+        assert_eq!(Vec::from_iter(stranded), [(key("shop/a"), [node(lost)].into())]);
+    }
 }
