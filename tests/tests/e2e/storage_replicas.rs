@@ -451,3 +451,43 @@ fn a_restore_does_not_stop_replicas_that_are_pinned_apart() {
     cluster.wait_ready("shop/b", 2);
     cluster.down();
 }
+
+#[test]
+fn a_restore_gives_one_of_two_services_a_copy_of_its_own() {
+    let cluster = cluster(3, 1, &[]);
+    let [a, b] = WORKERS.map(|host| placed("", &format!("node.hostname == {host}")));
+    deploy(&cluster, &[("a", &a), ("b", &a)]);
+    fs::write(rows_file(&cluster, "node2"), "saved").unwrap();
+    let archive = cluster.scratch().join("rows.tar").display().to_string();
+    must(&cluster, &["volume", "backup", "shop_rows", &archive]);
+    fs::write(rows_file(&cluster, "node2"), "later").unwrap();
+    must(&cluster, &["deploy", "--detach", &project(&cluster, &[("a", &a), ("b", &b)])]);
+    must(&cluster, &["stop", "shop/b"]);
+    must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", "node3"]);
+    must(&cluster, &["start", "shop/b"]);
+    assert_eq!(["shop/a", "shop/b"].map(|service| shell(&cluster, service, "cat /data/rows")), ["later", "saved"]);
+    cluster.down();
+}
+
+#[test]
+fn a_renamed_volume_with_several_copies_keeps_them_by_its_name() {
+    for other in [placed("", "node.hostname == node3"), placed("mode: global,", "node.role == worker")] {
+        let cluster = cluster(3, 1, &[]);
+        let own = placed("", "node.hostname == node2");
+        deploy(&cluster, &[("a", &own), ("b", &other)]);
+        WORKERS.into_iter().for_each(|host| fs::write(rows_file(&cluster, host), host).unwrap());
+        let [a, b] = [own, other].map(|keys| keys.replace("rows:", "renamed:"));
+        let path = project(&cluster, &[("a", &a), ("b", &b)]);
+        cluster.wait("the hint", || {
+            let output = text(&cluster.stack(&["plan", &path]));
+            output
+                .contains("own copy. To use them again, mount a volume with `name: shop_rows`")
+                .then_some(())
+                .ok_or(output)
+        });
+        let named = fs::read_to_string(&path).unwrap().replace("rows: {}, renamed: {}", "renamed: {name: shop_rows}");
+        must(&cluster, &["deploy", &cluster.file("app.yml", &named), "--stable", "0s"]);
+        assert_eq!(shell(&cluster, "shop/a", "cat /data/rows"), "node2");
+        cluster.down();
+    }
+}

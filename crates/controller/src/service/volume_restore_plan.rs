@@ -64,11 +64,12 @@ impl<'a> RestorePlan<'a> {
         let services = waiting_for(state, name, node);
         // A backup stands for one copy, so it must not replace several.
         let former: BTreeSet<NodeId> = services.iter().filter_map(|key| apart::own_copy(state, name, key)).collect();
-        if is_per_host && former.len() == 1 {
+        let is_apart = is_pinned_apart(state, name, node, &homes);
+        if (is_per_host || is_apart) && former.len() == 1 {
             let left = left.into_iter().filter(|home| former.contains(&home.id)).collect();
             return Ok(Self { left, change: Some(VolumeChange::Attach { node: node.id, services }), ..in_place });
         }
-        if is_pinned_apart(state, name, node, &homes) && (services.is_empty() || !is_per_host) {
+        if is_apart && services.is_empty() {
             return Ok(in_place);
         }
         if is_per_host && (homes.iter().any(|home| state.is_up(home.id)) || own_copies(state, name).len() > 1) {

@@ -83,7 +83,8 @@ pub(super) fn warnings(
             None => {
                 let mut inner = after.iter().filter(|new| new.service == old.service);
                 let subpath = inner.find_map(|new| new.target.strip_prefix(old.target)?.strip_prefix('/'));
-                let reuse = format!("To use it again, mount a volume with `name: {volume}`");
+                let name = if old.volume.per_replica { &old.name } else { volume };
+                let reuse = format!("To use it again, mount a volume with `name: {name}`");
                 match (subpath, old.source) {
                     (Some(subpath), _) => format!("{reuse}, and `subpath: {subpath}` for that directory"),
                     // A volume cannot take the place of a single file.

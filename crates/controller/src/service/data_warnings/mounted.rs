@@ -7,7 +7,7 @@ use stack_model::spec::{MountSource, SLOT, VolumeSpec};
 use stack_model::{ServiceKey, ServiceName, StackSpec};
 use stack_planner::State;
 use stack_planner::names::node_name;
-use stack_planner::volumes::{self, copies, templates};
+use stack_planner::volumes::{self, copies, inventory, templates};
 
 /// A named volume at a path of a service.
 pub(super) struct Mounted<'a> {
@@ -123,6 +123,17 @@ impl<'a> Data<'a> {
                 );
             }
             (None, None) => {}
+        }
+        // Tasks may change their hosts with the volume, so no command could pair old and new copies.
+        let used = copies::of(self.state, old).into_iter().filter(|copy| copy.is_current()).map(|copy| copy.node);
+        let mut hosts = copies::current_nodes(self.state, old);
+        hosts.extend(used.filter(|node| !inventory::is_empty(self.state, old, *node)));
+        if hosts.len() > 1 {
+            let hosts: Vec<String> = hosts.into_iter().map(|node| node_name(self.state, node)).collect();
+            return format!(
+                "{} each have their own copy. To use them again, mount a volume with `name: {old}`",
+                hosts.join(" and ")
+            );
         }
         let users: BTreeSet<_> =
             mounted(spec).iter().filter(|one| one.name == new.name).map(|one| one.service).collect();
