@@ -491,3 +491,30 @@ fn a_renamed_volume_with_several_copies_keeps_them_by_its_name() {
         cluster.down();
     }
 }
+
+#[test]
+fn the_copy_of_a_removed_service_is_not_offered_in_the_place_of_another() {
+    let cluster = cluster(3, 1, &[]);
+    let [a, b] = WORKERS.map(|host| placed("", &format!("node.hostname == {host}")));
+    deploy(&cluster, &[("a", &a), ("b", &b)]);
+    WORKERS.into_iter().for_each(|host| fs::write(rows_file(&cluster, host), host).unwrap());
+    deploy(&cluster, &[("a", &a)]);
+    let status = cluster.wait("the report", || {
+        let status = text(&cluster.stack(&["status"]));
+        if status.contains("volume shop_rows on node3, which shop/b had") { Ok(status) } else { Err(status) }
+    });
+    assert!(!status.contains("volume restore"), "{status}");
+    cluster.down();
+}
+
+#[test]
+fn a_backup_does_not_choose_among_the_copies_of_a_service_that_has_become_global() {
+    let cluster = cluster(3, 1, &[]);
+    deploy(&cluster, &[("db", &placed("", "node.hostname == node2"))]);
+    deploy_on_each_worker(&cluster, &global());
+    cluster.wait("the rejection", || {
+        let output = text(&cluster.stack(&["volume", "backup", "shop_rows", "-"]));
+        output.contains("has different data on").then_some(()).ok_or(output)
+    });
+    cluster.down();
+}

@@ -147,6 +147,15 @@ fn unreachable(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) 
         .caused_by(nodes.iter().filter_map(|node| lost_key(state, *node)))
 }
 
+/// The services that have left the copies on these nodes, if a single replica continues with a copy of its own.
+fn other_owners(state: &State, name: &str, nodes: &BTreeSet<NodeId>, service: &ServiceKey) -> Option<String> {
+    let volume = state.volumes.get(name).filter(|volume| volume.anonymous().is_none() && !is_host_path(name))?;
+    volumes::apart::own_copy(state, name, service).filter(|own| !nodes.contains(own))?;
+    let has_left = |key: &&ServiceKey| volume.node_of_service(key).is_some_and(|node| nodes.contains(&node));
+    let owners: Vec<String> = volume.services().filter(has_left).map(ToString::to_string).collect();
+    (!owners.is_empty()).then(|| owners.join(" and "))
+}
+
 fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> Finding {
     let names: Vec<String> = nodes.iter().map(|node| node_name(state, *node)).collect();
     // Later replicas have begun with empty copies, which have no generation.
@@ -156,6 +165,7 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
         .max_by_key(|node| inventory::reported(state, name, **node).map(|copy| copy.identity.generation));
     let (first, all) =
         (original.map_or_else(|| "NODE".to_owned(), |node| node_name(state, *node)), names.join(" and "));
+    let former = other_owners(state, name, nodes, service);
     let (what, hint) = if is_host_path(name) {
         (
             format!("its files in {name}"),
@@ -164,8 +174,8 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
     } else {
         let mount = state.volumes.get(*name).and_then(Volume::anonymous);
         let place = mount.map(|mount| format!(" (anonymous, at {})", mount.path)).unwrap_or_default();
-        // With several copies, it is unknown which one to replace.
-        let has_one_copy = |present: &&str| copies::current_nodes(state, present).len() <= 1;
+        // With several copies, it is unknown which one to replace. Another service's data must replace none.
+        let has_one_copy = |present: &&str| former.is_none() && copies::current_nodes(state, present).len() <= 1;
         let back = copies::successor(state, name).filter(has_one_copy).map(|present| {
             let users = copies::deployed_users(state, present).into_iter().map(|(key, ..)| key.stack.as_str());
             let stacks: BTreeSet<&str> = users.chain([service.stack.as_str()]).collect();
@@ -184,15 +194,11 @@ fn stranded(state: &State, Stranded { name, nodes, service }: &Stranded<'_>) -> 
         );
         (format!("the data of volume {name}{place}"), hint)
     };
-    let summary = format!("{service} runs without {what} on {all}");
-    let former = state.volumes.get(*name).into_iter().flat_map(|volume| {
-        volume.services().filter_map(|key| {
-            let node = volume.node_of_service(key).filter(|node| nodes.contains(node))?;
-            Some(format!("{key} has used the copy on {}", node_name(state, node)))
-        })
-    });
+    let summary = match &former {
+        Some(former) => format!("no service uses {what} on {all}, which {former} had"),
+        None => format!("{service} runs without {what} on {all}"),
+    };
     Finding::new(format!("{DATA_KEY}{name}"), AlertKind::MissingReplicas, name, summary, hint)
-        .details(former)
         .of_stack(Some(&service.stack))
         .caused_by(nodes.iter().filter_map(|node| lost_key(state, *node)))
 }

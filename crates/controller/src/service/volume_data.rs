@@ -261,7 +261,8 @@ async fn check_hosts(
         || stack_planner::volumes::inventory::reported(state, name, target.id).is_some_and(|copy| copy.outdated);
     if !is_outdated && !ask_host(context, target, Some(name)).await?.is_empty() {
         let remedy = format!(
-            "if you do not need its data (`stack volume inspect {name}`), `stack volume rm {name} --node {}` deletes it",
+            "if you do not need its data (`stack volume inspect {name}`), `stack volume rm {name} --node {0}` deletes it. To \
+             continue with that data instead, back it up and restore it, both with `--node {0}`",
             target.name
         );
         return rejected(format!("{} has another volume with this name: {remedy}", target.name));

@@ -260,9 +260,15 @@ fn replica_counts(state: &State, name: &str) -> Vec<Option<u32>> {
 /// The nodes that a command without `--node` may mean. At 0 replicas, it is unknown how many of them will return to their copies.
 pub(super) fn candidates<'a>(state: &'a State, name: &str) -> Vec<&'a Node> {
     let mut nodes = copies::current_nodes(state, name);
-    if replica_counts(state, name).iter().all(|count| *count == Some(0)) {
+    let counts = replica_counts(state, name);
+    if counts.iter().all(|count| *count == Some(0)) {
         let recorded = state.volumes.get(name).map(Volume::nodes).unwrap_or_default();
         nodes.extend(recorded.intersection(&copies::irreplaceable(state, name)));
+    } else if counts.iter().all(Option::is_none) {
+        // The record has only the copies from before the service became global.
+        nodes.extend(
+            copies::irreplaceable(state, name).into_iter().filter(|node| !inventory::is_empty(state, name, *node)),
+        );
     }
     nodes.iter().filter_map(|id| state.nodes.get(id)).collect()
 }
