@@ -108,7 +108,10 @@ fn source(state: &State, name: &str, to: Option<NodeId>) -> Result<NodeId, Rejec
         own.all(|(_, service, _)| schedule::matches_constraints(node, &service.spec))
     };
     let is_leaving = |node: &Node| node.availability == Availability::Drain || !admits(node.id, node);
-    nodes.retain(|copy| targets.iter().any(|to| admits(*copy, to)));
+    // A drain names no target, and must not move another copy because its own has none.
+    if to.is_some() || !nodes.iter().filter_map(|copy| state.nodes.get(copy)).any(is_leaving) {
+        nodes.retain(|copy| targets.iter().any(|to| admits(*copy, to)));
+    }
     if nodes.len() > 1 {
         nodes.retain(|copy| state.nodes.get(copy).is_some_and(is_leaving));
     }

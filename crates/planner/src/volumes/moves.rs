@@ -117,7 +117,7 @@ pub enum VolumeChange {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         keeps_others: bool,
     },
-    /// A backup was restored on a node for the single replicas of a lost copy. The other services keep their copies.
+    /// A backup was restored on a node for the single replicas that cannot use their copy. The other services keep their copies.
     Attach { node: NodeId, services: BTreeSet<ServiceKey> },
     /// A node's data was removed.
     Remove { node: NodeId },

@@ -278,3 +278,15 @@ fn a_copy_that_replicas_have_left_is_reported_beside_a_global_service() {
         assert_eq!(Vec::from_iter(stranded), [(key("shop/a"), [node(lost)].into())]);
     }
 }
+
+#[test]
+fn a_drain_does_not_move_the_copy_of_another_host() {
+    let version = |other| spec(&[(Shape::Pinned(1), false, &["x"]), (other, false, &["x"])]);
+    let mut cluster = deployed(version(Shape::Pinned(2)));
+    cluster.deploy(version(Shape::Single));
+    cluster.settle_over_time();
+    let source = |cluster: &Cluster| carrying::plan_move(&cluster.state, "shop_x", None).ok().map(|group| group.from);
+    assert_eq!(source(&cluster), Some(node(2)));
+    cluster.state.nodes.get_mut(&node(1)).unwrap().availability = stack_model::Availability::Drain;
+    assert_eq!(source(&cluster), None);
+}
