@@ -41,6 +41,7 @@ pub(crate) fn volume_rejection(error: &VolumeDataError) -> Rejection {
         | VolumeDataError::TrailingData
         | VolumeDataError::Empty
         | VolumeDataError::NoSingleFile { .. }
+        | VolumeDataError::NoDirectory { .. }
         | VolumeDataError::Damaged
         | VolumeDataError::Unpack(_) => ErrorCode::Unprocessable,
         VolumeDataError::Pause(_)

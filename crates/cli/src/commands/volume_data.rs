@@ -154,7 +154,7 @@ pub(super) async fn restore_archive(
         }
     })?;
     print_restored(name, &restored);
-    super::volume_tasks::warn_of_waiting(client, name).await?;
+    super::volume_tasks::warn_of_unreached(client, name).await?;
     if restored.apart.is_empty() {
         before.wait_for_tasks(client, &restored.node, TaskTimeouts::DEFAULT).await?;
     }

@@ -159,12 +159,16 @@ impl Snapshot {
     }
 }
 
-/// After the restore of one of several copies: names the services that still wait for a lost one.
-pub async fn warn_of_waiting(client: &Client, name: &str) -> Result<(), Failure> {
+/// After a restore: says if no service gets the data, and names those that still wait for a lost copy.
+pub async fn warn_of_unreached(client: &Client, name: &str) -> Result<(), Failure> {
     let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
-    let Some(volume) = volumes.iter().find(|volume| volume.name == name && volume.nodes.len() > 1) else {
-        return Ok(());
-    };
+    let volume = volumes.iter().find(|volume| volume.name == name);
+    if volume.is_some_and(|volume| volume.services.is_empty()) {
+        output::warning(&format!(
+            "no deployed service mounts {name}; `stack volume ls` shows the volumes of each service"
+        ));
+    }
+    let Some(volume) = volume.filter(|volume| volume.nodes.len() > 1) else { return Ok(()) };
     let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], QUICK).await?;
     for host in nodes.iter().filter(|host| host.readiness != Readiness::Ready) {
         for key in volume.bound.get(&host.name).into_iter().flatten() {

@@ -294,6 +294,14 @@ fn check_not_moving(state: &State, name: &str) -> Result<(), Failure> {
 }
 
 fn target<'a>(state: &'a State, name: &str, node: Option<&str>) -> Result<&'a Node, Failure> {
+    let first = format!("{name}.1");
+    if volumes::spec(state, name).is_none()
+        && volumes::spec(state, &first).is_some_and(|volume| volume.per_replica)
+        && node.is_none()
+    {
+        let hint = format!("each replica has its own volume: name one, such as `{first}`");
+        return Err(Failure::new(ErrorCode::Conflict, format!("no service mounts `{name}`")).with_hint(hint));
+    }
     let node = match (node, candidates(state, name).as_slice()) {
         (Some(node), _) => find_node(state, node)?,
         (None, [node]) if !state.is_up(node.id) => {
@@ -306,7 +314,7 @@ fn target<'a>(state: &'a State, name: &str, node: Option<&str>) -> Result<&'a No
         // A relative mount has no copy before its first write.
         (None, []) => location::of_users(state, name).and_then(|node| state.nodes.get(&node)).ok_or_else(|| {
             Failure::new(ErrorCode::Conflict, format!("no host has volume `{name}`"))
-                .with_hint("specify a host with `--node`")
+                .with_hint("`stack volume ls` has the full names. For a new volume, specify a host with `--node`")
         })?,
         (None, nodes) => return Err(several(name, nodes)),
     };

@@ -74,6 +74,10 @@ pub enum VolumeDataError {
         "volume `{name}` is a single mounted file, which the archive must have as `{SINGLE_FILE}`; the volume is unchanged"
     )]
     NoSingleFile { name: String },
+    #[error(
+        "volume `{name}` is a directory, but the archive is that of a single mounted file; the volume is unchanged"
+    )]
+    NoDirectory { name: String },
     #[error("the archive is corrupt: its content does not match its digest; the volume is unchanged")]
     Damaged,
     #[error("cannot unpack the archive; the volume is unchanged")]
@@ -305,8 +309,12 @@ impl Volumes {
         if is_single_file(&old) && !is_single_file(&new.join("_data")) {
             return Err(VolumeDataError::NoSingleFile { name: name.to_owned() });
         }
+        let has_files = fs::read_dir(&old).map_err(failed)?.next().is_some();
+        if origin != Origin::Move && has_files && !is_single_file(&old) && is_single_file(&new.join("_data")) {
+            return Err(VolumeDataError::NoDirectory { name: name.to_owned() });
+        }
         let present = self.inspect(name)?;
-        let is_kept = origin == Origin::Backup { keep: true } && fs::read_dir(&old).map_err(failed)?.next().is_some();
+        let is_kept = origin == Origin::Backup { keep: true } && has_files;
         let kept = is_kept.then(|| format!("{name:.170}.replaced-{}", Volume::new(name, labels).created_at));
         let exchange = || -> io::Result<()> {
             if !arrival.describes_root {
