@@ -27,6 +27,13 @@ impl Operator<'_> {
         self.volume(index, |volume| !volume.services.is_empty())
     }
 
+    fn scheduled_volume(&self, index: usize) -> io::Result<Option<Volume>> {
+        let declared = self.project.volumes.iter().map(|volume| format!("{}_{}", self.project.name, volume.key));
+        self.volume(index, |volume| {
+            declared.clone().any(|name| volume.name.starts_with(&name)) && !volume.services.is_empty()
+        })
+    }
+
     /// The option that names another host than the volume's, and that host.
     fn destination(&mut self, option: &str, volume: &str, to: Option<usize>) -> io::Result<(String, Option<String>)> {
         let Some(index) = to else { return Ok((String::new(), None)) };
@@ -90,7 +97,7 @@ impl Operator<'_> {
     }
 
     pub(super) fn run_backup(&mut self, index: usize, pace: Pace) -> io::Result<()> {
-        let Some(volume) = self.used_volume(index)? else { return Ok(()) };
+        let Some(volume) = self.scheduled_volume(index)? else { return Ok(()) };
         self.write_backup(&volume.name, pace)
     }
 
@@ -102,16 +109,17 @@ impl Operator<'_> {
     }
 
     pub(super) fn restore_backup(&mut self, index: usize, to: Option<usize>, pace: Pace) -> io::Result<()> {
-        let Some(Volume { name, .. }) = self.used_volume(index)? else { return Ok(()) };
+        let Some(Volume { name, .. }) = self.scheduled_volume(index)? else { return Ok(()) };
         if !self.backup_times.contains_key(&name) {
             self.write_backup(&name, Pace::Wait)?;
         }
         let (option, _) = self.destination("--node", &name, to)?;
         let intent = Intent::Rewind { to: self.backup_times.get(&name).copied().flatten(), volume: name.clone() };
-        self.issue(Request::new("backup restore", format!("{name}{option}")).intending(intent), pace)?;
+        let is_done = self.issue(Request::new("backup restore", format!("{name}{option}")).intending(intent), pace)?;
         // It returns while the services start.
         self.is_calm = false;
-        Ok(())
+        // Another host is rejected for most groups.
+        if is_done || to.is_none() { Ok(()) } else { self.restore_backup(index, None, pace) }
     }
 
     pub(super) fn promote(&mut self, index: usize, pace: Pace) -> io::Result<()> {
