@@ -47,6 +47,7 @@ pub(crate) struct Likeness {
     pub(crate) differences: usize,
     /// The number of versions that had neither service. Docker's client removes the old one first.
     pub(crate) age: usize,
+    pub(crate) has_same_mounts: bool,
 }
 
 /// `None` unless a deployed service may be a removed one under a new name.
@@ -60,15 +61,11 @@ pub(crate) fn likeness(state: &State, old: &ServiceKey, new: &ServiceKey) -> Opt
             let (one, other) = (&was.container, &now.container);
             // The image of a build is named after its service.
             let is_alike = is_alike(was, now) || (one.image.digest.is_some() && one.image.digest == other.image.digest);
-            let same = [
-                is_alike,
-                one.command == other.command,
-                one.environment == other.environment,
-                one.mounts == other.mounts,
-            ];
+            let has_same_mounts = one.mounts == other.mounts;
+            let same = [is_alike, one.command == other.command, one.environment == other.environment, has_same_mounts];
             let differences = same.iter().filter(|same| !**same).count();
-            let is_same = !has_new && (is_alike || one.mounts == other.mounts) && (age == 0 || differences == 0);
-            return is_same.then_some(Likeness { differences, age });
+            let is_same = !has_new && (is_alike || has_same_mounts) && (age == 0 || differences == 0);
+            return is_same.then_some(Likeness { differences, age, has_same_mounts });
         }
         age += usize::from(!has_new);
     }

@@ -8,6 +8,7 @@
 //! | [`losses`] | which copies their disks have lost |
 //! | [`departures`] | which volumes a rename has detached |
 //! | [`groups`] | which services must see the same copies |
+//! | [`apart`], [`conflicts`] | which services have different copies, and which deploys would mix those up |
 //! | [`location`] | on which node a slot must run |
 //! | [`claims`], `writers` | which copies a new task mounts, and when |
 //! | [`carrying`] | what moves together, and where |
@@ -19,6 +20,7 @@ pub mod apart;
 pub mod backups;
 pub mod carrying;
 pub mod claims;
+pub mod conflicts;
 pub mod copies;
 pub mod departures;
 pub mod groups;

@@ -518,3 +518,34 @@ fn a_backup_does_not_choose_among_the_copies_of_a_service_that_has_become_global
     });
     cluster.down();
 }
+
+#[test]
+fn scaling_one_of_two_services_with_their_own_copies_warns_of_an_empty_one() {
+    let cluster = cluster(3, 1, &[]);
+    let [a, b] = ["node.hostname != node3", "node.hostname == node3"].map(|constraint| placed("", constraint));
+    deploy(&cluster, &[("a", &a), ("b", &b)]);
+    let output = must(&cluster, &["scale", "shop/a=2"]);
+    assert!(output.contains("one on another host starts with an empty copy"), "{output}");
+    cluster.down();
+}
+
+#[test]
+fn a_restore_that_no_service_would_see_says_so() {
+    let cluster = cluster(1, 1, &[]);
+    let file = project(&cluster, &[("db", "volumes: ['rows:/data'], deploy: {}")]);
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("rows: {}", "rows: {x-stack-per-replica: true}"))
+        .unwrap();
+    must(&cluster, &["deploy", &file, "--stable", "0s"]);
+    let archive = cluster.scratch().join("file.tar").display().to_string();
+    shell(&cluster, "shop/db", "echo 1 >/data/.stack-file");
+    must(&cluster, &["volume", "backup", "shop_rows.1", &archive]);
+    shell(&cluster, "shop/db", "mv /data/.stack-file /data/rows");
+    must(&cluster, &["stop", "shop"]);
+    for (name, reason) in [("shop_rows", "such as `shop_rows.1`"), ("shop_rows.1", "is a directory, but the archive")] {
+        let output = cluster.stack(&["volume", "restore", name, &archive]);
+        assert!(!output.status.success() && text(&output).contains(reason), "{}", text(&output));
+    }
+    let output = must(&cluster, &["volume", "restore", "shop_rows", &archive, "--node", "node1"]);
+    assert!(output.contains("no deployed service mounts shop_rows"), "{output}");
+    cluster.down();
+}

@@ -14,8 +14,8 @@ use stack_planner::protocol::{self, MinProtocol};
 use stack_planner::release::ReleaseOptions;
 use stack_planner::renames::stood_in_for;
 use stack_planner::rollout::transfers;
-use stack_planner::volumes::reconciliation;
 use stack_planner::volumes::writers::{self, BlockedHandover};
+use stack_planner::volumes::{conflicts, reconciliation};
 use stack_planner::{Command, Entry, Service, State, is_current};
 
 use super::{Failure, ingress_checks, shipping, volumes};
@@ -201,7 +201,7 @@ fn check_stand_ins_stay(state: &State, command: &Command) -> Result<(), Failure>
     Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!("`stack rollback {}` restores it too", spec.name)))
 }
 
-/// A rename would stop a service although its successor cannot reach the data.
+/// A rename would stop a service although its successor cannot reach the data, or two services would need the same copy.
 fn check_handovers(state: &State, command: &Command) -> Result<(), Failure> {
     let (Command::PutStack { spec, .. } | Command::Release { spec, .. } | Command::EditStack { spec, .. }) = command
     else {
@@ -212,11 +212,15 @@ fn check_handovers(state: &State, command: &Command) -> Result<(), Failure> {
             .get(&key.service)
             .is_some_and(|new| new.mode.slots().is_some() == service.spec.mode.slots().is_some())
     };
-    if state.services_of(&spec.name).all(stays) {
+    let all_stay = state.services_of(&spec.name).all(stays);
+    if all_stay && !spec.volumes.values().any(|volume| volume.per_replica) {
         return Ok(());
     }
-    let after = applied(state, command);
-    let blocked = after.as_ref().and_then(|after| writers::blocked_handover(after, &spec.name));
+    let Some(after) = applied(state, command) else { return Ok(()) };
+    if let Some(conflict) = conflicts::find(state, &after, &spec.name) {
+        return Err(Failure::new(ErrorCode::Conflict, conflict.message).with_hint(conflict.hint));
+    }
+    let blocked = writers::blocked_handover(&after, &spec.name).filter(|_| !all_stay);
     let Some(BlockedHandover { task, successor, reason }) = blocked else { return Ok(()) };
     let message = format!("this would stop {}, and {successor} could not start: {reason}", task.service);
     let hint = format!("resolve that first, or accept the downtime: `stack stop {}`, then deploy again", task.service);

@@ -282,6 +282,9 @@ impl<'a> Placing<'a, '_, '_> {
             return rejected.map_or(Ok(Successor::AfterStop), Err);
         }
         let node = self.choose(old.slot, avoid, Some(old)).map_err(|reason| rejected.unwrap_or(reason))?;
+        if let Some(reason) = writers::stalled_handover(self.state, (self.key, self.service), old.slot, node) {
+            return Err(reason);
+        }
         if !rollout::prepares(self.state, node) {
             return Ok(Successor::AfterStop);
         }

@@ -224,7 +224,14 @@ impl<'a, 'b> Lanes<'a, 'b> {
             return !new.iter().any(|task| task.is_active() && task.status.ready);
         }
         let has_successor = new.iter().any(|task| task.is_active() || task.revision > last.revision);
-        (!has_successor || is_abandoned()) && (self.is_frozen() || last.status.phase == Phase::Lost)
+        (!has_successor || is_abandoned())
+            && (self.is_frozen() || last.status.phase == Phase::Lost || self.only_stable_reaches_data(last.slot))
+    }
+
+    /// A move, a restore or a user may stop the old task while the update waits for its volumes.
+    fn only_stable_reaches_data(&self, slot: Slot) -> bool {
+        let is_blocked = |version| volumes::writers::obstacle(self.state, (self.key, version), slot).is_some();
+        is_blocked(self.service) && !is_blocked(self.stable) && self.suits_stable(slot)
     }
 
     /// Whether the stable version may run in a slot. One of another mode would give it other volumes, or double its tasks.

@@ -7,7 +7,7 @@ use stack_model::{Availability, Milliseconds, Node, NodeId, Slot, Task, Timestam
 
 use super::groups::{self, Member};
 use super::location::{self, Anchor, Hold};
-use super::mounts::{accesses, services, versions};
+use super::mounts::{Access, accesses, services, versions};
 use super::{anonymous, apart, copies};
 use crate::names::node_name;
 use crate::partners;
@@ -174,11 +174,16 @@ fn obstacle(state: &State, load: &Load<'_>, from: NodeId, to: NodeId) -> Option<
         }
         let mut own = location::anchors(state, (key, service), slot, false);
         own.retain(|own| own.node == from);
-        let is_per_host = |own: &&Anchor<'_>| {
-            let nodes = copies::current_nodes(state, &own.name);
-            own.hold == Hold::Volume && nodes.len() > 1 && (nodes.contains(&to) || movable(state, &own.name).is_empty())
+        // Nothing holds several replicas, so they would return to a copy that stays, and leave the one that has moved.
+        let is_common = |access: &Access<'_>| access.volume.is_some_and(|one| !(one.start_empty || one.per_replica));
+        let common = || accesses(&service.task_spec, slot).filter(is_common).map(|access| access.name);
+        let follows = !apart::is_single(service) && common().any(|name| load.volumes.contains(name.as_ref()));
+        let held = own.iter().filter(|own| own.hold == Hold::Volume).map(|own| own.name.clone());
+        let is_per_host = |name: &str| {
+            let nodes = copies::current_nodes(state, name);
+            nodes.len() > 1 && (nodes.contains(&to) || movable(state, name).is_empty())
         };
-        if let Some(Anchor { name, .. }) = own.iter().find(is_per_host) {
+        if let Some(name) = &held.chain(common().filter(|_| follows)).find(|name| is_per_host(name)) {
             return Some(format!("`{key}` also needs volume `{name}`, of which other hosts have their own copies: {}", joining(name)));
         }
         let path = &own.iter().find(|own| own.hold == Hold::HostPath)?.name;

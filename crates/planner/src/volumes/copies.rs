@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 
 use stack_model::{NodeId, Phase, Readiness, ServiceKey, ServiceName, Slot, StackName, Task};
 
-use super::mounts::{accesses, host_paths, is_host_path, is_shipped, is_unwritten, services, spec, versions};
+use super::mounts::{accesses, has, host_paths, is_host_path, is_shipped, is_unwritten, services, spec, versions};
 use super::record::{CopyState, KeptReason, Usage, Volume, VolumeCopy, VolumeKind};
-use super::{anonymous, apart, is_alone, templates};
+use super::{anonymous, apart, is_alone, location, templates};
 use crate::schedule::matches_constraints;
 use crate::state::{Service, State};
 use crate::volumes::{inventory, standby};
@@ -51,7 +51,10 @@ pub(super) fn in_use(state: &State, name: &str, users: &[User<'_>]) -> BTreeSet<
     let (mut nodes, volume) = (BTreeSet::new(), state.volumes.get(name));
     for (key, service, slot) in users {
         let is_shared = *slot == Slot::Replica(1) && volume.is_none_or(|volume| volume.anonymous().is_none());
-        let has_started = |task: &&Task| task.is_active() && task.status.container.is_some();
+        // A task of an older version may not mount it.
+        let mounts =
+            |task: &Task| is_host_path(name) || task.spec.with_sidecars().any(|spec| has(spec, name, task.slot));
+        let has_started = |task: &&Task| task.is_active() && task.status.container.is_some() && mounts(task);
         if is_shared {
             nodes.extend(state.tasks_of(key).filter(has_started).map(|task| task.node));
         }
@@ -59,7 +62,9 @@ pub(super) fn in_use(state: &State, name: &str, users: &[User<'_>]) -> BTreeSet<
         let first = volume.node_of_service(key).or_else(|| apart::own_copy(state, name, key)).filter(|_| is_shared);
         nodes.insert(first.unwrap_or_else(|| if is_shared { volume.first_node() } else { volume.last() }));
         let replicas = service.spec.mode.slots().filter(|_| is_shared).unwrap_or(0);
-        nodes.extend((2..=replicas).filter_map(|replica| volume.node_of_replica(replica)));
+        let node =
+            |replica| location::node_of_slot(state, volume, key, replica).or_else(|| volume.node_of_replica(replica));
+        nodes.extend((2..=replicas).filter_map(node));
     }
     nodes
 }

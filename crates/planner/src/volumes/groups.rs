@@ -72,7 +72,7 @@ fn are_held_together(state: &State, one: Member<'_>, other: Member<'_>) -> bool 
     shared(state, one.1).any(is_common) && is_held(one) && is_held(other)
 }
 
-fn is_deployed(service: &Service) -> bool {
+pub(super) fn is_deployed(service: &Service) -> bool {
     !service.removing && !service.is_sidecar() && service.spec.mode.slots().is_some()
 }
 
@@ -106,7 +106,7 @@ fn is_scattered(state: &State, (key, service): Member<'_>) -> bool {
     !is_alone(service) && (shared(state, service).any(is_on_several) || state.services_of(&key.stack).any(is_apart))
 }
 
-fn can_run(state: &State, service: &Service) -> bool {
+pub(super) fn can_run(state: &State, service: &Service) -> bool {
     state.nodes.values().any(|node| matches_constraints(node, &service.spec))
 }
 

@@ -18,7 +18,7 @@ use crate::names::node_name;
 use crate::rejected::Rejected;
 use crate::schedule;
 use crate::state::{Service, State};
-use crate::volumes::location::{Anchor, Hold};
+use crate::volumes::location::{self, Anchor, Hold};
 use crate::volumes::standby::{self};
 use crate::volumes::{
     self, CopyState, SUPERSEDED, Volume, anonymous, apart, carrying, groups, inventory, losses, tracking,
@@ -191,7 +191,7 @@ pub(crate) fn moving<'a>(
     })
 }
 
-/// A move that blocks another service of the storage group, and so this one.
+/// A move that blocks another service of the storage group, and so this one, unless its own data is elsewhere.
 pub(crate) fn move_of_group<'a>(
     state: &'a State,
     key: &'a ServiceKey,
@@ -199,7 +199,8 @@ pub(crate) fn move_of_group<'a>(
 ) -> Option<(Cow<'a, str>, VolumeMove)> {
     let peers = groups::peers(state, key, service).into_iter();
     let mut moves = peers.filter_map(|(key, peer)| moving(state, key, peer, Slot::Replica(1)));
-    moves.find(|(_, moving)| !apart::stays_away(state, (key, service), moving.from))
+    let own = || location::volumes_of(state, key, service, Slot::Replica(1));
+    moves.find(|(_, moving)| own().iter().all(|anchor| anchor.node == moving.from))
 }
 
 /// Whether a slot has no task because a move of its volume has stopped that, and has then failed or been cancelled.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::{AnonymousMount, VolumeIdentity};
 use stack_model::{NodeId, ServiceKey, Slot, Timestamp};
@@ -53,8 +54,20 @@ pub struct Usage {
     pub(super) replicas: BTreeSet<u32>,
     /// The services whose first replica last ran with it. Release 0.1.0 recorded none.
     pub(super) services: BTreeSet<ServiceKey>,
+    /// The services of each further replica. Releases before 0.4.0 recorded none.
+    pub(super) slots: OrdMap<u32, BTreeSet<ServiceKey>>,
     /// Set while its host has yet to make it from a standby copy.
     pub(super) promotion: Option<Promotion>,
+}
+
+impl Usage {
+    fn merge(&mut self, other: &Self) {
+        self.replicas.extend(&other.replicas);
+        self.services.extend(other.services.iter().cloned());
+        for (replica, services) in &other.slots {
+            self.slots.entry(*replica).or_default().extend(services.iter().cloned());
+        }
+    }
 }
 
 /// The progress of a move. See [`VolumeMove`].
@@ -189,6 +202,14 @@ impl Volume {
         self.usages().find(|(_, usage)| usage.replicas.contains(&replica)).map(|(node, _)| node)
     }
 
+    /// The services that have run this replica with the volume, each with its node.
+    pub(super) fn users_of_replica(&self, replica: u32) -> impl Iterator<Item = (&ServiceKey, NodeId)> {
+        self.usages().flat_map(move |(node, usage)| {
+            let services = if replica == 1 { Some(&usage.services) } else { usage.slots.get(&replica) };
+            services.into_iter().flatten().map(move |key| (key, node))
+        })
+    }
+
     /// The node of a service's first replica.
     #[must_use]
     pub fn node_of_service(&self, key: &ServiceKey) -> Option<NodeId> {
@@ -244,13 +265,25 @@ impl Volume {
         self.tidy();
     }
 
+    /// After [`Self::mount`] of a further replica: records its service. Of the other services with that replica, only `kept` remain.
+    pub(super) fn assign(&mut self, service: &ServiceKey, replica: u32, kept: &BTreeSet<ServiceKey>) {
+        for usage in self.copies_mut().filter_map(VolumeCopy::usage_mut) {
+            let mut others = usage.slots.remove(&replica).unwrap_or_default();
+            others.retain(|other| kept.contains(other));
+            usage.slots.extend((!others.is_empty()).then_some((replica, others)));
+        }
+        if let Some(usage) = self.latest.usage_mut() {
+            usage.slots.entry(replica).or_default().insert(service.clone());
+        }
+        self.tidy();
+    }
+
     /// Records that all slots continue with the copy on one node.
     pub(crate) fn settle(&mut self, node: NodeId) {
         self.make_latest(node);
         let mut all = Usage::default();
         for usage in self.copies_mut().filter_map(VolumeCopy::usage_mut).map(std::mem::take) {
-            all.replicas.extend(usage.replicas);
-            all.services.extend(usage.services);
+            all.merge(&usage);
         }
         self.latest.state = CopyState::Current(all);
         self.unmark(node, &CopyState::Outdated);
@@ -264,8 +297,7 @@ impl Volume {
         self.latest.identity = VolumeIdentity { id: None, generation };
         let left = self.others.extract_if(.., |copy| copy.node == from && copy.is_mountable()).next();
         if let (Some(old), Some(new)) = (left.as_ref().and_then(VolumeCopy::usage), self.latest.usage_mut()) {
-            new.replicas.extend(&old.replicas);
-            new.services.extend(old.services.iter().cloned());
+            new.merge(old);
         }
         self.unmark(to, &SUPERSEDED);
         self.tidy();
@@ -298,7 +330,7 @@ impl Volume {
 
     /// Strands the copies that no slot returns to. One without an identity needs no record, because its host reports it.
     fn tidy(&mut self) {
-        let is_left = |usage: &Usage| usage.replicas.is_empty() && usage.services.is_empty();
+        let is_left = |usage: &Usage| usage.replicas.is_empty() && usage.services.is_empty() && usage.slots.is_empty();
         self.others.iter_mut().filter(|copy| copy.usage().is_some_and(is_left)).for_each(|copy| copy.state = STRANDED);
         let is_unreported = self.kind == VolumeKind::HostPath { is_local: true };
         self.others.retain(|copy| copy.state != STRANDED || is_unreported || copy.identity != Default::default());

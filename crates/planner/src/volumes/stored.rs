@@ -17,6 +17,8 @@ pub(super) struct StoredVolume {
     replicas: BTreeMap<u32, NodeId>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     services: BTreeMap<ServiceKey, NodeId>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    slots: BTreeMap<NodeId, imbl::OrdMap<u32, BTreeSet<ServiceKey>>>,
     /// Of current and stranded copies.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     identities: BTreeMap<NodeId, VolumeIdentity>,
@@ -49,6 +51,7 @@ impl From<StoredVolume> for Volume {
                     .filter(|(_, other)| *other == node)
                     .map(|(key, _)| key.clone())
                     .collect(),
+                slots: stored.slots.get(node).cloned().unwrap_or_default(),
                 promotion: stored.promotion.clone().filter(|_| *node == stored.last),
             };
             let is_current = *node == stored.last || usage != Usage::default();
@@ -59,7 +62,7 @@ impl From<StoredVolume> for Volume {
             }
         };
         let nodes = stored.replicas.values().chain(stored.services.values()).chain(stored.identities.keys());
-        let others: BTreeSet<&NodeId> = nodes.filter(|node| **node != stored.last).collect();
+        let others: BTreeSet<&NodeId> = nodes.chain(stored.slots.keys()).filter(|node| **node != stored.last).collect();
         let mut volume = Self::of_copies(copy(&stored.last), others.into_iter().map(copy).collect());
         volume.set_kind(stored.kind.unwrap_or_default());
         volume.set_moving(stored.moving);
@@ -89,6 +92,11 @@ impl From<Volume> for StoredVolume {
             last: volume.last(),
             replicas,
             services,
+            slots: volume
+                .copies()
+                .filter_map(|copy| Some((copy.node, copy.usage()?.slots.clone())))
+                .filter(|(_, slots)| !slots.is_empty())
+                .collect(),
             identities,
             moving: volume.moving(),
             outdated,

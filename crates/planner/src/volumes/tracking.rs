@@ -11,7 +11,7 @@ use stack_model::spec::{MountSource, VolumeSpec};
 use stack_model::{NodeId, Phase, Readiness, ServiceKey, Slot, Task, TaskId, TaskSpec, TaskStatus};
 
 use super::groups::{Member, avoid_each_other};
-use super::mounts::{has, is_alone, is_shipped, is_unwritten, local_volumes, tasks};
+use super::mounts::{accesses, has, is_alone, is_shipped, is_unwritten, local_volumes, tasks};
 use super::record::{Volume, VolumeKind};
 use crate::rejected::Rejected;
 use crate::state::{Service, State};
@@ -96,8 +96,27 @@ fn abandon_moves_without(state: &mut State, task: &Task, written: &str) {
 
 fn note_volume(state: &mut State, task: &Task, name: &str) {
     let Slot::Replica(replica) = task.slot else { return };
+    // The host may have reported the task's new copy while the record still had the outdated one.
+    if let Some(claim) = task.claim.as_ref().filter(|claim| claim.stale.contains_key(name))
+        && let Some(copy) = state.inventories.get_mut(&task.node).and_then(|copies| copies.get_mut(name))
+    {
+        copy.outdated &= claim.rejects(name, &copy.identity);
+    }
+    // The slot of a removed service may be that of another user under its former name.
+    let may_return = |other: &&ServiceKey| {
+        let mut users = state.services_of(&other.stack).filter(|(key, user)| **key != task.service && !user.removing);
+        **other != task.service
+            && users.any(|(_, user)| accesses(&user.task_spec, task.slot).any(|access| access.name == name))
+    };
+    let others = (replica > 1 && state.controllers_support(PROTOCOL_0_4)).then(|| {
+        let users = state.volumes.get(name).into_iter().flat_map(|volume| volume.users_of_replica(replica));
+        users.map(|(key, _)| key).filter(may_return).cloned().collect()
+    });
     let volume = state.volumes.entry(name.to_owned()).or_insert_with(|| Volume::new(task.node));
     volume.mount(task.node, &task.service, replica);
+    if let Some(others) = others {
+        volume.assign(&task.service, replica, &others);
+    }
 }
 
 /// The [`exclusive`] volumes of a slot and its sidecars that have data, each with its node.
@@ -180,9 +199,9 @@ fn inherited(
         let (node, likeness) = (volume.node_of_service(old)?, renames::likeness(state, old, key)?);
         let is_heir =
             |other| volume.node_of_service(other) == Some(node) && renames::likeness(state, old, other).is_some();
-        let is_excluded = !suits(node)?;
-        let is_new = is_excluded && (likeness.age > 0 || volume.services().any(is_heir));
-        (!is_new).then_some((likeness.differences, is_excluded, likeness.age, node))
+        let (is_excluded, is_taken) = (!suits(node)?, volume.services().any(is_heir));
+        let is_new = is_excluded && (likeness.age > 0 || is_taken);
+        (!is_new).then_some((likeness.differences, likeness.age > 0, is_excluded, is_taken, likeness.age, node))
     });
     ranked.min().map(|(.., node)| node)
 }

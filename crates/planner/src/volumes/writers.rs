@@ -8,6 +8,7 @@ use stack_model::{Availability, DesiredState, Node, NodeId, Phase, ServiceKey, S
 use super::groups::Member;
 use super::location::{self, Hold};
 use super::mounts::{Access, accesses, is_alone};
+use super::record::Volume;
 use crate::names::located;
 use crate::partners::{self, sibling};
 use crate::renames;
@@ -32,12 +33,34 @@ fn waits_for(state: &State, key: &ServiceKey, awaited: &ServiceKey) -> bool {
 }
 
 /// Why a slot's new task cannot start on a node yet.
-pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, node: NodeId) -> Option<String> {
+pub(crate) fn handover(state: &State, member: Member<'_>, slot: Slot, node: NodeId) -> Option<String> {
+    handover_from(state, member, (slot, node), |_| true)
+}
+
+/// A [`handover`] from a task whose own update waits for a user. The slot's old task must not stop for it.
+pub(crate) fn stalled_handover(state: &State, member: Member<'_>, slot: Slot, node: NodeId) -> Option<String> {
+    handover_from(state, member, (slot, node), |task| {
+        let other = state.services.get_key_value(&task.service).filter(|(_, other)| !other.removing);
+        task.is_active() && other.is_some_and(|other| obstacle(state, other, task.slot).is_some())
+    })
+}
+
+fn handover_from(
+    state: &State,
+    (key, service): Member<'_>,
+    (slot, node): (Slot, NodeId),
+    counts: impl Fn(&Task) -> bool,
+) -> Option<String> {
     let started = state.tasks_in(key, slot).filter(|task| task.status.container.is_some());
     let previous = started.max_by_key(|task| task.revision);
     let runs_once = state.stacks.get(&key.stack).is_some_and(|stack| stack.spec.runs_once(&key.service));
     accesses(&service.task_spec, slot).filter(|access| access.writes).find_map(|storage| {
-        let is_newcomer = previous.is_none_or(|task| !writes(&task.spec, task.slot, &storage));
+        let wrote_under_former_name = || {
+            let mut users = state.volumes.get(storage.name.as_ref()).into_iter().flat_map(Volume::services);
+            users.any(|old| renames::likeness(state, old, key).is_some_and(|was| was.age == 0 && was.has_same_mounts))
+        };
+        let is_newcomer =
+            !previous.map_or_else(wrote_under_former_name, |task| writes(&task.spec, task.slot, &storage));
         let is_leaving = |task: &&Task| {
             let Some(other) = state.services.get(&task.service) else { return true };
             if other.removing {
@@ -60,7 +83,8 @@ pub(crate) fn handover(state: &State, (key, service): Member<'_>, slot: Slot, no
         let writers = state.tasks_on(node).filter(|task| !task.held && schedule::occupies_slot(state, task));
         let has_former_mode = |task: &&Task| task.service == *key && discriminant(&task.slot) != discriminant(&slot);
         let mut rivals = writers.filter(|task| writes(&task.spec, task.slot, &storage));
-        let old = rivals.find(|task| has_former_mode(task) || (is_other(task) && is_leaving(task)))?;
+        let old =
+            rivals.find(|task| (has_former_mode(task) || (is_other(task) && is_leaving(task))) && counts(task))?;
         Some(format!("waiting until {} no longer writes to `{}`", located(state, old), storage.name))
     })
 }

@@ -11,6 +11,7 @@
 mod backups;
 mod copies;
 mod deploys;
+mod disks;
 mod drains;
 mod earlier_routes;
 mod edits;
@@ -48,6 +49,7 @@ mod shared_volumes;
 mod sidecars;
 mod standalone;
 mod standby;
+mod storage_changes;
 mod subnets;
 mod successors;
 mod swarm_options;

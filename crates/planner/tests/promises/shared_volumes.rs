@@ -7,7 +7,7 @@ use stack_model::spec::VolumeSpec;
 use stack_model::{Readiness, StackSpec};
 use stack_planner::Command;
 use stack_planner::volumes::moves::{GroupMove, Transfer, VolumeChange};
-use stack_planner::volumes::{carrying, copies, inventory, writers};
+use stack_planner::volumes::{carrying, conflicts, copies, inventory, writers};
 use stack_testkit::cluster::{Cluster, node};
 use stack_testkit::specs::key;
 
@@ -17,7 +17,7 @@ use crate::groups::{deployed, finish_moves, mounting, number_of, shop};
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Shape {
+pub enum Shape {
     Single,
     Pinned(u64),
     Replicas,
@@ -26,16 +26,22 @@ enum Shape {
 }
 
 /// Its shape, whether it has a volume of its own, and its mounts of the shared volumes.
-type User = (Shape, bool, &'static [&'static str]);
+pub type User = (Shape, bool, &'static [&'static str]);
 
-fn users() -> impl Strategy<Value = Vec<User>> {
+pub fn shapes() -> impl Strategy<Value = Shape> {
     use Shape::{Global, Pinned, Replicas, Single, Spread};
-    let shapes = vec![Single, Single, Pinned(1), Pinned(2), Replicas, Spread, Global];
-    let mounts: Vec<&[&str]> = vec![&["x"], &["x:ro"], &["y"], &["y:ro"], &["x", "y:ro"], &["x:ro", "y:ro"]];
-    prop::collection::vec((select(shapes), any::<bool>(), select(mounts)), 2..=NAMES.len())
+    select(vec![Single, Single, Pinned(1), Pinned(2), Replicas, Spread, Global])
 }
 
-fn spec(users: &[User]) -> StackSpec {
+pub fn shared_mounts() -> impl Strategy<Value = &'static [&'static str]> {
+    select(vec![&["x"][..], &["x:ro"], &["y"], &["y:ro"], &["x", "y:ro"], &["x:ro", "y:ro"]])
+}
+
+pub fn users() -> impl Strategy<Value = Vec<User>> {
+    prop::collection::vec((shapes(), any::<bool>(), shared_mounts()), 2..=NAMES.len())
+}
+
+pub fn spec(users: &[User]) -> StackSpec {
     let mut spec = shop([]);
     for (name, (shape, has_own, shared)) in NAMES.into_iter().zip(users) {
         let one = mounting(name, &Vec::from_iter(shared.iter().copied().chain(has_own.then_some(name))));
@@ -289,4 +295,37 @@ fn a_drain_does_not_move_the_copy_of_another_host() {
     assert_eq!(source(&cluster), Some(node(2)));
     cluster.state.nodes.get_mut(&node(1)).unwrap().availability = stack_model::Availability::Drain;
     assert_eq!(source(&cluster), None);
+}
+
+fn conflict(before: &Cluster, spec: StackSpec) -> Option<String> {
+    let (mut after, stack) = (before.clone(), spec.name.clone());
+    after.deploy(spec);
+    conflicts::find(&before.state, &after.state, &stack).map(|conflict| conflict.message)
+}
+
+#[test]
+fn equal_services_with_different_copies_are_renamed_one_at_a_time() {
+    let version = |names: [&str; 2], hosts: [Option<&str>; 2]| {
+        let on = |host: Option<&str>| {
+            host.iter().fold(mounting("db", &["x"]), |db, host| db.only_where("node.hostname", host))
+        };
+        shop([(names[0], on(hosts[0])), (names[1], on(hosts[1]))])
+    };
+    let pinned = [Some("node-1"), Some("node-2")];
+    let cluster = deployed(version(["a", "b"], pinned));
+    assert!(conflict(&cluster, version(["c", "d"], [None; 2])).unwrap().contains("shop/c and shop/d would share"));
+    assert_eq!(conflict(&cluster, version(["c", "d"], pinned)), None);
+    assert_eq!(conflict(&cluster, version(["a", "d"], [None; 2])), None);
+}
+
+#[test]
+fn services_that_never_meet_cannot_begin_a_volume_of_one_replica() {
+    let version = |host| {
+        let mut spec = spec(&[(Shape::Pinned(1), false, &["x"]), (Shape::Pinned(host), false, &["x"])]);
+        spec.volumes.get_mut("x").unwrap().per_replica = true;
+        spec
+    };
+    assert!(conflict(&Cluster::of_nodes(3), version(2)).unwrap().contains("both need volume `shop_x.1`"));
+    assert_eq!(conflict(&Cluster::of_nodes(3), version(1)), None);
+    assert_eq!(conflict(&deployed(version(1)), version(2)), None);
 }

@@ -77,16 +77,25 @@ pub(super) fn volumes(state: &State, old: Option<&StackSpec>, spec: &StackSpec) 
             return None;
         }
         // A storage group keeps all replicas on one host.
-        let is_peer =
-            |other: &Mounted<'_>| other.service != name && other.name == one.name && (other.writes || one.writes);
-        let is_grouped = !service.is_spread() && all.iter().any(is_peer);
+        let may_join = |service: &ServiceSpec| service.mode.slots().is_some() && !service.is_spread();
+        let is_peer = |other: &Mounted<'_>| {
+            other.service != name
+                && other.name == one.name
+                && (other.writes || one.writes)
+                && spec.services.get(other.service).is_some_and(may_join)
+        };
+        let is_grouped =
+            may_join(service) && all.iter().any(is_peer) && copies::current_nodes(state, &one.name).len() < 2;
         let holders = Some(copies::irreplaceable(state, &one.name)).filter(|nodes| !nodes.is_empty())?;
-        if is_grouped
-            || !state.nodes.values().any(|node| !holders.contains(&node.id) && matches_constraints(node, service))
-        {
-            return (one.writes && was_mounted && former <= Some(1)).then(|| {
-format!("the replicas of `{name}` write to the same files at {}, which damages a database (`stack explain E0909`)", one.target)
-});
+        let allowed = || state.nodes.values().filter(|node| matches_constraints(node, service));
+        if is_grouped || allowed().all(|node| holders.contains(&node.id)) {
+            let effect = if is_grouped || allowed().count() < 2 {
+                format!("write to the same files at {}, which damages a database", one.target)
+            } else {
+                format!("do not share volume {}: each host has its own copy", one.name)
+            };
+            let is_new = one.writes && was_mounted && former <= Some(1);
+            return is_new.then(|| format!("the replicas of `{name}` {effect} (`stack explain E0909`)"));
         }
         Some(format!(
             "the replicas of `{name}` do not share volume {}: one on another host starts with an empty copy (`stack explain E0909`)",

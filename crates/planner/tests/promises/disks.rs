@@ -1,0 +1,130 @@
+//! A cluster whose hosts have volumes with rows. They follow claims and moves, and report inventories.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stack_model::inventory::{Inventory, VolumeIdentity};
+use stack_model::spec::MountSource;
+use stack_model::{NodeId, Phase, Report, Task, TaskStatus};
+use stack_planner::Command;
+use stack_planner::plan::volume_steps::{VolumeStep, steps};
+use stack_planner::volumes::moves::{Transfer, VolumeChange};
+use stack_testkit::cluster::Cluster;
+
+#[derive(Debug, Clone)]
+pub struct Copy {
+    identity: VolumeIdentity,
+    pub rows: BTreeSet<u32>,
+}
+
+#[derive(Clone)]
+pub struct Hosts {
+    pub cluster: Cluster,
+    pub copies: BTreeMap<(NodeId, String), Copy>,
+    /// For ids and rows.
+    counter: u32,
+}
+
+/// The volumes of a task, and whether it writes to them.
+pub fn mounts(task: &Task) -> impl Iterator<Item = (String, bool)> {
+    task.spec.container.mounts.iter().filter_map(|mount| {
+        let MountSource::Volume { name: Some(key), .. } = &mount.source else { return None };
+        Some((task.spec.volumes[key].name_for(task.slot)?.into_owned(), !mount.read_only))
+    })
+}
+
+impl Hosts {
+    pub fn new(count: u64) -> Self {
+        Self { cluster: Cluster::of_nodes(count), copies: BTreeMap::new(), counter: 0 }
+    }
+
+    pub fn running(&self) -> Vec<Task> {
+        let state = &self.cluster.state;
+        state.tasks.values().filter(|task| task.is_active() && !task.held && state.is_up(task.node)).cloned().collect()
+    }
+
+    /// Runs until nothing more happens. Then each task writes a row.
+    pub fn settle(&mut self) {
+        self.run();
+        for task in self.running() {
+            for (name, _) in mounts(&task).filter(|(_, writes)| *writes) {
+                self.counter += 1;
+                self.copies.get_mut(&(task.node, name)).expect("a mounted volume").rows.insert(self.counter);
+            }
+        }
+        self.run();
+    }
+
+    fn run(&mut self) {
+        for _ in 0..300 {
+            let wake_at = self.cluster.decide().wake_at;
+            self.running().iter().for_each(|task| self.mount(task));
+            if !(self.report() || self.cluster.follow_assignments() || self.advance_move()) {
+                let Some(time) = wake_at else { return };
+                self.cluster.now = time.max(self.cluster.now);
+            }
+        }
+        panic!("the cluster does not come to rest")
+    }
+
+    fn mount(&mut self, task: &Task) {
+        let claim = task.claim.clone().unwrap_or_default();
+        for (name, _) in mounts(task) {
+            let place = (task.node, name.clone());
+            if self.copies.get(&place).is_some_and(|copy| claim.rejects(&name, &copy.identity)) {
+                self.copies.remove(&place);
+            }
+            self.counter += 1;
+            let identity = VolumeIdentity { id: Some(self.counter.to_string()), generation: 0 };
+            let copy = self.copies.entry(place).or_insert(Copy { identity, rows: BTreeSet::new() });
+            if let Some(expected) = claim.expected.get(&name).filter(|_| claim.confirmed) {
+                assert!(copy.identity.satisfies(expected), "{} would wait for {name}", task.service);
+                copy.identity.generation = copy.identity.generation.max(claim.generation);
+            }
+        }
+    }
+
+    /// The inventories, and the containers that wait for the confirmation of their claims.
+    fn report(&mut self) -> bool {
+        let (state, running) = (&self.cluster.state, self.running());
+        let report = |node: NodeId| {
+            let own = || self.copies.iter().filter(move |((host, _), _)| *host == node);
+            let inventory = Inventory {
+                volumes: own().map(|((_, name), copy)| (name.clone(), copy.identity.clone())).collect(),
+                empty: own().filter(|(_, copy)| copy.rows.is_empty()).map(|((_, name), _)| name.clone()).collect(),
+                ..Inventory::default()
+            };
+            let waits = |task: &&Task| task.node == node && task.claim.as_ref().is_some_and(|claim| !claim.confirmed);
+            let created = |task: &Task| {
+                let container = Some(task.id.to_string());
+                (task.id, TaskStatus { phase: Phase::Preparing, container, ..task.status.clone() })
+            };
+            let tasks = running.iter().filter(waits).map(created).collect();
+            Report { node, generation: state.generations[&node], tasks, inventory: Some(inventory) }
+        };
+        let reports = state.nodes.keys().copied().filter(|node| state.is_up(*node)).map(report).collect();
+        self.cluster.must(Command::Report { reports }).changed
+    }
+
+    fn advance_move(&mut self) -> bool {
+        let Some((name, step)) = steps(&self.cluster.state).into_iter().next() else { return false };
+        let change = match step {
+            VolumeStep::Copy(moving) if moving.transfer == Transfer::PreCopy => {
+                VolumeChange::PreCopied { generation: moving.generation }
+            }
+            VolumeStep::Copy(moving) => {
+                let mut copy = self.copies[&(moving.from, name.clone())].clone();
+                copy.identity.generation = moving.generation;
+                self.copies.insert((moving.to, name.clone()), copy);
+                VolumeChange::Arrive { generation: moving.generation }
+            }
+            VolumeStep::Clean { node, generation } => {
+                self.copies
+                    .retain(|place, copy| *place != (node, name.clone()) || copy.identity.generation > generation);
+                VolumeChange::Clean { node, generation }
+            }
+            other => panic!("{name}: {other:?}"),
+        };
+        self.cluster.must(Command::ChangeVolume { name, change });
+        true
+    }
+}
